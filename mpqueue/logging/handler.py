@@ -108,23 +108,23 @@ class QueueHandler(logging.handlers.QueueHandler):
         Args:
             record: The record to put.
         """
-        causes = None
+        cause = None
         try:
             if self._pid != getpid():
                 self._after_fork()
-            if watch.listeners and (causes := watch.causes(self.queue.uuid)):
+            if watch.listeners and (cause := watch.cause(self.queue.uuid)):
                 # A handler of this queue's listener is logging into the same queue. Writing the new
                 # record could log another one, and so on forever. To end that loop, mark the new
                 # record as feedback, and drop it if it was itself caused only by feedback.
-                if all(map(records.is_feedback, causes)):
+                if records.is_feedback(cause):
                     self._count_drop(report=False)
                     return
                 record = records.as_feedback(record)
             self.enqueue(self.prepare(record))
         except mpqueue.Full:
-            if causes:  # An error would make the listener retry, but a retry frees no space.
+            if cause:  # An error would make the listener retry, but a retry frees no space.
                 self._count_drop(report=False)
-            elif watch.is_retried(record) or self._count_drop(report=True):
+            elif watch.is_retried() or self._count_drop(report=True):
                 self.handleError(record)
         except Exception:
             self.handleError(record)
@@ -178,7 +178,7 @@ class QueueHandler(logging.handlers.QueueHandler):
 
     def _is_listener_thread(self) -> bool:
         found = watch.listeners.get(threading.get_ident())
-        return found is not None and found[0] == self.queue.uuid
+        return found is not None and found.uuid == self.queue.uuid
 
     def _count_drop(self, *, report: bool) -> bool:
         """Count a dropped record. Return True if it is the first of a series to report."""

@@ -1,37 +1,33 @@
 """A listener thread that passes queued records to handlers and acks them once they are written.
 
-A record is acked when every handler has accepted it and flushed without an error. Handlers swallow
-errors in `handleError`, so the `watch` module detects them. A record that fails stays reserved and
-is retried on the handlers that failed. This preserves the order, and an outage does not count
-toward the queue's `max_attempts`. During an outage, the other handlers receive the later records,
-which stay reserved in a backlog until the failed handlers have written them too.
-
-Records are flushed and acked in batches if a handler buffers them or an ack waits for the disk. A
-batch ends when it is full, is BATCH_S old or has a failed record. It also ends when no record is
-ready, so it never waits for more records. After a failure, the records that are not known to be
-flushed are retried one at a time.
+Each record is dispatched once, and stays in flight until every handler that accepted it has flushed
+it. A handler that fails collects its records in its own backlog (see `watch`), which this module
+retries. An outage therefore does not count toward the queue's `max_attempts`. A listener that stops
+saves the progress of its unacked records, so that the next one skips the finished handlers.
 """
 
 from __future__ import annotations
 
 import contextlib
+import copy
 import errno
 import inspect
+import json
 import logging
 import logging.handlers
 import os
+import pathlib
 import random
 import sys
 import threading
 import time
-from collections import deque
-from collections.abc import Container
+import zlib
 from queue import Full
 from typing import Any, Self
 
 import mpqueue
 from mpqueue._core.queue import Path
-from mpqueue._util.backoff import Backoff
+from mpqueue._util.queue_files import read_file
 from mpqueue.codecs.registry import require_key
 from mpqueue.logging import record as records
 from mpqueue.logging import watch
@@ -42,7 +38,6 @@ PAUSE_MAX_S = 5.0
 BATCH_RECORDS = 256
 BATCH_S = 0.05
 BACKLOG_RECORDS = 30_000
-_NO_HANDLERS: frozenset[int] = frozenset()
 _NO_SPACE_RETRY_S = 10.0
 _LEASE_S = 86_400.0
 _DISK_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
@@ -60,7 +55,7 @@ class QueueListener(logging.handlers.QueueListener):
     flushed once for a batch of up to 256 records, and receives them again if it fails. The standard
     handlers, including `MemoryHandler`, are flushed after each record.
 
-    During an outage, such as a full disk or a lost connection, a record is retried indefinitely.
+    During an outage, the failed handler is retried indefinitely while the others continue.
     A record that is itself unwritable, for example because it is too long or lacks a field of the
     format, is dead-lettered after `max_attempts` attempts and reported to the handlers. If an
     item is not a log record, the handlers instead receive an ERROR record from the logger
@@ -72,7 +67,7 @@ class QueueListener(logging.handlers.QueueListener):
             other handlers, the record is acked only after those have written it.
         respect_handler_level: Skip a handler for records below its level.
         max_attempts: The number of attempts before an unwritable record is dead-lettered. While the
-            listener is stopping, a record may be dead-lettered after one attempt.
+            listener is stopping, a record may be dead-lettered sooner.
 
     Raises:
         ValueError: `max_attempts` is less than 1.
@@ -134,15 +129,13 @@ class QueueListener(logging.handlers.QueueListener):
         self._is_greenlet = monkey is not None and monkey.is_module_patched("threading")
         self._stopping = threading.Event()
         self._limit = 0  # Sequence numbers below this are handled before stopping.
-        self._watch = watch.Watch()
-        # The unacked items of the current batch, each with the outcome of its first write attempt.
-        self._batch: list[tuple[mpqueue.Item, watch.Attempt]] = []
-        # The records to retry, oldest first, each with the handlers that have written it.
-        self._backlog = deque[tuple[mpqueue.Item, frozenset[int]]]()
-        self._behind: set[int] = set()  # The handlers that must write the backlog first.
-        self._commit_at = 0.0
+        self._watch = watch.Watch(self, queue.uuid)
+        self._unsettled: dict[watch.Delivery, watch.Write] = {}
+        self._progress_path = pathlib.Path(queue.path, "listener").absolute()
+        # The progress of the records that were returned to the queue, by sequence number and time.
+        self._progress: dict[tuple[int, float], watch.Write] = {}
+        self._renew_at = 0.0
         self._acks_wait = queue.options.durability == "sync"
-        self._previous_failed = False
         self._thread = threading.Thread(target=self._monitor, name="mpqueue-log", daemon=True)
         self._thread.start()
 
@@ -190,289 +183,210 @@ class QueueListener(logging.handlers.QueueListener):
         A queue error ends the thread and is reported by `threading.excepthook`.
         """
         with contextlib.closing(self._watch), self._consumer:
-            watch.listeners[threading.get_ident()] = self._consumer.queue.uuid, self._batch
+            self._load_progress()
+            watch.listeners[threading.get_ident()] = self._watch
             try:
-                while self._step():
-                    pass
+                self._listen()
             finally:
                 del watch.listeners[threading.get_ident()]
-                self._release_batch()
+                for delivery in reversed(list(self._unsettled)):
+                    self._release(delivery)
+                self._save_progress()
 
-    def _step(self) -> bool:
-        """Process the next record, or flush and ack the current batch if no record is ready.
-
-        Records lost to corruption are reported to the handlers. Return False if the thread must
-        stop.
-        """
-        stopping = self._stopping.is_set()
-        if self._is_greenlet:  # A busy listener never waits, so let the other greenlets run.
-            time.sleep(0)
-        try:
-            item = self._consumer.reserve(0)
-            if item is None and self._batch:
-                return self._commit()
-            if item is None and (not stopping or self._consumer.queue.stats().floor < self._limit):
-                item = self._consumer.reserve(POLL_S)
-        except mpqueue.Sealed:
-            return False
-        except mpqueue.Corrupt as error:
-            proceed = self._commit()
-            self._emit(records.notice(logging.ERROR, f"log records were lost: {error}"))
-            return proceed
-        if item is None:
-            return not stopping
-        if stopping and item.seq >= self._limit:
-            item._unreserve()
-            self._commit()
-            return False
-        return self._add(item)
-
-    def _add(self, item: mpqueue.Item) -> bool:
-        """Pass a record to the handlers, and then ack it or add it to the current batch.
-
-        The batch is flushed and acked if it is full, is old enough, or contains a failed record.
-        Return False if the thread must stop.
-        """
-        try:
-            item.extend_lease(_LEASE_S)
-            attempt = self._write(item, _NO_HANDLERS, True)
-            if not (attempt.errors or attempt.buffered or self._batch or self._acks_wait):
-                # Ack at once, because batching would save no time and a crash would repeat more
-                # records.
-                item.ack()
-                self._previous_failed = False
-                return True
-        except mpqueue.StaleItem:  # The lease expired, so the record is redelivered.
-            return True
-        except BaseException:
-            item._unreserve()
-            raise
-        now = time.monotonic()
-        if not self._batch:
-            self._commit_at = now + BATCH_S
-        self._batch.append((item, attempt))
-        if attempt.errors or len(self._batch) >= BATCH_RECORDS or now >= self._commit_at:
-            return self._commit()
-        return True
-
-    def _commit(self) -> bool:
-        """Flush the handlers, ack the written records of the batch, and retry the others.
-
-        Return False if the thread must stop.
-        """
-        if not self._batch:
-            return True
-        flushed = watch.flush([attempt for _, attempt in self._batch])
-        complete, first_attempts = [], dict(self._batch)
-        for item, attempt in self._batch:
-            if attempt.errors or not flushed.issuperset(attempt.buffered):
-                written = attempt.written | flushed.intersection(attempt.buffered)
-                self._backlog.append((item, written))
-                self._behind.update(attempt.sources, attempt.buffered.keys() - flushed)
-            else:
-                complete.append(item)
-                self._previous_failed = False
-        with contextlib.suppress(mpqueue.StaleItem):
-            self._consumer.ack_many(complete)
-        while self._backlog:
-            item, written = self._backlog[0]
-            if self._stopping.is_set() and item.seq >= self._limit and item not in first_attempts:
-                return False
-            with contextlib.suppress(mpqueue.StaleItem):
-                if not self._retry(item, written, first_attempts.get(item) or watch.Attempt()):
-                    return False
-            self._backlog.popleft()
-        self._release_batch()
-        return True
-
-    def _release_batch(self) -> None:
-        """Empty the batch and the backlog, returning their unacked records to the queue."""
-        self._behind.clear()
-        while self._backlog:
-            self._backlog.pop()[0]._unreserve()
-        while self._batch:
-            self._batch.pop()[0]._unreserve()
-
-    def _retry(self, item: mpqueue.Item, written: frozenset[int], attempt: watch.Attempt) -> bool:
-        """Retry a record until it is written and acked, or is given up as unwritable.
-
-        An unwritable record is dead-lettered. `written` holds the id() of each handler that already
-        wrote the record and is skipped. `attempt` is the first attempt. If it has no errors, the
-        record is written again at once. Return False if the listener must stop first.
-        """
-        attempts, errors = 0, attempt.errors
-        backoff = Backoff(PAUSE_S, PAUSE_MAX_S)
+    def _listen(self) -> None:
+        """Alternate between a batch of new records and the retries that are due."""
+        read_until = wait = 0.0
         while True:
-            item.extend_lease(_LEASE_S)
-            attempts += 1
-            if attempts > 1 or not errors:
-                attempt = self._write(item, written)
-                errors, written = attempt.errors, attempt.written
             stopping = self._stopping.is_set()
-            # While the listener is stopping, a record can be dead-lettered after one attempt, but
-            # not if the previous record failed too. Consecutive failures suggest an outage, which
-            # would otherwise turn the whole backlog into dead letters.
-            exhausted = not self._previous_failed if stopping else attempts >= self._max_attempts
-            if errors and exhausted and not self._is_outage(item, errors, written):
-                if any(map(_may_be_outage, errors)):  # Retry, in case an outage has just ended.
-                    attempt = self._write(item, written)
-                    errors, written = attempt.errors, attempt.written
-                if errors and self._dead_letter(item, errors[0]):
-                    return True
-            if not errors:
-                item.ack()
-                self._previous_failed = False
-                return True
-            if stopping:
-                return False
-            # Waiting cannot repair a record. It can help if dead-lettering the record has failed.
-            if exhausted or not all(_is_caused_by_record(error, attempt) for error in errors):
-                retry_at = time.monotonic() + backoff.next()
-                if exhausted and attempt.sources and (written or len(self.handlers) > 1):
-                    self._behind.update(attempt.sources)
-                    self._write_ahead(retry_at)
-                self._stopping.wait(retry_at - time.monotonic())
-
-    def _write_ahead(self, deadline: float) -> None:
-        """Pass later records to the working handlers until `deadline`, and extend the backlog."""
-        for held, _ in self._backlog:
-            with contextlib.suppress(mpqueue.StaleItem):
-                held.extend_lease(_LEASE_S)
-        while len(self._backlog) < BACKLOG_RECORDS and not self._stopping.is_set():
-            if self._is_greenlet:
-                time.sleep(0)
-            if (left := deadline - time.monotonic()) <= 0:
-                return
             try:
-                if (item := self._consumer.reserve(min(left, POLL_S))) is None:
-                    continue
-                self._backlog.append((item, _NO_HANDLERS))
-                item.extend_lease(_LEASE_S)
-                attempt = self._write(item, _NO_HANDLERS, blocked=self._behind)
-                self._backlog[-1] = item, attempt.written
-                if not attempt.errors:  # For example, its level is too low for the failed handler.
-                    self._backlog.pop()
-                    item.ack()
-                elif any(map(_may_be_outage, attempt.errors)):
-                    self._behind.update(attempt.sources)
+                busy = self._read_batch(wait)
+            except mpqueue.Sealed:
+                busy, stopping = False, stopping or not self._unsettled
+                self._stopping.wait(wait)
+            self._commit()
+            started, wait, count = time.monotonic(), 0.0, len(self._unsettled)
+            if busy and (stopping or started < read_until):
+                continue
+            for output in self._outputs():
+                if output.backlog and (self._limit if stopping else started >= output.retry_at):
+                    self._retry(output, stopping)
+            self._commit()
+            if stopping and not len(self._unsettled) < BACKLOG_RECORDS <= count:
+                return  # Otherwise, the retries have made room for records that are still unread.
+            # A handler can be slow to fail, so give new records as much time as the retries took.
+            now = time.monotonic()
+            read_until = now + (now - started)
+            due = [each.retry_at - now for each in self._outputs() if each.backlog]
+            wait = max(0, min([POLL_S, *due]))
+
+    def _outputs(self) -> list[watch.Output]:
+        return [self._watch.root, *self._watch.outputs.values()]
+
+    def _read_batch(self, wait: float) -> bool:
+        """Dispatch records, waiting only for the first. Return whether there were any."""
+        deadline = 0.0
+        for _ in range(BATCH_RECORDS):
+            if self._is_greenlet:  # A busy listener never waits, so let the other greenlets run.
+                time.sleep(0)
+            if len(self._unsettled) >= BACKLOG_RECORDS:
+                self._stopping.wait(wait)
+                break
+            if not deadline and self._stopping.is_set():  # An earlier put may be incomplete.
+                wait = POLL_S if self._consumer.queue.stats().floor < self._limit else 0
+            try:
+                item = self._consumer.reserve(wait)
             except mpqueue.Corrupt as error:
-                self._emit(records.notice(logging.ERROR, f"log records were lost: {error}"))
-            except (mpqueue.Sealed, mpqueue.StaleItem):
-                return
+                self._report(f"log records were lost: {error}")
+                return True
+            if item is None:
+                break
+            if self._stopping.is_set() and item.seq >= self._limit:
+                item._unreserve()
+                break
+            deadline, wait = deadline or time.monotonic() + BATCH_S, 0
+            self._dispatch(item)
+            if not self._acks_wait:  # Batching would save no time, and a crash would repeat more.
+                self._settle()
+            if time.monotonic() >= deadline:
+                break
+        return bool(deadline)
 
-    def _write(
-        self,
-        item: mpqueue.Item,
-        written: frozenset[int],
-        batch: bool = False,
-        blocked: Container[int] = (),
-    ) -> watch.Attempt:
-        """Pass an item's record to the handlers whose id() is not in `written`.
-
-        Return the outcome, including any errors. If `batch` is true, handlers that buffer records
-        are not flushed, so the caller must flush them. The handlers in `blocked` count as failed.
-        """
-        attempt = watch.Attempt(written, batch)
-        attempt.blocked = blocked
+    def _dispatch(self, item: mpqueue.Item) -> None:
+        delivery = watch.Delivery(item, None)
+        write = self._unsettled[delivery] = watch.Write("", delivery)
+        if self._progress and (saved := self._progress.pop((item.seq, item.enqueued_at), None)):
+            write.earlier = saved.earlier
         try:
-            record = records.from_item(item)
+            item.extend_lease(_LEASE_S)
+            delivery.record = write.record = records.from_item(item)
+        except mpqueue.StaleItem:  # The lease expired, so the record is redelivered.
+            self._release(delivery)
         except mpqueue.CodecError as error:
             require_key(self._consumer.queue, item.body)
-            attempt.errors.append(error)
+            self._dead_letter(delivery, error)
         else:
-            self._watch.run(self, record, attempt)
-        return attempt
+            self._watch.root.add(write)
 
-    def _is_outage(
-        self, item: mpqueue.Item, errors: list[BaseException], written: frozenset[int]
-    ) -> bool:
-        """Return whether the errors come from an unavailable destination, not from this record.
+    def _report(self, text: str) -> None:
+        """Pass an error message to the handlers."""
+        delivery = watch.Delivery(None, records.notice(logging.ERROR, text))
+        write = self._unsettled[delivery] = watch.Write("", delivery, delivery.record)
+        self._watch.root.add(write)
 
-        A full disk or queue always counts as an outage. Other errors can be ambiguous: OSError is
-        raised both if a server is unreachable and if it rejects one record. To tell these apart,
-        send a short test message to the failing handlers. If that fails too, it is an outage.
-        A handler may choose its file by the record's attributes, so after a file error, repeat the
-        test with the attributes of a later record.
-        """
-        if not any(map(_may_be_outage, errors)):
-            return False
-        if any(map(_is_out_of_space, errors)):
-            return True
-        same = self._probe(item, item, written)
-        if not any(map(_may_be_outage, same.errors)):
-            return False
-        if not all(getattr(error, "filename", None) for error in same.errors):
-            return True
-        later = []
+    def _commit(self) -> None:
+        """Flush the handlers, settle the finished records, and renew the leases of the others."""
+        while (outputs := [x for x in self._outputs() if x.unflushed]) or self._watch.finished:
+            for output in outputs:
+                output.flush()
+            self._settle()
+        if time.monotonic() >= self._renew_at:
+            self._renew_at = time.monotonic() + _LEASE_S / 2
+            for delivery in self._unsettled:
+                if delivery.item is not None:
+                    with contextlib.suppress(mpqueue.StaleItem):
+                        delivery.item.extend_lease(_LEASE_S)
+
+    def _settle(self) -> None:
+        """Ack or dead-letter the records that no handler still has to write."""
+        finished, self._watch.finished, items = self._watch.finished, [], []
+        for delivery in finished:
+            if delivery.error is None:
+                del self._unsettled[delivery]
+                if delivery.item is not None:
+                    items.append(delivery.item)
+            elif delivery.item is None:
+                self._release(delivery)
+            else:
+                self._dead_letter(delivery, delivery.error)
         try:
-            later = self._consumer.reserve_many(BATCH_RECORDS, timeout=0)
-            if models := later + [each for each, _ in self._backlog if each is not item]:
-                other = self._probe(item, random.choice(models), written)
-                return bool(other.errors) or other.filtered or other.written.isdisjoint(same.failed)
-        except (mpqueue.Corrupt, mpqueue.CodecError) as error:
-            self._emit(records.notice(logging.ERROR, f"log records are unreadable: {error}"))
-        finally:
-            for each in reversed(later):
-                each._unreserve()
-        return True
+            self._consumer.ack_many(items)
+        except mpqueue.StaleItem:
+            return
 
-    def _probe(
-        self, item: mpqueue.Item, model: mpqueue.Item, written: frozenset[int]
-    ) -> watch.Attempt:
-        """Write a test message about `item` that has the attributes of the record in `model`."""
-        probe = records.from_item(model)
-        probe.msg = probe.message = f"mpqueue is retrying log record {item.id}"
-        probe.exc_text = probe.stack_info = None
-        self._watch.run(self, probe, attempt := watch.Attempt(written))
-        return attempt
+    def _retry(self, output: watch.Output, stopping: bool) -> None:
+        """Write a backlog until the handler fails or, unless `stopping`, BATCH_S has passed."""
+        deadline = time.monotonic() + BATCH_S
+        while output.backlog or not output.flush():
+            write = output.backlog[0]
+            alone = write.repeated  # This identifies the record that made a batch fail.
+            if (alone or len(output.unflushed) >= BATCH_RECORDS) and not output.flush():
+                continue
+            if output is self._watch.root and write.delivery.item is not None:
+                write.record = records.from_item(write.delivery.item)  # Undo prepare().
+            if not output.attempt(output.backlog.popleft(), alone):
+                if not alone:
+                    continue
+                if isinstance(error := output.errors[0], watch.AsynchronousMethod):
+                    raise error
+                output.failures += 1
+                exhausted = stopping or output.failures + 1 >= self._max_attempts
+                if write.delivery.item is None:  # A report is printed instead.
+                    output.finish(output.backlog.popleft(), error)
+                elif _is_caused_by_record(error, output, write.record):
+                    if not exhausted:
+                        continue
+                    output.finish(output.backlog.popleft(), error)
+                elif not (exhausted and _is_available(output, error)):
+                    output.retry_at = time.monotonic() + _pause(output.failures)
+                    return
+                elif not output.attempt(output.backlog.popleft(), True):  # An outage may be over.
+                    output.finish(output.backlog.popleft(), error)
+            output.failures = 0
+            if not stopping and time.monotonic() >= deadline:
+                return
 
-    def _dead_letter(self, item: mpqueue.Item, error: BaseException) -> bool:
-        """Dead-letter a record, and report that to the handlers.
-
-        If there is no space for the dead letter, return the record to the queue with a delay
-        instead. Return False if the move fails for another reason, which leaves the record in
-        flight.
-        """
+    def _dead_letter(self, delivery: watch.Delivery, error: BaseException) -> None:
+        """Dead-letter a record and report that, or return it to the queue if the move fails."""
         # The error text is omitted because it may quote the record.
         reason = f"cannot be logged: {type(error).__name__}"
         try:
-            item.dead_letter(reason)
-        except (mpqueue.Full, mpqueue.NoSpace):
-            # There is no space for the dead letter. Continue with the later records, because acking
-            # them may free some.
-            item._unreserve(_NO_SPACE_RETRY_S)
-            self._previous_failed = True
-            return True
-        except (mpqueue.MpqueueError, OSError):
-            return False
+            delivery.item.dead_letter(reason)
+        except (mpqueue.MpqueueError, OSError):  # Acking later records may free some space.
+            self._release(delivery, _NO_SPACE_RETRY_S)
+            return
+        del self._unsettled[delivery]
         self.dead_lettered += 1
-        self._previous_failed = True
-        text = (
-            f"log record {item.id} {reason}: {str(error)[:200]}; it was dead-lettered, see "
-            f"`mpqueue dead show {self._consumer.queue.path}`"
+        self._report(
+            f"log record {delivery.item.id} {reason}: {str(error)[:200]}; it was dead-lettered, "
+            f"see `mpqueue dead show {self._consumer.queue.path}`"
         )
-        notice = records.notice(logging.ERROR, text)
-        if self._emit(notice) and logging.lastResort is not None:
-            logging.lastResort.handle(notice)
-        return True
 
-    def _emit(self, record: logging.LogRecord) -> list[BaseException]:
-        """Pass a record to the handlers, and return the errors."""
-        attempt = watch.Attempt()
-        self._watch.run(self, record, attempt)
-        return attempt.errors
+    def _release(self, delivery: watch.Delivery, delay: float = 0) -> None:
+        """Return an unfinished record to the queue, or print an unfinished report."""
+        write, item = self._unsettled.pop(delivery), delivery.item
+        if item is not None:
+            self._progress[item.seq, item.enqueued_at] = watch.Write.load(write.dump())
+            item._unreserve(delay)
+        elif logging.lastResort is not None:
+            logging.lastResort.handle(delivery.record)
+
+    def _load_progress(self) -> None:
+        """Read the saved progress. Without it, every handler receives the unacked records."""
+        with contextlib.suppress(mpqueue.MpqueueError, OSError, ValueError, zlib.error):
+            rows = json.loads(zlib.decompress(read_file(self._progress_path)))
+            self._progress = {(seq, at): watch.Write.load(saved) for seq, at, saved in rows}
+
+    def _save_progress(self) -> None:
+        with contextlib.suppress(mpqueue.MpqueueError, OSError):
+            floor, path = self._consumer.queue.stats().floor, self._progress_path
+            path.unlink(missing_ok=True)
+            if rows := [[*key, x.dump()] for key, x in self._progress.items() if key[0] >= floor]:
+                with path.open("xb") as file:
+                    os.fchmod(file.fileno(), path.with_name("meta").stat().st_mode & 0o666)
+                    file.write(zlib.compress(json.dumps(rows).encode()))
 
     def handle(self, record: logging.LogRecord) -> None:
-        """Pass a record to each handler that has not yet written it.
+        """Pass a record to each handler.
 
-        Each handler is flushed now, or at the end of the batch if it defines its own `flush()`. An
-        exception from a handler is passed to that handler's `handleError`.
+        An exception from a handler is passed to that handler's `handleError`.
 
         Args:
             record: A record that was read from the queue.
         """
-        if (prepared := self.prepare(record)) is not record:
-            watch.replace_record(record := prepared)
+        prepared = self.prepare(record)
+        if prepared is not record and (output := watch.current()) and output.handler is self:
+            output.write.record = prepared
+        record = prepared
         for handler in self.handlers:
             if self.respect_handler_level and record.levelno < getattr(handler, "level", 0):
                 continue
@@ -480,29 +394,57 @@ class QueueListener(logging.handlers.QueueListener):
             if isinstance(receiver, logging.Handler):
                 receiver.handle(record)
             else:
-                watch.write(receiver, record)
+                watch.watched_handle(receiver)(record)
 
 
-def _is_out_of_space(error: BaseException) -> bool:
-    return isinstance(error, Full) or (isinstance(error, OSError) and error.errno in _DISK_FULL)
+def _pause(failures: int) -> float:
+    return random.uniform(0, min(PAUSE_S * 2 ** min(failures, 30), PAUSE_MAX_S))
 
 
-def _is_caused_by_record(error: BaseException, attempt: watch.Attempt) -> bool:
-    """Return whether the record cannot be decoded, formatted or encoded, or is too long.
-
-    Other errors keep their backoff, because they may come from an unrecognized outage.
-    """
-    return not _may_be_outage(error) and (
-        error in attempt.format_errors
-        or isinstance(error, UnicodeEncodeError | mpqueue.CodecError)
+def _is_caused_by_record(error: BaseException, output: watch.Output, record: Any) -> bool:
+    """Return whether the record cannot be formatted or encoded, or is too long."""
+    if output.policy != "batch" and (  # An earlier record in a buffer can cause these errors.
+        isinstance(error, UnicodeEncodeError)
         or (isinstance(error, OSError) and error.errno == errno.EMSGSIZE)
         or (isinstance(error, AttributeError) and isinstance(error.obj, logging.LogRecord))
-    )
-
-
-def _may_be_outage(error: BaseException) -> bool:
-    if isinstance(error, Full):
+    ):
         return True
-    if isinstance(error, OSError):
-        return error.errno != errno.EMSGSIZE
-    return any(base.__name__ in _OUTAGE_NAMES for base in type(error).__mro__)
+    try:
+        output.handler.format(copy.copy(record))
+    except Exception as repeated:
+        return repr(repeated) == repr(error) and not isinstance(error, OSError)
+    return False
+
+
+def _is_available(output: watch.Output, error: BaseException) -> bool:
+    """Return whether a handler that failed on the first record of its backlog can write another.
+
+    Try a test message with the same attributes. The handler may reject those attributes or that
+    message, so also try later records, unless the error indicates a failed connection.
+    """
+    if isinstance(error, Full) or (isinstance(error, OSError) and error.errno in _DISK_FULL):
+        return False
+    backlog, first = output.backlog, output.backlog[0]
+    if isinstance(probe := copy.copy(first.record), logging.LogRecord):
+        probe.msg = probe.message = f"mpqueue is retrying log record {first.delivery.item.id}"
+        probe.args = probe.exc_text = probe.stack_info = None
+        write = watch.Write("", first.delivery, probe)
+        write.accepted, write.filtered, write.repeated = first.accepted, first.filtered, True
+        if output.attempt(write, alone=True):
+            return True
+        backlog.popleft()
+    if (isinstance(error, OSError) and not error.filename) or any(
+        base.__name__ in _OUTAGE_NAMES for base in type(error).__mro__
+    ):
+        return False
+    later = list(backlog)[1:]
+    if not isinstance(error, LookupError | TypeError | ValueError | OSError):
+        # An emit() that ignores lower levels would succeed even during an outage.
+        later = [x for x in later if x.delivery.record.levelno >= first.delivery.record.levelno]
+    for write in later[:1] + random.sample(later[1:], len(later) > 1):
+        del backlog[index := backlog.index(write)]
+        if not output.attempt(write, alone=True):
+            backlog.insert(index, backlog.popleft())
+        elif write.accepted or not first.accepted:
+            return True
+    return False

@@ -1,14 +1,17 @@
-"""Detect the failures that logging handlers hide when a listener passes them a record.
+"""Track which logging handlers have written a record, including the failures that they hide.
 
-A handler can dispatch a record to any logger, so every handler in the process is watched. Its
-methods are wrapped while at least one listener runs. The wrappers have an effect only in a thread
-that is inside `Watch.run()` or `flush()`. A handler that is created during such a call is wrapped
-until the call ends.
+A handler can dispatch a record to any logger, so the methods of every handler in the process are
+wrapped while a listener runs. In the listener's thread, each call of `handle()` becomes a `Write`
+on that handler's `Output`. The call always succeeds for the caller: if the handler fails, the write
+waits in the output's backlog. A retry therefore involves only the handler that failed.
 """
 
 from __future__ import annotations
 
+import contextlib
+import copy
 import functools
+import hashlib
 import inspect
 import io
 import logging
@@ -19,12 +22,13 @@ import threading
 import types
 import weakref
 from collections import deque
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, Literal
 
 from mpqueue._util import linux
 from mpqueue.logging import tcp
+from mpqueue.logging.record import is_feedback
 
 WRITING_METHODS = ("handle", "emit", "flush")
 
@@ -38,7 +42,7 @@ _FLUSHING_EMITS = (
     logging.handlers.BaseRotatingHandler.emit,
     logging.handlers.WatchedFileHandler.emit,
 )
-_BLOCKED = RuntimeError("the handler must write earlier records first")
+_IDENTITY = ("name", "baseFilename", "address", "host", "url")
 _SHIFTING_ROLLOVER = logging.handlers.RotatingFileHandler.doRollover
 _CHEAP_FLUSHES = (
     None,
@@ -59,53 +63,183 @@ class AsynchronousMethod(TypeError):
         )
 
 
-class Attempt:
-    """One attempt to write a record. Handlers are identified by their id()."""
+class Delivery:
+    """A record and its unacked item. The listener's own reports have no item."""
 
-    __slots__ = (
-        "adopted",
-        "batch",
-        "blocked",
-        "buffered",
-        "buffering",
-        "errors",
-        "failed",
-        "filtered",
-        "format_errors",
-        "nested",
-        "record",
-        "skipped",
-        "sources",
-        "succeeded",
-    )
+    def __init__(self, item: Any, record: Any) -> None:
+        self.item, self.record = item, record
+        self.pending = 0  # The number of unfinished writes.
+        self.error: BaseException | None = None  # Why a handler can never write the record.
 
-    def __init__(self, skipped: frozenset[int] = frozenset(), batch: bool = False) -> None:
-        self.skipped = skipped  # The handlers that wrote the record in an earlier attempt.
-        self.batch = batch  # Whether flush() will be called for this attempt.
-        # The handlers that accepted the record but are not flushed yet, each with the record.
-        self.buffered: dict[int, tuple[Any, logging.LogRecord]] = {}
-        self.record: Any = None
-        self.adopted: list[int] = []  # The handlers that were created during this attempt.
-        self.errors: list[BaseException] = []
-        self.format_errors: tuple[BaseException, ...] = ()  # The errors that formatters raised.
-        self.succeeded: tuple[int, ...] = ()  # The handlers that wrote and flushed the record now.
-        self.failed: tuple[int, ...] = ()
-        self.sources: tuple[int, ...] = ()  # The failed handlers that called no failed handler.
-        self.blocked: Container[int] = ()  # The handlers that fail without being called.
-        self.filtered = False  # Whether the filter of a handler dropped the record.
-        self.nested = False  # Whether a handler is running.
-        self.buffering = False  # Whether that handler may pass on earlier records of the batch.
 
-    @property
-    def written(self) -> frozenset[int]:
-        """The handlers that have written and flushed the record, now or earlier."""
-        return self.skipped | (set(self.succeeded) - set(self.failed))
+class Write:
+    """One call of a handler's `handle()`, which is repeated until it succeeds or is given up."""
 
-    def check(self, owner: object, name: str, result: object) -> None:
-        """If a method's `result` is a coroutine, close it and record that as an error."""
-        if inspect.iscoroutine(result):
-            result.close()
-            self.errors.append(AsynchronousMethod(owner, name))
+    accepted = False  # The handler's filters have accepted the record.
+    filtered = False  # `record` is the result of the filters, so they need not run again.
+    repeated = False  # An earlier attempt failed, or an earlier listener did not finish it.
+    tracked = False  # An output has finished this write or will do so.
+    inline = False  # A failure counts against the calling handler, which then repeats the call.
+    done = False
+
+    def __init__(self, name: str, delivery: Any = None, record: Any = None) -> None:
+        self.name, self.delivery, self.record = name, delivery, record
+        self.calls: list[Write] = []  # The writes that the handler passed on to other handlers.
+        self.earlier: list[Write] = []  # The calls of earlier attempts that have not recurred yet.
+
+    def dump(self) -> list[Any]:
+        """Return the progress of this write and its calls, as a value for `load()`."""
+        calls = [x.dump() for x in self.calls + self.earlier if x.tracked or not self.done]
+        done = self.done and all(each[2] for each in calls)
+        return [self.name, self.accepted, done, calls]
+
+    @classmethod
+    def load(cls, saved: list[Any], repeat: bool = False) -> Write:
+        """Return a write that has the saved progress. If `repeat` is true, nothing is done yet."""
+        name, accepted, done, calls = saved
+        write = cls(name)
+        write.accepted = accepted
+        write.done = write.tracked = done and not repeat
+        for call in calls:
+            # Handlers with the same name may have changed places since the progress was saved.
+            unsure = any(x is not call and x[0] == call[0] and not x[2] for x in calls)
+            write.earlier.append(cls.load(call, repeat or unsure))
+        return write
+
+
+class Output:
+    """A handler and the writes that it has not finished."""
+
+    def __init__(
+        self, watch: Watch, handler: Any, handle: Callable[[Any], Any], policy: _Flush
+    ) -> None:
+        self.watch, self.handler, self.policy = watch, handler, policy
+        known = (getattr(handler, name, None) for name in _IDENTITY)
+        identity = type(handler).__name__, [each for each in known if isinstance(each, str | tuple)]
+        self.name = hashlib.sha256(ascii(identity).encode()).hexdigest()[:12]  # Survives a restart.
+        self.unflushed: list[Write] = []
+        self.backlog = deque[Write]()
+        self.errors: list[BaseException] = []  # The errors of the latest call of the handler.
+        self.running = False
+        self.unrelated = False  # Whether the handler is logging a record for its own purposes.
+        self.failures, self.retry_at = 0, 0.0  # These refer to the first write in the backlog.
+        self._buffered: list[object] = []  # What the unflushed writes added to `handler.buffer`.
+        self._filters_first = getattr(handle, "__func__", None) is logging.Handler.handle
+        shifts = getattr(type(handler), "doRollover", None) is _SHIFTING_ROLLOVER
+        self._handle = _resuming_rollover(self, handle) if shifts else handle
+        self._may_have_fragment = isinstance(handler, logging.StreamHandler)
+
+    def add(self, write: Write) -> None:
+        """Attempt a new write, or append it to the backlog if there is one."""
+        write.tracked = True
+        write.delivery.pending += 1
+        if not self.backlog:
+            self.attempt(write)
+        # Run the filters now, because their result may depend on the time.
+        elif self._filters_first and self._run(self._filter, write) and not write.accepted:
+            self.finish(write)
+        else:
+            write.record = copy.copy(write.record)  # Later handlers may modify the record.
+            self.backlog.append(write)
+
+    def attempt(self, write: Write, alone: bool = False) -> bool:
+        """Pass a record to the handler, and flush it unless it is part of a batch.
+
+        After a failure, move the unflushed writes to the front of the backlog and return False.
+        """
+        self.unflushed.append(write)
+        if self._run(self._write, write):
+            if self._filters_first and not write.accepted:
+                self.finish(self.unflushed.pop())
+                return True
+            return (self.policy == "batch" and not alone) or self.flush()
+        # The handler may have discarded its buffer. A QueueHandler has none to discard.
+        if isinstance(self.handler, logging.handlers.QueueHandler) and self.unflushed[:-1]:
+            self._fail([self.unflushed.pop()])
+            self.flush()
+        return self._fail(self.unflushed)
+
+    def flush(self) -> bool:
+        """Flush the handler and finish its unflushed writes. Handle a failure like `attempt()`."""
+        writes = self.unflushed
+        if writes and self.policy != "never":
+            # What the flush logs counts as a loop only if the whole batch is feedback.
+            cause = min(writes, key=lambda write: is_feedback(write.delivery.record))
+            if not self._run(self._flush, cause):
+                return self._fail(writes)
+        for write in writes:
+            self.finish(write)
+        self.unflushed, self._buffered = [], []
+        return True
+
+    def finish(self, write: Write, error: BaseException | None = None) -> None:
+        """Count a write as done, or as given up because of `error`."""
+        if write.tracked:
+            write.done, delivery = error is None, write.delivery
+            if error is not None:
+                delivery.error = error
+            delivery.pending -= 1
+            if not delivery.pending:
+                self.watch.finished.append(delivery)
+
+    def _fail(self, writes: list[Write]) -> bool:
+        if self._buffered:  # These would be repeated, and an unwritable one would fail every flush.
+            ours = set(map(id, self._buffered))
+            with getattr(self.handler, "lock", None) or contextlib.nullcontext():
+                self.handler.buffer[:] = [x for x in self.handler.buffer if id(x) not in ours]
+            self._buffered = []
+        self._may_have_fragment = isinstance(self.handler, logging.StreamHandler)
+        while writes:
+            write = writes.pop()
+            write.record, write.repeated = copy.copy(write.record), True
+            write.earlier, write.calls = write.calls + write.earlier, []
+            self.backlog.appendleft(write)
+        return False
+
+    def _run(self, step: Callable[[Any], None], write: Write) -> bool:
+        """Call `step` with the record, collect its errors, and return whether it had none."""
+        watch, outer = self.watch, self.watch.output
+        watch.output, self.write, self.errors, self.running = self, write, [], True
+        try:
+            if outer is None:
+                watch.refresh()
+            step(write.record)
+        except Exception as error:
+            self.errors.append(error)
+            with contextlib.suppress(Exception):  # The method may be missing or raise the error.
+                self.handler.handleError(write.record)
+        finally:
+            watch.output, self.running = outer, False
+            while outer is None and watch.adopted:
+                with _lock:
+                    _unwrap(watch.adopted.pop())
+        return not self.errors
+
+    def _filter(self, record: Any) -> None:
+        self.write.accepted = bool(self.handler.filter(record))
+
+    def _write(self, record: Any) -> None:
+        handler = self.handler
+        if isinstance(handler, logging.FileHandler) and _is_deleted(handler):
+            _reopen(handler)
+        if self._may_have_fragment:
+            _start_line(handler)
+            self._may_have_fragment = False
+        buffer = getattr(handler, "buffer", None)
+        size = len(buffer) if type(buffer) is list else None
+        try:
+            result = self._handle(record)
+        finally:
+            if size is not None:
+                self._buffered += handler.buffer[size:]
+        if self._filters_first:
+            self.write.accepted = bool(result)
+        if result and _check(handler, "handle", result) and _discards(handler):
+            raise ConnectionError(f"{handler!r} is closed or has no destination")
+
+    def _flush(self, record: Any) -> None:
+        if hasattr(self.handler, "flush"):
+            _check(self.handler, "flush", self.handler.flush())
 
 
 class _Wrapped:
@@ -113,7 +247,7 @@ class _Wrapped:
 
     def __init__(self, handler: logging.Handler) -> None:
         self.watchers = 0
-        wrappers: dict[str, Any] = {"handleError": _handle_error}
+        wrappers: dict[str, Any] = {"handleError": _handle_error, "filter": _filter_once}
         for name, standard in (("emit", _FLUSHING_EMITS), ("flush", _CHEAP_FLUSHES)):
             if getattr(getattr(handler, name), "__func__", ...) not in standard:
                 wrappers[name] = _call
@@ -127,7 +261,7 @@ class _Wrapped:
             name: functools.partial(wrapper, handler, name, getattr(handler, name))
             for name, wrapper in wrappers.items()
         }
-        self._wrappers["handle"] = _watched_handle(handler)
+        self._wrappers["handle"] = watched_handle(handler)
         # Avoid vars(handler), which would slow down every later method call on the handler.
         self._handler = handler
         self._previous: dict[str, Any] = {}  # The instance attributes that wrappers replace.
@@ -147,14 +281,12 @@ class _Wrapped:
                     object.__setattr__(self._handler, name, self._previous[name])
 
 
-_attempts: dict[int, Attempt] = {}  # The current attempt of each listener, by thread ID.
+listeners: dict[int, Watch] = {}  # The running listeners, by thread ID.
 _wrapped: dict[int, _Wrapped] = {}
-# The UUID of each listener's queue and its current batch, by thread ID.
-listeners: dict[int, tuple[str, list[tuple[Any, Attempt]]]] = {}
 # Use logging's own lock. A separate lock could deadlock, because logging holds its lock while it
 # creates handlers.
 _lock = logging._lock  # type: ignore[attr-defined]
-os.register_at_fork(after_in_child=_attempts.clear)
+os.register_at_fork(after_in_child=listeners.clear)
 
 
 def _wrap(handler: logging.Handler) -> None:
@@ -176,17 +308,10 @@ def _adopt(register: Callable[[logging.Handler], None], handler: logging.Handler
     """
     with _lock:
         register(handler)
-        for attempt in _attempts.copy().values():
-            attempt.adopted.append(id(handler))
-            _wrap(handler)
-
-
-def _end(thread: int, attempt: Attempt) -> None:
-    _attempts.pop(thread, None)
-    if attempt.adopted:
-        with _lock:
-            for key in attempt.adopted:
-                _unwrap(key)
+        for watch in listeners.copy().values():
+            if watch.output:
+                _wrap(handler)
+                watch.adopted.append(id(handler))
 
 
 @functools.cache
@@ -196,41 +321,29 @@ def _watch_new_handlers() -> None:
 
 
 class Watch:
-    """Detects the failures of logging handlers for one listener, by wrapping their methods."""
+    """The outputs of one listener, which consumes the queue `uuid`."""
 
-    def __init__(self) -> None:
+    def __init__(self, listener: Any, uuid: str) -> None:
         _watch_new_handlers()
+        self._listener, self.uuid = listener, uuid
+        # The listener is an output too, because its handle() and prepare() can fail.
+        self.root = Output(self, listener, listener.handle, "never")
+        self.outputs: dict[int, Output] = {}  # The other outputs, by the id() of the handler.
+        self.output: Output | None = None  # The output whose handler is running.
+        self.finished: list[Delivery] = []
+        self.adopted: list[int] = []  # The handlers that were created during the current write.
         self._watched: set[int] = set()
         self._newest: list[weakref.ref[logging.Handler]] | None = None
         self._handlers: object = None
 
-    def run(self, listener: Any, record: logging.LogRecord, attempt: Attempt) -> None:
-        """Call `listener.handle(record)`, and store the outcome in `attempt`.
-
-        Errors are stored instead of raised, except for AsynchronousMethod.
-        """
-        attempt.record = record
-        thread = threading.get_ident()
-        _attempts[thread] = attempt
-        try:
-            newest = logging._handlerList[-1:]  # type: ignore[attr-defined]
-            if newest != self._newest or listener.handlers is not self._handlers:
-                self._refresh(listener.handlers)
-            if (result := listener.handle(record)) is not None:
-                attempt.check(listener, "handle", result)
-        except Exception as error:  # Raised by prepare() or by an overridden handle().
-            attempt.errors.append(error)
-        finally:
-            _end(thread, attempt)
-        if attempt.errors:
-            _refuse_asynchronous(attempt)
-            for key in attempt.failed:
-                attempt.buffered.pop(key, None)
-
-    def _refresh(self, handlers: Iterable[object]) -> None:
+    def refresh(self) -> None:
         """Wrap the methods of all current handlers of the process, and unwrap removed ones."""
         registered = logging._handlerList  # type: ignore[attr-defined]
-        self._newest, self._handlers = registered[-1:], handlers
+        if registered[-1:] == self._newest and self._listener.handlers is self._handlers:
+            return
+        self._newest, self._handlers = registered[-1:], self._listener.handlers
+        self.outputs = {key: x for key, x in self.outputs.items() if x.backlog or x.unflushed}
+        handlers = [*self._listener.handlers, *(each.handler for each in self.outputs.values())]
         # dictConfig() empties the registry, but leaves the handlers of other loggers attached.
         loggers = [logging.root, *logging.root.manager.loggerDict.copy().values()]
         attached = [each for logger in loggers for each in getattr(logger, "handlers", ())]
@@ -265,59 +378,6 @@ def with_targets(handlers: Iterable[object]) -> list[logging.Handler]:
     return list(found.values())
 
 
-def write(receiver: Any, record: logging.LogRecord) -> None:
-    """Pass a record to an object that has a `handle()` method but is not a `logging.Handler`."""
-    _watched_handle(receiver)(record)
-
-
-def replace_record(record: logging.LogRecord) -> None:
-    """Make `record` the record that this thread's current attempt is writing.
-
-    The call does nothing outside an attempt, or inside a handler.
-    """
-    if (attempt := _current()) and not attempt.nested and record is not None:
-        attempt.record = record
-
-
-def flush(attempts: list[Attempt]) -> set[int]:
-    """Flush the handlers that buffered the records of a batch.
-
-    Return the id() of each handler that is known to have written its records. The caller must end
-    the batch at its first error, so that only the last attempt can have errors.
-    """
-    handlers = {key: value for attempt in attempts for key, value in attempt.buffered.items()}
-    flushed, thread = set(), threading.get_ident()
-    for key, (handler, record) in handlers.items():
-        attempt = _attempts[thread] = Attempt()
-        attempt.buffering = True
-        try:
-            attempt.check(handler, "flush", handler.flush())
-        except Exception as error:
-            _report(attempt, handler, record, error)
-        finally:
-            _end(thread, attempt)
-        _refuse_asynchronous(attempt)
-        # Do not count a handler as flushed if it failed on the last record, because it may have
-        # discarded its whole buffer then. A QueueHandler has no buffer to discard.
-        unbuffered = isinstance(handler, logging.handlers.QueueHandler)
-        if not attempt.errors and (unbuffered or key not in attempts[-1].failed):
-            flushed.add(key)
-    return flushed
-
-
-def _refuse_asynchronous(attempt: Attempt) -> None:
-    for error in attempt.errors:
-        if isinstance(error, AsynchronousMethod):
-            raise error  # Stop the listener, because every record would be dead-lettered.
-
-
-def _report(attempt: Attempt, handler: Any, record: logging.LogRecord, error: Exception) -> None:
-    if isinstance(handler, logging.Handler):
-        handler.handleError(record)
-    else:
-        attempt.errors.append(error)
-
-
 def _flush_policy(handler: object) -> _Flush:
     """Return whether to flush a handler "never", after each "record" or after each "batch".
 
@@ -335,118 +395,101 @@ def _flush_policy(handler: object) -> _Flush:
 # ---- Wrappers
 
 
-def _watched_handle(handler: Any) -> Callable[[Any], Any]:
-    """Return a wrapper for `handler.handle` that also flushes if needed and notes the outcome.
-
-    The outcome is stored in the Attempt of the listener that runs in this thread. A handler that
-    wrote the record in an earlier attempt is skipped. In any other thread, only the original method
-    is called.
-    """
+def watched_handle(handler: Any) -> Callable[[Any], Any]:
+    """Return a wrapper for `handler.handle` that turns a listener's call into a `Write`."""
     policy, method, key = _flush_policy(handler), handler.handle, id(handler)
-    is_file = isinstance(handler, logging.FileHandler)
-    shifts = getattr(type(handler), "doRollover", None) is _SHIFTING_ROLLOVER
-    write = _resuming_rollover(handler, method) if shifts else method
-    may_have_fragment = is_stream = isinstance(handler, logging.StreamHandler)
-    # The time and message of the latest records that failed, which include test messages.
-    failures = deque[object](maxlen=8)
 
     def handle(record: Any) -> Any:
-        nonlocal may_have_fragment
-        attempt = _attempts.get(threading.get_ident())
-        if attempt is None:
+        if (caller := current()) is None:
             return method(record)
-        # Determine whether this is the record from the queue, or a copy of it, by comparing
-        # creation times. A retry skips the handlers that have already written that record, but they
-        # must still receive any new record that another handler logs.
-        is_current = attempt.record and getattr(record, "created", None) == attempt.record.created
-        # Detect a record that a handler logs for its own purposes, such as a debug message. Its
-        # failure must not count against the queued record. A record is not of that kind if it is
-        # the queued record, quotes the queued message, or comes from a handler that is writing out
-        # its buffer.
-        if attempt.nested and not (
-            is_current or attempt.buffering or _quotes(record, attempt.record)
-        ):
-            if policy == "batch" and attempt.batch:  # This call may write earlier queued records.
-                return method(record)
-            return _handle_unrelated(attempt, method, record)
-        if is_current and key in attempt.skipped:
+        watch, parent, created = caller.watch, caller.write, getattr(record, "created", None)
+        output = watch.outputs.get(key)
+        same = created == getattr(parent.record, "created", None)  # It may be a copy.
+        related = same or caller is watch.root or _quotes(record, parent.record)
+        if output and output.running:  # The handler has called itself.
+            return _handle_unrelated(caller, method, record, related or policy == "batch")
+        if caller.unrelated or not (related or caller.policy == "batch"):
+            if output:
+                output.flush()  # A failure could otherwise discard queued records unnoticed.
+            return _handle_unrelated(caller, method, record, False)
+        # A write cannot wait in a backlog if the record may summarize several buffered records, or
+        # if the handler is new and therefore possibly temporary.
+        inline = parent.inline or not related or len(caller.unflushed) > 1 or key in watch.adopted
+        if inline:
+            if output:
+                output.flush()
+            output = Output(watch, handler, method, policy)
+            sources = (x for x in caller.unflushed if getattr(x.record, "created", 0) == created)
+            parent = next(sources, parent)
+            same = created == getattr(parent.record, "created", None)
+        elif not parent.tracked:  # A test message is only for the handler that failed.
             return True
-        if key in attempt.blocked:
-            attempt.errors.append(_BLOCKED)
-            attempt.failed += (key,)
-            return True
-        # Decide whether the flush can wait until the end of the batch. It cannot if another handler
-        # called this one. If the late flush failed, the retry would skip the calling handler, which
-        # had succeeded, and so the record would never reach this handler again.
-        defer = (
-            policy == "batch" and attempt.batch and not (attempt.nested or key in attempt.adopted)
-        )
-        before, emitted, outer = len(attempt.errors), None, (attempt.nested, attempt.buffering)
-        failed_before = attempt.failed
-        message = getattr(record, "msg", None)
-        identity = (record.created, message) if is_current and isinstance(message, str) else None
-        attempt.nested = True
-        attempt.buffering |= defer
-        try:
-            if is_file and _is_deleted(handler):
-                _reopen(handler)
-            if may_have_fragment:
-                _start_line(handler)
-                may_have_fragment = False
-            if (emitted := write(record)) is not True:
-                attempt.filtered |= emitted is False
-                attempt.check(handler, "handle", emitted)
-                # A filter that suppresses repeated messages would make a retry seem successful.
-                if emitted is False and identity and identity in failures:
-                    raise RuntimeError(
-                        f"{handler!r} failed to write the record, and its filter rejected the "
-                        "retry; move the filter to the QueueHandler and redrive the dead letters"
-                    )
-            if policy != "never" and not defer and hasattr(handler, "flush"):
-                attempt.check(handler, "flush", handler.flush())
-            may_discard = emitted and not (is_file and handler.stream)
-            if may_discard and len(attempt.errors) == before and _has_discarded(handler, record):
-                raise ConnectionError(f"{handler!r} is closed or has no destination")
-        except Exception as error:
-            _report(attempt, handler, record, error)
-        finally:
-            attempt.nested, attempt.buffering = outer
-        if len(attempt.errors) > before:
-            if attempt.failed == failed_before:
-                attempt.sources += (key,)
-            attempt.failed += (key,)
-            may_have_fragment = is_stream
-            failures.append(identity)
-        elif defer:
-            attempt.buffered[key] = handler, record
-        # Do not record a handler that was created during this attempt. It may be temporary, and
-        # another handler could then reuse its id().
-        elif is_current and key not in attempt.adopted:
-            attempt.succeeded += (key,)
-        return emitted
+        elif output is None:
+            output = watch.outputs[key] = Output(watch, handler, method, policy)
+        write = Write(output.name if same else f"{output.name}+", parent.delivery, record)
+        for earlier in parent.earlier:
+            if earlier.name == write.name:
+                parent.earlier.remove(earlier)
+                if earlier.tracked and same and not inline:
+                    parent.calls.append(earlier)
+                    return True
+                write.accepted = write.repeated = earlier.accepted
+                write.earlier = earlier.earlier[:]
+                break
+        parent.calls.append(write)
+        if inline:
+            write.inline = True
+            output.attempt(write, alone=True)
+            caller.errors += output.errors
+        else:
+            output.add(write)
+        return write.accepted or not write.done
 
     return handle
 
 
-def _resuming_rollover(handler: Any, handle: Callable[[Any], Any]) -> Callable[[Any], Any]:
+def _filter_once(handler: Any, name: str, method: Callable[[Any], Any], record: Any) -> Any:
+    """Apply a handler's filters, but never reject a record that they have accepted before."""
+    if (output := current()) is None or output.handler is not handler or output.unrelated:
+        return method(record)
+    write = output.write
+    if write.filtered and record is write.record:
+        return True
+    if not (write.repeated and write.accepted):
+        result = method(record)
+    elif getattr(method, "__func__", None) is not logging.Filterer.filter:
+        result = method(record) or True
+    else:  # The record was rebuilt, so every filter must modify it again, for example to redact it.
+        result, single = record, logging.Filterer()
+        for single.filters in ([each] for each in handler.filters):
+            changed: object = single.filter(result)
+            result = changed if isinstance(changed, logging.LogRecord) else result
+    if result:
+        write.accepted, write.filtered = True, record is write.record
+        if write.filtered and isinstance(result, logging.LogRecord):
+            write.record = result
+    return result
+
+
+def _resuming_rollover(output: Output, handle: Callable[[Any], Any]) -> Callable[[Any], Any]:
     """Return a function like `handle` that retries only the last step of a failed rollover.
 
     A RotatingFileHandler renumbers its backups and then renames the current file. Repeating the
     whole rollover would delete the oldest backup on each retry.
     """
-    shifted = False
+    handler, shifted = output.handler, False
 
     def write(record: Any) -> Any:
         nonlocal shifted
-        path, errors = handler.baseFilename, _attempts[threading.get_ident()].errors
+        path, errors = handler.baseFilename, output.errors
         backup = handler.rotation_filename(f"{path}.1")
         with handler.lock:
             if shifted and handler.stream is None and _inode_if_filled(path):
                 Path(backup).unlink(missing_ok=True)
                 handler.rotate(path, backup)
-            shifted, before, count = False, _inode_if_filled(backup), len(errors)
+            shifted, before = False, _inode_if_filled(backup)
             emitted = handle(record)
-            if len(errors) > count and handler.stream is None and _inode_if_filled(path):
+            if errors and handler.stream is None and _inode_if_filled(path):
                 shifted = _inode_if_filled(backup) != before
         return emitted
 
@@ -469,58 +512,49 @@ def _quotes(record: logging.LogRecord, queued: logging.LogRecord) -> bool:
         return False
 
 
-def _handle_unrelated(attempt: Attempt, method: Callable[..., Any], record: Any) -> Any:
-    """Write a record that a handler itself logged while it was writing a queued record.
-
-    Errors that reach `handleError` meanwhile do not count as failures of the queued record.
-    """
-    before = len(attempt.errors)
+def _handle_unrelated(caller: Output, method: Callable[..., Any], record: Any, counts: bool) -> Any:
+    """Write a record that a handler itself logged. A failure is ignored unless it `counts`."""
+    before, outer, caller.unrelated = len(caller.errors), caller.unrelated, True
     try:
         return method(record)
     finally:
-        del attempt.errors[before:]
+        caller.unrelated = outer
+        if not counts:
+            del caller.errors[before:]
 
 
-def is_retried(record: logging.LogRecord) -> bool:
-    """Return whether a listener in this thread will send `record` again if the handler fails."""
-    if (attempt := _current()) is None:
-        return False
-    queued = attempt.record
-    return attempt.buffering or record.created == queued.created or _quotes(record, queued)
+def is_retried() -> bool:
+    """Return whether a listener will repeat the current call of a handler if it fails."""
+    return (output := current()) is not None and not output.unrelated
 
 
-def causes(uuid: str) -> list[logging.LogRecord]:
-    """Return the queued records that could have caused a log call in this thread.
-
-    These are the records that the thread is now writing or flushing as the listener of the queue
-    `uuid`. In any other thread, the list is empty.
-    """
-    listened, batch = listeners.get(threading.get_ident(), ("", []))
-    if listened != uuid or (attempt := _current()) is None:
-        return []
-    return [attempt.record] if attempt.record else [each.record for _, each in batch if each.record]
+def cause(uuid: str) -> logging.LogRecord | None:
+    """Return the record that this thread is writing as the listener of the queue `uuid`."""
+    output = current()
+    return output.write.delivery.record if output and output.watch.uuid == uuid else None
 
 
 def _call(handler: Any, name: str, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    result = method(*args, **kwargs)
-    if result is not None and (attempt := _current()):
-        attempt.check(handler, name, result)
+    return _check(handler, name, method(*args, **kwargs))
+
+
+def _check(handler: Any, name: str, result: Any) -> Any:
+    """Return the result of a method. If it is a coroutine, close it and record an error."""
+    if isinstance(result, types.CoroutineType) and (output := current()):
+        result.close()
+        output.errors.append(AsynchronousMethod(handler, name))
     return result
 
 
 def _handle_error(handler: Any, name: str, method: Callable[..., Any], record: Any) -> None:
-    if attempt := _current():
-        attempt.errors.append(error := sys.exc_info()[1] or RuntimeError("a handler failed"))
-        try:
-            handler.format(record)
-        except Exception as repeated:
-            if type(repeated) is type(error):
-                attempt.format_errors += (error,)
+    if output := current():
+        output.errors.append(sys.exc_info()[1] or RuntimeError("a handler failed"))
     method(record)
 
 
-def _current() -> Attempt | None:
-    return _attempts.get(threading.get_ident())
+def current() -> Output | None:
+    """Return the output whose handler a listener is calling in this thread."""
+    return watch.output if (watch := listeners.get(threading.get_ident())) else None
 
 
 def _checked_connection(
@@ -539,7 +573,7 @@ def _checked_connection(
             if self.status >= 300 and self.status != 303:
                 raise ConnectionError(f"the server answered {self.status} {self.reason}")
 
-    if _current():
+    if current():
         connection.response_class = Response
     return connection
 
@@ -547,13 +581,13 @@ def _checked_connection(
 def _checked_send(handler: Any, name: str, send: Callable[[bytes], None], data: bytes) -> None:
     """Raise if a SocketHandler has dropped `data` during a listener's write."""
     send(data)
-    if not handler.sock and _current():
+    if not handler.sock and current():
         raise ConnectionError(f"{handler!r} is not connected to {handler.address}")
 
 
 def _checked_emit(handler: Any, name: str, emit: Callable[..., Any], record: Any) -> Any:
     """Check a handler's TCP connection before and after a listener's write."""
-    if not _current():
+    if not current():
         return emit(record)
     try:
         tcp.reconnect_if_closed(handler)
@@ -627,7 +661,7 @@ def _reopen(handler: Any) -> None:
         handler.release()
 
 
-def _has_discarded(handler: Any, record: logging.LogRecord) -> bool:
+def _discards(handler: Any) -> bool:
     """Return whether a standard handler is in a state where it drops records without an error.
 
     `logging.shutdown()` and `dictConfig()` close all handlers, even if a listener still uses them.
@@ -635,8 +669,5 @@ def _has_discarded(handler: Any, record: logging.LogRecord) -> bool:
     # A closed FileHandler drops records only in mode "w". In other modes it reopens the file.
     if isinstance(handler, logging.FileHandler):
         return handler.stream is None and handler.mode == "w" and getattr(handler, "_closed", False)
-    kind: Any = type(handler)
-    if getattr(kind, "flush", None) is logging.handlers.MemoryHandler.flush:
-        target = handler.target
-        return target is None or (_has_discarded(target, record) and bool(target.filter(record)))
-    return False
+    is_memory = getattr(type(handler), "flush", None) is logging.handlers.MemoryHandler.flush
+    return is_memory and handler.target is None

@@ -43,6 +43,7 @@ enum mpq_name_kind mpq_name_kind(const char *name)
         {"forward", MPQ_NAME_FORWARD},
         {"progress", MPQ_NAME_FORWARD},
         {"logd", MPQ_NAME_FORWARD},
+        {"listener", MPQ_NAME_FORWARD},
         {"making-%%%%%%%%%%%%%%%%", MPQ_NAME_NEW_META},
         {"preparing-*-*", MPQ_NAME_NEW_SEGMENT},
         {"control-new", MPQ_NAME_NEW_DATA},

@@ -13,14 +13,14 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
-from logging.handlers import SocketHandler, SysLogHandler
+from logging.handlers import MemoryHandler, SocketHandler, SysLogHandler
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from conftest import OpenQueue
-from mpqueue import Queue
+from mpqueue import Queue, destroy
 from mpqueue.logging import QueueListener, encode
 from mpqueue.logging import listener as module
 
@@ -138,22 +138,20 @@ def test_a_retried_record_starts_a_line(open_queue: OpenQueue, tmp_path: Path) -
     assert (tmp_path / "log").read_text() == "pay\npayload\n"
 
 
-@pytest.mark.parametrize("cause", ["encoding", "format", "attribute", "destination"])
+@pytest.mark.parametrize("cause", ["encoding", "format", "attribute"])
 def test_there_is_no_backoff_for_an_error_that_the_record_causes(
     open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cause: str
 ) -> None:
     q, pauses = open_queue(), []
-    monkeypatch.setattr(module.Backoff, "next", lambda self: pauses.append(self) or 0)
+    monkeypatch.setattr(module, "_pause", lambda failures: pauses.append(failures) or 0)
     with (tmp_path / "log").open("w", encoding="ascii") as stream:
         handler = logging.StreamHandler(stream)
         if cause == "format":
             handler.setFormatter(logging.Formatter("%(absent)s"))
         elif cause == "attribute":
             handler.addFilter(lambda record: record.absent)
-        elif cause == "destination":
-            stream.close()
         deliver(q, handler, "\xe9")
-    assert (len(q.dead), len(pauses)) == (1, 4 if cause == "destination" else 0)
+    assert (len(q.dead), len(pauses)) == (1, 0)
 
 
 class Destination(logging.Handler):
@@ -193,16 +191,57 @@ def test_an_outage_of_one_handler_does_not_block_the_others(
     assert (failed.messages, working.messages) == (messages, messages * (1 + restart))
 
 
-def test_a_record_is_kept_if_a_filter_rejects_its_retry(
+def run(q: Queue, messages: str, *handlers: logging.Handler) -> None:
+    for message in messages:
+        q.put(encode(logging.makeLogRecord({"name": "a", "levelno": 40, "msg": message})))
+    with QueueListener(q, *handlers):
+        pass
+
+
+def test_filters_modify_but_cannot_reject_a_record_after_a_restart(open_queue: OpenQueue) -> None:
+    q, handler, verdicts = open_queue(), Destination(down=True), iter([True])
+    handler.addFilter(lambda record: next(verdicts, False))
+    handler.addFilter(lambda record: setattr(record, "msg", record.msg + "0") or True)
+    run(q, "1", handler)
+    handler.down = False
+    run(q, "", handler)
+    assert (handler.messages, len(q)) == (["10"], 0)
+
+
+@pytest.mark.parametrize("corrupt", [False, True])
+def test_unreliable_progress_loses_nothing(open_queue: OpenQueue, corrupt: bool) -> None:
+    q, failed = open_queue(), Destination(down=True)
+    handlers = [MemoryHandler(9, target=each) for each in (failed, Destination())]
+    run(q, "1", *handlers)
+    failed.down, progress = False, Path(q.path, "listener")
+    if corrupt:
+        progress.write_bytes(progress.read_bytes()[:-1])
+    run(q, "", *reversed(handlers))
+    assert (failed.messages, len(q), progress.exists()) == (["1"], 0, False)
+
+
+def test_destroy_removes_the_progress(spool: Path) -> None:
+    with Queue(spool) as q:
+        run(q, "1", Destination(down=True))
+    destroy(spool)
+    assert not spool.exists()
+
+
+def test_a_full_backlog_pauses_reading(
     open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def first_time(record: logging.LogRecord) -> bool:
-        seen.append(record.msg)
-        return seen.count(record.msg) == 1
+    monkeypatch.setattr(module, "BACKLOG_RECORDS", 2)
+    q, failed, working = open_queue(), Destination(down=True), Destination()
+    working.name = "working"
+    run(q, "12345", failed, working)
+    assert working.messages == ["1", "2"]
+    failed.down = False
+    run(q, "", failed, working)
+    assert failed.messages == working.messages == list("12345")
 
-    monkeypatch.setattr(module, "PAUSE_S", 0.001)
-    seen: list[str] = []
-    q, handler = open_queue(), Destination(down=True)
-    handler.addFilter(first_time)
-    deliver(q, handler)
-    assert len(q.dead) == 1
+
+def test_a_handler_that_rejects_the_test_message_continues(open_queue: OpenQueue) -> None:
+    q, handler, numbers = open_queue(), logging.Handler(), []
+    handler.emit = lambda record: numbers.append(int(record.msg))
+    run(q, "1x23", handler)
+    assert (numbers, len(q), len(q.dead)) == ([1, 2, 3], 0, 1)
