@@ -75,17 +75,18 @@ class Delivery:
 class Write:
     """One call of a handler's `handle()`, which is repeated until it succeeds or is given up."""
 
-    accepted = False  # The handler's filters have accepted the record.
-    filtered = False  # `record` is the result of the filters, so they need not run again.
-    repeated = False  # An earlier attempt failed, or an earlier listener did not finish it.
-    tracked = False  # An output has finished this write or will do so.
-    inline = False  # A failure counts against the calling handler, which then repeats the call.
-    done = False
-
     def __init__(self, name: str, delivery: Any = None, record: Any = None) -> None:
         self.name, self.delivery, self.record = name, delivery, record
         self.calls: list[Write] = []  # The writes that the handler passed on to other handlers.
         self.earlier: list[Write] = []  # The calls of earlier attempts that have not recurred yet.
+        self.accepted = False  # The handler's filters have accepted the record.
+        self.filtered = False  # `record` is the result of the filters, which need not run again.
+        self.repeated = (
+            False  # An earlier attempt failed, or an earlier listener did not finish it.
+        )
+        self.tracked = False  # An output has finished this write or will do so.
+        self.inline = False  # A failure counts against the calling handler, which repeats it.
+        self.done = False
 
     def dump(self) -> list[Any]:
         """Return the progress of this write and its calls, as a value for `load()`."""
@@ -125,6 +126,7 @@ class Output:
         self.failures, self.retry_at = 0, 0.0  # These refer to the first write in the backlog.
         self._buffered: list[object] = []  # What the unflushed writes added to `handler.buffer`.
         self._filters_first = getattr(handle, "__func__", None) is logging.Handler.handle
+        self._is_file = isinstance(handler, logging.FileHandler)
         shifts = getattr(type(handler), "doRollover", None) is _SHIFTING_ROLLOVER
         self._handle = _resuming_rollover(self, handle) if shifts else handle
         self._may_have_fragment = isinstance(handler, logging.StreamHandler)
@@ -149,7 +151,7 @@ class Output:
         """
         self.unflushed.append(write)
         if self._run(self._write, write):
-            if self._filters_first and not write.accepted:
+            if self.policy == "never" or (self._filters_first and not write.accepted):
                 self.finish(self.unflushed.pop())
                 return True
             return (self.policy == "batch" and not alone) or self.flush()
@@ -162,7 +164,7 @@ class Output:
     def flush(self) -> bool:
         """Flush the handler and finish its unflushed writes. Handle a failure like `attempt()`."""
         writes = self.unflushed
-        if writes and self.policy != "never":
+        if writes:
             # What the flush logs counts as a loop only if the whole batch is feedback.
             cause = min(writes, key=lambda write: is_feedback(write.delivery.record))
             if not self._run(self._flush, cause):
@@ -220,12 +222,12 @@ class Output:
 
     def _write(self, record: Any) -> None:
         handler = self.handler
-        if isinstance(handler, logging.FileHandler) and _is_deleted(handler):
+        if self._is_file and _is_deleted(handler):
             _reopen(handler)
         if self._may_have_fragment:
             _start_line(handler)
             self._may_have_fragment = False
-        buffer = getattr(handler, "buffer", None)
+        buffer = self.policy != "never" and getattr(handler, "buffer", None)
         size = len(buffer) if type(buffer) is list else None
         try:
             result = self._handle(record)
@@ -234,7 +236,9 @@ class Output:
                 self._buffered += handler.buffer[size:]
         if self._filters_first:
             self.write.accepted = bool(result)
-        if result and _check(handler, "handle", result) and _discards(handler):
+        elif result:
+            _check(handler, "handle", result)
+        if result and not (self._is_file and handler.stream) and _discards(handler):
             raise ConnectionError(f"{handler!r} is closed or has no destination")
 
     def _flush(self, record: Any) -> None:
