@@ -171,7 +171,7 @@ def newest(state: State, copy: bytes, lineage: Container[str]) -> State:
         added = max(0, progress.unreported - state.unreported)
         return state._replace(lost=state.lost + added, unreported=state.unreported + added)
     if (progress.sent, progress.lost) <= (state.sent, state.lost):
-        # A doubt changes neither total, so either file may be the newer one.
+        # Setting `in_doubt` changes neither total, so with equal totals either file may be newer.
         same = (progress.sent, progress.lost) == (state.sent, state.lost)
         return state._replace(in_doubt=1) if same and progress.in_doubt else state
     same_bases = all(

@@ -142,7 +142,7 @@ def at_new_address(base: Base, stored: Position) -> Base:
     """Return a base as it applies at a new address, where its records end at `stored`.
 
     The receipt is kept, because only the sink can tell whether the address leads to the same
-    storage. It stays valid only if the sink has the record that it confirms.
+    storage. The receipt stays valid only if the sink has the last record of the base.
     """
     valid = base.receipt and stored >= base.position
     return base if valid else base._replace(receipt=invalidated(base.receipt))

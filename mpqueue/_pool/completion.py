@@ -109,7 +109,8 @@ def _is_work(value: Any, kind: type) -> bool:
     if issubclass(kind, Iterator | AsyncIterator) and kind.__module__ in _LAZY_MODULES:
         return True
     if issubclass(kind, Popen):
-        with suppress(ChildProcessError):  # The process then has a nonzero status.
+        # If the exit status is lost, poll() stores a nonzero one, so the job fails.
+        with suppress(ChildProcessError):
             return child_status.poll(value) is None
         return False
     if _is_asyncio_process(kind):

@@ -69,7 +69,8 @@ class Deliveries:
         self._stop = stop
         self._output = output
         self._options = consumer.queue.options
-        # The dead-letter reason of each rejected item for which there was no space, by item ID.
+        # The dead-letter reason of each rejected item that could not be moved for lack of space, by
+        # item ID.
         self._rejected: dict[str, str] = {}
         # The number of consecutive failures to dead-letter an item while no other job could run.
         self._idle_rejects = 0
@@ -84,9 +85,9 @@ class Deliveries:
                 # items that have no attempts left and have not been moved yet.
                 self.consumer.next_delay()
         with contextlib.suppress(MpqueueError):
-            # Replace the supervisor's count of dead letters with the queue's. That count includes
-            # the items that the queue dead-lettered on its own, and omits those that could not be
-            # moved.
+            # Replace the supervisor's count of dead letters with the queue's. The queue's count
+            # includes the items that the queue dead-lettered on its own, and omits those that could
+            # not be moved.
             self._summary.dead_lettered = self._moved()
         self.consumer.close()
 

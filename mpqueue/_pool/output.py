@@ -344,8 +344,8 @@ def _write_stream(file: Any, data: Any) -> Any:
 def before_fork() -> tuple[Files, list[Any]]:
     """Flush the supervisor's buffered output files, so that a worker inherits empty buffers.
 
-    Return the files that were flushed successfully, and the argument for `after_fork()`. Errors are
-    ignored.
+    Return the files that were flushed successfully, and the pipes, sockets and stateful files that
+    must be passed to `after_fork()`. Errors are ignored.
     """
     gc.unfreeze()  # The search would miss frozen files. The worker freezes its copies again.
     with contextlib.suppress(OSError):
@@ -423,13 +423,13 @@ def _run_finalizers(needed: object) -> list[str]:
     seen: set[int] = set()
     _inner_first([needed, sys.stderr], seen)
     found = _find_instances(lambda kind: hasattr(kind, "__del__"))
-    # Move buffers and other private objects to the end of the list. Within a reference cycle,
-    # objects that are later in the list are finalized later. A GzipFile is in a cycle with its
-    # buffers, and they must stay open until it has been closed.
+    # The order of `found` has opposite effects in two cases. Within a reference cycle, objects that
+    # are later in the list are finalized later. Move buffers and other private objects to the end,
+    # because a GzipFile is in a cycle with its buffers and must be closed before them.
     found.sort(key=lambda each: type(each).__module__ == "_io" or type(each).__name__[:1] == "_")
-    # Move the application's objects to the end of the list. Among objects that do not refer to each
-    # other, those that are later in the list are finalized earlier. The application's finalizers
-    # must run first, because they may use a file or connection through a global variable.
+    # In contrast, among objects that do not refer to each other, those that are later in the list
+    # are finalized earlier. Move the application's objects to the very end so that they are
+    # finalized first, because they may use a file or connection through a global variable.
     found.sort(key=lambda each: not isinstance(each, _FILE) and _package(each) not in _STANDARD)
     own, ordered, failures = set(map(id, found)), _inner_first(found, seen), []
     for each in reversed(ordered):

@@ -47,7 +47,7 @@ class Shutdown:
                 for number in (*self._wake_on, *not_ignored(*TERMINATING)):
                     stack.callback(signal.signal, number, signal.signal(number, self._handle))
                 # Change the wakeup descriptor only while these handlers are installed. The previous
-                # handlers may raise, which could leave it set to a closed socket.
+                # handlers may raise, which could leave the descriptor set to a closed socket.
                 previous = signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)
                 stack.callback(signal.set_wakeup_fd, previous)
             yield

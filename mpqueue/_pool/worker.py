@@ -89,10 +89,10 @@ class Worker(Child):
         """The monotonic time at which to kill a process that has been told to quit."""
         self.tasks_left = tasks
         self.free_retry = tasks > 1
-        """Whether the next job that leaves a task running is retried without counting an attempt.
+        """Whether the next job that leaves an asyncio task running gets an uncounted retry.
 
-        The task may belong to a client that each process creates on first use. A process that runs
-        only one job has no free retry, because the job could then be retried forever.
+        The task may belong to a network client that each process creates on first use. A process
+        that runs only one job has no free retry, because the job could then be retried forever.
         """
         self.items = []
         """The jobs of the batch that are not settled yet, in order."""

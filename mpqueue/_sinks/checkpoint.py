@@ -43,9 +43,9 @@ class Checkpoint(NamedTuple):
     start_seq: int = 0
     generation: int = 0  # The generation of the inode, or 0 if it is unknown.
     line: int = 0  # A hash of the whole first line, or 0 if it is unknown.
-    first: int = 0  # See `line_audit.Audit` for this field and the next.
-    mtime: int = 0
-    rotated: int = 0  # The time in the last dated name, in microseconds.
+    first: int = 0  # The sequence number of the first entry that the data file must hold.
+    mtime: int = 0  # The data file's modification time when it was last written or scanned.
+    rotated: int = 0  # The time in the name of the last rotated file, in microseconds.
 
 
 class CheckpointFile:
@@ -126,7 +126,7 @@ def source_uuid(path: str | os.PathLike[str]) -> str | None:
 
 
 def read_rotated(path: str) -> Checkpoint | None:
-    """Return the checkpoint in the newest rotated copy of the mark of `path`, or None."""
+    """Return the checkpoint in the newest rotated copy of the .mark file of `path`, or None."""
     for name in line_files.names_of(f"{path}.mark")[1:]:
         return _newest(line_files.read(name, lambda file: file.read(2 * SLOT)) or b"")
     return None

@@ -55,7 +55,7 @@ class Audit:
         return saved is not None and state == (saved.inode, saved.size, saved.mtime)
 
     def recorded_in(self, saved: Checkpoint) -> Checkpoint:
-        """Add the attributes to a new checkpoint, which makes the last scan obsolete."""
+        """Return `saved` with `first` and `mtime` filled in, and forget the last scan."""
         self._scanned = None
         return saved._replace(first=self.first, mtime=self.mtime)
 
@@ -78,7 +78,8 @@ class Audit:
             if scanned is None or not (runs := _clipped(scanned[1], first, last)):
                 continue
             found = _joined(sorted(found + runs))
-            # An older file can supply an entry, but is not evidence of what happened to this one.
+            # The entries of a rotated file that is older than the checkpoint count as found. They
+            # do not raise `end`, because that file does not show what happened to the current file.
             if name == self._path or saved is None or scanned[0] >= saved.mtime:
                 end = max(end, min(until, runs[-1][1]))
             if not self._lacks(found, first, end or until, saved):
@@ -86,9 +87,10 @@ class Audit:
         return end > 0
 
     def was_copied_empty(self) -> bool:
-        """Return whether the last copy before the last write is empty.
+        """Return whether the newest rotated copy that predates the file's last write is empty.
 
-        copytruncate leaves such a copy if the first entries arrive between its two steps.
+        copytruncate leaves such a copy if the first entries are written after it has copied the
+        file and before it truncates the file.
         """
         for _ in range(2):  # A copy can be compressed during the first search.
             for name in line_files.names_of(self._path)[1:]:
@@ -109,7 +111,7 @@ class Audit:
 
     def _lacks(self, found: Runs, first: int, end: int, saved: Checkpoint | None) -> bool:
         # The ledger can list entries that the operator has skipped, and it summarizes old ones.
-        # The number of entries in the checkpoint decides those cases.
+        # In those cases, the checkpoint's count of entries shows whether any are missing.
         if saved is not None:
             others = saved.lines - _count(found, first, end)
             if others <= _count(self._expected(end + 1, saved.seq), 0, saved.seq):

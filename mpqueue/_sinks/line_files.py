@@ -20,7 +20,7 @@ TAIL = 64
 BLANK = (b"", b"\n")  # The contents of an emptied file. `echo > FILE` leaves a newline.
 CHUNK = 1 << 16
 DECOMPRESSORS = {".gz": "gzip", ".bz2": "bz2", ".xz": "lzma", ".zst": "compression.zstd"}
-DATED = re.compile(r"\.\d{8}-\d{6}-\d{6}")  # See `rotated_names`.
+DATED = re.compile(r"\.\d{8}-\d{6}-\d{6}")  # Matches the dated names that `rotated_names` creates.
 _MAGIC = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd")
 
 
@@ -56,7 +56,7 @@ class Head(NamedTuple):
     line: int = 0  # Covers the whole line. It is 0 if the line is incomplete or was not hashed.
 
     def matches(self, other: Head) -> bool:
-        """Return whether both describe the same line, as far as each of them knows it."""
+        """Return whether two heads describe the same line, ignoring a hash that either lacks."""
         same_line = self.line == other.line or not (self.line and other.line)
         return self.start == other.start != 0 and same_line
 
@@ -139,9 +139,10 @@ def has_empty_successor(path: str, since_ns: int) -> bool:
     """Return whether the first file that was rotated after the time `since_ns` is empty."""
     times = {name: descriptors.stat_first(name) for name in names_of(path)[1:]}
     newer = [name for name, found in times.items() if found and found.st_mtime_ns >= since_ns]
-    if not newer or 1 < len(newer) == len(times):  # The first one may have expired.
+    if not newer or 1 < len(newer) == len(times):  # The first file may have been deleted.
         return False
-    # The file before it was last written just before `since_ns`, and may be an unreadable copy.
+    # Also read the next older file. It was last written before `since_ns`, but may be an unreadable
+    # copy of the missing lines.
     nearest = list(times)[len(newer) - 1 : len(newer) + 1]
     starts = [read(name, lambda file: file.read(2)) for name in nearest]
     return starts[0] in BLANK and None not in starts

@@ -151,7 +151,8 @@ class RotatingFile:
         self._warn = on_warning
         self._boot = boot_id()
         self._position: Position = (0, 0)
-        self._start: Position = (0, 0)  # See Checkpoint.start_epoch.
+        # Where writing resumes if the file loses all its entries. See Checkpoint.start_epoch.
+        self._start: Position = (0, 0)
         self._rewind = rewind
         self._choose_position = resume
         self._locate = locate
@@ -162,7 +163,7 @@ class RotatingFile:
         # compares them with its entries to avoid duplicates.
         self._resuming = False
         self._turn = 0
-        self._undecided = False  # See Checkpoint.inode.
+        self._undecided = False  # Whether lines are missing and await the operator's choice.
         self._file: descriptors.Descriptor | None = None
         self._inode = self._generation = self._size = 0
         self._tail = b""
@@ -512,7 +513,8 @@ class RotatingFile:
 
     def _decide(self, *, gap: bool) -> None:
         if self._saved is not None:
-            # Save the open question first, because a later rotation would remove the evidence.
+            # First record that lines are missing and that no choice has been made, by saving an
+            # inode of 0. A later rotation would remove the evidence of the loss.
             self._saved, self._undecided = self._saved._replace(turn=self._turn + 1, inode=0), True
             self._require_checkpoint()
             self._checkpoints.write(self._saved, flush=self._synced)

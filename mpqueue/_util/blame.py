@@ -14,12 +14,18 @@ from mpqueue._native import interrupts, is_shutdown, signals_handled
 from mpqueue._util import log, task_groups
 from mpqueue._util.call_stack import running_loop
 
-RELEASE_LOOP = 1000  # This many consecutive releases of one item are reported.
+RELEASE_LOOP = 1000  # A warning is logged when one item has been released this many times in a row.
 _EXIT_STACKS = ("ExitStack.__exit__", "AsyncExitStack.__aexit__")
 
 
 def is_shutdown_since(error: object, signals: int) -> bool:
-    """Apply the rule of is_shutdown_since() in native/python/checks/interrupts.h."""
+    """Return whether `error` is part of an orderly shutdown, and so uses up no attempt.
+
+    Besides the cases that is_shutdown() accepts, a cancellation qualifies if the program has
+    handled SIGINT or SIGTERM since signals_handled() returned `signals`, normally at the delivery.
+    An `error` of None stands for a cancellation that was caught. The C function of the same name,
+    in native/python/checks/interrupts.c, applies the same rule.
+    """
     canceled = not isinstance(error, Exception | SystemExit)
     return (canceled and signals_handled() != signals) or is_shutdown(error)
 

@@ -38,7 +38,7 @@ def _open(address: bytes) -> _socket.socket:
 
 
 class Listener:
-    """The socket of `exec`. If a sandbox forbids it, deadlocks are not detected."""
+    """The socket of `exec`. If a sandbox forbids creating it, deadlocks are not detected."""
 
     def __init__(self, uuid: str) -> None:
         self._name = f"{uuid}.{os.urandom(8).hex()}"

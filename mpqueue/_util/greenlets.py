@@ -27,7 +27,8 @@ def sleeper() -> Callable[[float], None] | None:
     # A thread without a hub has no other greenlets, and the hub's own callbacks cannot sleep.
     if hub is None or hub is sys.modules["greenlet"].getcurrent():
         return None
-    # Unless threading is patched, a greenlet could block the thread on the sleeper's locks.
+    # Unless threading is patched, another greenlet could block the whole thread by waiting for a
+    # lock that the sleeping greenlet holds.
     if monkey.is_module_patched("threading") and not _FREE_THREADED:
         return time.sleep
     if not _warned:

@@ -1,4 +1,4 @@
-"""Wrap Python signal handlers, so that they can be counted and deferred.
+"""Wrap Python signal handlers, so that their calls can be counted and deferred.
 
 A `with item:` block that catches KeyboardInterrupt or SystemExit ends normally although its work is
 unfinished. A caught exception leaves no trace, so this module counts the interruptions.
@@ -149,7 +149,7 @@ def _get_unwrapped(number: int, /) -> Any:
 
 
 def watch(number: int) -> bool:
-    """Wrap the signal's future handlers and its current one. Return whether that one was replaced.
+    """Wrap the signal's current and future handlers. Return whether this call wrapped a handler.
 
     Only the main thread can wrap the current handler. Other threads get ValueError.
     """

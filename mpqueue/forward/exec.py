@@ -6,11 +6,12 @@ The command's exit status determines the outcome:
 - 65 or 100 rejects a record permanently. The batch is halved until that record is isolated.
 - 126 or 127 means that the command cannot be run, and forwarding stops.
 - Any other status, a signal or a timeout causes a retry after a delay.
-- If the status cannot be read, forwarding stops, because a retry would probably lose it too.
+- An unreadable status stops forwarding, because a retry's status would probably be unreadable too.
 
 An interrupted command cannot report its progress, so forwarding resumes from the offset stored in
 the queue. A batch may therefore be repeated. A repeated record has the same `id` as before.
-During a resend, that offset is ahead of the command, so the receipt records the progress.
+During a resend, the stored offset is beyond the last record that the command has received again, so
+the receipt records how far the resend has progressed.
 """
 
 from __future__ import annotations
@@ -37,8 +38,11 @@ _PERMANENT_FAILURES = (os.EX_DATAERR, 100)
 _SIGNALS = {each.value: each.name for each in signal.Signals}
 _CANNOT_RUN = (126, 127)
 _EXIT_CHECK_MS = 10
-_FIRST_RUNS = 10  # This allows the forwarder to try smaller batches and longer timeouts.
-# The command may contain secrets. Every user can read a command line, but not an environment.
+# A command is considered broken if this many runs fail before any has worked. The number is high
+# enough for the forwarder to try smaller batches and longer timeouts.
+_FIRST_RUNS = 10
+# The shell receives the command in this environment variable, because the command may contain
+# secrets. Other users can read a process's command line, but not its environment.
 _VARIABLE = b"_MPQUEUE_COMMAND"
 _SCRIPT = b'eval "unset %b; $%b"' % (_VARIABLE, _VARIABLE)
 

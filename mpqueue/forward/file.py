@@ -29,7 +29,7 @@ _NOT_LOCAL = "the URL does not name a local file; use file:/PATH"
 class LinesFile:
     """A `Sink` that appends to a rotating file."""
 
-    _resends_everything = True  # See Prober._answer_sink().
+    _resends_everything = True  # The choice "resend" resets the sink offset at once.
 
     def __init__(self, url: str, options: SinkOptions) -> None:
         try:

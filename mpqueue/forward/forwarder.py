@@ -123,10 +123,11 @@ class Forwarder:
 
     _verified = False  # Whether the last run() ended with a successful check of the sink.
     _lag = ""  # The reason why a replica may lack records, if check() found one.
-    _restored = False  # Whether check() found that the next run must decide to trust a backup.
-    # The exceptions after which the caller of run() still reports `lost` to the user. SinkLost is
-    # always treated as one of them. After any other exception, the count stays in the state file,
-    # so that the next run reports it. They stand for an orderly shutdown, so I4 applies to them.
+    # Whether check() found that the next run needs `trust_backup` or `acked="resend"`.
+    _restored = False
+    # The exceptions that stand for an orderly shutdown, so that run() checks the sink before it
+    # raises them (I4). After one of these or SinkLost, the caller of run() still reports `lost` to
+    # the user. After any other exception, the count stays in the state file for the next run.
     _reported_after: tuple[type[BaseException], ...] = ()
     # Called just before run() collects its results and clears the counts that it reports.
     _before_reporting: Callable[[], object] = staticmethod(lambda: None)
@@ -384,7 +385,9 @@ class Forwarder:
                     recent_until = time.monotonic() + _IDLE_CHECK_S
                     with suppress(Sealed):
                         self._pump(feed, reconciler, once, interval)
-                        if time.monotonic() < recent_until:  # Reconnecting slows a short run.
+                        # After a short run, verify on the same connection, because reconnecting
+                        # would add much to its duration.
+                        if time.monotonic() < recent_until:
                             with suppress(SinkUnavailable):
                                 reconciler.verify()
                                 return
@@ -422,7 +425,8 @@ class Forwarder:
             if now - checked_at >= (_IDLE_CHECK_S if batch is None else busy_check_s):
                 reconciler.verify()
                 checked_at = time.monotonic()
-                # A single slow check must not delay the next, because it may signal a failover.
+                # Base the interval on the faster of the last two checks. A single slow check may
+                # signal a failover, so it must not delay the next check.
                 before, took = took, checked_at - now
                 busy_check_s = max(_BUSY_CHECK_S, min(before, took) / _BUSY_CHECK_SHARE)
                 if batch is None:
@@ -530,7 +534,8 @@ class Forwarder:
             return 0
         except SinkUnavailable as error:
             if isinstance(error, WriteConflict):
-                # This batch must not explain a sink offset that another writer has moved.
+                # Remove the batch from the ledger. If another writer has moved the sink offset into
+                # the batch's range, the batch would otherwise appear to have been stored.
                 reconciler.withdraw_after(offered)
             self._writes_failing = True
             raise
@@ -554,7 +559,7 @@ class Forwarder:
                     f"{self._sink.name}: --acked {self._acked} has no effect, because it applies "
                     "only if the forwarder would otherwise stop and ask for it"
                 )
-            self._reached, self._acked = True, None  # A later doubt needs a new choice.
+            self._reached, self._acked = True, None  # `acked` applies to one connection only.
             if not self._writes_failing:
                 self._note_success()
             for batch in self._in_batches(self._missing(reconciler)):

@@ -79,7 +79,7 @@ class LogFile:
 
     @property
     def stale(self) -> bool:
-        """Whether the file must be attached again, because another program changed its mark."""
+        """Whether the file must be attached again, because its .mark file was changed."""
         return self._file is not None and self._file.stale
 
     def attach(
@@ -256,7 +256,10 @@ class LogWriter(Forwarder):
         return offset_of(position) if explained else (0, 0)
 
     def _rotated_position(self) -> Position:
-        """Return the position in a rotated checkpoint if no record can be compared, or 0."""
+        """Return the position in a rotated checkpoint file of this queue, or 0 if there is none.
+
+        Also return 0 if the queue still stores a record that can be compared with the log.
+        """
         saved, confirmed = read_rotated(self._file.address), self._state.ledger.confirmed
         if saved is None or saved.queue != self._queue.uuid or any(self._stored(0, confirmed)):
             return 0
@@ -272,7 +275,7 @@ class LogWriter(Forwarder):
         self._count_as_lost(lost)
 
     def _rewind(self, last: Offset, lines: int, ending: bytes, repeated: Offset) -> Offset:
-        """Return the position of a file that lacks `lines` lines and ends with `ending` (I2).
+        """Return the last position in a file that lacks `lines` lines and ends with `ending` (I2).
 
         Missing records up to `repeated` were already written again once, and are counted as lost.
         """
@@ -299,7 +302,7 @@ class LogWriter(Forwarder):
         return offset_of(start)
 
     def _locate(self, last: Offset, ending: bytes) -> Offset:
-        """Return the position of an unknown file that has replaced the log (I3)."""
+        """Return the position at which to resume after an unknown file replaced the log (I3)."""
         file, end = self._state, position_of(last)
         found = self._find(ending)
         if not found:
@@ -319,9 +322,9 @@ class LogWriter(Forwarder):
         """Return the position of the last record in a file that ends with `ending`, or 0.
 
         Records can have the same text. The one whose predecessors match best is chosen, and of
-        those the earliest, so that a doubt causes records to be repeated instead of skipped.
-        If some records are no longer stored, one of them may be the true match, so the preceding
-        record must match as well.
+        those the earliest, so that an ambiguous match causes records to be repeated instead of
+        skipped. If some records are no longer stored, one of them may be the true match, so the
+        preceding record must match as well.
         """
         ledger, text = self._state.ledger, b"\n" + ending
         recent: deque[bytes] = deque(maxlen=_RUN)

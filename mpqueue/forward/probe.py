@@ -307,7 +307,8 @@ class Prober:
 
     def _answer_sink(self, after: Position) -> str | None:
         self._sink_asked = True
-        # Such a sink resets its offset as soon as it has the answer, so a refusal must come first.
+        # A sink with `_resends_everything` resets its offset as soon as it is told to resend. If
+        # the run would refuse that resend, it must therefore raise before the sink gets the answer.
         if self._acked() == "resend" and getattr(self._sink, "_resends_everything", False):
             self._require_resendable(after)
         return self._choice(_SINK_IS_UNSURE)

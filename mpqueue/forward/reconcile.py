@@ -131,7 +131,7 @@ class Reconciler(Prober):
             behind = found.position < position_of(saved.offset)
             receipt = invalidated(saved.receipt) if behind else saved.receipt
             if renew and found.last and found.last == saved.offset and not missing:
-                # As in verify(), the next run must compare the sink with this check.
+                # Save the new receipt, so that the next run detects changes since this check.
                 receipt = getattr(self._sink, "receipt", 0) or receipt
             self._file.save(saved._replace(missing=missing, receipt=receipt))
         return found, missing
@@ -142,8 +142,9 @@ class Reconciler(Prober):
         After the backup, the original queue may have counted records as lost and sent later ones.
         The sink offset does not show this, even if it equals the one in the backup.
         """
-        # "skip" is a statement about the sink, so it does not answer this question. If it did, an
-        # operator who had only read the original's log would also dismiss the sink's own doubts.
+        # "skip" is a statement about the sink, so it is not accepted in place of --trust-backup. If
+        # it were, an operator who had only read the original forwarder's log would also dismiss any
+        # possible loss that the sink itself reports.
         if self._acked() != "resend":
             raise SinkRefused(
                 f"{self._queue.path}: {_RESTORED}. If the original's "
@@ -258,7 +259,8 @@ class Reconciler(Prober):
                     position = position_of(self._sink.last_offset()) or end_of(file.bases)
         finally:
             state = file.state._replace(missing=self.ledger.count_missing(position or 0))
-            if position is not None and state.missing:  # See _advance().
+            # Invalidate the receipt, because the sink might not detect the loss again.
+            if position is not None and state.missing:
                 state = state._replace(receipt=invalidated(state.receipt))
             file.save(state)
 

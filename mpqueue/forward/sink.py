@@ -5,11 +5,13 @@ resumes after it, so each record is stored once. A sink must therefore never ret
 itself. A failed write may store the first records of the batch, but must not skip any. A write must
 fail if the sink's offset is no longer the one that it last reported.
 
-A rollback normally leaves every record up to the sink's offset. That is not true of a state from
-before a *repair*, which is a resend that fills a gap below the offset. A sink that makes repairs
-must therefore recognize such a state, even if its offset is the confirmed one.
+A sink that is rolled back to an earlier state normally still has every record up to its offset.
+That is not true if the state predates a *repair*, which is a resend that fills a gap below the
+offset, because the gap then returns. A sink that makes repairs must therefore recognize such a
+state, even if its offset is the confirmed one.
 
-The `exec:` sink is an exception. It cannot store an offset, and may receive a batch twice.
+The `exec:` sink does not follow these rules. It cannot store an offset, and may receive a batch
+twice.
 """
 
 from __future__ import annotations
@@ -72,7 +74,7 @@ class SinkUnavailable(SinkError):
 
 
 class SinkChanged(SinkUnavailable):
-    """The sink is no longer as it last reported or is not the only primary, so it may lack data.
+    """The sink may lack data, because its state has changed or another primary has appeared.
 
     The forwarder calls `last_offset()` on the same connection and saves the number of missing
     records before it reconnects.
@@ -96,7 +98,7 @@ class SinkLost(SinkError):
 
 
 class RecordRefused(SinkError):
-    """The sink permanently rejects the first record of the batch and has stored no others."""
+    """The sink permanently rejects the batch's first record, and has stored none of the batch."""
 
 
 class Sink(Protocol):

@@ -45,7 +45,7 @@ def count_of(queue: stores.StoreQueue[Any], seq: int, entry: Entry) -> int:
 
 
 def writes(queue: stores.StoreQueue[Any], seqs: Iterable[int]) -> list[Op]:
-    """Return the operations that store the attempts of the given items.
+    """Return the operations that store the attempt counts of the given items.
 
     The list is empty for the dead-letter queue, which stores no attempts. The caller holds the
     lock.

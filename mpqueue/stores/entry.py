@@ -31,7 +31,7 @@ CIPHERS = META + b"\1"
 """The store key for the IDs and check values of the encryption keys."""
 
 FLUSHED = META + b"\2"
-"""Each flush changes this key, because a store may skip the sync for an empty commit."""
+"""The store key that each flush writes, because a store may skip the sync for an empty commit."""
 
 DEDUP_MASK = META + b"\3"
 """The store key for the masked secret that protects deduplication keys. See `codecs.keys`."""

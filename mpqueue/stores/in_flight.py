@@ -50,7 +50,8 @@ class InFlight(Generic[T]):
         self._raised_blocks = 0  # The number of `with item:` blocks that ended with an exception.
         self._returned = ReadyItems()
         self._in_flight: dict[int, Delivery] = {}
-        # The expired deliveries that are still valid. native/retry/lease.c states the rule.
+        # The deliveries whose lease has expired. Each stays valid until its item is redelivered,
+        # moved or rewound, as in native/retry/lease.c.
         self._expired: dict[int, Delivery] = {}
         self._expiries: dict[int, int] = {}  # How many deliveries each item has lost to expiry.
         self._unreported_seq = 0  # An item whose expiry has not been logged yet, or 0.
@@ -68,7 +69,7 @@ class InFlight(Generic[T]):
         # The sequence number and `Delivery` object of each item that the application abandoned
         # without settling it.
         self._dropped: deque[tuple[int, Delivery | None]] = deque()
-        self._unstored: set[int] = set()  # Items whose changed attempts close() has to store.
+        self._unstored: set[int] = set()  # Items whose changed attempt counts close() has to store.
         # The due times that close() has to store, as Unix time in nanoseconds, or 0 for none.
         self._unstored_due: dict[int, int] = {}
         self._state_lock: Any = queue._state_lock

@@ -196,7 +196,8 @@ class RocksdbStore:
         """Return the space of deleted items to the filesystem, if few items remain.
 
         A RocksDB compaction copies the remaining items, so it could run out of space if there were
-        many. The result is the reusable space within the files, which is always 0.
+        many. Always return 0, because `Headroom` expects the number of reusable bytes within the
+        database's files, and RocksDB has none.
         """
         if self._has_garbage:
             self._has_garbage = False

@@ -138,7 +138,7 @@ class SettleMixin(InFlight[T], Generic[T]):
 
     def _removal(self, seq: int) -> list[Op]:
         ops: list[Op] = [(key_of(self.queue._prefix, seq), None)]
-        # Delete the attempts with the item, because sequence numbers can be reused.
+        # Delete the attempt count with the item, because sequence numbers can be reused.
         if self.queue._prefix == ITEMS and seq in self.queue._counts:
             ops.append((key_of(ATTEMPTS, seq), None))
         return ops
@@ -249,7 +249,8 @@ class SettleMixin(InFlight[T], Generic[T]):
         queue = self.queue
         if not attempts.exhausted(queue, item.attempts) or item.seq in queue._unconfirmed:
             return
-        # Release the key first, because the move can fail or take place in another thread.
+        # Release the deduplication key first, because the dead-lettering can fail or take place in
+        # another thread.
         if released := self._release_key(item):
             with contextlib.suppress(NoSpace):
                 queue._commit_or_raise([(key_of(KEYS, released[1]), None)], None)

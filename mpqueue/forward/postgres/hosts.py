@@ -101,7 +101,7 @@ def connect(url: str, timeout_s: float, **settings: Any) -> Any:
 
 def _effective_options(url: str) -> dict[str, str]:
     """Return the URL's options, with the defaults from the service file and the environment."""
-    # libpq applies the defaults when it connects. The invalid value makes it stop right after that.
+    # libpq applies the defaults when it connects. An invalid sslmode stops it right after that.
     trial = psycopg.pq.PGconn.connect_start(make_conninfo(url, sslmode="invalid").encode())
     try:
         return {each.keyword.decode(): os.fsdecode(each.val) for each in trial.info if each.val}

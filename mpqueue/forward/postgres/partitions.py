@@ -2,7 +2,8 @@
 
 Only two changes are known to be safe: adding new tables as partitions, and dropping one partition.
 Any other change counts as a replacement, unless the table is drained and so has no rows to lose.
-After a drop that may have removed rows, so does any sign that those rows are being restored:
+After a drop that may have removed rows, either of these signs that the rows are being restored also
+counts as a replacement:
 
 - A partition that can receive them, which is a new or a default one, has more rows of the queue
   than the sink can have written to it. The sink writes only to partitions that it has checked.

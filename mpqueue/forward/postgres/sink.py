@@ -186,7 +186,8 @@ _PARTITIONS = (
     "to_json(coalesce(pg_get_expr(relpartbound, oid), ''))), chr(10)), '') FROM pg_class "
     f"WHERE relkind <> 'p' AND oid = ANY ({_TREE}))"
 )
-# Lists the constraints of the given partitions, or for NULL, of the default ones and their parts.
+# Lists the constraints of the given partitions, or for NULL, of the default partitions and their
+# subpartitions.
 _CONSTRAINTS = (
     "SELECT coalesce(pg_get_partition_constraintdef(part), 'true') FROM unnest(coalesce(%s::oid[], "
     "ARRAY(SELECT DISTINCT relid::oid FROM pg_partitioned_table, pg_partition_tree(partdefid) "
@@ -338,7 +339,10 @@ class PostgresTables:
         self._unreplicated |= warning and notice.source_function == "SyncRepWaitForLSN"
 
     def _require_replicated(self) -> None:
-        """Raise if a commit did not wait for the standby. The commit in `open()` will wait."""
+        """Raise SinkUnavailable if a commit did not wait for the synchronous standby.
+
+        The forwarder then reconnects, and the commit in `open()` waits for the standby.
+        """
         if self._unreplicated:
             raise SinkUnavailable(_NO_STANDBY)
 
@@ -428,7 +432,10 @@ class PostgresTables:
         return replaced
 
     def _count_rows(self, partitions: list[int] | None, until: int) -> int:
-        """Count this queue's rows in some partitions, as `postgres.receipt.renew` describes."""
+        """Count this queue's rows up to the sequence number `until`, stopping at ROWS_LIMIT.
+
+        `partitions` has the OIDs of the partitions to search, or is None for the default ones.
+        """
         if self._plain or not (found := list(self._session.execute(_CONSTRAINTS, [partitions]))):
             return 0
         # Select by the bounds, because the user may have no privileges on the partitions.
@@ -455,7 +462,7 @@ class PostgresTables:
         return _LOCATION % (_PLAIN_FILE if self._plain else _ALL_FILES)
 
     def _must_resend(self, replaced: bool) -> bool:
-        self._resends_everything = True  # See Prober._answer_sink().
+        self._resends_everything = True  # The choice "resend" resets the sink offset at once.
         if (choice := self._acked()) is None:
             problem = (
                 "mpq_message may have been replaced, truncated or rewritten, as a whole or in some "
@@ -486,7 +493,7 @@ class PostgresTables:
         with self._errors(), self._watchdog.limit():
             self._check_durability()
             self._check_tables()
-        # This server has just answered, so another primary is not simply its successor.
+        # This server has just answered. If another primary is found now, both are running at once.
         self._hosts.check_only_primary(self._server)
         with self._errors(), self._watchdog.limit():
             self._plain = bool(self._session.execute(b"SELECT 1 WHERE " + _PLAIN).rowcount)

@@ -103,7 +103,7 @@ class RedisStream:
         self._sent: Sent
         self._key = self._rollback_risk = ""
         self._last_id = _NO_ID
-        self._server = 0  # See Receipt.server.
+        self._server = 0  # A hash of the server's run ID, for Receipt.server.
         self._body_max, self._size_setting = 0, ""
 
     @property
@@ -121,7 +121,9 @@ class RedisStream:
             self._client = self._primary.connect(self._key)
             with suppress(errors.ResponseError):  # The name is optional, and may be denied.
                 self._client.client_setname(f"mpqueue-forward:{source.host}:{source.name}")
-            self._check_settings()  # The test write would not explain a wrong role.
+            # Check the server's role before the test write, whose error would not explain that the
+            # role is wrong.
+            self._check_settings()
             self._primary.reached = True
             self._check_writable()
             self._script = self._client.script_load(_ADD).encode()
