@@ -327,8 +327,9 @@ class Inbox:
         used = getattr(item, "_outputs", set[str]())
         if marker in used:
             raise TransactionError(
-                f"item {item.id} already had a block in the inbox table {self._table}, so this one "
-                "would be skipped as a duplicate; give each step an Inbox with its own table"
+                f"item {item.id} was already processed in a `with` block that uses the inbox table "
+                f"{self._table}, so this block would be skipped as a duplicate; give each step an "
+                "Inbox with its own table"
             )
         item._outputs = used | {marker}
 

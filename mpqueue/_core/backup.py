@@ -465,7 +465,10 @@ def _staging_directory(target: Path) -> Iterator[Path]:
         path.mkdir(0o700)
     except FileExistsError:
         if not _is_leftover(path):
-            text = "the backup's temporary path exists and is not your partial backup; move it away"
+            text = (
+                "the backup's temporary path exists and is not a partial backup that this user "
+                "owns; move it away"
+            )
             raise FileExistsError(errno.EEXIST, text, str(path)) from None
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     with contextlib.closing(descriptors.Descriptor(fd, path)) as lock:

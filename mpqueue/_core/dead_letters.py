@@ -344,7 +344,8 @@ class DeadLetters(Generic[T]):
             first, reason = next(iter(work.too_large.items()))
             raise TooLarge(
                 f"{reason}. {count(work.done, 'dead letter', 'were')} moved, and "
-                f"{len(work.too_large)} could not be; the first of those has the id {first}"
+                f"{count(len(work.too_large), 'dead letter', 'were')} too large to move. The first "
+                f"one that was too large has the id {first}"
             )
         return work.done
 

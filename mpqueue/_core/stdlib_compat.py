@@ -163,8 +163,8 @@ class StdlibMixin(Generic[T]):
             log.warn(
                 "%s: put() is waiting for space, and no item has been acked for %g seconds. This "
                 "process also processes the queue's items. If they cannot be acked until the put "
-                "returns, it will wait forever. In that case, raise the queue's limit, put into "
-                "another queue, or pass a timeout",
+                "returns, the put will wait forever. In that case, raise the queue's limit, put "
+                "into another queue, or pass a timeout",
                 self.path,
                 PUT_WARN_SECONDS,
             )

@@ -177,7 +177,7 @@ class Deliveries:
 
     def _fail_suspects(self, items: Items) -> None:
         """Count an attempt for each item, but dead-letter one only if it is the sole suspect."""
-        cause = "the next command rejected the output"
+        cause = "the next command in the pipeline rejected the output"
         if len(items) == 1:
             self.fail(items[0], cause, cause)
         elif items:

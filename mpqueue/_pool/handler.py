@@ -198,7 +198,7 @@ def _report(position: int, error: BaseException) -> Report:
         return Report("rejected", position, cause, cause.removeprefix("Reject: "))
     if isinstance(error, SystemExit) and error.code in (0, None):
         cause += (
-            " (only returning acks the item; return instead of calling sys.exit(), catch "
+            " (only returning acks the item; either return instead of calling sys.exit(), or catch "
             "SystemExit in the handler, or pass standalone_mode=False to a Click command)"
         )
     # List the innermost stack frame first, because a long reason is truncated at its end.

@@ -45,7 +45,7 @@ class Checkpoint(NamedTuple):
     line: int = 0  # A hash of the whole first line, or 0 if it is unknown.
     first: int = 0  # The sequence number of the first entry that the data file must hold.
     mtime: int = 0  # The data file's modification time when it was last written or scanned.
-    rotated: int = 0  # The time in the name of the last rotated file, in microseconds.
+    rotated: int = 0  # The time in the last dated name of a rotated file, in microseconds.
 
 
 class CheckpointFile:

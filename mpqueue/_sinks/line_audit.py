@@ -79,7 +79,8 @@ class Audit:
                 continue
             found = _joined(sorted(found + runs))
             # The entries of a rotated file that is older than the checkpoint count as found. They
-            # do not raise `end`, because that file does not show what happened to the current file.
+            # do not advance `end`, because that file does not show what happened to the current
+            # file.
             if name == self._path or saved is None or scanned[0] >= saved.mtime:
                 end = max(end, min(until, runs[-1][1]))
             if not self._lacks(found, first, end or until, saved):

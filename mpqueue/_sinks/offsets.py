@@ -138,7 +138,10 @@ class Sequencer:
                 # twice, but waiting could keep a full queue from ever draining.
                 if offset <= self._last:
                     self._postpone(
-                        item, error, "delayed items are due, but are waiting for space to be moved"
+                        item,
+                        error,
+                        "delayed items are due, but are waiting for space so that they can be "
+                        "moved to the end of the queue",
                     )
                     return False
             else:
@@ -168,7 +171,11 @@ class Sequencer:
             item.dead_letter(reason)
         except (Full, NoSpace) as error:
             self._reasons[item.seq] = reason
-            self._postpone(item, error, "rejected items are waiting for space to be dead-lettered")
+            self._postpone(
+                item,
+                error,
+                "rejected items are waiting for space so that they can be dead-lettered",
+            )
             return False
         self._reasons.pop(item.seq, None)
         self._progress = True

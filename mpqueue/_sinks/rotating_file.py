@@ -367,7 +367,9 @@ class RotatingFile:
     def _missed_rotation(self) -> bool:
         """Return whether another program has rotated the file during a batch. If so, warn."""
         if rotated := not self._is_current_file():
-            self._warn(f"{self.path}: the file was rotated during a batch, which may appear twice")
+            self._warn(
+                f"{self.path}: the file was rotated during a batch, so that batch may appear twice"
+            )
         return rotated
 
     def _commit(self, data: bytes, last: Position) -> None:
@@ -534,7 +536,7 @@ class RotatingFile:
         """Move `position` back over the lines of an emptied file that were not repeated before."""
         self._warn(
             f"{self.path}: the file was emptied and no readable copy is next to it, so its lines "
-            "count as missing; rotate the file by renaming it"
+            "count as missing; to prevent this, rotate the file by renaming it"
         )
         last, repeated = self._position, self._start
         self._compare_lines(0, self._head, b"", rewind, repeated)

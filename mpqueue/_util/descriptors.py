@@ -166,7 +166,10 @@ class Descriptor:
         if self._locker not in (0, os.getpid()):
             shared = linux.process_exists(self._locker)
             if not (self.lock() or shared):
-                text = "another process has locked the file since this one forked; stop it first"
+                text = (
+                    "another process has locked the file since this process was forked; stop the "
+                    "other process first"
+                )
                 raise BlockingIOError(errno.EAGAIN, text, os.fspath(self._path))
         return self._fd
 

@@ -65,7 +65,9 @@ def _dispatch(words: list[str]) -> int:
     # read, unless a signal stopped the command.
     if (code := int(args.run(args))) < 128:
         sys.stdout.flush()
-        reader.wait("the reader must learn that the output is decrypted")
+        reader.wait(
+            "the reader can detect that the output is decrypted only while this command is running"
+        )
     return code
 
 
@@ -86,8 +88,9 @@ def _report_errors(command: Callable[[], int]) -> int:
         elif isinstance(error, Full) and pipe_format.carries_jobs(0):
             output.report(
                 "the next run repeats each job whose output was not stored completely, so the "
-                "pipeline makes no progress unless that output fits at once. Use a smaller "
-                "--batch, raise the limit, or wait for space with `put --on-full block`"
+                "pipeline makes no progress unless that output fits in the queue all at once. Use "
+                "a smaller --batch, raise the queue's limit, or wait for space with "
+                "`put --on-full block`"
             )
     finally:
         try:

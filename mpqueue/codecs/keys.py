@@ -178,13 +178,13 @@ class KeyRing(_Unpicklable):
         for id, check in recorded:
             if id in self._keys and not compare_digest(self.check(id, uuid), check):
                 raise KeyMismatch(
-                    f"{path}: the key given as {id} does not match the queue's key {id}; nothing "
-                    "was changed. Provide the correct key, or use a new id for a new key"
+                    f"{path}: the key given with id {id} does not match the queue's key {id}; "
+                    "nothing was changed. Provide the correct key, or use a new id for a new key"
                 )
         if recorded and recorded[-1][0] not in self._keys:
             raise KeyMismatch(
                 f"{path}: the queue's newest key is {recorded[-1][0]}, but the keys given are "
-                f"{self._format_ids(self._keys)}; nothing was changed. Add that key"
+                f"{self._format_ids(self._keys)}; nothing was changed. Add the newest key"
             )
         return any(id == self.current for id, _ in recorded)
 

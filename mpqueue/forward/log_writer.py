@@ -59,7 +59,7 @@ _ENTRY, _BODY = itemgetter(0, 1), attrgetter("body")
 
 _UNIDENTIFIED = "that could not be rewritten, because the missing lines cannot be identified"
 _EMPTIED_TWICE = (
-    "because it was emptied again, and logd rewrites an emptied line only once; rotate the log by "
+    "because it was emptied again, and logd restores each erased line only once; rotate the log by "
     "renaming it, or keep a readable copy in the same directory"
 )
 

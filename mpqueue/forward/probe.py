@@ -60,7 +60,7 @@ _START_OVER = (
 
 _SINK_IS_UNSURE = "the sink may have lost items that were not read"
 _FORMER_NAME = "this concerns the former name {}; if its items were all read, pass --acked skip"
-_FOREIGN = "the sink has an item that is not in the ledger"
+_FOREIGN = "the sink has an item that is not in the ledger of sent items"
 _NO_LEDGER = (
     "the `forward` file was deleted or is corrupt, so the items that were sent under a former name "
     "or before a restore, if any, can no longer be checked"
@@ -152,11 +152,10 @@ class Prober:
                 # This queue did not send the sink's last record, so a copy of the queue may have.
                 # If the sink had lost records before that, its offset no longer shows the loss.
                 raise SinkRefused(
-                    f"{self._queue.path}: the sink has item {last[0]}:{last[1]}, which is not "
-                    "in the ledger, so a copy of this queue may have used the sink and hidden a "
-                    "loss. Forward with --acked resend under another "
-                    "--name, or to another file for a file sink. If the sink has all acked items, "
-                    "pass --acked skip instead"
+                    f"{self._queue.path}: the sink has item {last[0]}:{last[1]}, which is not in "
+                    "the ledger of sent items, so a copy of this queue may have used the sink and "
+                    "hidden a loss. Pass --acked resend and use another --name (for a file sink, "
+                    "another file). If the sink has all acked items, pass --acked skip instead"
                 )
             if saved and not saved[-1].uuid and position_of(last) <= end_of(saved):
                 # The operator once passed --acked skip for a sink that lacked the early items. This
@@ -182,8 +181,8 @@ class Prober:
             elif last and self._file.name == NAME and self._choice(_NO_LEDGER) != "skip":
                 raise SinkRefused(
                     f"{self._queue.path}: {_NO_LEDGER}. If the sink has lost no acked items, pass "
-                    "--acked skip. Otherwise, forward with --acked resend under another --name, "
-                    "or to another file for a file sink"
+                    "--acked skip. Otherwise, pass --acked resend and use another --name (for a "
+                    "file sink, another file)"
                 )
         return Probe(state, bases, last, gaps, unrecorded, restored)
 

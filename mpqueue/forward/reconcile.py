@@ -104,7 +104,10 @@ class Reconciler(Prober):
         self.has_connected = False
         """Whether the state file is known to describe this sink."""
         if file.corrupt:
-            warn(f"{queue.path}: the `{file.name}` file is corrupt, so the ledger is lost")
+            warn(
+                f"{queue.path}: the `{file.name}` file is corrupt, so the ledger of sent items is "
+                "lost"
+            )
         if file.incomplete:
             change, confirmed = history.reconstruct(queue, self.ledger, file.state)
             file.apply(change)
@@ -203,7 +206,8 @@ class Reconciler(Prober):
                     raise SinkRefused(
                         f"{self._queue.path}: {problem}, which this sink may never have received. "
                         "To resend them, forward to the previous sink first. Otherwise, pass "
-                        "--acked skip if this sink has them, or --acked resend to count a loss"
+                        "--acked skip if this sink has them, or --acked resend to count them as "
+                        "lost"
                     )
                 if choice == "resend":
                     overtaken = overtaken._replace(lost=overtaken.lost + hidden)

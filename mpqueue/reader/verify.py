@@ -267,8 +267,8 @@ def _frame_finding(frame: Frame, pending: int, absent: Mapping[int, int]) -> lis
     else:
         severity = "error"
         text += (
-            f"; {pending} lost. The consumer will report the loss once and continue, or run "
-            "`mpqueue repair` to record it now and quarantine the data"
+            f"; {pending} lost. The consumer will report the loss once and continue. "
+            "Alternatively, run `mpqueue repair` to record it now and quarantine the data"
         )
     return [Finding(severity, name, frame.offset, frame.seq, text)]
 

@@ -266,7 +266,7 @@ class StoreItem(Generic[T]):
         if not self._consumer._holds(self):
             with self._consumer._lock:
                 self._consumer._check()
-            # Do not raise for an item of a batch that has lost its lease, because that would end
+            # Do not raise for a lost lease if the item is part of a batch, because that would end
             # the loop over the batch. item_enter() in native/python/item/item.c does the same.
             if self._single or not self._lost:
                 self._consumer._raise_stale(self)

@@ -119,7 +119,8 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         other = _OPEN.get(id(store))
         if other is not None and not (other._closed or other._poison or other._dead_queue._poison):
             raise QueueInUse(
-                errno.EAGAIN, f"{self.path}: another queue has this store open; share or close it"
+                errno.EAGAIN,
+                f"{self.path}: another queue has this store open; use that queue or close it",
             )
         self.uuid, self.epoch, self._sealed = entries.begin_epoch(store)
         self._start(ITEMS, auto_ack)

@@ -34,6 +34,7 @@ class ReentryGuard:
     def refuse(self) -> NoReturn:
         """Raise the exception for a reentrant call."""
         raise RuntimeError(
-            f"{self._path}: reentrant call from a finalizer or callback while this thread "
-            "was inside the queue; call shutdown() or set a flag there, and do the rest afterwards"
+            f"{self._path}: reentrant call from a finalizer or callback while this thread was "
+            "inside the queue; in the finalizer or callback, only call shutdown() or set a flag, "
+            "and make other queue calls after it has returned"
         )

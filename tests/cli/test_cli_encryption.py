@@ -95,7 +95,7 @@ def test_missing_or_wrong_key_prevents_reads_and_writes(
     assert len(bodies(path)) == 1
     done = run("peek", path)
     assert b"secret" not in done.stdout
-    assert b"--key-file decrypts" in done.stderr
+    assert b"pass --key-file to decrypt them" in done.stderr
     run("verify", path, "--deep")
     run("stats", path)
     with open(keys, "w") as file:

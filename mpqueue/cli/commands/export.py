@@ -80,7 +80,7 @@ def run(args: argparse.Namespace) -> int:
             try:
                 record = key_file.decrypted(stored, decryptor) if decryptor else stored
             except CodecError as error:
-                output.report(f"{error}; it was left out")
+                output.report(f"{error}; the item was left out")
                 code = exit_codes.UNDECODABLE
                 continue
             write(encode(record, record.body))

@@ -104,7 +104,10 @@ def run(args: argparse.Namespace) -> int:
             if args.format == "u32":
                 defaults |= stdin_pipe.codec_options(sys.stdin.fileno())
             if not (first := next(filter(None, batches), [])) and not args.skip:
-                output.report(f"{args.path}: not created, because an empty input has no codec")
+                output.report(
+                    f"{args.path}: not created, because the input is empty and so does not show "
+                    "which codec to use"
+                )
                 return exit_codes.OK
             allowed = args.allow_plaintext or args.key_file is not None
             options, batches = framing.options_for(itertools.chain([first], batches), allowed)
@@ -495,7 +498,10 @@ class _Importer:
             return None
         by_count = f"resume with --skip {self.done}:{self._checksum:08x}"
         if not self._is_repeatable(last):
-            return f"run `mpqueue get` again, or save other input in a file and {by_count}"
+            return (
+                "if the input came from `get`, run `mpqueue get` again; otherwise, save the input "
+                f"in a file and {by_count}"
+            )
         if self._deduplicated and not self._skipped:
             return "run the same command again, which skips the items that were already imported"
         if last.codec is None or not last.id:

@@ -32,7 +32,8 @@ def run(args: argparse.Namespace) -> int:
         output.report(f"{queue.path}: discarded {count(discarded, 'item')}")
         if discarded and queue.stats().keys_remembered:
             output.report(
-                f"{queue.path}: the deduplication keys were kept, so repeating a keyed put "
-                "can skip its items; to start over, run `mpqueue destroy`"
+                f"{queue.path}: the deduplication keys were kept, so an item that is put again "
+                "with the same key can be skipped as a duplicate; to start over, run "
+                "`mpqueue destroy`"
             )
     return exit_codes.OK

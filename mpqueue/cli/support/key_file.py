@@ -178,7 +178,9 @@ def reader(view: Inspection, key_file: str | None) -> Decryptor | None:
     name = meta.options["codec"]
     if key_file is None:
         if is_encrypted(name):
-            output.report(f"{path}: items are encrypted and shown as stored; --key-file decrypts")
+            output.report(
+                f"{path}: items are encrypted and shown as stored; pass --key-file to decrypt them"
+            )
         return None
 
     check(path, name, key_file)

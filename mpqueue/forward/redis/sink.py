@@ -250,7 +250,9 @@ class RedisStream:
     def _check_entries(self, stream: dict[str, Any], seq: int) -> None:
         """Renew the receipt, or raise SinkRefused if entries before the last one may be lost."""
         if "entries-added" not in stream:
-            self.unverified.append("whether entries were deleted, which requires Redis 7")
+            self.unverified.append(
+                "whether entries were deleted, because that check requires Redis 7"
+            )
         before = self._receipt
         trimmed, deleted = _removed_until(stream)
         now = Receipt(seq, stream.get("entries-added", 0), trimmed, deleted % DELETED_MODULUS)
@@ -258,8 +260,8 @@ class RedisStream:
         # "resend" cannot apply, because Redis accepts no id below the last one.
         if omitted and self._acked() != "skip":
             raise SinkRefused(
-                f"{self._key} is a copy or another stream, and has never had at least "
-                f"{count(omitted, 'acked item')}. {_RECOVERY}"
+                f"{self._key} has been replaced by a copy or another stream, to which at least "
+                f"{count(omitted, 'acked item', 'were')} never added. {_RECOVERY}"
             )
         # A rollback may have restored a stream that was renamed in order to repair it.
         known = Receipt() if now.seq < before.seq or trimmed < before.trimmed else before
@@ -276,7 +278,7 @@ class RedisStream:
             problem = (
                 f"at least {count(unread, 'item', 'were')} removed from {self._key} without being "
                 "read and acknowledged by any consumer group, or a group was reset (trim with "
-                "XTRIM MINID to prevent this)"
+                "XTRIM MINID to avoid removing unread items)"
             )
             raise SinkRefused(f"{problem if unread else IN_DOUBT}. {_RECOVERY}")
         self._receipt, self._in_doubt = now, False

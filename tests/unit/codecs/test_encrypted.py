@@ -275,7 +275,11 @@ def _wrong(id: int) -> codecs.Aes[Any]:
 @pytest.mark.parametrize(
     ("codec", "kind", "word"),
     [
-        (_wrong(2), mpqueue.KeyMismatch, "the key given as 2 does not match the queue's key 2"),
+        (
+            _wrong(2),
+            mpqueue.KeyMismatch,
+            "the key given with id 2 does not match the queue's key 2",
+        ),
         (aes(1), mpqueue.KeyMismatch, "newest key is 2, but the keys given are 1"),
         (aes(1, 3), mpqueue.KeyMismatch, "newest key is 2"),
         (None, mpqueue.KeyMismatch, "items are encrypted"),
