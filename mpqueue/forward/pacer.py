@@ -73,6 +73,7 @@ class Pacer:
                     self._extended_s = _STEP * timeout_s
                 else:
                     remedy += " or reduce --batch"
+                remedy += "; otherwise, check the server's log and free disk space"
                 cause = str(error).removesuffix(".")
                 error.args = (f"{cause}; if the link or the sink is slow, {remedy}",)
             raise

@@ -26,6 +26,7 @@ class Evidence:
     lost: bool = False  # Whether the server reports a new loss.
     forbidden: bool = False  # Whether messages disappeared although no reader can remove any.
     diverged: bool = False  # Whether a new leader lacks messages that may not have been consumed.
+    missed: bool = False  # Whether messages disappeared before the consumers received them.
     displaced: str = ""  # How the stream contradicts the receipt's sequence number, if it does.
     replicas_in_doubt: bool = False  # Whether a replica may still apply an unsafe setting.
     leader_is_intact: bool = False  # Whether only the other replicas may lack messages.
@@ -50,7 +51,8 @@ class Evidence:
         if not self.receipt or self.weak or self.drained:
             return False
         survived = Receipt.unpack(self.receipt).has_survivor(self.trusted)
-        return bool(self.lost or self.forbidden or self.diverged or self.displaced or not survived)
+        suspect = self.lost or self.forbidden or self.diverged or self.missed
+        return bool(suspect or self.displaced or not survived)
 
     def explain(
         self, stream: str, subject: str, gap: tuple[Offset, int] | None, asked: bool
@@ -93,6 +95,8 @@ class Evidence:
             return "messages have disappeared although deny_purge and deny_delete are set"
         if self.diverged:
             return "the stream has a new leader, and messages have disappeared since the last check"
+        if self.missed:
+            return "messages were removed before the stream's consumers received them"
         if self.receipt == NO_EVIDENCE:
             return "this is not the stream that the forwarder last checked"
         if saved.servers == DISTRUSTED:

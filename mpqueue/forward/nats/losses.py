@@ -2,8 +2,8 @@
 
 A server that finds a missing or corrupt file lists the file's messages as lost. The list stays
 until the server restarts. After a crash, it can also include messages that readers had removed.
-A listed message is therefore evidence of a loss only if it may have existed at the previous check.
-That holds even if readers have removed later messages, because a reader skips the lost ones.
+The sink appends the list to the leader's id before it hashes that id for the receipt. The receipt
+thus shows whether the list has changed, and an accepted loss is not reported again.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from mpqueue import _native
 from mpqueue.forward.nats.errors import check_leader
 from mpqueue.forward.nats.receipt import REMOVED_MODULUS
 
@@ -25,23 +26,40 @@ class Removals:
         self.checked = 0
         """The value for `Receipt.removed`. It excludes removals after the last `find_loss()`."""
         self._created = self._first_seq = 0
-        self._known: set[int] = set()  # The messages that were gone at the previous check.
+        self._lost: list[int] = []
+        self._label = ""
 
-    async def find_loss(self, state: Any, created: int, saved: int, reconnected: bool) -> bool:
-        """Return whether the server has lost messages since `Receipt.removed` was `saved`."""
+    def label(self, ids: list[str]) -> list[str]:
+        """Return the server ids with a hash of the lost messages appended to the leader's."""
+        return [leader + self._label for leader in ids[:1]] + ids[1:]
+
+    def changed(self, state: Any, saved: int) -> bool:
+        """Return whether the number of removed messages differs from a `Receipt.removed`."""
+        return bool((state.last_seq - state.messages - saved) % REMOVED_MODULUS)
+
+    async def read_lost(self, state: Any) -> bool:
+        """Read the list of lost messages, and return whether it has changed."""
+        details = await self._details(state)
+        if not details or (lost := sorted(_lost(details))) == self._lost:
+            return False
+        self._lost = lost
+        self._label = f" {_native.xxh64(str(lost).encode())}" if lost else ""
+        return True
+
+    def find_loss(self, state: Any, created: int, saved: int, same_leader: bool) -> bool:
+        """Return whether a listed message may have existed when `Receipt.removed` was `saved`.
+
+        `same_leader` is true if this server is known to have listed nothing at that time.
+        """
         removed = state.last_seq - state.messages
         added = (removed - saved) % REMOVED_MODULUS
-        if (self._created, self.checked) == (created, saved):
-            first, known = self._first_seq, self._known
-        else:  # A receipt has no space for the first sequence number, so estimate it.
-            first, known = removed - added - (state.num_deleted or 0) + 1, set()
-        details = await self._details(state) if added or (reconnected and state.num_deleted) else {}
-        lost = set(_lost(details))
+        first = self._first_seq
+        if (self._created, self.checked) != (created, saved):
+            # A receipt has no space for the first sequence number, so estimate it.
+            first = 0 if same_leader else removed - added - (state.num_deleted or 0) + 1
         self.checked, self._created = removed % REMOVED_MODULUS, created
-        self._first_seq, self._known = state.first_seq, known
-        if details:
-            self._known = lost.union(details.get("deleted") or ())
-        return bool(added) and any(seq >= first for seq in lost - known)
+        self._first_seq = state.first_seq
+        return bool(added and self._lost) and self._lost[-1] >= first
 
     async def deleted(self, state: Any) -> tuple[int, set[int] | None]:
         """Return the stream's first sequence number and the set of removed numbers after it.

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from nats.js.errors import APIError
+
 from mpqueue.forward.nats.errors import FORBIDDEN
 from mpqueue.forward.sink import SinkRefused, SinkUnavailable
 
 _ACCOUNT, _CONSUMERS = "$JS.API.INFO", "CONSUMER.LIST"
+_CONSUMER_WAIT_S = 2.0  # The server waits longer than this for a consumer that is offline.
 # The oldest version that was tested to rewind its consumers when their stream is rolled back.
 _REWINDS_CONSUMERS = (2, 15)
 
@@ -55,19 +59,22 @@ class OptionalChecks:
                     "delete that consumer and create it again"
                 )
 
-    async def were_consumed(self, state: Any, workqueue: bool) -> bool:
-        """Return whether the stream's consumers have processed every message that `state` lacks.
+    async def list_consumers(self, required: bool) -> Any:
+        """Return the descriptions of all consumers, or nothing if the user may not list them.
 
-        The result is False if there is no consumer, or if the consumers cannot be listed.
+        Unless `required` is true, also return nothing if a consumer does not respond promptly.
         """
+        if not required:
+            with contextlib.suppress(TimeoutError, SinkUnavailable, APIError):
+                return await asyncio.wait_for(self.list_consumers(True), _CONSUMER_WAIT_S)
+            return ()
         found = await self._unless_denied(_CONSUMERS, lambda: self._request(_CONSUMERS))
         if found.get("missing"):
             raise SinkUnavailable(
                 f"the NATS consumer {found['missing'][0]} does not respond, so it is not known "
                 "whether removed messages were processed; start its server or delete the consumer"
             )
-        consumers, removed = found.get("consumers") or (), state.last_seq - state.messages
-        return bool(consumers) and all(_has_consumed(c, removed, workqueue) for c in consumers)
+        return found.get("consumers") or ()
 
     async def free_bytes(self, js: Any, replicas: int) -> float:
         """Return the size of the messages that the account can still store, or infinity."""
@@ -93,18 +100,3 @@ class OptionalChecks:
         finally:
             response.cancel()
             denial.cancel()
-
-
-def _has_consumed(consumer: Any, removed: int, workqueue: bool) -> bool:
-    """Return whether a consumer accounts for the stream's `removed` missing messages.
-
-    NATS moves a consumer past missing messages, so its position alone proves nothing. It must also
-    have had one delivery for each message up to that position.
-    """
-    delivered = consumer["delivered"]
-    deliveries, position = delivered["consumer_seq"], delivered["stream_seq"]
-    if workqueue:
-        # Redeliveries can offset skipped messages. They are tolerated here because a workqueue
-        # removes messages continuously, and every failover would otherwise stop the forwarder.
-        return bool(deliveries >= position >= removed)
-    return bool(deliveries == position and consumer["ack_floor"]["stream_seq"] >= removed)

@@ -16,7 +16,7 @@ the following is enough. If there is none, the operator must choose whether to r
 
 The sink needs the same evidence if it has refused the stream because of an unsafe setting, such as
 `max_age`, or if a limit was lowered (see `nats.limits`), or if the stream does not permit readers
-to remove messages.
+to remove messages, or if its consumers have missed messages (see `nats.consumers`).
 
 A receipt is evidence only about the stream that `created` identifies. For any other stream, the
 sink discards the whole receipt, and accepts only an unbroken chain. It then reads every message of

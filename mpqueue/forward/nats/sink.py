@@ -39,6 +39,7 @@ from nats.js import errors as js_errors
 from mpqueue._model.ledger import NO_EVIDENCE
 from mpqueue._model.offset import Offset
 from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, find_break
+from mpqueue.forward.nats.consumers import Consumers, read_progress, were_consumed, were_missed
 from mpqueue.forward.nats.errors import (
     FORBIDDEN,
     NO_GREETING,
@@ -129,6 +130,7 @@ class NatsSubject:
         self._limits = Limits()
         self._rollout = Rollout(0 if options.allow_weak else options.timeout_s / 2)
         self._removals = Removals(self._request)
+        self._consumers: Consumers = {}  # Their progress at the last completed check.
         self._repair_until: Offset = NO_OFFSET  # The chain may have gaps before this offset.
         self._reordered = 0  # The sequence number of the newest message that filled a gap.
         self._offered: Offset = NO_OFFSET
@@ -383,7 +385,8 @@ class NatsSubject:
         removed = self._removals.checked
         repairing = offset < self._repair_until
         reordered = 0 < seq == self._reordered
-        running = hash_servers(self._limits.to_save(self._running.ids), self._rollout.completed)
+        ids = self._removals.label(self._running.ids)
+        running = hash_servers(self._limits.to_save(ids), self._rollout.completed)
         repaired = repairing or reordered or Receipt.unpack(self.receipt).repaired
         fields = repaired, reordered, self._created, running, repairing, removed
         return Receipt(seq, True, *fields, hash_offset(offset)).pack()
@@ -391,7 +394,8 @@ class NatsSubject:
     def _evidence(self) -> Evidence:
         """Return the evidence that is available without a request."""
         ids, end = self._running.ids, self._confirmed or NO_OFFSET
-        trusted, limits = self._limits.to_trust(ids), self._limits.describe()
+        trusted = self._limits.to_trust(ids + self._removals.label(ids[:1]))
+        limits = self._limits.describe()
         return Evidence(self.receipt, end, ids, trusted, limits, self._trusts_removals)
 
     def _receipt_after(self, earlier: Sequence[int], seq: int, offset: Offset) -> int:
@@ -424,18 +428,15 @@ class NatsSubject:
         """
         await self._rollout.wait(self._check_settings)
         saved = Receipt.unpack(self.receipt)
+        if not self._offset_read:
+            await self._read_lost()
         if self._evidence().strict:
             await self._running.await_all()  # The server that kept running may answer last.
         if self._state.consumer_count and not self._offset_read:
             await self._optional.check_consumers(self._running.version, self._options.allow_weak)
         seen = self._evidence()
         seen.corrupt = seen.strict and await self._find_corruption()
-        seen.lost = await self._removals.find_loss(
-            self._state, self._created, saved.removed, not self._offset_read
-        )
-        if self._confirmed and saved.created and self._removals.checked != saved.removed:
-            seen.forbidden = forbids_removal(self._settings, self._running.version)
-            seen.diverged = not seen.strict and await self._leader_may_have_diverged(saved)
+        consumers = await self._examine_removals(saved, seen)
         end, last = seen.confirmed, await self._messages.get(subject=self._subject)
         # A single server that is behind has lost only the newest messages, which are resent.
         if last and saved.seq and (self._clustered or self._messages.offset(last) >= end):
@@ -455,20 +456,41 @@ class NatsSubject:
             last is not None and found == self._messages.offset(last) and not self._readers_remove
         )
         self._offset_is_exact = at_end or self._state.messages == self._state.last_seq
-        if last is None or not (limits := await self._limits_of_chain(last, saved, seen)):
+        limits = last and await self._limits_of_chain(last, saved, seen)
+        self._consumers = consumers or self._consumers
+        if not limits:
             return found, receipt
         self._offset_is_exact = False
         offset, seq = min((found or NO_OFFSET, Receipt.unpack(receipt).seq), *limits)
         self._repair_until = max(self._repair_until, end, found or end, self._messages.offset(last))
         return None if offset == NO_OFFSET else offset, self._receipt_for(seq, offset)
 
-    async def _leader_may_have_diverged(self, saved: Receipt) -> bool:
-        """Return whether the newly missing messages may be missing only from a new leader."""
-        if not self._clustered or saved.has_leader(self._limits.to_trust(self._running.ids[:1])):
-            return False
-        if find_weakness(self._settings, self._subject, self._running.version, clustered=False):
-            return False  # The operator has accepted that the stream discards unread messages.
-        return not await self._optional.were_consumed(self._state, self._readers_remove)
+    async def _read_lost(self) -> None:
+        while await self._removals.read_lost(self._state):
+            await self._check_settings()  # The state must count every listed message as removed.
+
+    async def _examine_removals(self, saved: Receipt, seen: Evidence) -> Consumers:
+        """Add the evidence about new removals to `seen`, and return the consumers, if listed."""
+        removals, version = self._removals, self._running.version
+        if changed := removals.changed(self._state, saved.removed):
+            await self._read_lost()
+        leader = self._running.ids[:1]
+        same_leader = saved.has_leader(self._limits.to_trust(leader))
+        same_list = saved.has_leader(self._limits.to_trust(removals.label(leader)))
+        lost = removals.find_loss(self._state, self._created, saved.removed, same_leader)
+        seen.lost = lost and not same_list
+        if changed := bool(changed and self._confirmed and saved.created):
+            seen.forbidden = forbids_removal(self._settings, version)
+        if find_weakness(self._settings, self._subject, version, clustered=False):
+            return {}  # The operator has accepted that the stream discards unread messages.
+        elected = changed and self._clustered and not (same_leader or same_list or seen.strict)
+        consumers = {}
+        if elected or (self._state.consumer_count and (changed or not self._consumers)):
+            listed = await self._optional.list_consumers(required=elected)
+            consumers = read_progress(listed, self._state, self._settings)
+        seen.diverged = elected and not were_consumed(self._consumers, consumers)
+        seen.missed = changed and not seen.strict and were_missed(self._consumers, consumers)
+        return consumers
 
     async def _find_corruption(self) -> bool:
         """Return whether the server has lost messages that it does not list as removed.

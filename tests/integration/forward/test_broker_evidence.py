@@ -251,10 +251,10 @@ def test_messages_that_nats_lists_as_lost_require_a_choice(
     async def request(sink: Any, operation: str, **arguments: Any) -> Any:
         response = await original(sink, operation, **arguments)
         if arguments.get("deleted_details"):
-            response["state"]["lost"] = {"msgs": [lost], "bytes": 1}
+            response["state"]["lost"] = {"msgs": listed, "bytes": 1}
         return response
 
-    original = NatsSubject._request
+    original, listed = NatsSubject._request, [lost]
     open_queue().put_many([b"x"] * 4)
     forward_once(server.url, "--create")
     server.call(lambda js: js.delete_msg("mpq", lost))
@@ -269,12 +269,11 @@ def test_messages_that_nats_lists_as_lost_require_a_choice(
         assert (" 0 resent" in forward_once(server.url, "--acked", choice)) == (choice == "skip")
         forward_once(server.url)
         server.call(lambda js: js.purge_stream("mpq", seq=4))
-        if lost == 2:
-            # The receipt stores only the number of removed messages. It would be the same if a
-            # reader had removed message 1 earlier and the server had just lost message 2.
-            assert "reports lost messages" in forward_once(server.url, code=7)
-            forward_once(server.url, "--acked", "skip")
         forward_once(server.url)
+        listed.append(4)  # Accepting one loss does not accept the next.
+        server.call(lambda js: js.delete_msg("mpq", 4))
+        if choice == "skip":
+            assert "reports lost messages" in forward_once(server.url, code=7)
 
 
 @pytest.mark.parametrize("server", ["nats", "postgres", "redis"], indirect=True)

@@ -106,6 +106,7 @@ def test_large_item_reaches_a_broker(
         url = broker.proxy_url(proxy.port)
         text = forward_once(url, "--create", "--timeout=250ms", "--retry-timeout=60s")
     assert "did not respond within --timeout; if the link or the sink is slow, increase" in text
+    assert "check the server's log and free disk space" in text
     assert "terminated abnormally" not in text
     assert bodies(broker, q) == values
 

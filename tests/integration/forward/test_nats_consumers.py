@@ -1,0 +1,104 @@
+"""The NATS sink uses the counters of consumers to tell lost messages from consumed ones."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from brokers import Nats
+from conftest import OpenQueue
+from mpqueue.forward import Forwarder, SinkRefused, open_sink
+from test_nats_removals import clustered, create_stream, nats, server
+
+__all__ = ["clustered", "nats", "server"]  # fixtures
+
+
+class Stream:
+    """A stream with ten forwarded messages and a durable consumer that has acked the first."""
+
+    def __init__(self, nats: Nats, q: Any, retention: str) -> None:
+        self.nats, self.q, self.subject = nats, q, f"mpq.spool.{q.uuid}"
+        self.sink = open_sink(nats.url)  # Reusing the sink imitates a forwarder that keeps running.
+        create_stream(nats, retention=retention, subjects=[self.subject])
+        q.put_many([b"x"] * 10)
+        self.check()
+        self.read("a")
+        self.check()
+
+    def check(self, error: str = "", **options: Any) -> None:
+        with pytest.raises(SinkRefused, match=error) if error else contextlib.nullcontext():
+            Forwarder(self.q, self.sink, retry_timeout=0, **options).run(once=True)
+
+    def read(self, actions: str) -> None:
+        """Fetch one message for each letter, and ack (a), nack (n) or hold (h) it."""
+
+        async def run(js: Any) -> None:
+            reader = await js.pull_subscribe(self.subject, "reader")
+            for action in actions:
+                (message,) = await reader.fetch(timeout=60)
+                if action != "h":
+                    await js._nc.request(message.reply, b"+ACK" if action == "a" else b"-NAK", 60)
+
+        self.nats.call(run, timeout=60)
+
+    def limit_briefly(self, messages: int) -> None:
+        async def run(js: Any) -> None:
+            config = (await js.stream_info("mpq")).config
+            for limit in messages, -1:
+                await js.update_stream(config, max_msgs=limit)
+
+        self.nats.call(run, timeout=60)
+
+
+@pytest.fixture
+def ids(clustered: None) -> Iterator[list[str]]:
+    with mock.patch("mpqueue.forward.nats.servers.Servers.ids", [*"abc"]) as running:
+        yield running
+
+
+@pytest.mark.parametrize("retention", ["limits", "workqueue"])
+@pytest.mark.parametrize("running", [True, False])
+def test_a_temporary_limit_that_discards_undelivered_messages_requires_a_choice(
+    nats: Nats, open_queue: OpenQueue, retention: str, running: bool
+) -> None:
+    stream = Stream(nats, open_queue(), retention)
+    stream.limit_briefly(5)
+    if running:
+        stream.read("a")
+    else:
+        stream.sink = open_sink(nats.url)
+    stream.check("before the stream's consumers received them")
+    stream.check(acked="skip")
+    stream.read("aa")
+    stream.limit_briefly(3)  # This removes only acked messages.
+    stream.check()
+
+
+def test_a_recreated_consumer_may_skip_acked_messages(nats: Nats, open_queue: OpenQueue) -> None:
+    stream = Stream(nats, open_queue(), "workqueue")
+    stream.read("haaa")
+    nats.call(lambda js: js.delete_consumer("mpq", "reader"))
+    for actions in "", "a", "aa":
+        stream.read(actions)
+        stream.check()
+
+
+@pytest.mark.parametrize(
+    ("checked", "lost", "unchecked"),
+    [("nna", 0, "aha"), ("na", 3, "aa"), ("", 3, "nnaa"), ("hh", 8, "a")],
+)
+def test_redeliveries_and_unacked_messages_do_not_hide_what_a_new_leader_lacks(
+    nats: Nats, open_queue: OpenQueue, ids: list[str], checked: str, lost: int, unchecked: str
+) -> None:
+    stream = Stream(nats, open_queue(), "workqueue")
+    stream.read(checked)
+    stream.check()
+    if lost:
+        nats.call(lambda js: js.delete_msg("mpq", lost))
+    stream.read(unchecked)
+    ids.reverse()
+    stream.check("has a new leader" if lost else "")
