@@ -57,7 +57,7 @@ async def find_break(
         if holes is not None and not detached:
             if (index := bisect.bisect(holes, seq)) == len(holes):
                 break
-            if before := await _last_between(next_link, seq, holes[index]):
+            if before := await last_between(next_link, seq, holes[index]):
                 tip, seq = max(tip, (before.offset, before.seq)), before.seq
         if (link := await next_link(seq + 1)) is None:
             break
@@ -69,7 +69,7 @@ async def find_break(
     return tip if detached or (holes is None and tip[0] < until) else None
 
 
-async def _last_between(next_link: NextLink, after: int, before: int) -> Link | None:
+async def last_between(next_link: NextLink, after: int, before: int) -> Link | None:
     """Return the subject's last message between two sequence numbers, by bisection."""
     found, low, high = None, after + 1, before
     while low < high:

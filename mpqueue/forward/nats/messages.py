@@ -8,7 +8,7 @@ from nats.js import errors as js_errors
 
 from mpqueue import _native
 from mpqueue._model.offset import Offset
-from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, Link
+from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, Link, last_between
 from mpqueue.forward.nats.timeout import unless_stalled
 from mpqueue.forward.record import Record
 from mpqueue.forward.sink import SinkRefused
@@ -36,6 +36,18 @@ class Messages:
             return await unless_stalled(self._client, work, self._timeout_s)
         except js_errors.NotFoundError:
             return None
+
+    async def last(self) -> Any:
+        """Return the subject's newest message, or None if the subject is empty."""
+        if message := await self.get(subject=self._subject):
+            return message
+        # After the newest message has been removed, NATS 2.9 can fail to find the remaining ones.
+        manager = self._client.jsm(timeout=self._timeout_s)
+        state = (await manager.stream_info(self._stream, self._subject)).state
+        end = state.last_seq + 1 if state.subjects else 0
+        while not message and (link := await last_between(self.next_link, 0, end)):
+            message, end = await self.get(seq=link.seq), link.seq  # A reader may have removed it.
+        return message
 
     async def next_link(self, seq: int) -> Link | None:
         """Return the subject's first message at or after a sequence number."""

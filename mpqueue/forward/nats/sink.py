@@ -437,7 +437,7 @@ class NatsSubject:
         seen = self._evidence()
         seen.corrupt = seen.strict and await self._find_corruption()
         consumers = await self._examine_removals(saved, seen)
-        end, last = seen.confirmed, await self._messages.get(subject=self._subject)
+        end, last = seen.confirmed, await self._messages.last()
         # A single server that is behind has lost only the newest messages, which are resent.
         if last and saved.seq and (self._clustered or self._messages.offset(last) >= end):
             message = last if last.seq == saved.seq else await self._messages.get(seq=saved.seq)
@@ -498,7 +498,7 @@ class NatsSubject:
         A restarted server discovers lost messages only when they are read, so this method reads the
         recent ones. It then refreshes the stream's state, which usually counts those as removed.
         """
-        if (last := await self._messages.get(subject=self._subject)) is None:
+        if (last := await self._messages.last()) is None:
             unreadable = set()
         else:
             unreadable = await find_unreadable(self._request, self._state.first_seq, last.seq)

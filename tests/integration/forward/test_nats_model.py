@@ -91,6 +91,11 @@ def forward(server: Nats, q: mpqueue.Queue, batch: int, crash: int) -> None:
 @example(retention="limits", batch=512, steps=[Step(2), Step(3)])
 @example(retention="limits", batch=512, steps=[Step(2, new=1), Step(3)])
 @example(retention="limits", batch=512, steps=[Step(2, frozenset({3, 4}), crash=2), Step(1)])
+@example(
+    retention="limits",
+    batch=512,
+    steps=[Step(0, frozenset({4}), crash=1), Step(3), Step(1), Step(1)],
+)
 def test_every_loss_at_a_change_of_leader_is_repaired(
     server: Nats, retention: str, batch: int, steps: list[Step]
 ) -> None:
