@@ -27,6 +27,7 @@ from typing import Any, Self
 
 import mpqueue
 from mpqueue._core.queue import Path
+from mpqueue._util.descriptors import inherit_access
 from mpqueue._util.queue_files import read_file
 from mpqueue.codecs.registry import require_key
 from mpqueue.logging import record as records
@@ -189,8 +190,7 @@ class QueueListener(logging.handlers.QueueListener):
                 self._listen()
             finally:
                 del watch.listeners[threading.get_ident()]
-                for delivery in reversed(list(self._unsettled)):
-                    self._release(delivery)
+                self._release_all()
                 self._save_progress()
 
     def _listen(self) -> None:
@@ -204,6 +204,9 @@ class QueueListener(logging.handlers.QueueListener):
                 busy, stopping = False, stopping or not self._unsettled
                 self._stopping.wait(wait)
             self._commit()
+            # Wait first, because a removed handler's replacement may not have been added yet.
+            if self._watch.is_rerouted() and not self._stopping.wait(PAUSE_MAX_S):
+                self._release_all()
             started, wait, count = time.monotonic(), 0.0, len(self._unsettled)
             if busy and (stopping or started < read_until):
                 continue
@@ -240,7 +243,7 @@ class QueueListener(logging.handlers.QueueListener):
                 return True
             if item is None:
                 break
-            if self._stopping.is_set() and item.seq >= self._limit:
+            if item.seq >= self._limit if self._stopping.is_set() else self._watch.is_rerouted():
                 item._unreserve()
                 break
             deadline, wait = deadline or time.monotonic() + BATCH_S, 0
@@ -326,11 +329,9 @@ class QueueListener(logging.handlers.QueueListener):
                     if not exhausted:
                         continue
                     output.finish(output.backlog.popleft(), error)
-                elif not (exhausted and _is_available(output, error)):
+                elif not (exhausted and _resolve(output, error)):
                     output.retry_at = time.monotonic() + _pause(output.failures)
                     return
-                elif not output.attempt(output.backlog.popleft(), True):  # An outage may be over.
-                    output.finish(output.backlog.popleft(), error)
             output.failures = 0
             if not stopping and time.monotonic() >= deadline:
                 return
@@ -360,6 +361,11 @@ class QueueListener(logging.handlers.QueueListener):
         elif logging.lastResort is not None:
             logging.lastResort.handle(delivery.record)
 
+    def _release_all(self) -> None:
+        for delivery in reversed(list(self._unsettled)):
+            self._release(delivery)
+        self._watch.reset()
+
     def _load_progress(self) -> None:
         """Read the saved progress. Without it, every handler receives the unacked records."""
         with contextlib.suppress(mpqueue.MpqueueError, OSError, ValueError, zlib.error):
@@ -372,7 +378,7 @@ class QueueListener(logging.handlers.QueueListener):
             path.unlink(missing_ok=True)
             if rows := [[*key, x.dump()] for key, x in self._progress.items() if key[0] >= floor]:
                 with path.open("xb") as file:
-                    os.fchmod(file.fileno(), path.with_name("meta").stat().st_mode & 0o666)
+                    inherit_access(file.fileno(), path.with_name("meta").stat())
                     file.write(zlib.compress(json.dumps(rows).encode()))
 
     def handle(self, record: logging.LogRecord) -> None:
@@ -416,6 +422,28 @@ def _is_caused_by_record(error: BaseException, output: watch.Output, record: Any
     return False
 
 
+def _is_connection_error(error: BaseException) -> bool:
+    return (isinstance(error, OSError) and not error.filename) or any(
+        base.__name__ in _OUTAGE_NAMES for base in type(error).__mro__
+    )
+
+
+def _resolve(output: watch.Output, error: BaseException) -> bool:
+    """Write or give up the first record of a backlog. Return False if the handler is unavailable.
+
+    An intermittent connection can accept a test message and fail on the record by chance, so that
+    result must recur.
+    """
+    rounds = 3 if _is_connection_error(error) else 1
+    for _ in range(rounds):
+        if not _is_available(output, error):
+            return False
+        if any(output.attempt(output.backlog.popleft(), alone=True) for _ in range(rounds)):
+            return True
+    output.finish(output.backlog.popleft(), error)
+    return True
+
+
 def _is_available(output: watch.Output, error: BaseException) -> bool:
     """Return whether a handler that failed on the first record of its backlog can write another.
 
@@ -433,9 +461,7 @@ def _is_available(output: watch.Output, error: BaseException) -> bool:
         if output.attempt(write, alone=True):
             return True
         backlog.popleft()
-    if (isinstance(error, OSError) and not error.filename) or any(
-        base.__name__ in _OUTAGE_NAMES for base in type(error).__mro__
-    ):
+    if _is_connection_error(error):
         return False
     later = list(backlog)[1:]
     if not isinstance(error, LookupError | TypeError | ValueError | OSError):

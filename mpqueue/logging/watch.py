@@ -81,9 +81,7 @@ class Write:
         self.earlier: list[Write] = []  # The calls of earlier attempts that have not recurred yet.
         self.accepted = False  # The handler's filters have accepted the record.
         self.filtered = False  # `record` is the result of the filters, which need not run again.
-        self.repeated = (
-            False  # An earlier attempt failed, or an earlier listener did not finish it.
-        )
+        self.repeated = False  # An earlier attempt or an earlier listener did not finish it.
         self.tracked = False  # An output has finished this write or will do so.
         self.inline = False  # A failure counts against the calling handler, which repeats it.
         self.done = False
@@ -118,6 +116,7 @@ class Output:
         known = (getattr(handler, name, None) for name in _IDENTITY)
         identity = type(handler).__name__, [each for each in known if isinstance(each, str | tuple)]
         self.name = hashlib.sha256(ascii(identity).encode()).hexdigest()[:12]  # Survives a restart.
+        self.route: list[tuple[Any, Any]] = []  # The (owner, handler) pairs that lead to `handler`.
         self.unflushed: list[Write] = []
         self.backlog = deque[Write]()
         self.errors: list[BaseException] = []  # The errors of the latest call of the handler.
@@ -349,9 +348,22 @@ class Watch:
         self.outputs = {key: x for key, x in self.outputs.items() if x.backlog or x.unflushed}
         handlers = [*self._listener.handlers, *(each.handler for each in self.outputs.values())]
         # dictConfig() empties the registry, but leaves the handlers of other loggers attached.
-        loggers = [logging.root, *logging.root.manager.loggerDict.copy().values()]
-        attached = [each for logger in loggers for each in getattr(logger, "handlers", ())]
+        attached = [each for logger in _loggers() for each in getattr(logger, "handlers", ())]
         self._update(with_targets([*handlers, *attached, *(each() for each in registered[:])]))
+
+    def is_rerouted(self) -> bool:
+        """Return whether a handler that has a backlog was removed from one of its owners."""
+        for output in self.outputs.values():
+            if output.backlog and not all(_owns(*pair) for pair in output.route):
+                return True
+        return False
+
+    def reset(self) -> None:
+        """Discard the backlogs, and forget the removals so that each is reported only once."""
+        for output in self.root, *self.outputs.values():
+            output.backlog.clear()
+            output.failures = 0
+            output.route = [pair for pair in output.route if _owns(*pair)]
 
     def _update(self, handlers: list[logging.Handler]) -> None:
         current = {id(handler): handler for handler in handlers}
@@ -365,6 +377,17 @@ class Watch:
     def close(self) -> None:
         """Restore the methods of the handlers that no other listener watches."""
         self._update([])
+
+
+def _loggers() -> list[Any]:
+    return [logging.root, *logging.root.manager.loggerDict.copy().values()]
+
+
+def _owns(owner: object, handler: object) -> bool:
+    """Return whether `handler` is attached to `owner`, which is a listener, logger or handler."""
+    handlers = getattr(owner, "handlers", None)
+    attached = isinstance(handlers, list | tuple) and handler in handlers
+    return attached or getattr(owner, "target", None) is handler
 
 
 def with_targets(handlers: Iterable[object]) -> list[logging.Handler]:
@@ -430,6 +453,8 @@ def watched_handle(handler: Any) -> Callable[[Any], Any]:
             return True
         elif output is None:
             output = watch.outputs[key] = Output(watch, handler, method, policy)
+            owners = (each for each in (caller.handler, *_loggers()) if _owns(each, handler))
+            output.route = caller.route + [(each, handler) for each in owners]
         write = Write(output.name if same else f"{output.name}+", parent.delivery, record)
         for earlier in parent.earlier:
             if earlier.name == write.name:

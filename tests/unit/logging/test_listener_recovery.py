@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import logging
+import os
 import select
 import shutil
 import socket
@@ -20,9 +21,10 @@ from typing import Any
 import pytest
 
 from conftest import OpenQueue
-from mpqueue import Queue, destroy
+from mpqueue import Queue, destroy, inspect
 from mpqueue.logging import QueueListener, encode
 from mpqueue.logging import listener as module
+from mpqueue.reader.stats import read_stats
 
 
 def deliver(q: Queue, handler: logging.Handler, message: str = "payload") -> None:
@@ -191,9 +193,13 @@ def test_an_outage_of_one_handler_does_not_block_the_others(
     assert (failed.messages, working.messages) == (messages, messages * (1 + restart))
 
 
-def run(q: Queue, messages: str, *handlers: logging.Handler) -> None:
+def put(q: Queue, messages: str) -> None:
     for message in messages:
         q.put(encode(logging.makeLogRecord({"name": "a", "levelno": 40, "msg": message})))
+
+
+def run(q: Queue, messages: str, *handlers: logging.Handler) -> None:
+    put(q, messages)
     with QueueListener(q, *handlers):
         pass
 
@@ -245,3 +251,88 @@ def test_a_handler_that_rejects_the_test_message_continues(open_queue: OpenQueue
     handler.emit = lambda record: numbers.append(int(record.msg))
     run(q, "1x23", handler)
     assert (numbers, len(q), len(q.dead)) == ([1, 2, 3], 0, 1)
+
+
+@pytest.mark.parametrize("change", ["listener", "logger", "parent", "target", "buffer", "removal"])
+def test_the_backlog_of_a_removed_handler_goes_to_the_current_handlers(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, change: str
+) -> None:
+    monkeypatch.setattr(module, "PAUSE_MAX_S", 0.001)
+    q, old, new, working = open_queue(), Destination(down=True), Destination(), Destination()
+    working.name, memory, logger = "working", MemoryHandler(9, target=old), logging.getLogger("a")
+    monkeypatch.setattr(logger, "handlers", [old])
+    entries = {"listener": old, "target": memory, "buffer": memory, "parent": logger.getChild("b")}
+    put(q, "89")
+    with QueueListener(q, entries.get(change, logger), working) as listener:
+        assert working.complete.wait(30)
+        if change in ("listener", "buffer"):
+            listener.handlers = (new, working)
+        elif change == "target":
+            memory.setTarget(new)
+        else:
+            logger.handlers = [] if change == "removal" else [new]
+        put(q, "0")
+        assert q.join(30)
+    assert working.messages == list("890")
+    assert new.messages == ([] if change == "removal" else list("890"))
+
+
+def test_removing_a_handler_at_shutdown_keeps_its_backlog(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "PAUSE_MAX_S", 3600)
+    q, working = open_queue(), Destination()
+    put(q, "89")
+    with QueueListener(q, Destination(down=True), working) as listener:
+        assert working.complete.wait(30)
+        listener.handlers = (working,)
+    assert len(q) == 2
+
+
+def test_a_temporarily_attached_handler_does_not_stall_the_listener(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "PAUSE_MAX_S", 0.001)
+    q, router, target, numbers = open_queue(), logging.Handler(), logging.Handler(), []
+
+    def emit(record: logging.LogRecord) -> None:
+        router.target = target
+        target.handle(record)
+        router.target = None
+
+    router.emit, target.emit = emit, lambda record: numbers.append(int(record.msg))
+    put(q, "x1")
+    with QueueListener(q, router):
+        assert q.join(30)
+    assert (numbers, len(q.dead)) == ([1], 1)
+
+
+def test_an_intermittent_connection_causes_no_dead_letter(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "PAUSE_MAX_S", 0.001)
+    q, handler, states = open_queue(), Destination(), iter("-----+--+---")
+
+    def emit(record: logging.LogRecord) -> None:
+        handler.down = next(states, "+") == "-"
+        Destination.emit(handler, record)
+
+    handler.emit = emit
+    deliver(q, handler, "1")
+    assert (handler.messages, len(q.dead)) == (["1"], 0)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="requires root")
+def test_the_progress_belongs_to_the_owner_of_the_queue(open_queue: OpenQueue) -> None:
+    q = open_queue()
+    os.chown(Path(q.path, "meta"), 1001, 1002)
+    run(q, "1", Destination(down=True))
+    status = Path(q.path, "listener").stat()
+    assert (status.st_uid, status.st_gid) == (1001, 1002)
+
+
+def test_the_progress_does_not_count_as_disk_usage(open_queue: OpenQueue) -> None:
+    q = open_queue()
+    run(q, "1", Destination(down=True))
+    with inspect(q.path) as view:
+        assert read_stats(view).disk_bytes == q.stats().disk_bytes
