@@ -103,6 +103,12 @@ class Deliveries:
         limits = (self._options.max_attempts, self._policy.max_attempts)
         return min((limit for limit in limits if limit is not None), default=ATTEMPTS)
 
+    @property
+    def strict_order(self) -> bool:
+        """Whether the backoff has no delay, so that no item may overtake a failed one."""
+        chosen = self._policy.backoff
+        return not any(self._options.backoff if chosen is None else chosen)
+
     def reserve(self, limit: int, max_bytes: int) -> list[Item[Any]] | None:
         """Return up to `limit` items, or None if no item is ready.
 

@@ -128,3 +128,41 @@ def test_a_body_with_the_separator_is_not_split(rig: Rig, form: list[str], body:
     assert rig.lines("ran") == ["a", "d"]
     assert [letter[0] for letter in rig.dead_letters()] == [body]
     assert "contains the batch separator" in stderr
+
+
+def _refuse(pattern: str, runs: int) -> list[str]:
+    """Return a command that exits with 75 for matching items during its first `runs` runs."""
+    script = f"""
+    batch=$(cat); echo $MPQUEUE_COUNT >>runs
+    if echo "$batch" | grep -qxE '{pattern}'; then
+        [ $(wc -l <runs) -gt {runs} ] || exit 75
+        echo "$batch" >>late
+    else echo "$batch" >>ran; fi
+    """
+    return ["--batch", "20", "--max-attempts", "1", "--", "sh", "-c", script]
+
+
+@pytest.mark.parametrize(("pattern", "jobs"), [("7", 1), ("7|15", 4)])
+def test_items_with_status_75_do_not_block_their_batch(rig: Rig, pattern: str, jobs: int) -> None:
+    _put(rig, 20)
+    stderr = rig.run("-j", jobs, "--backoff", "5ms", *_refuse(pattern, 40))
+    assert sorted(rig.lines("late"), key=int) == pattern.split("|")
+    assert "20 done, 0 failed attempts" in stderr
+
+
+def test_an_outage_does_not_multiply_the_commands(rig: Rig) -> None:
+    _put(rig, 20)
+    stderr = rig.run("--backoff", "5ms", *_refuse(".*", 60))
+    assert stderr.count("retrying in") >= 25
+
+
+def test_a_split_after_status_75_keeps_strict_order(rig: Rig) -> None:
+    _put(rig, 20)
+    process = rig.start("--backoff", "0s", *_refuse("7", 12))
+    assert process.stderr is not None
+    for line in process.stderr:
+        if b"7 to 20" in line or len(rig.lines("runs")) >= 12:
+            break
+    process.terminate()
+    process.wait()
+    assert rig.lines("ran") == list("123456")

@@ -29,6 +29,7 @@ from mpqueue._pool.supervisor import PollTarget, Supervisor
 from mpqueue._util import blocked_puts
 from mpqueue._util.process_reaper import ProcessReaper
 from mpqueue.cli.commands.exec.process import Command, base_environment, item_environment
+from mpqueue.cli.commands.exec.retry_search import RetrySearch
 from mpqueue.cli.commands.exec.stderr_relay import StderrRelay
 from mpqueue.cli.formats import framing
 from mpqueue.cli.support import exit_codes, key_file, output, pipe_format, queues
@@ -105,6 +106,8 @@ class Runner(Supervisor):
         self._format: str = args.format or ("lines" if args.batch else "raw" if raw else "text")
         self._running: dict[int, Command] = {}
         self._batches: deque[Items] = deque()  # Reserved, but not yet started.
+        self._search = RetrySearch(args.batch or 1)
+        self._probe: Command | None = None  # The command that is running a part of the search.
         # The command that is checked for reading its item. Another is chosen only if it fails.
         self._watched: Command | None = None
 
@@ -120,7 +123,8 @@ class Runner(Supervisor):
                 yield from command.stdout.poll_targets()
 
     def blocked_items(self) -> int:
-        return sum(len(each.items) for each in self.busy()) + sum(map(len, self._batches))
+        waiting = [*self._batches, *self._search.parts, self._search.refused]
+        return sum(len(each.items) for each in self.busy()) + sum(map(len, waiting))
 
     def _refuses_put(self, job_address: bytes, progress: int) -> bool:
         for command in self.busy():
@@ -136,6 +140,8 @@ class Runner(Supervisor):
         return min(super().next_deadline(), min(reports, default=math.inf) + _REPORT_AFTER_S)
 
     def release_prefetched(self) -> None:
+        self._probe = None
+        self.deliveries.release(self._search.end())
         while self._batches:
             self.deliveries.release(self._batches.popleft())
 
@@ -164,6 +170,11 @@ class Runner(Supervisor):
         while not self.stopping and len(self._running) < self._args.jobs and not self._relay.full:
             if self._batches:
                 self._start(self._batches.popleft())
+            elif self._search.batch and self._probe is None:
+                if self._search.parts:
+                    self._probe = self._start(self._search.parts.pop())
+                elif refused := self._search.end():
+                    self.deliveries.postpone(refused, None, f"exit status {os.EX_TEMPFAIL}")
             elif (items := self.deliveries.reserve(self._args.batch or 1, BATCH_BYTES)) is None:
                 return True
             else:
@@ -184,15 +195,15 @@ class Runner(Supervisor):
         if batch:
             self._batches.append(batch)
 
-    def _start(self, items: Items) -> None:
+    def _start(self, items: Items) -> Command | None:
         try:
             bodies = {item: body for item in items if (body := self._body(item)) is not None}
         except KeyMismatch as error:
             self.deliveries.release([item for item in items if not item.settled])
             self.stop(error)
-            return
+            return None
         if not bodies:
-            return
+            return None
         items = list(bodies)
         if self._args.batch is None:
             variables = item_environment(items[0])
@@ -215,11 +226,12 @@ class Runner(Supervisor):
             )
         except OSError as error:
             self._could_not_start(items, error)
-            return
+            return None
         if self.policy.timeout is not None:
             command.deadline = time.monotonic() + self.policy.timeout
         self._running[command.pid] = command
         self._watched = self._watched or command
+        return command
 
     def _body(self, item: mpqueue.Item) -> bytes | memoryview | None:
         """Return the item's body, or dead-letter the item and return None if it is unusable.
@@ -284,6 +296,8 @@ class Runner(Supervisor):
             code = command.finish()
             del self._running[command.pid]
             self._settle(command, code)
+            if command is self._probe:
+                self._probe = None
         for command in self._running.values():
             if not command.reported and time.monotonic() >= command.exited_at + _REPORT_AFTER_S:
                 command.reported = True
@@ -297,6 +311,7 @@ class Runner(Supervisor):
         outputs = command.stdout.finish() if command.stdout else []
         if code == 0 and command.put_refused:  # A shell script ignores failures by default.
             code, cause = 1, "its put into the full queue was refused"
+        refusals = self._search.record(items, succeeded=code == 0)
         if code == 0 and not (command.canceled or command.timed_out or command.skipped_input):
             if outputs and isinstance(self.output, StdoutRelay):
                 self.output.announce(self._output_format(items[0], outputs[0]))
@@ -328,7 +343,10 @@ class Runner(Supervisor):
                 "make it read all of stdin, or omit --batch",
             )
         elif code in RETRY:
-            self.deliveries.postpone(items, None, cause)
+            if command is self._probe or self._search.begin(items, refusals + 1):
+                self._search.split(items, self.deliveries.strict_order)
+            else:
+                self.deliveries.postpone(items, None, cause)
         elif code in REJECT and len(items) == 1:
             self.deliveries.reject(items[0], _failure_reason(cause, command.pipe.tail), cause)
         else:

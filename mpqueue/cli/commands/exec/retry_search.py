@@ -1,0 +1,67 @@
+"""Find the items that make a batch exit with status 75, so that the other items can proceed.
+
+The status can also mean an outage, in which a full bisection would run two commands per item. A
+search therefore has a budget of splits that is enough to isolate one item, and successful commands
+replenish it. The refused parts are postponed together, so that they form one batch again.
+"""
+
+from __future__ import annotations
+
+import random
+
+from mpqueue._pool.deliveries import Items
+
+_SEARCH_AFTER = 3  # A batch is split after this many refusals if any budget is left.
+_REFILL_AFTER = 20  # After this many refusals, it is split even if no command has succeeded.
+
+
+class RetrySearch:
+    """Bisects one batch at a time. The caller must run its parts one after another."""
+
+    def __init__(self, batch_size: int) -> None:
+        self._budget = self._depth = (batch_size - 1).bit_length()
+        self._refusals: dict[str, int] = {}  # The key is the ID of a postponed batch's first item.
+        self.batch: Items = ()
+        """The batch that is being searched, if any."""
+        self.parts: list[Items] = []
+        """The parts that have not run yet. The last one is next."""
+        self.refused: Items = ()
+        """The items to postpone when the search ends."""
+
+    def record(self, items: Items, succeeded: bool) -> int:
+        """Note that a command has ended, and return how often its batch was refused before."""
+        self._budget = min(self._depth, self._budget + 2 * succeeded)
+        return max(self._refusals.pop(item.id, 0) for item in items) if self._refusals else 0
+
+    def begin(self, items: Items, refusals: int) -> bool:
+        """Begin a search of a refused batch, or return False if the caller must postpone it."""
+        if len(items) > 1 and not self.batch:
+            if refusals >= _REFILL_AFTER:
+                self._budget = self._depth
+            if refusals >= _SEARCH_AFTER and self._budget:
+                self.batch = items
+                return True
+        if self._depth:
+            self._refusals[items[0].id] = refusals
+        return False
+
+    def split(self, items: Items, strict_order: bool) -> None:
+        """Split a refused part if the budget allows it, and otherwise set it aside."""
+        if len(items) > 1 and self._budget:
+            self._budget -= 1
+            halves = [items[len(items) // 2 :], items[: len(items) // 2]]
+            # A fixed order could spend the budget on the same items in every search.
+            self.parts += halves if strict_order else random.sample(halves, 2)
+            return
+        self.refused = [*self.refused, *items]
+        while strict_order and self.parts:
+            self.refused += self.parts.pop()
+
+    def end(self) -> Items:
+        """End the search, and return the items that it still holds in their original order."""
+        held = set(self.refused).union(*self.parts)
+        items = [item for item in self.batch if item in held]
+        self.batch, self.parts, self.refused = (), [], ()
+        if items:
+            self._refusals[items[0].id] = _SEARCH_AFTER
+        return items
