@@ -59,7 +59,7 @@ Kind = Literal[
     "undecodable",
     "missing_key",
     "blocked",  # The job waits for space in the queue. `position` is progress_of(stats).
-    "compressing",  # The worker has a compressed file open. `cause` is its path.
+    "compressing",  # `cause` is the path of a compressed file that the worker has open, or "".
     "truncated",  # The starting worker has opened a file with mode "w". `cause` is its path.
     "exiting",  # The worker has written its output, or `cause` says why it could not.
 ]

@@ -132,7 +132,7 @@ def _run_jobs(
     loop: _Loop,
     files: output.OpenFiles,
 ) -> None:
-    pid, first, codec = os.getpid(), True, queue._bound_codec
+    pid, reported, codec = os.getpid(), "", queue._bound_codec
     for position, fields in end.jobs():
         value = fields[0]
         if codec is not None:
@@ -163,11 +163,9 @@ def _run_jobs(
             if stray_errors.errors:
                 raise stray_errors.errors[0]
             uncommitted.refuse_uncommitted(before)
-            # Searching the heap for compressed files is slow, so search only after the first job or
-            # after a job that left a file open.
-            if (first or files.left_open) and (path := output.compressed_file()):
-                end.send(Report("compressing", cause=path))
-            first = False
+            if files.compressed_path != reported:
+                reported = files.compressed_path
+                end.send(Report("compressing", cause=reported))
         except BaseException as error:
             if os.getpid() != pid:  # A child that the handler forked is exiting.
                 raise
@@ -175,7 +173,6 @@ def _run_jobs(
             result = None
             stray_errors.collect_kept_tasks()
             _flush_quietly(files)
-            first = first or files.left_open
             end.end_output()
             end.send(_report(position, error))
         else:

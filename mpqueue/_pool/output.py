@@ -28,8 +28,9 @@ from collections.abc import Callable, Iterable
 from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType, ModuleType
 from typing import Any
 
-from mpqueue._pool import stray_errors
+from mpqueue._pool import compressed, stray_errors
 from mpqueue._util import linux
+from mpqueue.exceptions import Reject
 
 _BUFFERED = (io.BufferedWriter, io.BufferedRandom)
 _WRAPPERS = (*_BUFFERED, io.TextIOWrapper)
@@ -83,9 +84,11 @@ def _is_output(file: Any) -> bool:
 
     Other pipes and sockets are excluded, because flushing them could block.
     """
-    if not _is_plain(file):
-        return False
-    found = os.fstat(file.fileno())
+    return _is_plain(file) and _is_output_descriptor(file.fileno())
+
+
+def _is_output_descriptor(descriptor: int) -> bool:
+    found = os.fstat(descriptor)
     return stat.S_ISREG(found.st_mode) or os.path.samestat(found, os.fstat(1))
 
 
@@ -101,20 +104,15 @@ def truncated_files() -> set[str]:
     return {linux.descriptor_path(file.fileno()) for file in named if file.mode == "wb"}
 
 
-def compressed_file() -> str:
-    """Return the path of a compressed file that is open for writing, or "" if there is none.
-
-    Such a file is incomplete until it is closed.
-    """
-    found = _find_files(lambda file: type(file).__module__.partition(".")[0] in _COMPRESSORS)
-    if zipfile := sys.modules.get("zipfile"):
-        archives = _find_instances(lambda kind: issubclass(kind, zipfile.ZipFile))
-        found += [each.fp for each in archives if each.fp and each.mode != "r"]
-    for file in found:
-        # A compressor that writes to memory has no descriptor.
-        with contextlib.suppress(AttributeError, OSError):
-            return linux.descriptor_path(file.fileno())
-    return ""
+def _compressed_files() -> Files:
+    """Return the compressed output files and their wrappers, outermost first."""
+    found = []
+    for file in _find_instances(lambda kind: kind in _WRAPPERS or bool(compressed.format_of(kind))):
+        with contextlib.suppress(Exception):  # The object may be closed, detached or incomplete.
+            descriptor = compressed.descriptor_of((layers := _layers(file))[-1])
+            if descriptor and _is_output_descriptor(descriptor) and os.fstat(descriptor).st_nlink:
+                found.append((len(layers), weakref.ref(file)))
+    return [reference for _, reference in sorted(found, key=lambda each: -each[0])]
 
 
 class _RecordingOpen:
@@ -149,8 +147,12 @@ class OpenFiles:
         self._new: Files = []
         self._stdout = getattr(sys.stdout, "buffer", None) or object()
         self._stdout_references = sys.getrefcount(self._stdout)
-        self.left_open = False
-        """Whether the job before the last flush() opened a binary file and left it open."""
+        self._compressed: Files = []
+        self._positions: weakref.WeakKeyDictionary[Any, float] = weakref.WeakKeyDictionary()
+        self._opened_by_thread: dict[int, bool] = {}  # The keys are descriptors.
+        self._flushes = 0
+        self.compressed_path = ""
+        """The path of a compressed file that was open during the last flush(), or ""."""
         for reference in self._files:
             _watch(reference())
         original, recording = builtins.open, _RecordingOpen(self._record)
@@ -171,11 +173,21 @@ class OpenFiles:
 
     def _record(self, file: Any) -> None:
         self._new.append(weakref.ref(file))
+        if type(file) in _BUFFERED:
+            background = threading.current_thread() is not threading.main_thread()
+            self._opened_by_thread[file.fileno()] = background
         _watch(file)
 
     def flush(self) -> None:
-        """Flush stdout and the files. Raise OSError if one of them cannot be written."""
-        self.left_open = False
+        """Flush stdout and the files.
+
+        Raise OSError if one of the files cannot be written. Raise Reject if data was written
+        since the last call to a file that is unreadable until it is closed.
+        """
+        # Searching the heap for compressed files is slow, so search only at startup, after the
+        # first job, and after a job that left a binary file open.
+        self._flushes += 1
+        search = self._flushes <= 2
         linux.flush_c_stdout()
         # A job can create TextIOWrapper(sys.stdout.buffer) without calling open(). Search for such
         # a wrapper whenever the buffer's reference count grows.
@@ -187,7 +199,17 @@ class OpenFiles:
             while self._new:
                 if _needs_flush((reference := self._new.pop())()):
                     self._files.append(reference)
-                    self.left_open |= type(reference()) in _BUFFERED
+                    search |= type(reference()) in _BUFFERED
+        if search:
+            self._compressed = _compressed_files()
+        self.compressed_path = ""
+        unreadable = self._changed_compressed_files() if self._compressed else []
+        if unreadable:
+            # Close the files that only garbage refers to. `_files` is pinned meanwhile, because the
+            # collector could otherwise close a file before the archive that writes to it.
+            pinned = [reference() for reference in self._files]
+            gc.collect()
+            del pinned
         opened: list[Any] = [sys.stdout, *[reference() for reference in self._files]]
         while _used_streams:
             opened.append(_used_streams.popitem()[1])
@@ -196,6 +218,36 @@ class OpenFiles:
                 file.flush()
             except (AttributeError, ValueError):  # The file was collected, closed or detached.
                 continue
+            except OSError as error:
+                if isinstance(name := getattr(file, "name", None), str):
+                    error.filename = name
+                raise
+        for reference in unreadable:
+            if descriptor := compressed.descriptor_of(reference()):
+                raise Reject(
+                    "the job wrote to a file that is unreadable until it is closed, so a crash "
+                    "would lose the data; write a separate file in each job and close it, or use "
+                    f"an uncompressed file: {linux.descriptor_path(descriptor)}"
+                )
+
+    def _changed_compressed_files(self) -> Files:
+        """Return the open compressed files that were written to since the last call."""
+        changed = []
+        for reference in self._compressed:
+            file: Any = reference()
+            with contextlib.suppress(AttributeError, ValueError):  # The file was closed.
+                if not (descriptor := compressed.descriptor_of(_layers(file)[-1])):
+                    continue
+                self.compressed_path = linux.descriptor_path(descriptor)
+                # A thread may be doing unrelated work, such as compressing a rotated log.
+                if self._opened_by_thread.get(descriptor):
+                    continue
+                if type(file) in _WRAPPERS:
+                    file.flush()
+                elif (position := compressed.position(file)) != self._positions.get(file, 0):
+                    self._positions[file] = position
+                    changed.append(reference)
+        return changed
 
 
 def _watch(file: Any) -> None:

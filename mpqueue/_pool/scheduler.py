@@ -288,6 +288,8 @@ class Scheduler(Supervisor):
                     self.deliveries.release(worker.items)
                 elif worker.items:
                     cause = cause if worker.timed_out else f"the worker process died ({cause})"
+                    if code == 0 and not worker.timed_out:
+                        cause += " (only returning acks the item; return instead of exiting)"
                     self.deliveries.fail(worker.items[0], cause, cause)
             elif not (worker.ready or self.stopping):
                 self._start_failed(code, cause)
@@ -365,7 +367,7 @@ def _lost_output(worker: Worker, code: int, cause: str, killed: str) -> str:
         return killed or (f"it died while it was exiting ({cause})" if code else "")
     if worker.compressed_file:
         return (
-            f"it ended ({cause}) without closing {worker.compressed_file}, so that file is "
+            f"it ended ({cause}) without closing {worker.compressed_file}, so that file may be "
             "incomplete; close a compressed file before the handler returns"
         )
     return ""

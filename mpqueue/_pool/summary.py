@@ -37,14 +37,14 @@ class Summary:
     def exit_code(self) -> int:
         """The status with which `mpqueue work` would exit.
 
-        It is 0 unless the run had a termination signal, an unclean worker exit, corruption, an
+        It is 0 unless the run had an unclean worker exit, a termination signal, corruption, an
         undecodable item or a dead letter. The first of these that applies determines the status. A
         failed attempt does not affect it.
         """
-        if self.signal:
-            return 128 + self.signal
         if self.unclean_exits:
             return IO_ERROR
+        if self.signal:
+            return 128 + self.signal
         if self.corrupt:
             return CORRUPT
         if self.undecodable:

@@ -2,9 +2,11 @@
 
 import asyncio
 import atexit
+import bz2
 import contextlib
 import gzip
 import io
+import lzma
 import multiprocessing
 import os
 import resource
@@ -467,3 +469,61 @@ def test_a_file_that_several_workers_truncate_is_reported_once(
     assert work(open_queue(), len, 3, initializer=connect, max_tasks_per_worker=1).done == 3
     [message] = [each for each in caplog.messages if "erases" in each]
     assert str(tmp_path / "shared") in message
+
+
+UNFLUSHABLE: dict[str, Any] = {
+    "gzip": (lambda path: gzip.open(path, "ab"), lambda file: file.write(b"x")),
+    "gzip text": (lambda path: gzip.open(path, "wt"), lambda file: file.write("x")),
+    "bzip2": (lambda path: bz2.open(path, "wt"), lambda file: file.write("x")),
+    "xz": (lambda path: lzma.open(path, "wb"), lambda file: file.write(b"x")),
+    "zip": (lambda path: zipfile.ZipFile(path, "w"), lambda file: file.writestr("x", "")),
+    "tar": (lambda path: tarfile.open(path, "w|gz"), lambda file: file.add(__file__)),
+}
+
+
+@FORK
+@pytest.mark.parametrize("kind", UNFLUSHABLE)
+def test_only_a_job_whose_output_cannot_be_flushed_is_rejected(
+    open_queue: OpenQueue, tmp_path: Path, kind: str
+) -> None:
+    (opener, write), path, q = UNFLUSHABLE[kind], str(tmp_path / "out"), open_queue()
+
+    def handle(value: bytes) -> None:
+        if value == b"1":
+            write(kept[0])
+
+    summary = work(q, handle, 3, initializer=lambda: kept.append(opener(path)), max_attempts=None)
+    [letter] = q.dead
+    assert (summary.done, letter.body, letter.attempts) == (2, b"1", 1)
+    assert "close it" in letter.reason
+
+
+@FORK
+def test_archives_that_hold_no_output_of_a_job_are_allowed(
+    open_queue: OpenQueue, tmp_path: Path
+) -> None:
+    def archive(target: Any) -> zipfile.ZipFile:
+        (file := zipfile.ZipFile(target, "w")).writestr("x", "")
+        return file
+
+    def handle(value: bytes) -> None:
+        kept.extend([archive(io.BytesIO()), archive(tempfile.TemporaryFile())])
+        kept.append(ThreadPoolExecutor().submit(archive, tmp_path / "background").result())
+        cycle: list[Any] = [archive(tmp_path / "garbage")]
+        cycle.append(cycle)
+
+    assert work(open_queue(), handle).done == 1
+    assert zipfile.is_zipfile(tmp_path / "garbage")
+
+
+def test_a_signal_does_not_hide_an_unclean_exit() -> None:
+    assert mpqueue.Summary(signal=15, unclean_exits=1).exit_code == 74
+
+
+@FORK
+@pytest.mark.parametrize("leave", [sys.exit, os._exit])
+def test_the_first_exit_with_status_0_states_the_remedy(
+    open_queue: OpenQueue, caplog: pytest.LogCaptureFixture, leave: Any
+) -> None:
+    assert work(open_queue(), lambda _: leave(0), max_attempts=2).done == 0
+    assert "return instead of" in next(each for each in caplog.messages if "attempt 1" in each)

@@ -141,7 +141,8 @@ class Runner(Supervisor):
 
     def release_prefetched(self) -> None:
         self._probe = None
-        self.deliveries.release(self._search.end())
+        if held := self._search.end():
+            self.deliveries.release(held)
         while self._batches:
             self.deliveries.release(self._batches.popleft())
 

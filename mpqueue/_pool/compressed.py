@@ -1,0 +1,41 @@
+"""Detect writes to compressed files and archives, which are incomplete until they are closed."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+_FORMATS = {
+    ("gzip", "GzipFile"): "gzip",
+    ("compression", "ZstdFile"): "zstd",
+    ("bz2", "BZ2File"): "bzip2",
+    ("lzma", "LZMAFile"): "xz",
+    ("zipfile", "ZipFile"): "zip",
+    ("tarfile", "_Stream"): "tar",
+}
+
+
+def format_of(kind: type) -> str:
+    """Return the format that the class `kind` writes, or "" for an unknown class."""
+    names = ((str(base.__module__).partition(".")[0], base.__name__) for base in kind.__mro__)
+    return next((_FORMATS[name] for name in names if name in _FORMATS), "")
+
+
+def descriptor_of(file: Any) -> int | None:
+    """Return the descriptor that `file` writes to, or None if it does not write to one."""
+    form = format_of(type(file))
+    try:
+        if form == "zip":
+            return None if file.mode == "r" else int(file.fp.fileno())
+        if form == "tar" and file.mode == "w" and not file.closed:
+            return int(getattr(file.fileobj, "fd", None) or file.fileobj.fileno())
+        return int(file.fileno()) if form and file.writable() else None
+    except (AttributeError, OSError, ValueError):  # The file is closed or in memory.
+        return None
+
+
+def position(file: Any) -> float:
+    """Return a value that is 0 for an unmodified file and that differs after every write."""
+    if format_of(type(file)) == "zip":  # The position within an open member is unknown.
+        return math.nan if file._writing else int(file._didModify and len(file.filelist))
+    return int(file.tell())
