@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from typing import Any, Generic, Literal, TypeVar, overload
 
+from mpqueue._native import body_of
 from mpqueue._util.extras import library
 from mpqueue.codecs.base import Base, Codec
 
@@ -73,8 +74,8 @@ class Zstd(Base, Generic[T]):
         Raises:
             ValueError: The encoded value exceeds `max_size`.
         """
-        plain = self._inner.encode(value)
-        size = memoryview(plain).nbytes
+        plain = body_of(self._inner.encode(value))
+        size = len(plain)
         if size > self._max:
             raise ValueError(
                 f"the item has {size} bytes before compression, but max_size is {self._max}"

@@ -32,6 +32,7 @@ from typing import Any, Generic, Literal, TypedDict, TypeVar, Unpack, overload
 
 from typing_extensions import Buffer
 
+from mpqueue._native import body_of
 from mpqueue._util.extras import library
 from mpqueue.codecs.base import Base, Codec
 from mpqueue.codecs.keys import KEY_BYTES, KeyRing, read_keys
@@ -180,8 +181,7 @@ class _Bound(Generic[T]):
     def plaintext(self, value: T) -> bytes:
         """Encode a new item with the inner codec. Raise KeyMismatch if its key was removed."""
         self._ring.require_current()
-        plain = self._inner.encode(value)
-        return plain if type(plain) is bytes else memoryview(plain).tobytes()
+        return body_of(self._inner.encode(value))
 
     def encrypt(self, plain: bytes) -> bytes:
         """Encrypt the output of the inner codec. The result is different each time."""

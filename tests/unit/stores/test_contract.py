@@ -770,3 +770,13 @@ def test_items_that_keep_failing_together_get_different_delays(open_one: Open) -
             assert len(bodies(c.reserve_many(40, timeout=0))) == 40
     with open_one(**options).consumer() as c:
         assert 400 < c.next_delay() < 800
+
+
+def test_a_string_with_a_buffer_is_not_a_body(open_one: Open) -> None:
+    strings = pytest.importorskip("numpy").array(["ab", "c"])
+    q = open_one()
+    with q.batch() as batch:
+        for put, value in (q.put, strings[0]), (q.put_many, strings), (batch.append, strings[0]):
+            with pytest.raises(TypeError, match="not str_; encode it"):
+                put(value)
+    assert len(q) == 0

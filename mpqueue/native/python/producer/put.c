@@ -47,7 +47,8 @@ static bool holds_objects(PyObject *object)
 /* Like PyObject_GetBuffer, but raises TypeError if the object cannot be used as a body. */
 static int body_get_buffer(PyObject *object, Py_buffer *view, int flags)
 {
-    const bool buffer = PyObject_CheckBuffer(object);
+    /* A subclass of str can have a buffer. That of numpy.str_ contains UTF-32. */
+    const bool buffer = PyObject_CheckBuffer(object) && !PyUnicode_Check(object);
     if (buffer) {
         if (PyObject_GetBuffer(object, view, flags) < 0)
             return -1;
