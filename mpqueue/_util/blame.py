@@ -14,7 +14,7 @@ from mpqueue._native import interrupts, is_shutdown, signals_handled
 from mpqueue._util import log, task_groups
 from mpqueue._util.call_stack import running_loop
 
-RELEASE_LOOP = 1000  # A warning is logged when one item has been released this many times in a row.
+RELEASE_LOOP = 1000  # This many releases of one item begin a release loop.
 _EXIT_STACKS = ("ExitStack.__exit__", "AsyncExitStack.__aexit__")
 
 
@@ -99,8 +99,8 @@ def report_lost_lease(path: str, seq: int) -> None:
 def report_release_loop(path: str, seq: int) -> None:
     """Log a loop of releases. It is not an error, because the loop may be waiting on purpose."""
     log.warn_rarely(
-        "%s: item %d was released %d times in a row. A released item is delivered again first, so "
-        "later items are waiting. To let them go first, pass a delay to release()",
+        "%s: item %d was released %d times in a row. release() now sleeps briefly and, except in "
+        "strict order, lets other items go first. To retry an item later, pass a delay",
         path,
         seq,
         RELEASE_LOOP,

@@ -55,7 +55,9 @@ class InFlight(Generic[T]):
         self._expired: dict[int, Delivery] = {}
         self._expiries: dict[int, int] = {}  # How many deliveries each item has lost to expiry.
         self._unreported_seq = 0  # An item whose expiry has not been logged yet, or 0.
-        self._released = (0, 0)  # The item that was released last, and how often in a row.
+        # The item that is watched for a release loop, how often it has been released, and the
+        # releases of other items since then. See native/ack/fairness.c.
+        self._released = (0, 0, 0)
         self._isolation = Isolation(self._in_flight)
         # The seq of an item that is alone in flight on its last attempt, or 0. A crash is
         # attributed to that item.

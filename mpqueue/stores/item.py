@@ -228,6 +228,8 @@ class StoreItem(Generic[T]):
 
         This undoes the reservation. The item keeps its position, so it is delivered again before
         newer items. To let other items go first, pass a delay. After a failure, use `nack()`.
+        After 1,000 releases of one item, other items go first, except in strict order, and each
+        call sleeps for a millisecond so that the loop does not spin.
 
         Args:
             delay: Seconds before the item can be delivered again.

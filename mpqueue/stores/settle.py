@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Generic
 
@@ -26,6 +27,7 @@ from mpqueue.stores.item import Delivery, StoreItem
 
 T = TypeVar("T", default=bytes)
 _DEAD_LETTER_RETRY_S = 10.0
+_RELEASE_PAUSE_S = 0.001
 
 
 class SettleMixin(InFlight[T], Generic[T]):
@@ -190,7 +192,12 @@ class SettleMixin(InFlight[T], Generic[T]):
 
     @defer_signals()
     def _nack(
-        self, item: StoreItem[T], delay: float | None, reason: str | None, counted: bool
+        self,
+        item: StoreItem[T],
+        delay: float | None,
+        reason: str | None,
+        counted: bool,
+        move_back: bool = False,
     ) -> None:
         queue = self.queue
         explicit = delay is not None
@@ -230,6 +237,9 @@ class SettleMixin(InFlight[T], Generic[T]):
                 self._unstored_due.pop(item.seq, None)
             elif counted:
                 self._rank_retry(item.seq)
+            elif move_back and attempts.failed_repeatedly(queue, blame.RELEASE_LOOP):
+                self._let_others_go_first()
+                self._returned.rank_retry(item.seq)
             self._postpone(item.seq, delay)
         item._settled = True
         if counted:
@@ -281,13 +291,27 @@ class SettleMixin(InFlight[T], Generic[T]):
 
     def _release(self, item: StoreItem[T], delay: float) -> None:
         item._rejected = True
+        looping = not delay and not item.settled and self._note_release(item.seq)
         with self._tolerating_lost_lease(item):
-            self._nack(item, delay, None, counted=False)
-        seq, count = self._released
-        count = count + 1 if seq == item.seq and not delay else 1
-        self._released = item.seq, count
-        if count % blame.RELEASE_LOOP == 0:
-            blame.report_release_loop(self.queue.path, item.seq)
+            self._nack(item, delay, None, counted=False, move_back=looping)
+        if looping:
+            blame.report_release_loop(self.queue.path, self._released[0])
+            time.sleep(_RELEASE_PAUSE_S)
+
+    @defer_signals()
+    def _note_release(self, seq: int) -> bool:
+        """Count a release, and return whether a release loop is in progress."""
+        with self._lock:
+            watched, count, others = self._released
+            if seq == watched:
+                self._released = seq, count + 1, 0
+            elif (watched in self._in_flight or watched in self._returned) and (
+                count >= blame.RELEASE_LOOP or others < len(self._in_flight) + len(self._returned)
+            ):
+                self._released = watched, count, others + 1
+            else:
+                self._released = seq, 1, 0
+            return self._released[1] >= blame.RELEASE_LOOP
 
     @defer_signals()
     def rewind(self) -> tuple[int, int]:

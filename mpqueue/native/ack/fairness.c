@@ -21,7 +21,10 @@
  * I3. Repeated failures do not starve each other. Retries are delivered in the order in which they
  *     became due. Among items that were in flight during a crash, those with fewer attempts go
  *     first.
- * I4. None of this applies after mpq_keep_order(), or if the queue has no backoff. */
+ * I4. A release loop begins when the application has released one item RELEASE_LOOP times, and
+ *     lasts while that item is ready or in flight. During the loop, every released item is placed
+ *     like a repeated failure.
+ * I5. None of this applies after mpq_keep_order(), or if the queue has no backoff. */
 #include "ack/fairness.h"
 
 #include "log/frame.h"
@@ -31,18 +34,24 @@
  * assumes that processing this many ordinary items takes about as long as one slow failure, so the
  * retry is not delayed for long. */
 #define OTHERS_PER_FAILURE 1000u
+#define RELEASE_LOOP 1000u /* as in mpqueue/_util/blame.py */
 /* The ranks in the ranges MPQ_RANK_CRASHED and MPQ_RANK_OVERDUE must be unique, so their lowest
  * bits are copied from the item's seq. These constants are the number of copied bits. */
 #define CRASHED_SEQ_BITS 46
 #define OVERDUE_SEQ_BITS MPQ_MARK_DUE_SHIFT
 
-static bool failed_repeatedly(const struct mpq_consumer *consumer, uint16_t attempts)
+static bool may_reorder(const struct mpq_consumer *consumer)
 {
     const struct mpq_control *control = consumer->queue->control;
-    if (MPQ_LIKELY(attempts < 2) || consumer->ordered)
+    if (consumer->ordered)
         return false;
     const uint64_t steps = mpq_min64(mpq_load(control->backoff_count), MPQ_BACKOFF_MAX);
     return steps != 0 && mpq_load(control->backoff_ns[steps - 1]) != 0;
+}
+
+static bool failed_repeatedly(const struct mpq_consumer *consumer, uint16_t attempts)
+{
+    return MPQ_UNLIKELY(attempts >= 2) && may_reorder(consumer);
 }
 
 static void let_others_go_first(struct mpq_consumer *consumer, uint64_t end)
@@ -101,4 +110,29 @@ void mpq_fairness_note_failure(struct mpq_consumer *consumer, const struct mpq_e
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     if (failed_repeatedly(consumer, entry->attempts))
         let_others_go_first(consumer, consumer->read_seq + OTHERS_PER_FAILURE);
+}
+
+uint64_t mpq_fairness_note_release(struct mpq_consumer *consumer, struct mpq_entry *entry)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    struct mpq_releases *releases = &consumer->releases;
+    const struct mpq_entry *watched = mpq_entry_of(consumer, releases->seq);
+    /* A loop over several items returns to the watched item before it has released more items than
+     * are ready or in flight. If that does not happen, watch another item. */
+    if (entry->seq == releases->seq) {
+        releases->count++;
+        releases->others = 0;
+    } else if (releases->seq == 0 || watched->seq != releases->seq ||
+               !mpq_entry_matches(watched, true) ||
+               (releases->count < RELEASE_LOOP &&
+                ++releases->others > consumer->in_flight + consumer->ready.count)) {
+        *releases = (struct mpq_releases){.seq = entry->seq, .count = 1};
+    }
+    if (releases->count < RELEASE_LOOP)
+        return 0;
+    if (may_reorder(consumer)) {
+        let_others_go_first(consumer, consumer->read_seq + OTHERS_PER_FAILURE);
+        mpq_heap_set(&consumer->ready, entry, MPQ_RANK_RETRY | consumer->fairness.retries++);
+    }
+    return releases->seq;
 }

@@ -30,6 +30,10 @@ void mpq_fairness_move_back(struct mpq_consumer *consumer, struct mpq_entry *ent
  * number of unread items to be delivered before any repeated failure is retried. */
 void mpq_fairness_note_failure(struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
+/* Called when the application has released an item, which is now ready. During a release loop,
+ * lets other items go first and returns the seq that began the loop. Otherwise returns 0. */
+uint64_t mpq_fairness_note_release(struct mpq_consumer *consumer, struct mpq_entry *entry);
+
 /* Returns true if the next unread item should be delivered before the ready item whose rank is
  * `rank`. */
 static inline bool mpq_scan_goes_first(const struct mpq_consumer *consumer, uint64_t rank)

@@ -51,6 +51,11 @@ struct mpq_isolation { /* see retry/isolation.c */
     bool blocking; /* The last reserve delivered nothing because of a suspect. */
 };
 
+struct mpq_releases { /* detects a release loop; see ack/fairness.c */
+    uint64_t seq, count; /* the watched item or 0, and how often it has been released */
+    uint64_t others; /* the releases of other items since its latest release */
+};
+
 struct mpq_copies { /* the copies that compaction made; see consumer/copies.c */
     uint64_t end; /* All copies are below this position. */
     uint64_t first_due, last_due; /* bounds on the due times of unread copies, in ns since 1970 */
@@ -96,6 +101,7 @@ struct mpq_consumer {
     struct mpq_dead_letters *dead_letters; /* NULL until the first attempt to dead-letter an item */
     struct mpq_failures *failures; /* NULL until the first failure is recorded */
     struct mpq_isolation isolation;
+    struct mpq_releases releases;
     struct mpq_fairness fairness;
     struct mpq_copies copies;
     /* The seq of the item that was delivered alone, or 0. That is either a suspect in isolation, or

@@ -596,6 +596,10 @@ MPQ_CHECKED mpq_status mpq_next_delay(struct mpq_consumer *consumer, uint64_t *n
 /* Like mpq_nack, but does not count the delivery as an attempt. */
 MPQ_CHECKED mpq_status mpq_unreserve(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                      struct mpq_error *error);
+/* Like mpq_unreserve, but detects a release loop (see ack/fairness.c) unless loop_seq is NULL. On
+ * success, sets *loop_seq to the item that began the loop, or to 0. */
+MPQ_CHECKED mpq_status mpq_release(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                                   uint64_t *loop_seq, struct mpq_error *error);
 /* Sets the lease to expire `ns` from now. Does nothing if the delivery has no lease. Returns
  * MPQ_STALE if the delivery has ended. An `ns` of 0 ends the delivery, with or without a lease. */
 MPQ_CHECKED mpq_status mpq_lease_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,

@@ -129,7 +129,8 @@ bool mpq_separate(struct mpq_consumer *consumer, struct mpq_entry *entry)
 }
 
 static mpq_status nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                       enum mpq_nack_cause cause, uint64_t delay_ns, struct mpq_error *error)
+                       enum mpq_nack_cause cause, uint64_t delay_ns, uint64_t *loop_seq,
+                       struct mpq_error *error)
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
@@ -138,6 +139,8 @@ static mpq_status nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t tok
         /* A supervisor applies its own backoff to failed attempts. */
         if (cause == MPQ_CAUSE_ITEM && !consumer->supervised)
             mpq_fairness_move_back(consumer, entry);
+        if (loop_seq != NULL && status == MPQ_OK)
+            *loop_seq = mpq_fairness_note_release(consumer, entry);
         finish(consumer);
     } else {
         status = mpq_fail_stale(consumer, seq, mpq_entry_is_acked(entry, seq, token), error);
@@ -149,19 +152,25 @@ static mpq_status nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t tok
 mpq_status mpq_nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                     struct mpq_error *error)
 {
-    return nack(consumer, seq, token, MPQ_CAUSE_ITEM, 0, error);
+    return nack(consumer, seq, token, MPQ_CAUSE_ITEM, 0, NULL, error);
 }
 
 mpq_status mpq_unreserve(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                          struct mpq_error *error)
 {
-    return nack(consumer, seq, token, MPQ_CAUSE_NONE, 0, error);
+    return nack(consumer, seq, token, MPQ_CAUSE_NONE, 0, NULL, error);
+}
+
+mpq_status mpq_release(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                       uint64_t *loop_seq, struct mpq_error *error)
+{
+    return nack(consumer, seq, token, MPQ_CAUSE_NONE, 0, loop_seq, error);
 }
 
 mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                        enum mpq_nack_cause cause, struct mpq_error *error)
 {
-    return nack(consumer, seq, token, cause, cause != MPQ_CAUSE_NONE ? BACKOFF : 0, error);
+    return nack(consumer, seq, token, cause, cause != MPQ_CAUSE_NONE ? BACKOFF : 0, NULL, error);
 }
 
 mpq_status mpq_nack_delayed(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
@@ -169,7 +178,7 @@ mpq_status mpq_nack_delayed(struct mpq_consumer *consumer, uint64_t seq, uint64_
 {
     const mpq_status status =
         nack(consumer, seq, token, count_attempt ? MPQ_CAUSE_ITEM : MPQ_CAUSE_NONE,
-             mpq_min64(delay_ns, BACKOFF - 1), error);
+             mpq_min64(delay_ns, BACKOFF - 1), NULL, error);
     /* The nack has succeeded even if the sync fails. At worst, the item is delivered early after a
      * power cut. The next ack reports the sync error. */
     if (status == MPQ_OK && delay_ns != 0 && mpq_ack_needs_sync(consumer)) {

@@ -144,6 +144,20 @@ def test_a_release_loop_is_logged(q: Any, caplog: pytest.LogCaptureFixture) -> N
     assert "item 1 was released 1000 times in a row" in caplog.text
 
 
+@pytest.mark.parametrize("size", [1, 3])
+def test_a_release_loop_lets_other_items_go_first(q: Any, size: int) -> None:
+    q.put_many([b"job"] * (size - 1) + [b"other"] * size)
+    with q.consumer() as c:
+        for _ in range(1000):
+            for item in c.reserve_many(size):
+                assert (item.body, item.attempts) == (b"job", 1)
+                item.release()
+        assert [c.take(0).body for _ in range(2 * size)] == [b"other"] * size + [b"job"] * size
+        q.put_many([b"first", b"second"])
+        c.reserve(0).release()  # The loop has ended.
+        assert c.take(0).body == b"first"
+
+
 def test_a_job_that_lost_its_lease_while_waiting_does_not_start(q: Any) -> None:
     with q.consumer() as c:
         waiting = expire(c, c.reserve())

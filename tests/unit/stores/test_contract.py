@@ -780,3 +780,16 @@ def test_a_string_with_a_buffer_is_not_a_body(open_one: Open) -> None:
             with pytest.raises(TypeError, match="not str_; encode it"):
                 put(value)
     assert len(q) == 0
+
+
+def test_a_release_loop_in_strict_order_does_not_spin(open_one: Open) -> None:
+    q = open_one(backoff=(0,))
+    q.put_many([b"first", b"second"])
+    with q.consumer() as c:
+        for releases in 1000, 50:
+            began = time.monotonic()
+            for _ in range(releases):
+                item = c.reserve(0)
+                assert item.body == b"first"
+                item.release()
+        assert time.monotonic() - began >= 0.05

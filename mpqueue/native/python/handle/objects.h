@@ -44,7 +44,7 @@ struct role {
      * role_check(), which tests both flags. */
     bool closing;
     bool close_deferred; /* A signal handler called close(), and waiter_end() will perform it. */
-    uint64_t released_seq, releases; /* the item that was released last, and how often in a row */
+    uint64_t loop_seq; /* the item whose release loop was logged last, or 0 */
 };
 
 struct queue_object {

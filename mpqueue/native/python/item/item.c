@@ -21,7 +21,7 @@
 #include "python/item/lease.h"
 #include "python/item/nack.h"
 
-#define RELEASE_LOOP 1000 /* as in mpqueue/_util/blame.py */
+#define RELEASE_PAUSE_NS 1000000 /* as in mpqueue/stores/settle.py */
 
 /* ---- settling -------------------------------------------------------------------------------- */
 
@@ -196,14 +196,15 @@ static void item_dealloc(PyObject *object)
 /* ---- methods --------------------------------------------------------------------------------- */
 
 /* Returns the item to the queue without counting a delivery attempt. */
-static mpq_status unreserve(struct item_object *self, uint64_t delay_ns, struct mpq_error *error)
+static mpq_status unreserve(struct item_object *self, uint64_t delay_ns, uint64_t *loop_seq,
+                            struct mpq_error *error)
 {
     mpq_status status = role_check(self->role, error);
     if (status != MPQ_OK)
         return status;
     struct mpq_consumer *consumer = self->role->consumer;
     if (delay_ns == 0)
-        return mpq_unreserve(consumer, self->seq, self->token, error);
+        return mpq_release(consumer, self->seq, self->token, loop_seq, error);
     PyThreadState *thread = PyEval_SaveThread();
     status = mpq_nack_delayed(consumer, self->seq, self->token, false, delay_ns, error);
     PyEval_RestoreThread(thread);
@@ -221,15 +222,20 @@ static PyObject *item_release(PyObject *object, PyObject *args, PyObject *kwargs
     if (!PyArg_ParseTupleAndKeywords(args, kwargs, "|O:release", names, &delay) ||
         delay_parse(delay, 0, &delay_ns) < 0)
         return NULL;
-    const mpq_status status = unreserve(self, delay_ns, &error);
+    uint64_t loop_seq = 0;
+    const mpq_status status = unreserve(self, delay_ns, &loop_seq, &error);
     if (status != MPQ_OK)
         return item_settle_failed(self, status, &error) < 0 ? NULL : Py_NewRef(Py_None);
     self->settled = 1;
-    struct role *role = self->role;
-    role->releases = delay_ns == 0 && role->released_seq == self->seq ? role->releases + 1 : 1;
-    role->released_seq = self->seq;
-    if (role->releases % RELEASE_LOOP == 0)
-        item_report(role, "report_release_loop", self->seq);
+    if (loop_seq != 0) {
+        if (self->role->loop_seq != loop_seq) {
+            self->role->loop_seq = loop_seq;
+            item_report(self->role, "report_release_loop", loop_seq);
+        }
+        PyThreadState *thread = PyEval_SaveThread();
+        (void)nanosleep(&(struct timespec){.tv_nsec = RELEASE_PAUSE_NS}, NULL);
+        PyEval_RestoreThread(thread);
+    }
     Py_RETURN_NONE;
 }
 
@@ -243,7 +249,7 @@ static PyObject *item_method_unreserve(PyObject *object, PyObject *args)
     if (!PyArg_ParseTuple(args, "|O:_unreserve", &delay) || delay_parse(delay, 0, &delay_ns) < 0)
         return NULL;
     if (!self->settled)
-        (void)!unreserve(self, delay_ns, NULL);
+        (void)!unreserve(self, delay_ns, NULL, NULL);
     self->settled = 1;
     Py_RETURN_NONE;
 }
@@ -267,7 +273,7 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
     if (LIKELY(item_in_flight(self)) || (item_is_lost(self) && !self->single)) {
         if (LIKELY(yield_refuse(self->role->state) == 0))
             return Py_NewRef(object);
-        (void)!unreserve(self, 0, NULL);
+        (void)!unreserve(self, 0, NULL, NULL);
         self->settled = 1;
         return NULL;
     }
@@ -638,7 +644,9 @@ static PyMethodDef item_methods[] = {
      "--\n\n"
      "Return the item to the queue without counting a delivery attempt.\n\n"
      "This undoes the reservation. The item keeps its position, so it is delivered again before\n"
-     "newer items. To let other items go first, pass a delay. After a failure, use `nack()`.\n\n"
+     "newer items. To let other items go first, pass a delay. After a failure, use `nack()`.\n"
+     "After 1,000 releases of one item, other items go first, except in strict order, and each\n"
+     "call sleeps for a millisecond so that the loop does not spin.\n\n"
      "Args:\n"
      "    delay: Seconds before the item can be delivered again.\n\n"
      "Raises:\n"
