@@ -21,7 +21,9 @@ from pathlib import Path
 _PR_SET_CHILD_SUBREAPER = 36
 # The storm causes these conditions on purpose. The oracle checks that they lose no accepted item.
 _EXPECTED_WARNINGS = re.compile(
-    r"^.*: (cannot write to the dead-letter queue |recovered after a crash: ).*\n?", re.MULTILINE
+    r"^.*: (cannot write to the dead-letter queue |recovered after a crash: "
+    r"|item \d+ reached max_attempts while other items were in flight).*\n?",
+    re.MULTILINE,
 )
 
 

@@ -96,6 +96,16 @@ def report_lost_lease(path: str, seq: int) -> None:
     )
 
 
+def report_suspect(path: str, seq: int) -> None:
+    """Log that a consumer has begun to retry suspects in isolation."""
+    log.warn(
+        "%s: item %d reached max_attempts while other items were in flight. Such items are retried "
+        "one at a time, so delivery pauses until each is settled or isolation times out",
+        path,
+        seq,
+    )
+
+
 def report_release_loop(path: str, seq: int) -> None:
     """Log a loop of releases. It is not an error, because the loop may be waiting on purpose."""
     log.warn_rarely(

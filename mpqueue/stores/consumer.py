@@ -267,6 +267,9 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                 delivery.received = True
                 self._begin_lease(item.seq, delivery)
             expired, self._unreported_seq = self._unreported_seq, 0
+            suspect = self._isolation.take_suspect()
+        if suspect:
+            blame.report_suspect(queue.path, suspect)
         if expired:
             blame.report_expiry(queue.path, expired)
 

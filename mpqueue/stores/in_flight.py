@@ -317,7 +317,7 @@ class InFlight(Generic[T]):
     def _refund(self, seq: int) -> None:
         """Undo the attempt of an item in flight. The caller holds the lock."""
         self.queue._counts[seq] = self._in_flight[seq].attempts - 1
-        self._set_confirmed(seq, not self._isolation.is_suspect(seq))
+        self._set_confirmed(seq, not attempts.exhausted(self.queue, self.queue._counts[seq]))
 
     def _fail(self, seq: int, cause_known: bool = True) -> None:
         """Record that the attempt of an item in flight has failed. The caller holds the lock.
@@ -330,6 +330,8 @@ class InFlight(Generic[T]):
         queue, count = self.queue, self._in_flight[seq].attempts
         if count and (cause_known or not attempts.exhausted(queue, count)):
             self._set_confirmed(seq, True)
+        elif count and seq in queue._unconfirmed:
+            self._isolation.period_began = 0.0
         if attempts.failed_repeatedly(queue, count):
             self._let_others_go_first()
 

@@ -16,6 +16,9 @@ I4  Suspects and unread items take turns. Unread items therefore do not have to 
 I5  A suspect waits up to LIMIT_S for the items in flight, and delivery pauses meanwhile. An item
     that is still in flight after that is a "long job". No suspect can be alone until the long job
     ends, so later suspects do not pause delivery to wait for it.
+I6  All suspects share one period of _EXCLUSION_FACTOR times the limit. After it, they are delivered
+    like other items, until another shared failure starts a new period. An application that collects
+    items before it settles them would otherwise wait once for each suspect.
 """
 
 from __future__ import annotations
@@ -56,6 +59,8 @@ class Isolation:
         self._turn_began = 0.0  # When the suspects' current turn began (see I4), or 0.
         self._next_turn = 0.0  # Until this time, unread items go before suspects.
         self._waiting = False  # A suspect is waiting for the items in flight to be settled.
+        self._reported = False  # take_suspect() has returned a suspect.
+        self.period_began = 0.0  # When isolation began after the latest shared failure, or 0.
         self.refused = False  # The last call to resume() returned False.
         self.until = 0.0  # The monotonic time at which other items stop waiting for a suspect.
 
@@ -75,9 +80,11 @@ class Isolation:
         self._waiting = False
         return True
 
-    def is_suspect(self, seq: int) -> bool:
-        """Return whether `seq` is the suspect that was delivered most recently."""
-        return self._suspect == seq
+    def take_suspect(self) -> int:
+        """Return the seq of a suspect to log once for each consumer, or else 0."""
+        seq = 0 if self._reported else self._suspect
+        self._reported |= seq != 0
+        return seq
 
     def has_other_suspect(self, seq: int) -> bool:
         """Return whether the item `seq` must wait for another suspect that is in flight."""
@@ -101,6 +108,11 @@ class Isolation:
             None to deliver the suspect, or else the delay in seconds with which to return it.
         """
         now = time.monotonic()
+        self.period_began = self.period_began or now
+        period_end = self.period_began + _EXCLUSION_FACTOR * _time_limit(extra)
+        if now >= period_end:  # See I6.
+            self._suspect, self._wait_end = 0, 0.0
+            return None
         if self._turn_began and now - self._turn_began >= _TURN_S:
             # End the suspects' turn. Unread items now go first for as long as that turn lasted, or
             # for less if it lasted longer than LIMIT_S.
@@ -130,5 +142,5 @@ class Isolation:
         # briefly. The pause keeps reserve_many() from adding more items to the suspect's batch.
         self.until = now + (_time_limit(extra) if alone else POSTPONE_S)
         self._turn_began = self._turn_began or now
-        self._exclusion_end = now + _EXCLUSION_FACTOR * _time_limit(extra)
+        self._exclusion_end = period_end
         return None

@@ -44,6 +44,11 @@ class ReadyItems:
     def __iter__(self) -> Iterator[int]:
         return (seq for _, seq in self._sorted)
 
+    def __contains__(self, seq: int) -> bool:
+        key = (self._ranks.get(seq, 0), seq)
+        index = bisect.bisect_left(self._sorted, key)
+        return self._sorted[index : index + 1] == [key]
+
     def add(self, seq: int) -> None:
         """Add an item with its current rank."""
         bisect.insort(self._sorted, (self._ranks.get(seq, 0), seq))
@@ -51,10 +56,8 @@ class ReadyItems:
     def remove(self, seqs: Iterable[int]) -> None:
         """Remove those of the given items that are present."""
         for seq in seqs:
-            key = (self._ranks.get(seq, 0), seq)
-            index = bisect.bisect_left(self._sorted, key)
-            if self._sorted[index : index + 1] == [key]:
-                del self._sorted[index]
+            if seq in self:
+                del self._sorted[bisect.bisect_left(self._sorted, (self._ranks.get(seq, 0), seq))]
 
     def rank_retry(self, seq: int) -> None:
         """Order a repeatedly failed item after all others. Call this before adding the item."""

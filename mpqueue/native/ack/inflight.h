@@ -38,6 +38,7 @@ struct mpq_isolation { /* see retry/isolation.c */
     /* Until this time, items that were in flight during a crash must wait while the suspect is in
      * flight. */
     uint64_t exclusion_end_ns;
+    uint64_t period_began_ns; /* when isolation began after the latest shared failure, or 0 */
     uint64_t wait_end_ns; /* when suspects stop waiting for the items in flight, or 0 */
     /* Identifies the "long job": the oldest delivery that was still in flight at wait_end_ns.
      * Suspects do not wait for it again. Both fields are 0 if there has been no such delivery. */
@@ -48,6 +49,8 @@ struct mpq_isolation { /* see retry/isolation.c */
     uint64_t next_turn_ns; /* Until this time, unread items go before suspects. */
     uint16_t attempts; /* the attempts that the suspect `seq` had before its delivery */
     bool waiting; /* A suspect is waiting for the items in flight to finish. */
+    bool excluded; /* An item has been delayed because the suspect is in flight. */
+    bool reported; /* mpq_take_suspect() has returned a suspect. */
     bool blocking; /* The last reserve delivered nothing because of a suspect. */
 };
 

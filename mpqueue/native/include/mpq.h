@@ -466,6 +466,8 @@ bool mpq_set_prefetched(struct mpq_consumer *consumer, uint64_t seq, uint64_t to
 bool mpq_grants_leases(const struct mpq_consumer *consumer);
 /* Returns the seq of an item whose lease has expired since the previous call, or 0. */
 uint64_t mpq_take_expiry(struct mpq_consumer *consumer);
+/* Returns the seq of a suspect to log (see retry/isolation.c) once for each consumer, or else 0. */
+uint64_t mpq_take_suspect(struct mpq_consumer *consumer);
 /* Returns whether a delivery has ended without an ack, and lease expiry may be the reason. The core
  * keeps no record of past deliveries, so the caller must exclude those that it has settled. */
 bool mpq_lease_is_lost(struct mpq_consumer *consumer, uint64_t seq, uint64_t token);

@@ -21,7 +21,11 @@
  * I5. Before a suspect is delivered, delivery pauses for up to ISOLATION_NS so that the items in
  *     flight can finish. If some do not, the oldest is recorded as a "long job". As long as that
  *     job stays in flight, there is no further pause: suspects are delivered alongside it, and
- *     block other items only briefly. */
+ *     block other items only briefly.
+ * I6. All suspects share one period of EXCLUSION_FACTOR times the usual limit. After it, they are
+ *     delivered like other items, until another shared failure starts a new period. An application
+ *     that collects items before it settles them would otherwise wait once for each suspect. A
+ *     supervisor never does that, so each of its suspects starts a new period. */
 #include "retry/isolation.h"
 
 #include "shm/control.h"
@@ -61,8 +65,11 @@ void mpq_isolation_set_blocking(struct mpq_consumer *consumer, bool blocking)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_isolation *isolation = &consumer->isolation;
-    if (blocking || isolation->blocking)
-        mpq_store(consumer->queue->control->isolated_until_ns, blocking ? isolation->until_ns : 0);
+    uint64_t until = blocking ? isolation->until_ns : 0;
+    if (!blocking && isolation->excluded && suspect_excludes(consumer))
+        until = isolation->exclusion_end_ns;
+    if (until != mpq_load(consumer->queue->control->isolated_until_ns))
+        mpq_store(consumer->queue->control->isolated_until_ns, until);
     isolation->blocking = blocking;
 }
 
@@ -140,8 +147,18 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_isolation *isolation = &consumer->isolation;
-    if (suspect_excludes(consumer))
+    isolation->excluded = suspect_excludes(consumer);
+    if (isolation->excluded)
         return postpone(consumer, entry, POSTPONE_NS, error);
+    if (isolation->period_began_ns == 0 || consumer->supervised)
+        isolation->period_began_ns = mpq_now(consumer);
+    const uint64_t period = EXCLUSION_FACTOR * time_limit(consumer, entry);
+    const uint64_t period_end =
+        consumer->ordered ? UINT64_MAX : isolation->period_began_ns + period;
+    if (mpq_now(consumer) >= period_end) { /* I6 */
+        isolation->seq = isolation->wait_end_ns = 0;
+        return MPQ_OK;
+    }
     const uint64_t pause = time_to_next_turn(consumer);
     if (pause != 0)
         return postpone(consumer, entry, pause, error);
@@ -174,7 +191,17 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
      * deliveries only for POSTPONE_NS. That is long enough to ensure that no further item is added
      * to the suspect's batch. */
     isolation->until_ns = deadline(consumer, alone ? time_limit(consumer, entry) : POSTPONE_NS);
-    isolation->exclusion_end_ns =
-        deadline(consumer, EXCLUSION_FACTOR * time_limit(consumer, entry));
+    isolation->exclusion_end_ns = period_end;
     return MPQ_OK;
+}
+
+uint64_t mpq_take_suspect(struct mpq_consumer *consumer)
+{
+    const bool locked = mpq_consumer_lock_if_local(consumer);
+    struct mpq_isolation *isolation = &consumer->isolation;
+    const uint64_t seq =
+        isolation->reported || consumer->supervised || consumer->ordered ? 0 : isolation->seq;
+    isolation->reported |= seq != 0;
+    mpq_consumer_unlock_if_local(consumer, locked);
+    return seq;
 }

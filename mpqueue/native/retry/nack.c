@@ -64,10 +64,12 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
      * - This was the last allowed attempt, and another item may have caused the failure. The flag
      *   keeps its value, which is true only if the item was alone in flight. If it was not, the
      *   item becomes a suspect.
-     * - The item is the current suspect, and this delivery does not count as an attempt. The flag
+     * - The item is a suspect, and this delivery does not count as an attempt. The flag
      *   is cleared, so the item remains a suspect. */
     if (!exhausted || cause != MPQ_CAUSE_UNKNOWN)
-        entry->confirmed = !entry->uncounted || entry->seq != consumer->isolation.seq;
+        entry->confirmed = !entry->uncounted || !mpq_attempts_exhausted(consumer, entry->attempts);
+    else if (!entry->confirmed)
+        consumer->isolation.period_began_ns = 0; /* See I6 in isolation.c. */
     if (count_attempt)
         mpq_fairness_note_failure(consumer, entry);
     /* Clear the token so that a late ack of this delivery fails as stale, even if the item has been

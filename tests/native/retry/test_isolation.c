@@ -1,4 +1,6 @@
 /* test_isolation.c - Test which items become dead letters after the consumer crashes. */
+#include "shm/control.h"
+
 #include "timed.h"
 
 #define LIMIT (10 * SECOND)
@@ -216,9 +218,10 @@ static void a_hung_suspect_blocks_other_suspects_for_a_limited_time(void)
     monotonic += LIMIT;
     ack(take(2));
     ack(take(3));
-    monotonic += 5 * LIMIT;
-    CHECK_EMPTY(); /* The second suspect now waits for the items in flight. */
-    monotonic += LIMIT;
+    monotonic += 5 * LIMIT - SECOND;
+    CHECK_EMPTY();
+    CHECK(mpq_load(queue->control->isolated_until_ns) != 0);
+    monotonic += SECOND;
     ack(take(1));
     end();
 }
@@ -293,6 +296,25 @@ static void slow_suspects_take_turns_with_other_items(void)
     end();
 }
 
+static void all_suspects_share_one_period(void)
+{
+    struct delivery batch[20];
+    prepare(20);
+    for (uint32_t round = 0; round < 2; round++) {
+        batch[0] = take(0);
+        CHECK_EMPTY();
+        monotonic += 6 * LIMIT << round;
+        for (uint32_t id = 1; id < 20; id++)
+            batch[id] = take(id);
+        CHECK_EQ(mpq_unreserve(consumer, batch[5].seq, batch[5].token, &error), MPQ_OK);
+        batch[5] = take(5);
+        for (uint32_t id = 0; id < 20; id++)
+            fail_as_batch(batch[id]);
+    }
+    CHECK_EQ(stats().dead_items, 0);
+    end();
+}
+
 int main(void)
 {
     RUN(an_item_that_was_alone_is_not_retried);
@@ -309,5 +331,6 @@ int main(void)
     RUN(a_lease_that_expires_alone_needs_no_isolation);
     RUN(items_whose_leases_keep_expiring_together_are_separated);
     RUN(slow_suspects_take_turns_with_other_items);
+    RUN(all_suspects_share_one_period);
     return 0;
 }

@@ -158,6 +158,20 @@ def test_a_release_loop_lets_other_items_go_first(q: Any, size: int) -> None:
         assert c.take(0).body == b"first"
 
 
+@pytest.mark.parametrize("store", [False, True])
+def test_a_release_loop_in_strict_order_does_not_spin(open_queue: OpenQueue, store: bool) -> None:
+    q = StoreQueue(MemoryStore(), backoff=(0,)) if store else open_queue(backoff=(0,))
+    q.put_many([b"first", b"second"])
+    with q, q.consumer() as c:
+        for releases in 1000, 50:
+            began = time.monotonic()
+            for _ in range(releases):
+                item = c.reserve(0)
+                assert item.body == b"first"
+                item.release()
+        assert time.monotonic() - began >= 0.05
+
+
 def test_a_job_that_lost_its_lease_while_waiting_does_not_start(q: Any) -> None:
     with q.consumer() as c:
         waiting = expire(c, c.reserve())

@@ -782,14 +782,12 @@ def test_a_string_with_a_buffer_is_not_a_body(open_one: Open) -> None:
     assert len(q) == 0
 
 
-def test_a_release_loop_in_strict_order_does_not_spin(open_one: Open) -> None:
-    q = open_one(backoff=(0,))
-    q.put_many([b"first", b"second"])
+def test_isolation_is_logged_once(open_one: Open, caplog: pytest.LogCaptureFixture) -> None:
+    q = open_one(max_attempts=1)
+    q.put_many([b"a", b"b"])
     with q.consumer() as c:
-        for releases in 1000, 50:
-            began = time.monotonic()
-            for _ in range(releases):
-                item = c.reserve(0)
-                assert item.body == b"first"
-                item.release()
-        assert time.monotonic() - began >= 0.05
+        batch = c.reserve_many(2)
+        c.rewind()
+        for _ in batch:
+            c.reserve(0).ack()
+    assert caplog.text.count("retried one at a time") == 1

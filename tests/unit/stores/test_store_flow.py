@@ -112,10 +112,23 @@ def test_isolation_has_a_time_limit(clock: Clock) -> None:
         assert consumer.take(0).body == b"2"
         assert consumer.reserve(0) is None  # The second suspect still waits for the first.
         clock.ahead += 5 * isolation.LIMIT_S
-        assert consumer.reserve(0) is None  # It now waits only for the items in flight.
-        clock.ahead += isolation.LIMIT_S
         assert consumer.take(0).body == b"1"
         slow.ack()
+
+
+def test_all_suspects_share_one_period(clock: Clock) -> None:
+    with with_suspects(20, 0) as queue, queue.consumer() as consumer:
+        for period in 60, 120:
+            batch = [consumer.reserve(0)]
+            clock.ahead += period / 2
+            assert consumer.reserve(0) is None
+            clock.ahead += period / 2
+            batch += consumer.reserve_many(19, timeout=0)
+            assert len(batch) == 20
+            batch[5].release()
+            batch[5] = consumer.reserve(0)
+            assert consumer.rewind()[0] == 20
+        assert len(queue.dead) == 0
 
 
 def test_a_slow_suspect_gets_more_time_until_it_fails_alone(clock: Clock) -> None:

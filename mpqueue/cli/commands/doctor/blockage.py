@@ -313,7 +313,8 @@ def _consumer(view: Inspection, now: Stats) -> Iterator[str]:
 def _isolation(view: Inspection, now: Stats) -> Iterator[str]:
     """Report a consumer that withholds ready items while it isolates a suspect."""
     control = view.source.control
-    if control is None or not (now.consumer_pid and now.ready_items and now.reserved_items):
+    waiting = now.ready_items + now.delayed_items  # Suspects are delayed while they wait.
+    if control is None or not (now.consumer_pid and waiting and now.reserved_items):
         return
     if (left := control.values["isolated_until_ns"] / 1e9 - time.monotonic()) > 0:
         remedy = f"settle the {count(now.reserved_items, 'item')} in flight"

@@ -149,7 +149,7 @@ inline PyObject *item_next(struct consumer_object *self, uint64_t timeout, struc
             if (LIKELY(wrapped))
                 ((struct item_object *)wrapped)->single = 1;
             if (UNLIKELY(item.attempts > 1) && wrapped)
-                expiry_report(self->role);
+                redelivery_report(self->role);
         }
         Py_XDECREF(body);
         if (LIKELY(wrapped || PyErr_Occurred()))

@@ -210,7 +210,7 @@ static int collector_run(struct consumer_object *self, struct collector *collect
         last = more == 0;
     }
     collector_set_prefetched(self->role, collector, false);
-    expiry_report(self->role);
+    redelivery_report(self->role);
     return 0;
 }
 

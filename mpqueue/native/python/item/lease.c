@@ -53,8 +53,12 @@ void item_report(struct role *role, const char *name, uint64_t seq)
     Py_XDECREF(path);
 }
 
-void expiry_report(struct role *role)
+void redelivery_report(struct role *role)
 {
+    const uint64_t suspect =
+        role_check(role, NULL) == MPQ_OK ? mpq_take_suspect(role->consumer) : 0;
+    if (suspect != 0)
+        item_report(role, "report_suspect", suspect);
     if (role_check(role, NULL) != MPQ_OK || !mpq_grants_leases(role->consumer))
         return;
     const uint64_t seq = mpq_take_expiry(role->consumer);

@@ -9,8 +9,8 @@ PyObject *item_extend_lease(PyObject *object, PyObject *seconds);
 /* Calls the function `name` of mpqueue._util.blame to log a warning about an item. This runs Python
  * code, but never raises. */
 void item_report(struct role *role, const char *name, uint64_t seq);
-/* Logs a warning if a lease has expired since the previous call. */
-void expiry_report(struct role *role);
+/* Logs a warning if a lease has expired since the previous call, or if isolation has begun. */
+void redelivery_report(struct role *role);
 
 /* Returns whether the delivery ended because its lease expired. Call this before setting `settled`
  * for a stale delivery. */
