@@ -84,6 +84,7 @@ class StateFile:
         ledger: The current ledger. Change its contents only through `apply()`.
         bases: The records that count as sent although the sink does not store them under this
             queue's UUID. Change it only through `rebase()`.
+        notes: The text for `Source.notes`. Change it only through `annotate()`.
         corrupt: Whether the file had contents that could not be used.
         incomplete: Whether the ledger that was loaded may lack records up to `state.offered`.
     """
@@ -109,6 +110,7 @@ class StateFile:
         state = state._replace(events=min(state.events, queue.stats().loss_events))
         self.ledger = Ledger(position_of(state.offset))
         self.bases: Bases = ()
+        self.notes = ""
         self.corrupt = found is None and bool(os.pread(self._fileno(), 1, 0))
         self._size = self._replay(state.size)
         intact = self._size == state.size and state.running in (0, queue.stats().epoch)
@@ -133,6 +135,8 @@ class StateFile:
         for entry in entries:
             if isinstance(entry, Change):
                 self.ledger.apply(entry)
+            elif isinstance(entry, str):
+                self.notes = entry
             else:
                 self.bases = entry
         return length
@@ -153,6 +157,12 @@ class StateFile:
         if bases != self.bases:
             self._pending.append(_bases_entry(bases))
             self.bases = bases
+
+    def annotate(self, notes: str) -> None:
+        """Replace the `notes` attribute. The next `save()` commits it together with the state."""
+        if notes != self.notes:
+            self._pending.append(_notes_entry(notes) + _bases_entry(self.bases))
+            self.notes = notes
 
     def clear(self) -> None:
         """Forget which records were sent, but keep the counters. The next `save()` commits this."""
@@ -240,7 +250,7 @@ class StateFile:
         written, the old one is kept and no error is raised.
         """
         self.ledger.summarize(MAX_SPANS)
-        journal = _snapshot(self.ledger) + _bases_entry(self.bases)
+        journal = _snapshot(self.ledger) + _notes_entry(self.notes) + _bases_entry(self.bases)
         state = self.state._replace(size=len(journal))
         data = state.pack() + journal
         temporary = self._directory / f"making-{os.urandom(8).hex()}"
@@ -300,6 +310,11 @@ class StateFile:
 def _entry(change: Change) -> bytes:
     spans = b",".join(b"[%d,%d,%d,%d]" % span for span in change.spans)
     return journal_line(b"[%d,%d,[%b]]" % (change.after, change.until, spans))
+
+
+def _notes_entry(notes: str) -> bytes:
+    # Earlier versions read this entry as an empty list of bases, so the bases must follow it.
+    return journal_line(json.dumps({"position": 0, "notes": notes}).encode()) if notes else b""
 
 
 def _bases_entry(bases: Bases) -> bytes:

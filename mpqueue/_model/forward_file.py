@@ -212,15 +212,17 @@ def journal_line(text: bytes) -> bytes:
     return b"%016x %b\n" % (xxh64(text), text)
 
 
-def parse_journal(journal: bytes) -> tuple[list[Bases | Change], int]:
+def parse_journal(journal: bytes) -> tuple[list[Bases | Change | str], int]:
     """Return the entries before the first invalid one, and their total length in bytes."""
-    entries: list[Bases | Change] = []
+    entries: list[Bases | Change | str] = []
     length = 0
     for line in journal.splitlines(keepends=True):
         if line != journal_line(line[17:-1]):
             break
         entry = json.loads(line[17:])
-        if isinstance(entry, dict):
+        if "notes" in entry:
+            entries.append(entry["notes"])
+        elif isinstance(entry, dict):
             earlier = [Base(*base) for base in entry.pop("earlier", ())]
             entries.append((*earlier, Base(**entry)) if entry["position"] else ())
         else:

@@ -345,6 +345,7 @@ class Prober:
         )._replace(
             acked=partial(self._answer_sink, share[0]),
             in_doubt=bool(self._file.state.in_doubt and state.receipt),
+            notes=self._file.notes,
             offered=(state.offered_epoch, state.offered_seq),
             sent=partial(self.ledger.between_seqs, *share),
         )

@@ -136,6 +136,7 @@ class Reconciler(Prober):
             if renew and found.last and found.last == saved.offset and not missing:
                 # Save the new receipt, so that the next run detects changes since this check.
                 receipt = getattr(self._sink, "receipt", 0) or receipt
+                self._copy_notes()
             self._file.save(saved._replace(missing=missing, receipt=receipt))
         return found, missing
 
@@ -228,6 +229,7 @@ class Reconciler(Prober):
                 ledger.confirmed = until
         file.rebase(found.bases)
         file.state = state._replace(in_doubt=0)
+        self._copy_notes()
         self._advance(position, getattr(self._sink, "receipt", 0))
         if overtaken.lost:
             self._apply(overtaken)
@@ -248,8 +250,14 @@ class Reconciler(Prober):
             self.save_missing(position)
             raise SinkUnavailable(_MOVED)
         receipt = getattr(self._sink, "receipt", 0)
-        if receipt and receipt != file.state.receipt:
+        if receipt and (self._copy_notes() or receipt != file.state.receipt):
             file.save(file.state._replace(receipt=receipt))
+
+    def _copy_notes(self) -> bool:
+        """Include the sink's notes in the next save, and return whether they have changed."""
+        before = self._file.notes
+        self._file.annotate(getattr(self._sink, "_notes", before))
+        return self._file.notes != before
 
     def save_missing(self, position: Position | None = None) -> None:
         """Save the number of records that a changed sink lacks, in case the run ends now.
@@ -379,6 +387,7 @@ class Reconciler(Prober):
         """Record the outcome of an interrupted write, which a restored backup could not infer."""
         unconfirmed = found.position > self.ledger.confirmed and not found.gaps
         if found.last and unconfirmed and self.ledger.was_sent(found.position):
+            self._copy_notes()
             self.confirm(found.last)
 
     def withdraw(self, offset: Offset) -> None:

@@ -70,6 +70,9 @@ class Source(NamedTuple):
     in_doubt: bool = False
     """Whether an earlier run stopped because `acked()` returned None. The first `last_offset()`
     must then call `acked()` again, unless the sink can show that it has lost nothing."""
+    notes: str = ""
+    """For the built-in sinks only. The sink's `_notes` attribute as of the last saved check. It
+    holds evidence that is too large for the receipt, and can be outdated or from another sink."""
 
 
 class Records:

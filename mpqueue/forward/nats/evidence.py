@@ -26,7 +26,7 @@ class Evidence:
     lost: bool = False  # Whether the server reports a new loss.
     forbidden: bool = False  # Whether messages disappeared although no reader can remove any.
     diverged: bool = False  # Whether a new leader lacks messages that may not have been consumed.
-    missed: bool = False  # Whether messages disappeared before the consumers received them.
+    missed: tuple[int, str] | None = None  # The result of `find_missed()`.
     displaced: str = ""  # How the stream contradicts the receipt's sequence number, if it does.
     replicas_in_doubt: bool = False  # Whether a replica may still apply an unsafe setting.
     leader_is_intact: bool = False  # Whether only the other replicas may lack messages.
@@ -96,7 +96,10 @@ class Evidence:
         if self.diverged:
             return "the stream has a new leader, and messages have disappeared since the last check"
         if self.missed:
-            return "messages were removed before the stream's consumers received them"
+            return (
+                "messages were removed before the stream's consumers received them "
+                f"(the consumer {self.missed[1]} missed at least {self.missed[0]})"
+            )
         if self.receipt == NO_EVIDENCE:
             return "this is not the stream that the forwarder last checked"
         if saved.servers == DISTRUSTED:

@@ -28,6 +28,7 @@ class Removals:
         self._created = self._first_seq = 0
         self._lost: list[int] = []
         self._label = ""
+        self._listed: set[int] | None = None
 
     def label(self, ids: list[str]) -> list[str]:
         """Return the server ids with a hash of the lost messages appended to the leader's."""
@@ -40,6 +41,7 @@ class Removals:
     async def read_lost(self, state: Any) -> bool:
         """Read the list of lost messages, and return whether it has changed."""
         details = await self._details(state)
+        self._listed = _deleted(details, state)[1]
         if not details or (lost := sorted(_lost(details))) == self._lost:
             return False
         self._lost = lost
@@ -66,12 +68,11 @@ class Removals:
 
         The set is None if it is too large, or if the server's list is incomplete.
         """
-        if not (details := await self._details(state)):
-            return state.first_seq, None
-        first, last = details["first_seq"], details["last_seq"]
-        listed = (*(details.get("deleted") or ()), *_lost(details))  # These differ in NATS 2.9.
-        deleted = {seq for seq in listed if first <= seq <= last}
-        return first, deleted if len(deleted) >= last - first + 1 - details["messages"] else None
+        return _deleted(await self._details(state), state)
+
+    def gaps(self) -> list[int] | None:
+        """Return the set of `deleted()` as of the last `read_lost()`, in ascending order."""
+        return None if self._listed is None else sorted(self._listed)
 
     async def _details(self, state: Any) -> Any:
         if (state.num_deleted or 0) > _DELETED_MAX:
@@ -79,6 +80,15 @@ class Removals:
         response = await self._request("STREAM.INFO", deleted_details=True)
         check_leader(response)
         return response["state"]
+
+
+def _deleted(details: Any, state: Any) -> tuple[int, set[int] | None]:
+    if not details:
+        return state.first_seq, None
+    first, last = details["first_seq"], details["last_seq"]
+    listed = (*(details.get("deleted") or ()), *_lost(details))  # These differ in NATS 2.9.
+    deleted = {seq for seq in listed if first <= seq <= last}
+    return first, deleted if len(deleted) >= last - first + 1 - details["messages"] else None
 
 
 def _lost(details: Any) -> list[int]:

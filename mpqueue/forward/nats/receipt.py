@@ -71,7 +71,7 @@ _WIDTHS = (45, 1, 1, 1, _CREATED_BITS, _SERVER_BITS * _SERVERS, 1, 23, _OFFSET_B
 
 
 class Receipt(NamedTuple):
-    """The fields of a receipt, starting at its lowest bit."""
+    """The fields of a receipt. `pack()` stores them in one integer, starting at its lowest bit."""
 
     seq: int
     """The highest stream sequence number on which the confirmation depends."""

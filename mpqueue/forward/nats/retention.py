@@ -9,7 +9,9 @@ from __future__ import annotations
 import json
 import math
 import re
+import time
 from collections.abc import Mapping, Sequence
+from datetime import datetime
 from typing import Any
 
 from nats.js import api
@@ -19,6 +21,7 @@ from mpqueue.forward.sink import RecordRefused
 
 _OVERHEAD = 512
 _HEADERS_MAX = 65_535
+_CLOCK_SKEW_S = 60  # The assumed maximum difference between the clocks of two servers.
 _SAFE_CLUSTER = (2, 15)
 """The oldest version that was tested to keep its replicas identical.
 
@@ -66,6 +69,21 @@ def storage_settings(config: Mapping[str, Any]) -> str:
     """
     names = (name for name in config.keys() - _IRRELEVANT if not _is_default(config[name]))
     return json.dumps({name: config[name] for name in names}, sort_keys=True, default=str)
+
+
+def message_times(info: Mapping[str, Any]) -> tuple[float, float]:
+    """Return a Unix time that no stored or future message precedes, and the current time."""
+    now = datetime.fromisoformat(info["ts"]).timestamp() if "ts" in info else time.time()
+    state = info["state"]
+    oldest = state["first_ts" if state["messages"] else "last_ts"]
+    return datetime.fromisoformat(oldest if state["last_seq"] else info["created"]).timestamp(), now
+
+
+def without_unreached(config: Mapping[str, Any], age_s: float, messages: int) -> dict[str, Any]:
+    """Return the settings without the limits that exceed the given age and number of messages."""
+    age = (age_s + _CLOCK_SKEW_S) * 1e9
+    peaks = {"max_age": age, "max_msgs": messages, "max_msgs_per_subject": messages}
+    return {**config, **{name: 0 for name, peak in peaks.items() if config.get(name, 0) > peak}}
 
 
 def forbids_removal(config: Mapping[str, Any], version: tuple[int, ...]) -> bool:

@@ -38,8 +38,9 @@ from nats.js import errors as js_errors
 
 from mpqueue._model.ledger import NO_EVIDENCE
 from mpqueue._model.offset import Offset
+from mpqueue.forward.nats import consumers
 from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, find_break
-from mpqueue.forward.nats.consumers import Consumers, read_progress, were_consumed, were_missed
+from mpqueue.forward.nats.consumers import Baseline
 from mpqueue.forward.nats.errors import (
     FORBIDDEN,
     NO_GREETING,
@@ -70,10 +71,12 @@ from mpqueue.forward.nats.retention import (
     find_weakness,
     forbids_removal,
     has_capacity,
+    message_times,
     size_limit,
     storage_settings,
     stores_subject,
     within_limit,
+    without_unreached,
 )
 from mpqueue.forward.nats.rollout import Rollout
 from mpqueue.forward.nats.servers import Servers, find_unreadable, parse_url
@@ -130,7 +133,7 @@ class NatsSubject:
         self._limits = Limits()
         self._rollout = Rollout(0 if options.allow_weak else options.timeout_s / 2)
         self._removals = Removals(self._request)
-        self._consumers: Consumers = {}  # Their progress at the last completed check.
+        self._baselines: dict[str, Baseline] = {}  # The keys are subjects.
         self._repair_until: Offset = NO_OFFSET  # The chain may have gaps before this offset.
         self._reordered = 0  # The sequence number of the newest message that filled a gap.
         self._offered: Offset = NO_OFFSET
@@ -163,6 +166,10 @@ class NatsSubject:
         self._may_be_rejected = True  # Whether the server may have rejected the next record before.
         self._resend_until = source.confirmed or NO_OFFSET
         self._subject = f"mpq.{source.name}.{source.uuid}"
+        # The checks of other subjects, such as a former name, may not have been saved yet.
+        loaded = consumers.load_baselines(source.notes)
+        own = {self._subject: loaded.get(self._subject, Baseline())}
+        self._baselines = loaded | self._baselines | own
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._thread.start()
@@ -173,6 +180,7 @@ class NatsSubject:
         found, self.receipt = self._run(self._find_last())
         self._last = found or NO_OFFSET
         self._confirmed, self._offset_read, self._in_doubt = found, True, False
+        self._notes = json.dumps(self._baselines)
         return found
 
     def write(self, batch: Sequence[Record]) -> int:
@@ -379,6 +387,7 @@ class NatsSubject:
         created = hash_created(response["created"])
         leader = f"{cluster.get('leader')} {cluster.get('leader_since')}"
         check_leader(response)
+        self._times = message_times(response)
         return api.StreamInfo.from_response(response), created, leader, settings
 
     def _receipt_for(self, seq: int, offset: Offset) -> int:
@@ -436,7 +445,7 @@ class NatsSubject:
             await self._optional.check_consumers(self._running.version, self._options.allow_weak)
         seen = self._evidence()
         seen.corrupt = seen.strict and await self._find_corruption()
-        consumers = await self._examine_removals(saved, seen)
+        baseline = await self._examine_removals(saved, seen)
         end, last = seen.confirmed, await self._messages.last()
         # A single server that is behind has lost only the newest messages, which are resent.
         if last and saved.seq and (self._clustered or self._messages.offset(last) >= end):
@@ -457,7 +466,8 @@ class NatsSubject:
         )
         self._offset_is_exact = at_end or self._state.messages == self._state.last_seq
         limits = last and await self._limits_of_chain(last, saved, seen)
-        self._consumers = consumers or self._consumers
+        known = not limits and not self._leader.endswith(" None")
+        self._baselines[self._subject] = baseline._replace(leader=self._leader if known else "")
         if not limits:
             return found, receipt
         self._offset_is_exact = False
@@ -469,8 +479,8 @@ class NatsSubject:
         while await self._removals.read_lost(self._state):
             await self._check_settings()  # The state must count every listed message as removed.
 
-    async def _examine_removals(self, saved: Receipt, seen: Evidence) -> Consumers:
-        """Add the evidence about new removals to `seen`, and return the consumers, if listed."""
+    async def _examine_removals(self, saved: Receipt, seen: Evidence) -> Baseline:
+        """Add the evidence about new removals to `seen`, and return the next baseline."""
         removals, version = self._removals, self._running.version
         if changed := removals.changed(self._state, saved.removed):
             await self._read_lost()
@@ -481,16 +491,20 @@ class NatsSubject:
         seen.lost = lost and not same_list
         if changed := bool(changed and self._confirmed and saved.created):
             seen.forbidden = forbids_removal(self._settings, version)
-        if find_weakness(self._settings, self._subject, version, clustered=False):
-            return {}  # The operator has accepted that the stream discards unread messages.
+        state, before, (oldest, time) = self._state, self._baselines[self._subject], self._times
+        peaks = time - before.oldest, state.last_seq - before.removed
+        settings = without_unreached(self._settings, *peaks)
+        if weak := find_weakness(settings, self._subject, version, clustered=False):
+            changed = False  # The operator has accepted that the stream discards unread messages.
         elected = changed and self._clustered and not (same_leader or same_list or seen.strict)
-        consumers = {}
-        if elected or (self._state.consumer_count and (changed or not self._consumers)):
-            listed = await self._optional.list_consumers(required=elected)
-            consumers = read_progress(listed, self._state, self._settings)
-        seen.diverged = elected and not were_consumed(self._consumers, consumers)
-        seen.missed = changed and not seen.strict and were_missed(self._consumers, consumers)
-        return consumers
+        listed = await self._optional.list_consumers(elected) if state.consumer_count else ()
+        now = consumers.read_progress(listed, state, removals.gaps(), settings, self._subject)
+        missed = None if weak else consumers.find_missed(before, now, state.last_seq)
+        seen.diverged = elected and not consumers.were_consumed(before, now)
+        seen.missed = missed if changed and not seen.strict else None
+        if (missed and not changed) or (before.consumers and state.consumer_count and not listed):
+            return before  # The state is outdated or the list is missing, so compare again later.
+        return Baseline(now, state.last_seq, state.last_seq - state.messages, oldest)
 
     async def _find_corruption(self) -> bool:
         """Return whether the server has lost messages that it does not list as removed.
@@ -580,7 +594,8 @@ class NatsSubject:
         undone = bool(repaired) and last.seq < saved.seq
         gap = (NO_OFFSET, 0) if seen.corrupt else None
         if not gap and (seen.strict or not self._readers_remove):
-            doubt = seen.strict or (restarted and saved.created and not seen.drained)
+            elected = restarted and self._baselines[self._subject].leader != self._leader
+            doubt = seen.strict or (elected and saved.created and not seen.drained)
             read_all = undone or self.receipt == NO_EVIDENCE or bool(seen.strict and seen.displaced)
             if read_all or (doubt and self._removals.checked != saved.removed):
                 # During and after a repair, adjacent messages need not be adjacent in the chain.
@@ -720,6 +735,9 @@ class NatsSubject:
             salt += 1  # Send these records again under another id.
         accepted = count_accepted([acks[number] for number in range(len(batch))])
         await self._check_nothing_discarded()
+        before = self._baselines[self._subject]
+        fresh = sum(not acks[number].get("duplicate") for number in range(accepted))
+        self._baselines[self._subject] = before._replace(last_seq=before.last_seq + fresh)
         self._last = self._confirmed = batch[accepted - 1].offset
         *earlier, seq = (acks[number]["seq"] for number in range(accepted))
         earlier.append(Receipt.unpack(self.receipt).seq)

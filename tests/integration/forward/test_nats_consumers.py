@@ -22,7 +22,7 @@ class Stream:
 
     def __init__(self, nats: Nats, q: Any, retention: str) -> None:
         self.nats, self.q, self.subject = nats, q, f"mpq.spool.{q.uuid}"
-        self.sink = open_sink(nats.url)  # Reusing the sink imitates a forwarder that keeps running.
+        self.sink = open_sink(nats.url)
         create_stream(nats, retention=retention, subjects=[self.subject])
         q.put_many([b"x"] * 10)
         self.check()
@@ -89,7 +89,7 @@ def test_a_recreated_consumer_may_skip_acked_messages(nats: Nats, open_queue: Op
 
 @pytest.mark.parametrize(
     ("checked", "lost", "unchecked"),
-    [("nna", 0, "aha"), ("na", 3, "aa"), ("", 3, "nnaa"), ("hh", 8, "a")],
+    [("nna", 0, "aha"), ("na", 3, "aa"), ("", 0, "nnaa"), ("", 8, "nnaa"), ("hh", 8, "a")],
 )
 def test_redeliveries_and_unacked_messages_do_not_hide_what_a_new_leader_lacks(
     nats: Nats, open_queue: OpenQueue, ids: list[str], checked: str, lost: int, unchecked: str
@@ -102,3 +102,57 @@ def test_redeliveries_and_unacked_messages_do_not_hide_what_a_new_leader_lacks(
     stream.read(unchecked)
     ids.reverse()
     stream.check("has a new leader" if lost else "")
+
+
+def test_a_new_forwarder_compares_with_the_last_check(nats: Nats, open_queue: OpenQueue) -> None:
+    stream = Stream(nats, open_queue(), "limits")
+    stream.read("nnnnna")
+    with mock.patch("mpqueue._core.forward_state._REWRITE_BYTES", -1 << 20):
+        stream.check()
+    stream.limit_briefly(5)
+    stream.read("a")
+    stream.sink = open_sink(nats.url)
+    stream.check("the consumer reader missed at least 3")
+
+
+@pytest.mark.parametrize(
+    ("limit", "error"),
+    [
+        ({"max_age": 86400}, "has a new leader"),
+        ({"max_msgs": 9}, "new leader"),
+        ({"max_msgs": 4}, ""),
+    ],
+)
+def test_only_a_limit_that_was_reached_explains_what_a_new_leader_lacks(
+    nats: Nats, open_queue: OpenQueue, ids: list[str], limit: Any, error: str
+) -> None:
+    q, sink = open_queue(), open_sink(nats.url, allow_weak=True)
+    create_stream(nats, **limit)
+    q.put_many([b"x"] * 5)
+    Forwarder(q, sink).run(once=True)
+    nats.call(lambda js: js.purge_stream("mpq", seq=3))
+    ids.reverse()
+    with pytest.raises(SinkRefused, match=error) if error else contextlib.nullcontext():
+        Forwarder(q, sink).run(once=True)
+
+
+@pytest.mark.usefixtures("clustered")
+def test_a_new_connection_to_the_same_leader_accepts_a_deleted_message(
+    nats: Nats, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from mpqueue.forward.nats.sink import NatsSubject
+
+    async def request(*arguments: Any, **options: Any) -> Any:
+        response = await original(*arguments, **options)
+        response.get("cluster", {})["leader_since"] = f"{year}-01-01T00:00:00.1Z"
+        return response
+
+    original, year = NatsSubject._request, 2020
+    monkeypatch.setattr(NatsSubject, "_request", request)
+    stream = Stream(nats, open_queue(), "limits")
+    stream.read("aa")
+    nats.call(lambda js: js.delete_msg("mpq", 2))
+    stream.check()
+    nats.call(lambda js: js.delete_msg("mpq", 3))
+    year += 1
+    stream.check("leader may have changed")

@@ -1,0 +1,158 @@
+"""Test the rules for NATS consumer counters against a simulated stream and its consumers."""
+
+from __future__ import annotations
+
+import json
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+pytest.importorskip("nats")
+
+from mpqueue.forward.nats import consumers
+
+SUBJECT = "mpq.spool.uuid"
+READS = ["send", "fetch", "fetch", "ack", "ack", "exhaust", "trim"]
+EVENTS = [*READS, "redeliver", "check", "recreate", "reset", "view"]
+
+
+class Simulation:
+    """A stream with one durable reader and any number of viewers."""
+
+    def __init__(self, retention: str, pattern: str, pending_error: int = 0) -> None:
+        subjects = [SUBJECT if retention == "workqueue" else "mpq.>"]
+        self.settings = {"retention": retention, "subjects": subjects}
+        self.config = {"durable_name": "r", "deliver_policy": "all", "filter_subject": pattern}
+        self.pending_error = pending_error
+        self.last = self.created = 0
+        self.stored: set[int] = set()
+        self.foreign: set[int] = set()
+        self.viewers: list[Any] = []
+        self.baseline = consumers.Baseline()
+        self.recreate()
+
+    def first(self) -> int:
+        return min(self.stored, default=self.last + 1)
+
+    def floor(self) -> int:
+        return min(self.unacked, default=self.position + 1) - 1
+
+    def unread(self) -> list[int]:
+        return sorted(n for n in self.stored - self.foreign if n > self.position)
+
+    def send(self) -> None:
+        self.stored |= {self.last + 1, self.last + 2, self.last + 3}
+        self.last += 3
+        self.baseline = self.baseline._replace(last_seq=self.baseline.last_seq + 3)
+
+    def publish(self) -> None:
+        self.last += 1
+        self.stored.add(self.last)
+        self.foreign.add(self.last)
+
+    def fetch(self) -> None:
+        if unread := self.unread():
+            self.position = unread[0]
+            self.unacked.append(self.position)
+            self.deliveries += 1
+
+    def redeliver(self) -> None:
+        self.deliveries += bool(self.unacked)
+
+    def ack(self) -> None:
+        if self.settings["retention"] == "workqueue":
+            self.stored -= set(self.unacked[-1:])
+        self.exhaust()
+
+    def exhaust(self) -> None:
+        del self.unacked[-1:]
+
+    def trim(self) -> None:
+        self.stored = {n for n in self.stored if n > self.floor()}
+
+    def view(self) -> None:
+        viewer = {"name": f"v{self.last}", "config": {"deliver_policy": "new"}}
+        delivered = {"consumer_seq": 0, "stream_seq": self.last}
+        self.viewers.append({**self.describe(), **viewer, "delivered": delivered})
+
+    def recreate(self) -> None:
+        self.created += 1
+        self.restart(self.first() - 1)
+
+    def reset(self) -> None:
+        self.check()
+        self.restart(self.floor())
+
+    def restart(self, position: int) -> None:
+        self.position, self.deliveries, self.unacked = position, 0, list[int]()
+        assert self.compare()[1] is None
+
+    def check(self) -> None:
+        consumed, missed = self.compare()
+        assert missed is None
+        assert consumed or self.foreign
+
+    def describe(self) -> Any:
+        return {
+            "name": "r",
+            "created": str(self.created),
+            "config": self.config,
+            "delivered": {"consumer_seq": self.deliveries, "stream_seq": self.position},
+            "ack_floor": {"stream_seq": self.floor()},
+            "num_ack_pending": len(self.unacked),
+            "num_pending": max(0, len(self.unread()) + self.pending_error),
+        }
+
+    def compare(self) -> tuple[bool, tuple[int, str] | None]:
+        """Return the verdicts for a new and for an unchanged leader, and save a baseline."""
+        first, last = self.first(), self.last
+        state = SimpleNamespace(first_seq=first, last_seq=last, messages=len(self.stored))
+        deleted = sorted(set(range(first, last + 1)) - self.stored)
+        listed = [self.describe(), *self.viewers]
+        now = consumers.read_progress(listed, state, deleted, self.settings, SUBJECT)
+        before = consumers.load_baselines(json.dumps({SUBJECT: self.baseline}))[SUBJECT]
+        self.baseline = consumers.Baseline(now, last)
+        return consumers.were_consumed(before, now), consumers.find_missed(before, now, last)
+
+    def run(self, *events: str) -> None:
+        for event in events:
+            getattr(self, event)()
+
+
+def sequences(events: list[str], min_size: int = 20) -> st.SearchStrategy[list[str]]:
+    return st.lists(st.sampled_from(events), min_size=min_size, max_size=60)
+
+
+@settings(max_examples=300, deadline=None)
+@given(st.sampled_from(["limits", "workqueue"]), st.integers(-3, 3), st.data())
+def test_the_forwarder_stops_exactly_once_for_a_loss(retention: str, error: int, data: Any) -> None:
+    stream = Simulation(retention, ">" if error else "mpq.spool.>", error)
+    stream.run(*data.draw(sequences(EVENTS)), "send", "check")
+    resets_to, position = (stream.floor(), stream.first() - 1), stream.position
+    lost = data.draw(st.sampled_from(stream.unread()))
+    stream.stored -= {lost} if retention == "workqueue" else set(range(lost + 1))
+    stream.unacked = [n for n in stream.unacked if n in stream.stored]
+    stream.run(*data.draw(sequences(READS, 0)))
+    if stream.position == position:  # Redeliveries hide only the messages that were skipped.
+        stream.run("redeliver", "redeliver")
+    consumed, missed = stream.compare()
+    assert not consumed
+    assert missed or stream.position - stream.deliveries in resets_to
+    stream.run(*data.draw(sequences([*READS, "redeliver", "check"], 0)), "check")
+
+
+@settings(deadline=None)
+@given(sequences([*EVENTS, "publish", "publish"]))
+def test_a_filter_may_skip_the_messages_of_other_publishers(events: list[str]) -> None:
+    Simulation("limits", "mpq.spool.>").run(*events, "check")
+
+
+def test_a_reset_is_recognized_after_further_deliveries() -> None:
+    stream = Simulation("limits", ">")
+    stream.run("send", "fetch", "ack", "check")
+    stream.deliveries = 0
+    stream.run("fetch", "fetch")
+    assert stream.compare()[1] is None
