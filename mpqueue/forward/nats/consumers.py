@@ -21,6 +21,10 @@ from typing import Any, NamedTuple
 
 from mpqueue.forward.nats.retention import stores_subject
 
+# The oldest version that was tested to keep a consumer's position if a redelivery exceeds the size
+# of a pull request. NATS 2.9 moves it back, so that acked messages appear to be missing ahead.
+_MOVES_FORWARD = (2, 15)
+
 
 class Progress(NamedTuple):
     """The counters of one consumer at one check."""
@@ -114,10 +118,14 @@ def were_consumed(before: Baseline, now: Consumers) -> bool:
     return bool(readers)
 
 
-def find_missed(before: Baseline, now: Consumers, last_seq: int) -> tuple[int, str] | None:
+def find_missed(
+    before: Baseline, now: Consumers, last_seq: int, version: tuple[int, ...]
+) -> tuple[int, str] | None:
     """If every reader has missed messages, return the lowest count and that consumer's name."""
     foreign = max(0, last_seq - before.last_seq)
-    counts = [(_count_missed(old, new, foreign), new.name) for old, new in _readers(before, now)]
+    counts = [
+        (_count_missed(old, new, foreign, version), new.name) for old, new in _readers(before, now)
+    ]
     return min(counts) if counts and min(counts)[0] > 0 else None
 
 
@@ -130,7 +138,9 @@ def _readers(before: Baseline, now: Consumers) -> list[tuple[Progress | None, Pr
     return ranks[max(ranks)] if ranks else []
 
 
-def _count_missed(old: Progress | None, new: Progress, foreign: int) -> int:
+def _count_missed(
+    old: Progress | None, new: Progress, foreign: int, version: tuple[int, ...]
+) -> int:
     if not new.durable:
         return 0
     if not old:  # A new consumer may have started anywhere, but not before the stream's start.
@@ -140,4 +150,5 @@ def _count_missed(old: Progress | None, new: Progress, foreign: int) -> int:
     if restarted or new.deliveries < old.deliveries:
         return 0
     excused = old.may_skip + (foreign if new.filtered else 0)
-    return new.own_ahead - excused + max(0, new.skipped - old.skipped)
+    skipped = new.skipped - old.skipped
+    return new.own_ahead - excused + (max(0, skipped) if version >= _MOVES_FORWARD else skipped)

@@ -499,7 +499,7 @@ class NatsSubject:
         elected = changed and self._clustered and not (same_leader or same_list or seen.strict)
         listed = await self._optional.list_consumers(elected) if state.consumer_count else ()
         now = consumers.read_progress(listed, state, removals.gaps(), settings, self._subject)
-        missed = None if weak else consumers.find_missed(before, now, state.last_seq)
+        missed = None if weak else consumers.find_missed(before, now, state.last_seq, version)
         seen.diverged = elected and not consumers.were_consumed(before, now)
         seen.missed = missed if changed and not seen.strict else None
         if (missed and not changed) or (before.consumers and state.consumer_count and not listed):

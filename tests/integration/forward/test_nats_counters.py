@@ -106,7 +106,7 @@ class Simulation:
             "num_pending": max(0, len(self.unread()) + self.pending_error),
         }
 
-    def compare(self) -> tuple[bool, tuple[int, str] | None]:
+    def compare(self, version: Any = (2, 15)) -> tuple[bool, tuple[int, str] | None]:
         """Return the verdicts for a new and for an unchanged leader, and save a baseline."""
         first, last = self.first(), self.last
         state = SimpleNamespace(first_seq=first, last_seq=last, messages=len(self.stored))
@@ -115,7 +115,8 @@ class Simulation:
         now = consumers.read_progress(listed, state, deleted, self.settings, SUBJECT)
         before = consumers.load_baselines(json.dumps({SUBJECT: self.baseline}))[SUBJECT]
         self.baseline = consumers.Baseline(now, last)
-        return consumers.were_consumed(before, now), consumers.find_missed(before, now, last)
+        missed = consumers.find_missed(before, now, last, version)
+        return consumers.were_consumed(before, now), missed
 
     def run(self, *events: str) -> None:
         for event in events:
@@ -156,3 +157,10 @@ def test_a_reset_is_recognized_after_further_deliveries() -> None:
     stream.deliveries = 0
     stream.run("fetch", "fetch")
     assert stream.compare()[1] is None
+
+
+def test_an_old_server_may_move_a_consumer_back_over_an_acked_message() -> None:
+    stream = Simulation("workqueue", ">")
+    stream.run("send", "fetch", "fetch", "ack", "check")
+    stream.position -= 1
+    assert stream.compare((2, 9))[1] is None
