@@ -221,7 +221,8 @@ def test_a_native_handler_stays_installed(run_python: RunPython, spool: Path, th
         from concurrent.futures import ThreadPoolExecutor
 
         signal.signal(signal.SIGTERM, lambda *_: sys.exit())
-        faulthandler.register(signal.SIGTERM, sys.stdout, chain=True)
+        # faulthandler can crash if it prints a thread that is exiting.
+        faulthandler.register(signal.SIGTERM, sys.stdout, all_threads=False, chain=True)
         with mpqueue.Queue(sys.argv[1]) as q:
             q.put(b"job")
             call = ThreadPoolExecutor().submit(q.consumer if sys.argv[2] == "other" else int)
