@@ -1,15 +1,16 @@
 """Use the counters of a stream's consumers to tell whether removed messages were delivered.
 
 NATS moves a consumer past missing messages, so its position alone proves nothing. A message that is
-removed before its delivery is first missing ahead of the position, and is later skipped. Neither
-the number of messages that are missing ahead, nor its sum with the number of skipped ones, may grow
-from one check to the next.
+removed before its delivery is first counted in `ahead`. When the consumer moves past it, it is
+counted in `skipped` instead. A consumer has therefore missed messages if `ahead` or
+`ahead + skipped` has grown since the previous check.
 
 NATS does not count skipped messages. They are estimated as the position minus the number of
 deliveries, so each redelivery hides one message that is skipped between the same two checks.
 
 The messages that are missing ahead come from the leader's list of removed messages. `num_pending`
-can be stale or describe another replica, so it is never used as evidence of a loss.
+can be stale or describe another replica, so it is used only to estimate how many messages a
+consumer may legitimately skip.
 """
 
 from __future__ import annotations
@@ -35,12 +36,13 @@ class Progress(NamedTuple):
     ahead: int  # The number of messages that are known to be missing after its position.
     own_ahead: int  # The same, without the gaps that may belong to other subjects.
     may_skip: int  # An upper bound for `ahead` plus the messages that its filter excludes.
-    floor: int  # Its ack floor, to which a reset returns it.
+    in_memory: bool  # Whether a restart of its server can erase its state.
     start: int  # The position before the oldest message, to which a loss of its state returns it.
     settled: bool  # Whether it has finished with as many messages as were removed behind it.
     filtered: bool
     durable: bool
     from_start: bool  # Whether it started at or before the oldest stored message.
+    excluded: int = 0  # A lower bound for the messages that it has yet to skip due to its filter.
 
 
 Consumers = Mapping[str, Progress]
@@ -55,6 +57,8 @@ class Baseline(NamedTuple):
     removed: int = 0  # The number of messages that the stream had removed.
     oldest: float = 0  # The Unix time of its oldest message.
     leader: str = ""  # Its leader and the time of the election, if the server reports that time.
+    size: int = 0  # Its size in bytes.
+    size_seq: int = 0  # Its last sequence number when it had that size.
 
 
 def load_baselines(text: str) -> dict[str, Baseline]:
@@ -69,12 +73,13 @@ def load_baselines(text: str) -> dict[str, Baseline]:
 
 
 def read_progress(
-    listed: Any, state: Any, deleted: Sequence[int] | None, settings: Any, subject: str
+    listed: Any, state: Any, deleted: Sequence[int] | None, settings: Any, subject: str, end: int
 ) -> Consumers:
     """Summarize the listed consumers that receive `subject`.
 
     `deleted` has the sorted numbers of the removed messages from `state.first_seq` onward, if they
-    are known. Both must have been read before the list of consumers.
+    are known. Both must have been read before the list of consumers. No message on `subject` has a
+    sequence number above `end`.
     """
     removed, start = state.last_seq - state.messages, max(0, state.first_seq - 1)
     exclusive, found = settings["subjects"] == [subject], {}
@@ -89,6 +94,7 @@ def read_progress(
         may_skip = ahead = behind + (len(deleted) - bisect(deleted, position) if deleted else 0)
         if filtered or deleted is None:
             may_skip = max(ahead, state.last_seq - position - each["num_pending"])
+        tail = max(0, state.last_seq - max(end, position, start))
         done = floor if settings["retention"] == "limits" else position - each["num_ack_pending"]
         found[" ".join([each["name"], each["created"], *filters])] = Progress(
             each["name"],
@@ -97,34 +103,45 @@ def read_progress(
             ahead=ahead,
             own_ahead=ahead if exclusive else behind,
             may_skip=may_skip,
-            floor=floor,
+            in_memory=bool(config.get("mem_storage")),
             start=start,
             settled=done >= removed - ahead,
             filtered=filtered,
             durable="durable_name" in config,
             from_start=config["deliver_policy"] == "all" or position - deliveries <= removed,
+            excluded=tail if filtered and filters == [subject] else 0,
         )
     return found
 
 
-def were_consumed(before: Baseline, now: Consumers) -> bool:
-    """Return whether the readers account for every message that was removed since `before`."""
-    readers = _readers(before, now)
-    for old, new in readers:
-        ahead, skipped = (old.ahead, old.skipped) if old else (0, 0)
-        grown = new.ahead - ahead + max(0, new.skipped - skipped)
-        if grown > 0 or not new.settled or not (old or new).from_start:
+def were_consumed(before: Baseline, now: Consumers, workqueue: bool) -> bool:
+    """Return whether the consumers account for every message that was removed since `before`.
+
+    Any consumer can reveal a loss, but only the result of `_readers()` can prove consumption.
+    """
+    for key, new in now.items():
+        old = before.consumers.get(key)
+        if not old and not new.from_start:
+            continue
+        ahead = new.ahead - (old.ahead if old else 0)
+        total = ahead + new.skipped - (old.skipped if old else 0)
+        # A decrease shows redeliveries, which can hide skipped messages. A workqueue tolerates it,
+        # because it removes messages continuously and most failovers would stop the forwarder.
+        if ahead > 0 or total > 0 or (total < 0 and not workqueue):
             return False
-    return bool(readers)
+        if new.deliveries and not new.settled:
+            return False
+    readers = _readers(before, now)
+    return bool(readers) and all(new.settled and (old or new).from_start for old, new in readers)
 
 
 def find_missed(
     before: Baseline, now: Consumers, last_seq: int, version: tuple[int, ...]
 ) -> tuple[int, str] | None:
     """If every reader has missed messages, return the lowest count and that consumer's name."""
-    foreign = max(0, last_seq - before.last_seq)
     counts = [
-        (_count_missed(old, new, foreign, version), new.name) for old, new in _readers(before, now)
+        (_count_missed(before, old, new, last_seq, version), new.name)
+        for old, new in _readers(before, now)
     ]
     return min(counts) if counts and min(counts)[0] > 0 else None
 
@@ -139,16 +156,25 @@ def _readers(before: Baseline, now: Consumers) -> list[tuple[Progress | None, Pr
 
 
 def _count_missed(
-    old: Progress | None, new: Progress, foreign: int, version: tuple[int, ...]
+    before: Baseline, old: Progress | None, new: Progress, last_seq: int, version: tuple[int, ...]
 ) -> int:
     if not new.durable:
         return 0
-    if not old:  # A new consumer may have started anywhere, but not before the stream's start.
-        return 0 if new.deliveries or new.filtered else new.start - new.skipped
+    if not old:
+        if new.filtered:
+            return 0
+        if before.last_seq and not before.consumers and new.from_start:
+            return new.own_ahead + new.skipped - before.removed
+        # A predecessor may have received the messages that this consumer has skipped.
+        return 0 if new.deliveries else new.start - new.skipped
     # A reset restarts the count of deliveries, so that all earlier messages appear as skipped.
-    restarted = new.skipped != old.skipped and new.skipped in (old.floor, old.start)
-    if restarted or new.deliveries < old.deliveries:
+    erased = new.in_memory and old.skipped != new.skipped == old.start
+    if erased or new.deliveries < old.deliveries:
         return 0
-    excused = old.may_skip + (foreign if new.filtered else 0)
+    excused = old.may_skip
+    if new.filtered:
+        # The position was read after `last_seq`, so it can be higher.
+        foreign = max(0, max(last_seq, new.skipped + new.deliveries) - before.last_seq)
+        excused = max(0, excused + foreign - new.excluded)
     skipped = new.skipped - old.skipped
     return new.own_ahead - excused + (max(0, skipped) if version >= _MOVES_FORWARD else skipped)

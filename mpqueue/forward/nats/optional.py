@@ -62,12 +62,12 @@ class OptionalChecks:
     async def list_consumers(self, required: bool) -> Any:
         """Return the descriptions of all consumers, or nothing if the user may not list them.
 
-        Unless `required` is true, also return nothing if a consumer does not respond promptly.
+        Unless `required` is true, return None if a consumer does not respond promptly.
         """
         if not required:
             with contextlib.suppress(TimeoutError, SinkUnavailable, APIError):
                 return await asyncio.wait_for(self.list_consumers(True), _CONSUMER_WAIT_S)
-            return ()
+            return None
         found = await self._unless_denied(_CONSUMERS, lambda: self._request(_CONSUMERS))
         if found.get("missing"):
             raise SinkUnavailable(

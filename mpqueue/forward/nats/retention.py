@@ -79,10 +79,13 @@ def message_times(info: Mapping[str, Any]) -> tuple[float, float]:
     return datetime.fromisoformat(oldest if state["last_seq"] else info["created"]).timestamp(), now
 
 
-def without_unreached(config: Mapping[str, Any], age_s: float, messages: int) -> dict[str, Any]:
-    """Return the settings without the limits that exceed the given age and number of messages."""
+def without_unreached(
+    config: Mapping[str, Any], age_s: float, messages: int, size: int
+) -> dict[str, Any]:
+    """Return the settings without the limits that exceed the given age, count and size in bytes."""
     age = (age_s + _CLOCK_SKEW_S) * 1e9
     peaks = {"max_age": age, "max_msgs": messages, "max_msgs_per_subject": messages}
+    peaks["max_bytes"] = size
     return {**config, **{name: 0 for name, peak in peaks.items() if config.get(name, 0) > peak}}
 
 

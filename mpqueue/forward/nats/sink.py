@@ -57,6 +57,7 @@ from mpqueue.forward.nats.losses import Removals
 from mpqueue.forward.nats.messages import AFTER, CONTIGUOUS, HEADERS, NO_OFFSET, Messages
 from mpqueue.forward.nats.optional import OptionalChecks
 from mpqueue.forward.nats.receipt import (
+    REMOVED_MODULUS,
     Receipt,
     for_stream,
     hash_created,
@@ -107,6 +108,7 @@ _UNVERIFIED_IN_CLUSTER = (
     "whether every replica has sync_interval: always; without it, a power cut on even one replica "
     "can lose messages that then appear to have been purged or consumed"
 )
+_UNLISTED = "whether removed messages were delivered, because the consumers could not be listed"
 
 
 class NatsSubject:
@@ -491,20 +493,50 @@ class NatsSubject:
         seen.lost = lost and not same_list
         if changed := bool(changed and self._confirmed and saved.created):
             seen.forbidden = forbids_removal(self._settings, version)
+        elected = changed and self._clustered and not (same_leader or same_list or seen.strict)
+        return await self._examine_consumers(saved, seen, changed, elected)
+
+    async def _examine_consumers(
+        self, saved: Receipt, seen: Evidence, changed: bool, elected: bool
+    ) -> Baseline:
+        """Add the evidence from the consumers' counters to `seen`, and return the next baseline.
+
+        `changed` is true if messages were removed since `saved`, and `elected` if the stream also
+        has a new leader.
+        """
         state, before, (oldest, time) = self._state, self._baselines[self._subject], self._times
-        peaks = time - before.oldest, state.last_seq - before.removed
+        version, removed = self._running.version, state.last_seq - state.messages
+        # Twice the largest payload leaves room for a message's subject and metadata.
+        size = before.size + (state.last_seq - before.size_seq) * 2 * self._client.max_payload
+        peaks = time - before.oldest, state.last_seq - before.removed, size
         settings = without_unreached(self._settings, *peaks)
         if weak := find_weakness(settings, self._subject, version, clustered=False):
-            changed = False  # The operator has accepted that the stream discards unread messages.
-        elected = changed and self._clustered and not (same_leader or same_list or seen.strict)
+            elected = False  # The operator has accepted that the stream discards unread messages.
         listed = await self._optional.list_consumers(elected) if state.consumer_count else ()
-        now = consumers.read_progress(listed, state, removals.gaps(), settings, self._subject)
+        if state.consumer_count and not listed:
+            self.unverified += (_UNLISTED,)
+            if listed is None or before.consumers:
+                if changed:
+                    self._warn_once(f"cannot yet verify {_UNLISTED}")
+                seen.diverged = elected
+                return before
+        end = saved.seq or state.last_seq
+        if listed and end < state.last_seq and (last := await self._messages.last()):
+            end = max(end, last.seq)
+        gaps = self._removals.gaps()
+        now = consumers.read_progress(listed, state, gaps, settings, self._subject, end)
         missed = None if weak else consumers.find_missed(before, now, state.last_seq, version)
-        seen.diverged = elected and not consumers.were_consumed(before, now)
-        seen.missed = missed if changed and not seen.strict else None
-        if (missed and not changed) or (before.consumers and state.consumer_count and not listed):
-            return before  # The state is outdated or the list is missing, so compare again later.
-        return Baseline(now, state.last_seq, state.last_seq - state.messages, oldest)
+        seen.diverged = elected and not consumers.were_consumed(before, now, self._readers_remove)
+        if missed and self._confirmed and saved.created:
+            seen.deferred = bool((before.removed - saved.removed) % REMOVED_MODULUS)
+            if not changed and removed == before.removed:
+                self._warn_once(
+                    f"the consumer {missed[1]} has skipped at least {missed[0]} messages, unless "
+                    "it was reset; the stream may still have them, so read them before purging it"
+                )
+                return before  # The state may be outdated, so compare again later.
+            seen.missed = None if seen.strict else missed
+        return Baseline(now, state.last_seq, removed, oldest, "", state.bytes, state.last_seq)
 
     async def _find_corruption(self) -> bool:
         """Return whether the server has lost messages that it does not list as removed.
@@ -597,7 +629,7 @@ class NatsSubject:
             elected = restarted and self._baselines[self._subject].leader != self._leader
             doubt = seen.strict or (elected and saved.created and not seen.drained)
             read_all = undone or self.receipt == NO_EVIDENCE or bool(seen.strict and seen.displaced)
-            if read_all or (doubt and self._removals.checked != saved.removed):
+            if read_all or (doubt and (seen.missed or self._removals.checked != saved.removed)):
                 # During and after a repair, adjacent messages need not be adjacent in the chain.
                 read_all |= seen.strict and bool(saved.repaired or self.receipt < 0)
                 until = end if saved.reordered and last.seq >= saved.seq else NO_OFFSET

@@ -78,6 +78,32 @@ def test_a_temporary_limit_that_discards_undelivered_messages_requires_a_choice(
     stream.check()
 
 
+@pytest.mark.parametrize("keep", [0, 5])
+def test_a_failed_listing_only_postpones_the_comparison(
+    nats: Nats, open_queue: OpenQueue, keep: int
+) -> None:
+    stream, warnings = Stream(nats, open_queue(), "limits"), list[str]()
+    stream.sink = open_sink(nats.url, on_warning=warnings.append)
+    nats.call(lambda js: js.purge_stream("mpq", keep=keep))
+    with mock.patch("mpqueue.forward.nats.optional._CONSUMER_WAIT_S", 0):
+        stream.check()
+    stream.sink = open_sink(nats.url)
+    stream.check(f"missed at least {9 - keep}.*reset or is no longer used")
+    assert "could not be listed" in warnings[0]
+    stream.check(acked="skip")
+    stream.check()
+
+
+def test_a_consumer_that_skips_stored_messages_is_reported(
+    nats: Nats, open_queue: OpenQueue
+) -> None:
+    stream, warnings = Stream(nats, open_queue(), "limits"), list[str]()
+    stream.sink = open_sink(nats.url, on_warning=warnings.append)
+    with mock.patch("mpqueue.forward.nats.consumers.find_missed", return_value=(3, "reader")):
+        stream.check()
+    assert "reader has skipped at least 3" in warnings[0]
+
+
 def test_a_recreated_consumer_may_skip_acked_messages(nats: Nats, open_queue: OpenQueue) -> None:
     stream = Stream(nats, open_queue(), "workqueue")
     stream.read("haaa")
@@ -121,6 +147,7 @@ def test_a_new_forwarder_compares_with_the_last_check(nats: Nats, open_queue: Op
         ({"max_age": 86400}, "has a new leader"),
         ({"max_msgs": 9}, "new leader"),
         ({"max_msgs": 4}, ""),
+        ({"max_bytes": 10**6}, "new leader"),
     ],
 )
 def test_only_a_limit_that_was_reached_explains_what_a_new_leader_lacks(

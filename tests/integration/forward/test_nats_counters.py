@@ -25,9 +25,14 @@ class Simulation:
     def __init__(self, retention: str, pattern: str, pending_error: int = 0) -> None:
         subjects = [SUBJECT if retention == "workqueue" else "mpq.>"]
         self.settings = {"retention": retention, "subjects": subjects}
-        self.config = {"durable_name": "r", "deliver_policy": "all", "filter_subject": pattern}
+        self.config: dict[str, Any] = {
+            "durable_name": "r",
+            "deliver_policy": "all",
+            "filter_subject": pattern,
+        }
         self.pending_error = pending_error
-        self.last = self.created = 0
+        self.last = self.own_last = self.created = 0
+        self.redelivered = False
         self.stored: set[int] = set()
         self.foreign: set[int] = set()
         self.viewers: list[Any] = []
@@ -45,7 +50,7 @@ class Simulation:
 
     def send(self) -> None:
         self.stored |= {self.last + 1, self.last + 2, self.last + 3}
-        self.last += 3
+        self.last = self.own_last = self.last + 3
         self.baseline = self.baseline._replace(last_seq=self.baseline.last_seq + 3)
 
     def publish(self) -> None:
@@ -61,6 +66,7 @@ class Simulation:
 
     def redeliver(self) -> None:
         self.deliveries += bool(self.unacked)
+        self.redelivered |= bool(self.unacked)
 
     def ack(self) -> None:
         if self.settings["retention"] == "workqueue":
@@ -91,9 +97,23 @@ class Simulation:
         assert self.compare()[1] is None
 
     def check(self) -> None:
+        ambiguous = self.redelivered and self.settings["retention"] == "limits"
         consumed, missed = self.compare()
         assert missed is None
-        assert consumed or self.foreign
+        assert consumed != ambiguous or self.foreign or self.viewers
+
+    def race(self) -> None:
+        """Publish and skip a message between the requests for the state and for the consumers."""
+        state = self.state()
+        self.publish()
+        if not self.unread():
+            self.position = self.last
+        assert self.compare(state=state)[1] is None
+
+    def state(self) -> Any:
+        return SimpleNamespace(
+            first_seq=self.first(), last_seq=self.last, messages=len(self.stored)
+        )
 
     def describe(self) -> Any:
         return {
@@ -106,17 +126,19 @@ class Simulation:
             "num_pending": max(0, len(self.unread()) + self.pending_error),
         }
 
-    def compare(self, version: Any = (2, 15)) -> tuple[bool, tuple[int, str] | None]:
+    def compare(
+        self, version: Any = (2, 15), state: Any = None
+    ) -> tuple[bool, tuple[int, str] | None]:
         """Return the verdicts for a new and for an unchanged leader, and save a baseline."""
-        first, last = self.first(), self.last
-        state = SimpleNamespace(first_seq=first, last_seq=last, messages=len(self.stored))
+        state, self.redelivered = state or self.state(), False
+        first, last = state.first_seq, state.last_seq
         deleted = sorted(set(range(first, last + 1)) - self.stored)
         listed = [self.describe(), *self.viewers]
-        now = consumers.read_progress(listed, state, deleted, self.settings, SUBJECT)
+        now = consumers.read_progress(listed, state, deleted, self.settings, SUBJECT, self.own_last)
         before = consumers.load_baselines(json.dumps({SUBJECT: self.baseline}))[SUBJECT]
-        self.baseline = consumers.Baseline(now, last)
+        self.baseline = consumers.Baseline(now, last, last - state.messages)
         missed = consumers.find_missed(before, now, last, version)
-        return consumers.were_consumed(before, now), missed
+        return consumers.were_consumed(before, now, self.settings["retention"] != "limits"), missed
 
     def run(self, *events: str) -> None:
         for event in events:
@@ -132,7 +154,7 @@ def sequences(events: list[str], min_size: int = 20) -> st.SearchStrategy[list[s
 def test_the_forwarder_stops_exactly_once_for_a_loss(retention: str, error: int, data: Any) -> None:
     stream = Simulation(retention, ">" if error else "mpq.spool.>", error)
     stream.run(*data.draw(sequences(EVENTS)), "send", "check")
-    resets_to, position = (stream.floor(), stream.first() - 1), stream.position
+    position = stream.position
     lost = data.draw(st.sampled_from(stream.unread()))
     stream.stored -= {lost} if retention == "workqueue" else set(range(lost + 1))
     stream.unacked = [n for n in stream.unacked if n in stream.stored]
@@ -141,22 +163,66 @@ def test_the_forwarder_stops_exactly_once_for_a_loss(retention: str, error: int,
         stream.run("redeliver", "redeliver")
     consumed, missed = stream.compare()
     assert not consumed
-    assert missed or stream.position - stream.deliveries in resets_to
+    assert missed
     stream.run(*data.draw(sequences([*READS, "redeliver", "check"], 0)), "check")
 
 
 @settings(deadline=None)
-@given(sequences([*EVENTS, "publish", "publish"]))
-def test_a_filter_may_skip_the_messages_of_other_publishers(events: list[str]) -> None:
-    Simulation("limits", "mpq.spool.>").run(*events, "check")
+@given(sequences([*EVENTS, "publish", "publish"]), st.sampled_from(["mpq.spool.>", SUBJECT]))
+def test_a_filter_may_skip_the_messages_of_other_publishers(
+    events: list[str], pattern: str
+) -> None:
+    Simulation("limits", pattern).run(*events, "check")
 
 
-def test_a_reset_is_recognized_after_further_deliveries() -> None:
+@settings(deadline=None)
+@given(sequences([*READS, "publish", "race", "check"]), st.sampled_from(["mpq.spool.>", SUBJECT]))
+def test_other_publishers_may_write_during_a_check(events: list[str], pattern: str) -> None:
+    Simulation("limits", pattern).run("race", *events, "check")
+
+
+@settings(deadline=None)
+@given(sequences(EVENTS), st.integers(2, 5))
+def test_surplus_redeliveries_do_not_prove_consumption(events: list[str], count: int) -> None:
     stream = Simulation("limits", ">")
-    stream.run("send", "fetch", "ack", "check")
+    stream.run(*events, "send", "check")
+    stream.stored.remove(stream.unread()[0])
+    stream.run("fetch", *["redeliver"] * count, *["ack"] * 61)
+    assert not stream.compare()[0]
+
+
+@pytest.mark.parametrize("checked", [True, False])
+@pytest.mark.parametrize("sent", [0, 1])
+def test_any_consumer_can_reveal_what_a_new_leader_lacks(checked: bool, sent: int) -> None:
+    stream = Simulation("limits", ">")
+    stream.run(*["send"] * sent, "view", *["check"] * checked, "send", "fetch", "ack", "trim")
+    assert stream.compare() == (bool(sent), None)
+
+
+def test_later_messages_of_other_publishers_do_not_excuse_a_loss() -> None:
+    stream = Simulation("limits", SUBJECT)
+    stream.run("send", *["publish"] * 5, "check")
+    stream.stored -= {1, 2}
+    assert stream.compare()[1] == (2, "r")
+
+
+def test_the_first_consumer_must_receive_the_messages_of_the_previous_check() -> None:
+    stream = Simulation("limits", ">")
+    stream.baseline = consumers.Baseline()
+    stream.run("send", "fetch", "ack")
+    stream.stored -= {1, 2}
+    stream.fetch()
+    assert stream.compare()[1] == (1, "r")
+
+
+@pytest.mark.parametrize("in_memory", [True, False])
+def test_only_a_consumer_in_memory_is_assumed_to_have_restarted(in_memory: bool) -> None:
+    stream = Simulation("limits", ">")
+    stream.config["mem_storage"] = in_memory
+    stream.run("send", "fetch", "ack", "trim", "check")
     stream.deliveries = 0
     stream.run("fetch", "fetch")
-    assert stream.compare()[1] is None
+    assert stream.compare()[1] == (None if in_memory else (1, "r"))
 
 
 def test_an_old_server_may_move_a_consumer_back_over_an_acked_message() -> None:
