@@ -27,7 +27,7 @@ class Evidence:
     forbidden: bool = False  # Whether messages disappeared although no reader can remove any.
     diverged: bool = False  # Whether a new leader lacks messages that may not have been consumed.
     missed: tuple[int, str] | None = None  # The result of `find_missed()`.
-    deferred: bool = False  # Whether the receipt covers removals that `find_missed()` has not seen.
+    deferred: bool = False  # Whether consumers may have missed messages removed before `receipt`.
     displaced: str = ""  # How the stream contradicts the receipt's sequence number, if it does.
     replicas_in_doubt: bool = False  # Whether a replica may still apply an unsafe setting.
     leader_is_intact: bool = False  # Whether only the other replicas may lack messages.
@@ -42,7 +42,7 @@ class Evidence:
         """Whether the receipt proves that readers had removed every confirmed message."""
         saved = Receipt.unpack(self.receipt)
         current = self.receipt > 0 and saved.offset == hash_offset(self.confirmed)
-        return current and not saved.undrained and not (self.deferred and self.missed)
+        return current and not saved.undrained and not self.deferred
 
     @property
     def strict(self) -> bool:
@@ -100,8 +100,8 @@ class Evidence:
             return (
                 "messages were removed before the stream's consumers received them "
                 f"(the consumer {self.missed[1]} missed at least {self.missed[0]}). A consumer "
-                "that was reset or is no longer used can also cause this error; in that case, "
-                "delete any unused consumer and pass --acked skip"
+                "that was reset or is no longer used can also cause this error, so delete any "
+                "unused consumer"
             )
         if self.receipt == NO_EVIDENCE:
             return "this is not the stream that the forwarder last checked"

@@ -41,6 +41,7 @@ from mpqueue._model.offset import Offset
 from mpqueue.forward.nats import consumers
 from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, find_break
 from mpqueue.forward.nats.consumers import Baseline
+from mpqueue.forward.nats.create import create_stream
 from mpqueue.forward.nats.errors import (
     FORBIDDEN,
     NO_GREETING,
@@ -95,11 +96,6 @@ from mpqueue.forward.url import combine
 
 T = TypeVar("T")
 
-STREAM = "mpq"
-"""The name of the stream that --create sets up. All queues share it."""
-
-_TOO_FEW_SERVERS = (10005, 10023)
-_NOT_CLUSTERED = 10074
 _UNVERIFIED = (
     "when the server syncs to disk, because clients cannot read sync_interval",
     "whether this user may publish, because only a publish would show it",
@@ -265,7 +261,8 @@ class NatsSubject:
             if not self._options.create:
                 text = f"no stream matches the subject {self._subject}; pass --create to create one"
                 raise self._refusal(text, SinkUnavailable)._with_offset(None) from None
-            await self._create_stream(3 if self._client._server_info.get("cluster") else 1)
+            replicas = 3 if self._client._server_info.get("cluster") else 1
+            self._stream = await create_stream(self._js, replicas)
         self._messages = Messages(
             self._client, self._stream, self._subject, self._uuid, self._options.timeout_s
         )
@@ -354,23 +351,6 @@ class NatsSubject:
         await self._check_settings()
         if created != self._created:
             raise SinkChanged(f"the stream {self._stream} was recreated during a batch")
-
-    async def _create_stream(self, replicas: int) -> None:
-        config = api.StreamConfig(
-            name=STREAM, subjects=["mpq.>"], discard=api.DiscardPolicy.NEW, num_replicas=replicas
-        )
-        try:
-            await self._js.add_stream(config)
-        except js_errors.APIError as error:
-            if replicas > 1 and error.err_code in _TOO_FEW_SERVERS:
-                raise SinkUnavailable(
-                    f"cannot create the stream {STREAM} with 3 replicas ({error.description}); "
-                    "start three servers with JetStream, or create the stream yourself"
-                ) from error
-            if error.err_code != _NOT_CLUSTERED:
-                raise
-            await self._create_stream(1)  # A single leaf node also has a cluster name.
-        self._stream = STREAM
 
     async def _request(self, operation: str, **arguments: Any) -> Any:
         """Return a raw JetStream response. Older clients omit creation times when they parse it."""
@@ -493,25 +473,21 @@ class NatsSubject:
         seen.lost = lost and not same_list
         if changed := bool(changed and self._confirmed and saved.created):
             seen.forbidden = forbids_removal(self._settings, version)
-        elected = changed and self._clustered and not (same_leader or same_list or seen.strict)
-        return await self._examine_consumers(saved, seen, changed, elected)
+        same_leader |= same_list or not self._clustered
+        return await self._examine_consumers(saved, seen, changed, same_leader)
 
     async def _examine_consumers(
-        self, saved: Receipt, seen: Evidence, changed: bool, elected: bool
+        self, saved: Receipt, seen: Evidence, changed: bool, same_leader: bool
     ) -> Baseline:
-        """Add the evidence from the consumers' counters to `seen`, and return the next baseline.
-
-        `changed` is true if messages were removed since `saved`, and `elected` if the stream also
-        has a new leader.
-        """
+        """Compare the consumers' counters. `changed` means that there are new removals."""
         state, before, (oldest, time) = self._state, self._baselines[self._subject], self._times
         version, removed = self._running.version, state.last_seq - state.messages
         # Twice the largest payload leaves room for a message's subject and metadata.
         size = before.size + (state.last_seq - before.size_seq) * 2 * self._client.max_payload
         peaks = time - before.oldest, state.last_seq - before.removed, size
         settings = without_unreached(self._settings, *peaks)
-        if weak := find_weakness(settings, self._subject, version, clustered=False):
-            elected = False  # The operator has accepted that the stream discards unread messages.
+        weak = find_weakness(settings, self._subject, version, clustered=False)
+        elected = changed and not (same_leader or weak or seen.strict)
         listed = await self._optional.list_consumers(elected) if state.consumer_count else ()
         if state.consumer_count and not listed:
             self.unverified += (_UNLISTED,)
@@ -520,10 +496,9 @@ class NatsSubject:
                     self._warn_once(f"cannot yet verify {_UNLISTED}")
                 seen.diverged = elected
                 return before
-        end = saved.seq or state.last_seq
+        end, gaps = saved.seq or state.last_seq, self._removals.gaps()
         if listed and end < state.last_seq and (last := await self._messages.last()):
             end = max(end, last.seq)
-        gaps = self._removals.gaps()
         now = consumers.read_progress(listed, state, gaps, settings, self._subject, end)
         missed = None if weak else consumers.find_missed(before, now, state.last_seq, version)
         seen.diverged = elected and not consumers.were_consumed(before, now, self._readers_remove)
@@ -629,7 +604,7 @@ class NatsSubject:
             elected = restarted and self._baselines[self._subject].leader != self._leader
             doubt = seen.strict or (elected and saved.created and not seen.drained)
             read_all = undone or self.receipt == NO_EVIDENCE or bool(seen.strict and seen.displaced)
-            if read_all or (doubt and (seen.missed or self._removals.checked != saved.removed)):
+            if read_all or (doubt and (seen.deferred or self._removals.checked != saved.removed)):
                 # During and after a repair, adjacent messages need not be adjacent in the chain.
                 read_all |= seen.strict and bool(saved.repaired or self.receipt < 0)
                 until = end if saved.reordered and last.seq >= saved.seq else NO_OFFSET

@@ -90,6 +90,7 @@ def test_a_failed_listing_only_postpones_the_comparison(
     stream.sink = open_sink(nats.url)
     stream.check(f"missed at least {9 - keep}.*reset or is no longer used")
     assert "could not be listed" in warnings[0]
+    stream.check("an earlier run could not rule out a loss")
     stream.check(acked="skip")
     stream.check()
 

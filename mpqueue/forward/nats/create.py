@@ -1,0 +1,35 @@
+"""Create the NATS stream for `forward --create`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from nats.js import api
+from nats.js import errors as js_errors
+
+from mpqueue.forward.sink import SinkUnavailable
+
+STREAM = "mpq"
+"""The name of the stream that --create sets up. All queues share it."""
+
+_TOO_FEW_SERVERS = (10005, 10023)
+_NOT_CLUSTERED = 10074
+
+
+async def create_stream(js: Any, replicas: int) -> str:
+    """Create the shared stream, and return its name."""
+    config = api.StreamConfig(
+        name=STREAM, subjects=["mpq.>"], discard=api.DiscardPolicy.NEW, num_replicas=replicas
+    )
+    try:
+        await js.add_stream(config)
+    except js_errors.APIError as error:
+        if replicas > 1 and error.err_code in _TOO_FEW_SERVERS:
+            raise SinkUnavailable(
+                f"cannot create the stream {STREAM} with 3 replicas ({error.description}); "
+                "start three servers with JetStream, or create the stream yourself"
+            ) from error
+        if error.err_code != _NOT_CLUSTERED:
+            raise
+        await create_stream(js, 1)  # A single leaf node also has a cluster name.
+    return STREAM
