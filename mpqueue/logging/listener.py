@@ -136,6 +136,8 @@ class QueueListener(logging.handlers.QueueListener):
         # The progress of the records that were returned to the queue, by sequence number and time.
         self._progress: dict[tuple[int, float], watch.Write] = {}
         self._renew_at = 0.0
+        methods = [getattr(each, "__func__", None) for each in (self.handle, self.prepare)]
+        self._is_customized = methods != _STANDARD_METHODS
         self._acks_wait = queue.options.durability == "sync"
         self._thread = threading.Thread(target=self._monitor, name="mpqueue-log", daemon=True)
         self._thread.start()
@@ -268,7 +270,10 @@ class QueueListener(logging.handlers.QueueListener):
             require_key(self._consumer.queue, item.body)
             self._dead_letter(delivery, error)
         else:
-            self._watch.root.add(write)
+            if self._is_customized or write.earlier or self._watch.root.backlog:
+                self._watch.root.add(write)
+            else:
+                self._watch.fan_out(write, self.handlers, self.respect_handler_level)
 
     def _report(self, text: str) -> None:
         """Pass an error message to the handlers."""
@@ -401,6 +406,9 @@ class QueueListener(logging.handlers.QueueListener):
                 receiver.handle(record)
             else:
                 watch.watched_handle(receiver)(record)
+
+
+_STANDARD_METHODS = [QueueListener.handle, QueueListener.prepare]
 
 
 def _pause(failures: int) -> float:

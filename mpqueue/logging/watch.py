@@ -117,6 +117,7 @@ class Output:
         identity = type(handler).__name__, [each for each in known if isinstance(each, str | tuple)]
         self.name = hashlib.sha256(ascii(identity).encode()).hexdigest()[:12]  # Survives a restart.
         self.route: list[tuple[Any, Any]] = []  # The (owner, handler) pairs that lead to `handler`.
+        self.wrapper: object = None  # The result of watched_handle() that created this output.
         self.unflushed: list[Write] = []
         self.backlog = deque[Write]()
         self.errors: list[BaseException] = []  # The errors of the latest call of the handler.
@@ -211,9 +212,8 @@ class Output:
                 self.handler.handleError(write.record)
         finally:
             watch.output, self.running = outer, False
-            while outer is None and watch.adopted:
-                with _lock:
-                    _unwrap(watch.adopted.pop())
+            if outer is None:
+                watch.end_call()
         return not self.errors
 
     def _filter(self, record: Any) -> None:
@@ -351,6 +351,36 @@ class Watch:
         attached = [each for logger in _loggers() for each in getattr(logger, "handlers", ())]
         self._update(with_targets([*handlers, *attached, *(each() for each in registered[:])]))
 
+    def fan_out(self, write: Write, handlers: Iterable[Any], respect_level: bool) -> None:
+        """Like `root.add(write)` for a listener with the standard `handle()`, but faster."""
+        self.refresh()
+        outputs = []
+        for handler in handlers:
+            if respect_level and write.record.levelno < getattr(handler, "level", 0):
+                continue
+            output = self.outputs.get(id(handler))
+            if output is None or output.wrapper is not handler.handle:
+                self.root.add(write)
+                return
+            outputs.append(output)
+        delivery, write.tracked = write.delivery, True
+        delivery.pending += 1
+        self.output, self.root.write = self.root, write
+        try:
+            for output in outputs:
+                write.calls.append(call := Write(output.name, delivery, write.record))
+                output.add(call)
+        finally:
+            self.end_call()
+        self.root.finish(write)
+
+    def end_call(self) -> None:
+        """Note that no handler is running, and unwrap the handlers that the call created."""
+        self.output = None
+        while self.adopted:
+            with _lock:
+                _unwrap(self.adopted.pop())
+
     def is_rerouted(self) -> bool:
         """Return whether a handler that has a backlog was removed from one of its owners."""
         for output in self.outputs.values():
@@ -453,6 +483,7 @@ def watched_handle(handler: Any) -> Callable[[Any], Any]:
             return True
         elif output is None:
             output = watch.outputs[key] = Output(watch, handler, method, policy)
+            output.wrapper = handle
             owners = (each for each in (caller.handler, *_loggers()) if _owns(each, handler))
             output.route = caller.route + [(each, handler) for each in owners]
         write = Write(output.name if same else f"{output.name}+", parent.delivery, record)
