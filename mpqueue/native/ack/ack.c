@@ -56,7 +56,7 @@ void mpq_resolve_commit(struct mpq_consumer *consumer)
     write_record(consumer);
     consumer->record_changed = false;
     if (mpq_load(control->capacity) != 0 || mpq_load(control->max_bytes) != 0) {
-        /* Make the commit visible before mpq_wake() checks for waiting producers. Otherwise a
+        /* Make the commit visible before mpq_wake_next() checks for waiting producers. Otherwise a
          * producer could miss both the freed space and the wakeup. */
         atomic_thread_fence(memory_order_seq_cst);
         mpq_wake_next(queue, &control->space_event, &control->space_waiting);
@@ -115,8 +115,9 @@ static MPQ_NOINLINE void resolve_entry_slow(struct mpq_consumer *consumer, struc
 
 static MPQ_NOINLINE void resolve_mark(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
-    /* Commit the previous held item before its saved attempts are overwritten (I2 in attempts.c).
-     * record_changed stays set, so the next mpq_resolve_commit() wakes the waiters. */
+    /* control->held_attempts saves the attempts of only one held item until its ack is committed.
+     * Commit any earlier ack before overwriting that field (see I2 in attempts.c). write_record()
+     * wakes no waiters, but record_changed stays set, so the next mpq_resolve_commit() does. */
     if (entry->held && consumer->record_changed)
         write_record(consumer);
     mpq_attempts_save(consumer, entry);
@@ -208,9 +209,10 @@ static mpq_status resolve_one(struct mpq_consumer *consumer, uint64_t seq, uint6
 }
 
 /* The fast path of mpq_ack_many(). Acks the items of `seqs` in order, stops at the first that does
- * not qualify, and returns the number acked. An item qualifies if it is in flight with a matching
- * token, has no lease or mark, and its ack bit is in the word that consumer->record already
- * carries.
+ * not qualify, and returns the number acked. An item qualifies if all of these hold:
+ * - It is in flight, and its token matches.
+ * - It has neither a lease nor a mark.
+ * - Its ack bit is in the ack window word that is being modified (consumer->record.word_value).
  *
  * The fast path does not delete failure histories, so it acks nothing once the consumer has
  * recorded a failure. */
@@ -295,6 +297,8 @@ mpq_status mpq_ack_up_to(struct mpq_consumer *consumer, uint64_t seq, uint64_t *
     }
     if (seq > consumer->acked_up_to)
         consumer->acked_up_to = seq;
+    /* An item whose lease has expired may be delayed for a retry, but can still be acked. Skip the
+     * delayed items only if there is no such item. */
     const bool active = consumer->expired_seq == 0;
     if (seq > consumer->expired_seq)
         consumer->expired_seq = 0;

@@ -3,18 +3,23 @@
  * The first attempt of an ordinary item is stored in the attempts table of the control file, which
  * leaves its frame unchanged. Later attempts are stored in a mark, which also survives a reboot.
  *
- * An attempt is confirmed if its failure cannot be the fault of another item. That is the case if
- * the item was nacked, if only its own lease expired, or if it had its last allowed attempt with
- * nothing else in flight. A normal close of the consumer also confirms the attempts in flight,
- * except for an item's last allowed attempt. If the consumer dies with several items in flight,
- * their attempts remain unconfirmed (see ack/fairness.c and retry/isolation.c).
+ * An attempt is confirmed if its failure cannot be the fault of another item. That is so in each of
+ * these cases:
+ * - The item was nacked.
+ * - Its lease expired, and no other lease expired at the same time.
+ * - This was its last allowed attempt, and nothing else was in flight.
+ * - The consumer closed normally, and the item has attempts left.
+ *
+ * If the consumer dies with several items in flight, their attempts remain unconfirmed (see
+ * ack/fairness.c and retry/isolation.c).
  *
  * I1. An attempt is stored before the application receives the item, so it is counted even if the
  *     item crashes the consumer. After mpq_supervise(), a delivery is counted only when the caller
  *     calls mpq_count_attempt().
- * I2. A resolved mark overwrites the item's attempts, so they are saved in the control file first,
- *     in case the consumer dies before the commit. Held items have no word in the attempts table
- *     and share control->held_attempts, so only one of them may have an uncommitted mark. */
+ * I2. Writing a resolved mark overwrites the attempt count in the item's frame. The count is first
+ *     saved in the control file, so that it can be restored if the consumer dies before the commit.
+ *     All held items use the same field for this, control->held_attempts. One held item's ack must
+ *     therefore be committed before the next held item is resolved. */
 #include "ack/attempts.h"
 
 #include <string.h>
@@ -86,7 +91,9 @@ static _Atomic uint64_t *saved_word(struct mpq_consumer *consumer, uint64_t seq)
 void mpq_attempts_save(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    /* The compiler must keep this store between the previous commit and the next mark (I2). */
+    /* The process can be killed at any instruction, so the order of the stores matters (see I2).
+     * The fences keep this store after the commit of the previous ack, and before the store of this
+     * item's resolved mark. */
     atomic_signal_fence(memory_order_seq_cst);
     mpq_store(*saved_word(consumer, entry->seq),
               MPQ_ATTEMPTS_TAG(entry->seq) | entry->attempts |
@@ -114,9 +121,9 @@ void mpq_entry_store(struct mpq_consumer *consumer, struct mpq_entry *entry)
     mpq_attempts_save(consumer, entry);
 }
 
-/* Called when a second item is delivered after the item consumer->sole_seq, which had been the only
- * one in flight. Clears that field. If the first item is still in flight, its attempt becomes
- * unconfirmed, because a crash could now be the fault of either item. */
+/* Clears consumer->sole_seq, which names an item that was alone in flight, because a second item is
+ * being delivered. If the first item is still in flight, its attempt becomes unconfirmed, because a
+ * crash could now be the fault of either item. */
 static void end_sole_delivery(struct mpq_consumer *consumer)
 {
     struct mpq_entry *entry = mpq_entry_of(consumer, consumer->sole_seq);
@@ -146,7 +153,6 @@ void mpq_attempts_increment(struct mpq_consumer *consumer, struct mpq_entry *ent
 void mpq_attempts_defer(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    /* The item that was alone in flight is no longer the only one that could cause a crash. */
     if (consumer->sole_seq != 0)
         end_sole_delivery(consumer);
 }

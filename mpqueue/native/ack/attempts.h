@@ -19,11 +19,13 @@ static inline uint64_t mpq_attempts_word(const struct mpq_queue *queue, uint64_t
     return mpq_attempts_decode(mpq_load(queue->attempts[mpq_window_index(queue, seq)]), seq);
 }
 
-/* Stores the entry's attempts in the control file. This must precede writing a resolved mark. */
+/* Stores the entry's attempts in the control file. Call this before writing a resolved mark,
+ * because that mark overwrites the attempts in the item's frame. */
 void mpq_attempts_save(struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
-/* Replaces an uncommitted resolved mark with a held mark that has the saved attempts, both in the
- * frame at `position` and in `header`. */
+/* Undoes a resolved mark that a previous consumer wrote but never committed. The item gets a held
+ * mark with the attempts that mpq_attempts_save() stored. Both the frame at `position` and the
+ * caller's copy, `header`, are updated. */
 void mpq_attempts_restore(struct mpq_consumer *consumer, struct mpq_frame *header,
                           uint64_t position);
 
@@ -37,9 +39,9 @@ void mpq_attempts_read(const struct mpq_queue *queue, struct mpq_scan_result *ou
 /* Counts the delivery of an in-flight item as an attempt. */
 void mpq_attempts_increment(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
-/* Called instead of mpq_attempts_increment() after mpq_supervise(), when the attempt will be
- * counted later. If another item was the only one in flight until now, its attempt becomes
- * unconfirmed, because a crash could now be the fault of either item. */
+/* Records a delivery that does not count as an attempt yet, because a supervisor will count it
+ * later (see mpq_supervise()). If another item was alone in flight until now, that item's attempt
+ * becomes unconfirmed, because either item could now cause a crash. */
 void mpq_attempts_defer(struct mpq_consumer *consumer);
 
 /* Undoes mpq_attempts_increment() in the entry. The caller must then call mpq_entry_store(). */

@@ -31,8 +31,8 @@ static void format_loss(struct mpq_queue *queue, uint64_t generation, uint64_t o
         mpq_fail(
             error, MPQ_CORRUPT,
             "%s: corruption in segment %llu at offset %llu: %llu item(s) lost. The corrupt bytes "
-            "were "
-            "saved in corrupt/ if space allowed. The next read continues with the following item",
+            "were saved in corrupt/ if space allowed. The next read continues with the "
+            "following item",
             queue->path, (unsigned long long)generation, (unsigned long long)offset,
             (unsigned long long)items);
     if (error != NULL) {

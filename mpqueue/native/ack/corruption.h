@@ -31,8 +31,9 @@ mpq_status mpq_fail_peek_corrupt(struct mpq_queue *queue, struct mpq_error *erro
 void mpq_segment_set_corrupt(struct mpq_queue *queue, uint64_t generation);
 
 /* Saves an error, usually a loss, for the next reserve to report. If a loss is already saved, the
- * two are combined. If another kind of error is already saved, the new one is discarded. The
- * _locked variant requires consumer->mutex, and the other variant acquires it. */
+ * next reserve reports one loss with the sum of both counts. If another kind of error is already
+ * saved, the new one is discarded. The _locked variant requires consumer->mutex, and the other
+ * variant acquires it. */
 void mpq_defer_error(struct mpq_consumer *consumer, const struct mpq_error *error);
 void mpq_defer_error_locked(struct mpq_consumer *consumer, const struct mpq_error *error);
 

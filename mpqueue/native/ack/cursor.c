@@ -8,7 +8,8 @@
  *     midway.
  * I3. A new consumer syncs the file before writing, and does not overwrite the newest valid slot.
  * I4. A segment's file is freed only after both slots show that all of its items are resolved.
- * I5. The marks are synced after that snapshot is taken and before it is written to a slot. */
+ * I5. A cursor write takes the snapshot, syncs the marks in the frames, and only then writes the
+ *     slot. A slot thus never depends on a mark that is not on disk. */
 #include "ack/cursor.h"
 
 #include <errno.h>
@@ -366,8 +367,9 @@ mpq_status mpq_cursor_sync_on_close(struct mpq_consumer *consumer, struct mpq_er
     mpq_status status = mpq_consumer_sync(consumer, error);
     const uint64_t older_position =
         mpq_min64(consumer->slot_position[0], consumer->slot_position[1]);
-    /* A segment can be reclaimed only when both slots show that it is resolved. Write the older
-     * slot too if it is behind in a way that could prevent that. */
+    /* A segment can be reclaimed only when both slots show that it is resolved. Therefore also
+     * rewrite the older slot if its window start is in an earlier segment, or if it lacks the acks
+     * of some marked items. */
     if (status == MPQ_OK &&
         (MPQ_POSITION_GEN(consumer->record.window_position) > MPQ_POSITION_GEN(older_position) ||
          consumer->slot_committed_mark_number[0] != consumer->slot_committed_mark_number[1]))
@@ -465,6 +467,7 @@ static void *writer_main(void *argument)
             writer_idle(consumer);
             continue;
         }
+        /* Wait for ack_linger, so that one write covers several acks. */
         if (!consumer->writer_reclaim_requested) {
             uint64_t end =
                 queue->io->monotonic_ns(queue->io) + mpq_load(queue->control->ack_linger_ns);

@@ -21,9 +21,12 @@ mpq_status mpq_cursor_open(struct mpq_queue *queue, int *fd, struct mpq_error *e
 uint64_t mpq_cursor_missing_bytes(struct mpq_queue *queue);
 mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *error);
 
-/* Starts or wakes the writer thread if there are segments to free, a deadline earlier than the one
- * it is waiting for, or (under the policies `group` and `interval`) acks to sync. Does nothing if
- * the queue is poisoned. The caller holds consumer->mutex. */
+/* Starts or wakes the cursor writer thread if it has new work:
+ * - A segment can be freed.
+ * - A lease or delay ends before the thread would otherwise wake.
+ * - Acks need to be synced, and the durability policy is `group` or `interval`.
+ *
+ * Does nothing if the queue is poisoned. The caller holds consumer->mutex. */
 void mpq_cursor_writer_notify(struct mpq_consumer *consumer);
 void mpq_cursor_writer_stop(struct mpq_consumer *consumer);
 

@@ -25,10 +25,12 @@ struct mpq_entry {
     uint32_t heap_index; /* index in the heap of ready items, leases or delays, or 0 */
     uint16_t attempts; /* includes the attempts made before the item was copied to the tail */
     uint8_t state : 3; /* enum mpq_entry_state */
-    uint8_t expiries : 5; /* deliveries lost to lease expiry, up to MPQ_EXPIRIES_MAX */
+    /* How often the item's lease has expired, up to MPQ_EXPIRIES_MAX. Each expiry doubles the
+     * duration of its later leases. */
+    uint8_t expiries : 5;
     bool uncounted : 1; /* This delivery has not been counted as an attempt yet. */
     bool prefetched : 1; /* in flight, but the application has not received it yet */
-    /* The attempt is known not to have failed because of another item. See attempts.c. */
+    /* If the latest attempt failed, no other item can have been the cause. See attempts.c. */
     bool confirmed : 1;
     bool marked : 1; /* The frame has a mark, which must be kept up to date. */
     bool copied : 1; /* The frame is a copy of a delayed item, as made by compaction. */
@@ -43,8 +45,9 @@ static inline bool mpq_entry_matches(const struct mpq_entry *entry, bool active)
     return entry->state != MPQ_ENTRY_RESOLVED && !(active && entry->state == MPQ_ENTRY_DELAYED);
 }
 
-/* Returns true if `token` identifies a delivery that can still be settled. If its lease has
- * expired, the entry may be in the heap of ready or delayed items (see retry/lease.c). */
+/* Returns true if `token` identifies a delivery that can still be settled. That includes a delivery
+ * whose lease has expired, until the item is redelivered. Such an item is ready or delayed, but
+ * keeps its token (see retry/lease.c). */
 static inline bool mpq_token_is_valid(const struct mpq_entry *entry, uint64_t seq, uint64_t token)
 {
     return entry->seq == seq && entry->token == (uint32_t)token &&

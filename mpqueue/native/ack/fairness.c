@@ -9,7 +9,8 @@
  * other ready items: its rank in consumer->ready is higher than any seq. It gets that rank when it
  * becomes ready again, or when a new consumer finds it. It keeps its normal rank in three cases:
  * - It has reached max_attempts.
- * - It has no delay, and was released, rewound, or nacked by a supervisor or an earlier consumer.
+ * - It was returned to the queue without a delay, in one of these ways: by a release, by a rewind,
+ *   by a supervisor's nack, or by an earlier consumer's nack.
  * - It was in flight during a crash, and max_attempts is set.
  *
  * I1. Each time that an item fails for the second or a later time, up to OTHERS_PER_FAILURE unread
@@ -21,10 +22,11 @@
  * I3. Repeated failures do not starve each other. Retries are delivered in the order in which they
  *     became due. Among items that were in flight during a crash, those with fewer attempts go
  *     first.
- * I4. A release loop begins when the application has released one item RELEASE_LOOP times, and
- *     lasts while that item is ready or in flight. During the loop, every released item is placed
- *     like a repeated failure.
- * I5. None of this applies after mpq_keep_order(), or if the queue has no backoff. */
+ * I4. An application that always releases the first item would never reach the others. Once one
+ *     item has been released RELEASE_LOOP times, every released item is therefore placed behind the
+ *     other ready items. This state, a release loop, ends when the item that began it is resolved
+ *     or delayed.
+ * I5. These rules reorder no items after mpq_keep_order(), or if the queue has no backoff. */
 #include "ack/fairness.h"
 
 #include "log/frame.h"
@@ -34,7 +36,7 @@
  * assumes that processing this many ordinary items takes about as long as one slow failure, so the
  * retry is not delayed for long. */
 #define OTHERS_PER_FAILURE 1000u
-#define RELEASE_LOOP 1000u /* as in mpqueue/_util/blame.py */
+#define RELEASE_LOOP 1000u /* must equal the limit in mpqueue/_util/blame.py */
 /* The ranks in the ranges MPQ_RANK_CRASHED and MPQ_RANK_OVERDUE must be unique, so their lowest
  * bits are copied from the item's seq. These constants are the number of copied bits. */
 #define CRASHED_SEQ_BITS 46
@@ -117,8 +119,10 @@ uint64_t mpq_fairness_note_release(struct mpq_consumer *consumer, struct mpq_ent
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_releases *releases = &consumer->releases;
     const struct mpq_entry *watched = mpq_entry_of(consumer, releases->seq);
-    /* A loop over several items returns to the watched item before it has released more items than
-     * are ready or in flight. If that does not happen, watch another item. */
+    /* Releases are counted for only one item, `watched`. If the application is cycling through n
+     * items, it releases `watched` again within n releases, and n is at most the number of items
+     * that are ready or in flight. If more releases than that pass, `watched` is not part of a
+     * loop, so start counting for this item instead. */
     if (entry->seq == releases->seq) {
         releases->count++;
         releases->others = 0;

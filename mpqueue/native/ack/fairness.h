@@ -9,18 +9,19 @@
 /* The heap consumer->ready delivers the item with the lowest rank first. The rank is normally a
  * seq. An item that has failed at least twice usually gets a higher rank in one of three ranges,
  * which start at these values. fairness.c lists the exceptions. */
-#define MPQ_RANK_OVERDUE (1ULL << 62) /* a retry that was due when the consumer found it */
+#define MPQ_RANK_OVERDUE (1ULL << 62) /* a retry left by an earlier consumer, already due */
 #define MPQ_RANK_CRASHED (2ULL << 62) /* an item that was in flight when a consumer crashed */
 #define MPQ_RANK_RETRY (3ULL << 62) /* any other retry */
 
-/* Called for a ready item that previous consumers left. If it is a repeated failure, returns a rank
- * that places it behind the other ready items, and arranges for unread items to be delivered before
- * it. Returns 0 if the item should be delivered in its normal order. */
+/* Called when this consumer finds a ready item that an earlier consumer did not ack. If the item
+ * has failed at least twice, returns a rank that places it behind the other ready items, and
+ * arranges for unread items to be delivered before it. Returns 0 if the item should be delivered in
+ * its normal order. */
 uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_scan_result *item);
 
-/* Called when an item's delay or lease has ended. If the item is a repeated failure with attempts
- * left, returns a rank that places it after all earlier retries. Otherwise returns 0, which
- * means that the item is delivered in its normal order. */
+/* Called when an item's delay or lease has ended. If the item has failed at least twice but has
+ * attempts left, returns a rank that places it after all earlier retries. Otherwise returns 0,
+ * which means that the item is delivered in its normal order. */
 uint64_t mpq_fairness_retry(struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
 /* If the item is ready, gives it the rank from mpq_fairness_retry(). */
@@ -30,8 +31,9 @@ void mpq_fairness_move_back(struct mpq_consumer *consumer, struct mpq_entry *ent
  * number of unread items to be delivered before any repeated failure is retried. */
 void mpq_fairness_note_failure(struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
-/* Called when the application has released an item, which is now ready. During a release loop,
- * lets other items go first and returns the seq that began the loop. Otherwise returns 0. */
+/* Called when the application has released an item, which is now ready. Normally returns 0. If the
+ * application keeps releasing the same item (see I4 in fairness.c), returns that item's seq and
+ * places `entry` behind the other ready items. */
 uint64_t mpq_fairness_note_release(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
 /* Returns true if the next unread item should be delivered before the ready item whose rank is

@@ -239,10 +239,10 @@ mpq_status mpq_held_sync(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
     mpq_mutex_lock(&consumer->mutex);
-    /* The log must also be flushed past the delayed puts below the window start, because producers
-     * store those frames with a mark that says "held". If such a put was never finished, its frames
-     * have since become gaps. Without a flush, they could reappear as held items after a power
-     * cut. */
+    /* Also flush the delayed puts below the window start. Suppose that a producer died while
+     * publishing a batch of delayed items. Some frames already had the mark MPQ_MARK_DELAYED, and
+     * the consumer has since turned them into gaps. If only the marks had reached the disk, those
+     * items would reappear after a power cut. */
     const uint64_t puts_end =
         mpq_min64(mpq_load(queue->control->delayed_end), consumer->record.window_position);
     const bool unflushed =

@@ -6,8 +6,9 @@
 #include "include/mpq.h"
 #include "ack/entry.h"
 
-/* How much of a segment has been trimmed (see trim.c). A series of consecutive resolved frames can
- * become a hole. The values mean that no series, only the large ones, or all of them are holes. */
+/* How thoroughly a segment has been trimmed (see trim.c). Trimming frees the disk blocks of each
+ * run of consecutive resolved frames. Normally only large runs are freed (LARGE). If the disk is
+ * nearly full, small runs are freed too (ALL). */
 enum mpq_holes { MPQ_HOLES_NONE, MPQ_HOLES_LARGE, MPQ_HOLES_ALL };
 
 struct mpq_held_segment { /* a segment record, kept for a segment whose frames may have marks */
@@ -24,8 +25,8 @@ struct mpq_held_segment { /* a segment record, kept for a segment whose frames m
     uint64_t dirty_from, dirty_to; /* the byte range that contains the unsynced marks, or 0 and 0 */
     uint64_t last_mark_number; /* the highest mark number in this segment */
     uint64_t freed_at; /* start of the `retain` period in ns since 1970, or 0 if not started */
-    /* The size with which a trimmed segment counts toward max_segments, or 0 if the segment is not
-     * trimmed. See trim.c. */
+    /* The number of bytes of this segment that still count toward max_segments after trimming, or 0
+     * if the segment is not trimmed. See trim.c. */
     uint64_t trimmed_bytes;
     enum mpq_holes holes;
     bool touched; /* Pages of `mapping` may have been added to the resident set. */
@@ -56,8 +57,9 @@ static inline uint64_t mpq_held_weight(const struct mpq_held_segment *segment)
 /* Returns true if a detached segment should be trimmed, which is so in two cases:
  * - Its held items fill at most half of it, and space is short. Space is short if the disk is
  *   nearly full or too many segments are detached.
- * - It was trimmed before, but that trim did not release all the blocks that should be released
- *   now.
+ * - An earlier trim left blocks that should now be freed. For example, it skipped small runs of
+ *   resolved frames, and the disk has since become nearly full.
+ *
  * Returns false for a segment that is not detached, has no held items or has no mapping. */
 bool mpq_held_needs_trim(const struct mpq_consumer *consumer,
                          const struct mpq_held_segment *segment);
@@ -112,9 +114,9 @@ struct mpq_entry *mpq_held_find(struct mpq_consumer *consumer, uint64_t seq);
  * the ack window, or NULL. If `active` is true, delayed entries are skipped. */
 struct mpq_entry *mpq_entry_next(struct mpq_consumer *consumer, uint64_t seq, bool active);
 
-/* Returns the lowest-ranked ready entry among those whose rank is at least `rank`, or NULL.
- * Repeated failures have ranks above MPQ_SEQ_MAX (see fairness.h). To be sure of finding them, pass
- * a `rank` that is above MPQ_SEQ_MAX too. */
+/* Returns the lowest-ranked ready entry among those whose rank is at least `rank`, or NULL. Items
+ * that have failed repeatedly have ranks above MPQ_SEQ_MAX (see fairness.h). The search may skip
+ * them unless `rank` is also above MPQ_SEQ_MAX. */
 struct mpq_entry *mpq_ready_from(struct mpq_consumer *consumer, uint64_t rank);
 
 /* Makes all marks and their frames durable. The caller must not hold consumer->mutex. */

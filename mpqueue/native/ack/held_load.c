@@ -1,7 +1,9 @@
 /* held_load.c - Find the held items that previous consumers left, by reading the marks of all
  * frames below the window start.
  *
- * I1. A resolved mark that was never committed is undone before its number is used again.
+ * I1. If the previous consumer wrote a resolved mark but died before committing it, the item is
+ *     marked as held again. Otherwise the old mark would take effect when this consumer commits the
+ *     same mark number for another item.
  * I2. The previous consumer may have died before it synced its marks, so they are synced before
  *     the next cursor write.
  * I3. Each held item that the consumer record counts is either found or reported as lost. */
@@ -111,8 +113,9 @@ static void report_missing(struct mpq_consumer *consumer, uint64_t items)
 /* Makes the retry delays that the previous consumer stored for items in the ack window durable, by
  * syncing the segments that may contain them. Poisons the queue if a sync fails.
  *
- * The next cursor write makes that consumer's acks durable, and its delays must be durable by then
- * too. This cannot be left to the scan, which may reach those items only after that write. */
+ * A retry delay must be as durable as an ack, and the next cursor write makes the previous
+ * consumer's acks durable. The sync cannot wait until this consumer's scan reaches the delayed
+ * items, because the cursor may be written first. */
 static void sync_window_delays(struct mpq_consumer *consumer)
 {
     struct mpq_queue *queue = consumer->queue;

@@ -35,13 +35,16 @@
 struct mpq_isolation { /* see retry/isolation.c */
     uint64_t seq; /* the suspect that was delivered most recently, or 0 */
     uint64_t until_ns; /* the time at which a suspect stops blocking other items */
-    /* Until this time, items that were in flight during a crash must wait while the suspect is in
-     * flight. */
+    /* While the suspect is in flight, other items that may have caused the same crash are not
+     * delivered. This is the time at which that restriction ends. */
     uint64_t exclusion_end_ns;
-    uint64_t period_began_ns; /* when isolation began after the latest shared failure, or 0 */
+    /* After a failure of several items at once, suspects are retried alone only for a limited
+     * period. This is when that period began, or 0. */
+    uint64_t period_began_ns;
     uint64_t wait_end_ns; /* when suspects stop waiting for the items in flight, or 0 */
-    /* Identifies the "long job": the oldest delivery that was still in flight at wait_end_ns.
-     * Suspects do not wait for it again. Both fields are 0 if there has been no such delivery. */
+    /* A suspect waits until wait_end_ns for the items in flight to finish. If some do not, these
+     * fields identify the oldest such delivery, so that later suspects do not wait for it again.
+     * Both are 0 until that happens. */
     uint64_t long_job_seq, long_job_token;
     /* Suspects and unread items take turns at being delivered. This is when the suspects' current
      * turn began, or 0. */
@@ -55,8 +58,8 @@ struct mpq_isolation { /* see retry/isolation.c */
 };
 
 struct mpq_releases { /* detects a release loop; see ack/fairness.c */
-    uint64_t seq, count; /* the watched item or 0, and how often it has been released */
-    uint64_t others; /* the releases of other items since its latest release */
+    uint64_t seq, count; /* the item whose releases are counted (or 0), and their number */
+    uint64_t others; /* releases of other items since item `seq` was last released */
 };
 
 struct mpq_copies { /* the copies that compaction made; see consumer/copies.c */
@@ -68,8 +71,9 @@ struct mpq_copies { /* the copies that compaction made; see consumer/copies.c */
 struct mpq_fairness { /* see fairness.c */
     uint64_t others_end; /* Unread items below this seq are delivered before repeated failures. */
     uint64_t retries; /* the number of ranks that have been given to retries */
-    /* The first rank that no retry had when the latest drain() began. That drain() delivers only
-     * lower ranks, so it does not return retries that became ready after it began. */
+    /* Retries get increasing ranks. This is the next unused rank at the start of the latest
+     * drain(). drain() delivers only lower ranks, so it skips retries that become ready while it
+     * runs. */
     uint64_t pass_end;
 };
 
@@ -93,10 +97,13 @@ struct mpq_consumer {
     struct mpq_heap ready; /* the entries in state MPQ_ENTRY_READY; see fairness.h for the ranks */
     struct mpq_heap leases; /* the in-flight entries that have a lease, by expiry */
     struct mpq_heap delays; /* the entries in state MPQ_ENTRY_DELAYED, by deadline */
-    /* Set when several leases expire together, to the latest of their deadlines. The expiry of a
-     * lease whose deadline is at most this value counts as a shared failure. See retry/lease.c. */
+    /* When several leases expire together, this is set to the latest of their deadlines. An item
+     * whose lease ended by this time is not blamed for the expiry, because the application may have
+     * been stuck on one of the other items. See retry/lease.c. */
     uint64_t shared_expiry;
-    uint64_t expired_seq; /* No item above this seq has an expired delivery that is still valid. */
+    /* A delivery whose lease has expired can still be acked until its item is redelivered. This is
+     * an upper bound on the seqs of such deliveries, or 0 if there are none. */
+    uint64_t expired_seq;
     uint64_t highest_expired_seq; /* No item above this seq has ever had a lease expire. */
     uint64_t unreported_seq; /* the next result of mpq_take_expiry() */
     uint64_t wall_offset; /* wall clock minus monotonic clock; see timer.c */

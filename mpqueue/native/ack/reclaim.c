@@ -56,10 +56,9 @@ static bool is_reusable(struct mpq_queue *queue, uint64_t generation)
         return true;
     if (mpq_load(control->durability) != MPQ_DURABILITY_NONE)
         return false;
-    /* The file stays slow to flush after it is reused, because the page cache keeps its large
-     * folios (multi-page units). That matters if the policy later changes from `none`. Raise
-     * large_body_generation to cover the generation that the file will get, so that the check above
-     * still recognizes the file then. */
+    /* If the policy later changes from `none`, this file should not be reused again: the page cache
+     * keeps its large folios (multi-page units), so it stays slow to flush. Reuse gives the file a
+     * higher generation. Raise large_body_generation to cover that generation too. */
     mpq_atomic_max(&control->large_body_generation, MPQ_POSITION_GEN(mpq_tail_position(control)) +
                                                         mpq_load(control->keep_segments) + 1);
     return true;
@@ -128,10 +127,10 @@ static bool may_retain(struct mpq_queue *queue)
     if (mpq_load(control->retain_ns) == 0)
         return false;
     uint64_t needed = MPQ_POSITION_GEN(mpq_tail_position(control)) + 2;
-    /* Require room for the next segments that producers will need. If a producer is waiting for
-     * space, its item may be too large for the segments that are already prepared, so require room
-     * for one more segment after those. The limits `capacity` and `max_bytes` are not checked,
-     * because acked items do not count toward them. */
+    /* Retain acked segments only while max_segments leaves room for two segments after the tail. If
+     * a producer is waiting for space, its item may be too large for the segments that are already
+     * prepared, so also require room for a new one after those. The limits `capacity` and
+     * `max_bytes` are not checked, because acked items do not count toward them. */
     while (mpq_load(control->space_waiting) != 0 && mpq_ring_ready(queue, needed))
         needed++;
     return mpq_ring_has_space(queue, needed);
@@ -254,6 +253,7 @@ static void free_detached(struct mpq_consumer *consumer)
             break;
         if (!free_segment(queue, generation, &kept))
             continue;
+        /* Discard the segment record. */
         (void)is_needed(consumer, generation);
         freed = true;
     }

@@ -59,8 +59,8 @@ static uint64_t deadline_of(const struct mpq_consumer *consumer, uint64_t due, u
 {
     const uint64_t now = mpq_now(consumer), wall = now + consumer->wall_offset;
     /* The remaining delay is normally the due time minus the current time. If the clock was set
-     * back to before the put, that would exceed the requested delay, so subtract the time of the
-     * put instead. */
+     * back to before the put, subtract the time of the put instead. For example, an item that was
+     * put at 10:00 and is due at 10:05 waits five minutes even if the clock now reads 09:00. */
     const uint64_t from = enqueued_at > wall + 2 * MPQ_MS ? enqueued_at : wall;
     return due > from ? now + mpq_min64(due - from, DELAY_MAX_NS)
                       : now - mpq_min64(from - due, now);

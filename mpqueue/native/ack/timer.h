@@ -29,9 +29,9 @@ uint64_t mpq_timers_next_timeout(const struct mpq_consumer *consumer);
  * forward, which can end its delay. */
 bool mpq_deadline_due(const struct mpq_consumer *consumer);
 
-/* Converts the due time of a frame to a deadline. Returns 0 if the item is ready: it has no due
- * time, it is already due, or it is waiting for a retry and the consumer ignores retry delays
- * because of mpq_keep_order(). */
+/* Converts the due time of a frame to a deadline. Returns 0 if the item has no due time or is
+ * already due. After mpq_keep_order(), also returns 0 for the delay of a retry, because the
+ * consumer then ignores such delays. */
 uint64_t mpq_delay_deadline(struct mpq_consumer *consumer, const struct mpq_segment *segment,
                             uint64_t offset, const struct mpq_frame *header);
 

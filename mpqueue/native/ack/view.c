@@ -7,8 +7,9 @@
  * I1. A segment file is never reused while it has views. Reuse requires an exclusive lock on
  *     MPQ_BYTE_VIEWS. If that lock is unavailable, the file is unlinked instead, and the views stay
  *     valid.
- * I2. A segment with views cannot be trimmed. Therefore, while slow items keep too many earlier
- *     segments on disk, the bodies in later segments are copied instead of viewed. */
+ * I2. A view keeps the disk blocks of its whole segment from being freed (see trim.c). If slow
+ *     items already keep many segments on disk, no further segment is mapped for views, and bodies
+ *     are copied instead. */
 #include <fcntl.h>
 
 #include "shm/control.h"
@@ -16,10 +17,10 @@
 #include "log/segment.h"
 #include "ack/inflight.h"
 
-/* Returns true if bodies in segment `generation` should be copied instead of viewed (see I2). That
- * requires two conditions. First, unfinished items may be keeping earlier segments on disk. Second,
- * either the disk is nearly full, or the earlier segments use at least a quarter of
- * max_segments. */
+/* Returns true if bodies in segment `generation` should be copied instead of viewed (see I2). Both
+ * of these conditions must hold:
+ * - Unacked items may be keeping earlier segments on disk.
+ * - The disk is nearly full, or the earlier segments use at least a quarter of max_segments. */
 static bool space_is_short(const struct mpq_consumer *consumer, uint64_t generation)
 {
     const struct mpq_control *control = consumer->queue->control;

@@ -35,9 +35,9 @@ struct mpq_entry *mpq_window_append(struct mpq_consumer *consumer,
  * Both of these conditions must hold:
  * - The scan is at least two segments ahead of the entry. One segment is enough if the queue has
  *   reached max_segments.
- * - The items in flight fill at most half of the segments that the scan is ahead by. Otherwise
- *   those segments consist mostly of items in flight, as with a large batch, and could not be
- *   reclaimed anyway. */
+ * - The items in flight fill at most half of the segments between the entry and the read position.
+ *   Otherwise those segments consist mostly of items in flight, as with a large batch, and could
+ *   not be reclaimed anyway. */
 static bool pins_segments(const struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
     const uint64_t generation = MPQ_POSITION_GEN(consumer->read_position);

@@ -24,9 +24,9 @@ struct mpq_entry *mpq_window_append(struct mpq_consumer *consumer,
                                     enum mpq_entry_state state);
 
 /* Moves the window start past the items that are resolved or should be held (see window.c). If
- * necessary, also holds further items until the window is empty or covers `seq`. Pass 0 if no
- * particular seq is needed. Fails if an item cannot be held. The caller must commit the consumer
- * record before it resolves another item. */
+ * `seq` is still beyond the end of the window, more items become held until `seq` fits or the
+ * window is empty. Pass 0 if no particular seq is needed. Fails if an item cannot be held. The
+ * caller must commit the consumer record before it resolves another item. */
 mpq_status mpq_window_advance(struct mpq_consumer *consumer, uint64_t seq, struct mpq_error *error);
 
 #endif

@@ -65,9 +65,9 @@ int mpq_descriptor_reopen(mpq_io *io, struct mpq_descriptor *descriptor, int dir
     }
     const bool same_number = fd == current;
     (void)io->tag(io, fd, descriptor->tag);
-    /* Normally, store fd unless another thread has reopened the file first, and close fd in that
-     * case. If fd happens to equal the stored number, it must not be closed: other threads may have
-     * started using it as soon as it was tagged. */
+    /* If another thread has reopened the file first, use its descriptor and close ours. The
+     * exception is when open() returned the number that was already stored. Other threads may have
+     * started using that number as soon as it was tagged, so it must stay open. */
     if (same_number || atomic_compare_exchange_strong(&descriptor->number, &current, fd))
         return fd;
     io->close(io, fd);

@@ -59,10 +59,12 @@ static void inherit_owner(int fd, int dirfd, bool inside_queue)
     if (!inside_queue || fstatat(dirfd, "meta", &model, AT_SYMLINK_NOFOLLOW) != 0) {
         if (fstat(dirfd, &model) != 0)
             return;
-        /* Copy the directory's group only if its members probably use the queue. Assume that they
-         * do not if the directory is world-writable, like /tmp, or if it is the queue's parent
-         * directory and the group cannot write to it. As an exception, root always copies the owner
-         * and group of a directory that belongs to another user. */
+        /* Copy the directory's group only if the members of that group probably use the queue. Two
+         * kinds of directory suggest that they do not:
+         * - A world-writable directory, such as /tmp.
+         * - A parent directory of the queue that its group cannot write to.
+         *
+         * However, root always copies the owner and group of another user's directory. */
         const bool shared =
             (model.st_mode & S_IWOTH) == 0 && (inside_queue || (model.st_mode & S_IWGRP) != 0);
         if (!shared && !(root && model.st_uid != 0))

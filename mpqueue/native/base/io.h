@@ -41,7 +41,8 @@ struct mpq_io {
     /* stat and fstat fill in only st_dev, st_ino, st_mode, st_nlink, st_size and st_blocks. */
     int (*stat)(mpq_io *io, int dirfd, const char *name, struct stat *out);
     int (*fstat)(mpq_io *io, int fd, struct stat *out);
-    /* Returns the file's ctime, or 0 if unknown. Simulations leave this pointer NULL. */
+    /* Returns the file's ctime, or 0 if unknown. Tests that simulate I/O leave this pointer
+     * NULL. */
     uint64_t (*ctime_ns)(mpq_io *io, int fd);
     int (*statfs)(mpq_io *io, int fd, struct statfs *out);
     int (*chmod)(mpq_io *io, int fd, mode_t mode);

@@ -15,8 +15,9 @@
 #define MPQ_NOINLINE __attribute__((noinline))
 
 /* Declares a thread-local variable that a signal handler may use. In a library that is loaded with
- * dlopen(), glibc may call malloc() on the first access unless the model is initial-exec. musl
- * never allocates on access, and cannot load a library that uses that model. */
+ * dlopen(), glibc may call malloc() on the first access unless the variable uses the initial-exec
+ * TLS model. The attribute is omitted for musl, which never allocates on access and cannot load a
+ * library that uses initial-exec. */
 #ifdef __GLIBC__
 #define MPQ_THREAD_LOCAL _Thread_local __attribute__((tls_model("initial-exec")))
 #else

@@ -7,7 +7,7 @@
  *   control    Shared memory: struct mpq_control and its tables. Recovery can rebuild it.
  *   cursor     The durable copy of the acks: two slots of MPQ_CURSOR_SLOT_BYTES.
  *   segment-N  Headers, roll records and frames. N is the generation in 12 decimal digits.
- *   keys       With key_window, released deduplication keys and those below the window start.
+ *   keys       Deduplication keys, saved to outlast their frames. Exists only with key_window.
  *   forward    The forwarder's state, which Python writes. Its layout is not defined here.
  *   corrupt/   Copies of corrupt data, kept for inspection.
  *   dead/      The dead-letter queue, which has this same layout.
@@ -77,11 +77,11 @@
 #define MPQ_MARK_DELAYED 0x3Cu
 #define MPQ_MARK_HELD 0x5Au
 #define MPQ_MARK_RESOLVED 0x69u
-/* The due time in a mark is in units of 2^26 ns (67 ms) since 1970, rounded up. The same field
- * records whether the item's last attempt is confirmed, which means that no other item can have
- * caused it to fail (see ack/attempts.c). The values 0 (not confirmed) and 1 (confirmed) mean that
- * there is no due time. Any higher value is a due time, and implies that the attempt is
- * confirmed. */
+/* The due time field of a HELD mark also records whether the item's last attempt is confirmed,
+ * which means that no other item can have caused it to fail (see ack/attempts.c). The values are:
+ * - 0: no due time, and not confirmed.
+ * - 1: no due time, and confirmed.
+ * - 2 or more: confirmed, and due at that many units of 2^26 ns (67 ms) since 1970, rounded up. */
 #define MPQ_MARK_DUE_SHIFT 26
 /* The state of the first frame of a hole. A hole is a series of resolved frames whose disk blocks
  * were freed by trimming the segment. The rest of the state word holds 4 check bits and the size of
@@ -136,6 +136,7 @@ _Static_assert(offsetof(struct mpq_frame, header_hash) == 32, "hashed bytes are 
 #define MPQ_EXT_KEY 4u /* deduplication key, 1 .. MPQ_DEDUP_KEY_MAX bytes */
 /* The maximum size of a deduplication key in bytes. Encrypting the key adds 16 bytes. */
 #define MPQ_DEDUP_KEY_MAX 1024u
+/* The size in bytes of the secret that protects deduplication keys in an encrypted queue. */
 #define MPQ_DEDUP_MASK 32u
 #define MPQ_EXT_HEADERS 5u /* repeated {u16 key_length, u16 value_length, key, value}, UTF-8 */
 #define MPQ_EXT_CONTENT_TYPE 6u /* content type of the body, in UTF-8 */
@@ -145,7 +146,9 @@ _Static_assert(offsetof(struct mpq_frame, header_hash) == 32, "hashed bytes are 
  * (u64 ns each), followed by the two reasons in UTF-8, separated by a NUL byte. */
 #define MPQ_EXT_HISTORY 9u
 #define MPQ_EXT_ENQUEUED 10u /* time of a dead letter's original put, as a u64 in ns since 1970 */
-#define MPQ_EXT_IMPORT_KEY 11u /* the byte 1, if an import derived the key from the item ID */
+/* Present if `mpqueue import` generated the item's deduplication key from its ID. Dead-lettering
+ * the item does not release such a key. The value is a single byte, always 1. */
+#define MPQ_EXT_IMPORT_KEY 11u
 
 /* ---- segments -------------------------------------------------------------------------------- */
 
@@ -191,10 +194,9 @@ struct mpq_roll {
     uint64_t previous_seq;
     uint64_t durable_position; /* durable watermark at the time of the roll */
     uint64_t entered_at; /* when the tail moved into this segment, in ns since 1970 */
-    /* Set to 1 if the segment's file stays on disk after the window start has passed it, because it
-     * has held items or will be reused. Segments with higher numbers may then have been reclaimed
-     * already. Recovery reads this field only if the cursor file is lost, to avoid reporting those
-     * segments as missing. */
+    /* Set to 1 if this file is kept, for its held items or for reuse, while later segments may be
+     * deleted. For example, segment 3 may remain after segments 4 and 5 were deleted. If the cursor
+     * file is lost, this flag in segment 3 keeps recovery from reporting 4 and 5 as lost. */
     uint64_t detached;
     /* The number of bytes of a trimmed segment that count toward max_segments, or 0 if the segment
      * was never trimmed. Trimming frees the disk blocks of a segment's resolved frames. */
@@ -273,7 +275,7 @@ _Static_assert(sizeof(struct mpq_encryption_key) == 32, "a key's entry is 32 byt
 /* Identifies an ancestor of a backup: the queue from which the backup was copied or, if that queue
  * was itself a backup, one of its ancestors. */
 struct mpq_previous_uuid {
-    uint8_t uuid[16]; /* used in the ids of items that were put into that queue */
+    uint8_t uuid[16]; /* used in the ids of items that were put into the ancestor */
     uint64_t epoch; /* last epoch in which the UUID was in use */
 };
 
@@ -297,7 +299,8 @@ struct mpq_meta_slot {
     uint32_t sealed;
     uint32_t directory_inode; /* low 32 bits of the inode of the queue's directory; 0 if unknown */
     struct mpq_options options;
-    /* A backup's own UUID, which is part of the ids of the items that are put into the backup. */
+    /* The new UUID that a backup gets when it is first opened as a queue. Items that are put after
+     * that have this UUID in their ids. */
     uint8_t own_uuid[16];
     uint32_t previous_uuid_count; /* 0 if the queue is not a backup; own_uuid is then unused */
     uint32_t reserved3;
@@ -437,7 +440,8 @@ struct mpq_dedup_slot {
 };
 #define MPQ_DEDUP_DURABLE 0u /* the item is known to be published and durable */
 #define MPQ_DEDUP_INVALID UINT64_MAX /* the claim became a gap, so the key is ignored */
-#define MPQ_DEDUP_RELEASED (UINT64_MAX - 1) /* the item was dead-lettered, so the key is free */
+/* The item was dead-lettered, so a new put may use its key. */
+#define MPQ_DEDUP_RELEASED (UINT64_MAX - 1)
 
 /* The header of the deduplication table, followed by the hash buckets and the slots. The table is
  * the last part of the control file, and exists only if key_window is set. */
@@ -502,12 +506,13 @@ struct mpq_window_word {
     _Atomic uint64_t complement;
 };
 
-/* The attempts table has one word per item in the ack window, at index seq modulo window_items. It
- * applies to items without a mark. The low 16 bits count the item's attempts. The next 47 bits are
- * a tag that holds the low bits of the item's sequence number. If the tag belongs to another item,
- * the count is taken to be 0. The top bit means that the last attempt is confirmed: no other item
- * can have caused it to fail (see ack/attempts.c). The table also applies to an item whose resolved
- * mark is not committed. */
+/* The attempts table counts the attempts of items that have no mark, or whose resolved mark is not
+ * committed yet. It has one word per item in the ack window, at index seq modulo window_items:
+ * - Bits 0 to 15 are the number of attempts.
+ * - Bits 16 to 62 are the low bits of the item's sequence number. If they do not match, the word
+ *   was left by an earlier item, and the number of attempts is taken to be 0.
+ * - Bit 63 is set if the last attempt is confirmed, which means that no other item can have caused
+ *   it to fail (see ack/attempts.c). */
 #define MPQ_ATTEMPTS_CONFIRMED (1ULL << 63)
 #define MPQ_ATTEMPTS_TAG(seq) (((seq) & ((1ULL << 47) - 1)) << 16)
 
@@ -634,8 +639,9 @@ struct mpq_control {
     _Atomic uint64_t expired_leases; /* written only by the consumer */
     _Atomic uint64_t dead_items; /* items moved to dead/; written only by the consumer */
     _Atomic uint64_t moved_items; /* items moved to the tail; written only by the consumer */
-    /* The attempts of the held item that was resolved last, encoded like a word of the attempts
-     * table. See I2 in ack/attempts.c. */
+    /* Acking a held item overwrites the attempt count in its frame. The count is first saved here,
+     * so that it can be restored if the consumer dies before it commits the ack. The encoding is
+     * that of the attempts table. */
     _Atomic uint64_t held_attempts;
     _Alignas(MPQ_LINE) struct mpq_consumer_record consumer_record[2];
     _Alignas(MPQ_LINE) _Atomic uint64_t delivered_items; /* written only by the consumer */
@@ -656,7 +662,8 @@ struct mpq_control {
     _Atomic uint64_t corrupt_skipped;
     _Atomic uint64_t reserved_bytes; /* gauge: total extent of the items in flight */
     _Atomic uint64_t lost_segments; /* missing or unreadable files with unresolved items */
-    _Atomic uint64_t delayed_items; /* gauge: delayed items below read_position */
+    /* Gauge: the items that the consumer has scanned and that are delayed or being moved. */
+    _Atomic uint64_t delayed_items;
     /* State shared by the members that flush. */
     /* Incarnation of the member that is flushing on behalf of all waiters, or 0. */
     _Alignas(MPQ_LINE) _Atomic uint64_t flush_owner;
@@ -685,16 +692,16 @@ struct mpq_control {
     /* The sequence number of the last item that could not be dead-lettered, or 0. The item may have
      * been resolved since. It is only used for diagnosis. */
     _Atomic uint64_t refused_dead_seq;
-    /* The monotonic time until which the consumer withholds ready items because of a suspect (see
-     * retry/isolation.c), or 0. It is only used for diagnosis. */
+    /* The monotonic time until which the consumer withholds ready items in order to retry one item
+     * alone (see retry/isolation.c), or 0. It is only used for diagnosis. */
     _Atomic uint64_t isolated_until_ns;
     _Alignas(MPQ_LINE) _Atomic uint32_t flush_event[2]; /* indexed by the flush ticket's parity */
     _Atomic uint32_t flush_waiting[2];
     _Alignas(MPQ_LINE) _Atomic uint32_t segment_event;
     _Atomic uint32_t segment_waiting;
-    /* No segment with a higher generation than this has received a large body. A file that has
-     * received one is slow to flush (see producer/body.c), so reclamation avoids reusing the files
-     * up to this generation. */
+    /* An upper bound on the generations of the segments that contain a large body. Their files are
+     * slow to flush (see producer/body.c), so reclamation avoids reusing any file up to this
+     * generation. */
     _Atomic uint64_t large_body_generation;
     /* Fields that change only on rare events, such as a member joining. */
     _Alignas(MPQ_LINE) _Atomic uint64_t next_incarnation; /* the last incarnation assigned */

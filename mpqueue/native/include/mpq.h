@@ -83,9 +83,12 @@ struct mpq_error {
     char message[512]; /* the path, the failure and the remedy */
 };
 
-/* A deadline that has passed, for a caller that sleeps by its own means and then repeats a call
- * that timed out. A put is not counted as full again. mpq_reserve_wait() makes the checks that
- * follow a sleep, and returns MPQ_TIMEOUT if there is still no work. */
+/* A special deadline for a caller that must not block its thread, such as a greenlet. The caller
+ * first passes a deadline of 0. If the call times out, the caller sleeps outside the core and
+ * retries with this value. It acts like 0, with two differences:
+ * - A put that finds the queue still full does not increment the `full` statistic again.
+ * - mpq_reserve_wait() does its usual work after a sleep, such as flushing overdue items, before it
+ *   returns MPQ_TIMEOUT. */
 #define MPQ_DEADLINE_REPEAT UINT64_C(1)
 
 struct mpq_call {
@@ -307,8 +310,8 @@ struct mpq_dedup_batch { /* the state of one mpq_put_dedup operation */
     struct mpq_item_in *new_items; /* the items that are not duplicates */
     uint32_t count;
     uint32_t new_count; /* length of new_items */
-    /* A duplicate in this batch refers to an original item, which may still need a flush. This is
-     * the highest position of such an original, or 0 if there is none. */
+    /* A put of a duplicate may have to wait until the original item is flushed. This is the highest
+     * position among the originals that may still need a flush, or 0 if there are none. */
     uint64_t newest;
     /* The position of another put that uses one of this batch's keys and may not have finished.
      * This batch must wait for the outcome of that put. */
@@ -347,9 +350,9 @@ uint32_t mpq_batch_fit(struct mpq_queue *queue, const struct mpq_item_in *items,
  * MPQ_INTERRUPTED, MPQ_FLUSH_FAILED or MPQ_POISONED, the item is published but may not be durable.
  *
  * If another thread is closing the handle, this function waits for the final flush of that close
- * instead. The deadline applies only to that wait. A signal handler that interrupted a call on the
- * same handle must pass a deadline of 0. Otherwise it could deadlock, because the close waits for
- * the interrupted call. */
+ * instead. The deadline applies only to that wait. If a signal handler calls this function while
+ * its thread is inside another call on the same handle, it must pass a deadline of 0. Otherwise the
+ * handler could wait for the close, while the close waits for the interrupted call to return. */
 MPQ_CHECKED mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket,
                                      const struct mpq_call *call, struct mpq_error *error);
 /* Makes all published items and the acks of this handle's consumer durable, under any policy. */
@@ -395,9 +398,9 @@ MPQ_CHECKED mpq_status mpq_consumer_open(struct mpq_queue *queue, const struct m
  * flight become ready again. Idempotent. */
 mpq_status mpq_consumer_close(struct mpq_consumer *consumer, struct mpq_error *error);
 void mpq_consumer_free(struct mpq_consumer *consumer);
-/* If the next reserve would report a loss with MPQ_CORRUPT, stores that error in *error and returns
- * true. The reserve then no longer reports it. Call this before closing the consumer, so that the
- * loss of items is still reported. */
+/* Fetches the MPQ_CORRUPT error for lost items that the consumer has detected but not yet reported.
+ * Returns false if there is none. Normally the next reserve returns that error, so call this before
+ * closing the consumer, when no reserve will follow. Each error is returned only once. */
 bool mpq_take_pending_loss(struct mpq_consumer *consumer, struct mpq_error *error);
 bool mpq_consumer_is_closed(const struct mpq_consumer *consumer);
 
@@ -419,7 +422,7 @@ struct mpq_range {
     /* The following outputs are set after MPQ_EMPTY. If either is true, a later reserve may still
      * find items in the range. */
     bool incomplete; /* An unpublished or unflushed put may still add items to the range. */
-    /* Delivery is paused while a suspect is retried alone (see retry/isolation.c). */
+    /* Delivery is paused while one item is retried alone (see retry/isolation.c). */
     bool isolating;
 };
 /* Like mpq_reserve_try, but reserves only items in `range`, and copies the item into `buffer` if it
@@ -466,10 +469,13 @@ bool mpq_set_prefetched(struct mpq_consumer *consumer, uint64_t seq, uint64_t to
 bool mpq_grants_leases(const struct mpq_consumer *consumer);
 /* Returns the seq of an item whose lease has expired since the previous call, or 0. */
 uint64_t mpq_take_expiry(struct mpq_consumer *consumer);
-/* Returns the seq of a suspect to log (see retry/isolation.c) once for each consumer, or else 0. */
+/* Returns the seq of the item that was last retried in isolation (see retry/isolation.c), so that
+ * the caller can log a warning, or 0 if there is none. Each consumer reports at most one item, and
+ * none after mpq_supervise or mpq_keep_order. */
 uint64_t mpq_take_suspect(struct mpq_consumer *consumer);
-/* Returns whether a delivery has ended without an ack, and lease expiry may be the reason. The core
- * keeps no record of past deliveries, so the caller must exclude those that it has settled. */
+/* Returns true if the delivery has ended and the expiry of its lease may be the reason. Call this
+ * only for a delivery that the application has not settled. The core does not remember how past
+ * deliveries ended, so it could also return true for a settled one. */
 bool mpq_lease_is_lost(struct mpq_consumer *consumer, uint64_t seq, uint64_t token);
 /* Makes the caller responsible for counting attempts. This is for a caller that knows when the
  * processing of each item starts and ends, such as a worker pool's supervisor.
@@ -530,9 +536,10 @@ bool mpq_item_intact(struct mpq_consumer *consumer, const struct mpq_item *item)
 MPQ_CHECKED mpq_status mpq_check_item_resolved(struct mpq_consumer *consumer,
                                                struct mpq_error *error);
 /* Creates a second mapping of the item's segment for a zero-copy view, and points *body into it.
- * The file is not reused while this process or a forked child references the mapping. Returns NULL
- * on failure, or if space is short and the segment may need to be trimmed, which a view would
- * prevent (see ack/view.c). The caller must then copy the body instead. */
+ * The file is not reused while this process or a forked child references the mapping. If the result
+ * is NULL, the caller must copy the body instead. That happens on failure. It also happens if the
+ * queue is short of space, because a view keeps the segment's disk blocks from being freed (see
+ * ack/view.c). */
 struct mpq_segment *mpq_item_view(struct mpq_consumer *consumer, const struct mpq_item *item,
                                   const uint8_t **body);
 
@@ -561,8 +568,8 @@ MPQ_CHECKED mpq_status mpq_nack(struct mpq_consumer *consumer, uint64_t seq, uin
                                 struct mpq_error *error);
 /* Nacks an item and delays its redelivery by `ns` nanoseconds. The item keeps its seq and needs no
  * additional space. The delay is as durable as an ack. If `count_attempt` is false, the delivery
- * does not count as an attempt. If `count_attempt` is true and the item has reached max_attempts,
- * the item is not delayed. The call blocks only under the durability policy `sync`. */
+ * does not count as an attempt. If the delivery counts and was the item's last allowed attempt, the
+ * delay is ignored. The call blocks only under the durability policy `sync`. */
 MPQ_CHECKED mpq_status mpq_nack_delayed(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                         bool count_attempt, uint64_t ns, struct mpq_error *error);
 /* Why a delivery ended without an ack. */
@@ -571,14 +578,15 @@ enum mpq_nack_cause {
     MPQ_CAUSE_ITEM, /* Processing this item failed. */
     MPQ_CAUSE_UNKNOWN /* Processing failed, but another item in flight may be responsible. */
 };
-/* Nacks an item and delays it by the queue's backoff. There is no delay if `cause` is
- * MPQ_CAUSE_NONE or the item has reached max_attempts. This function never waits for the disk, so
- * it can be called from a finalizer or for a whole batch. */
+/* Nacks an item and delays its redelivery according to the queue's `backoff` option. There is no
+ * delay if `cause` is MPQ_CAUSE_NONE or the item has reached max_attempts. This function never
+ * waits for the disk, so it can be called from a finalizer or for a whole batch. */
 MPQ_CHECKED mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                    enum mpq_nack_cause cause, struct mpq_error *error);
 /* Call this after a nack. If the item has no attempts left, this dead-letters it at once. Errors
- * are ignored, because a later reserve retries the move. Unless `item` is NULL, its deduplication
- * key is released even if the move fails or another thread performs it. May block. */
+ * are ignored, because a later reserve retries the move. If `item` is not NULL, the exhausted
+ * item's deduplication key is released before the call returns. That holds even if the move fails
+ * or is running in another thread. May block. */
 void mpq_dead_letter_if_exhausted(struct mpq_consumer *consumer, uint64_t seq,
                                   const struct mpq_item_in *item);
 /* Returns the backoff in nanoseconds after the given number of attempts, or 0 if there is none. If
@@ -598,8 +606,9 @@ MPQ_CHECKED mpq_status mpq_next_delay(struct mpq_consumer *consumer, uint64_t *n
 /* Like mpq_nack, but does not count the delivery as an attempt. */
 MPQ_CHECKED mpq_status mpq_unreserve(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                      struct mpq_error *error);
-/* Like mpq_unreserve, but detects a release loop (see ack/fairness.c) unless loop_seq is NULL. On
- * success, sets *loop_seq to the item that began the loop, or to 0. */
+/* Like mpq_unreserve, but also detects an application that keeps reserving and releasing the same
+ * item (see ack/fairness.c). On success, sets *loop_seq to that item's seq, or to 0 if there is no
+ * such loop. If loop_seq is NULL, the check is skipped. */
 MPQ_CHECKED mpq_status mpq_release(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                    uint64_t *loop_seq, struct mpq_error *error);
 /* Sets the lease to expire `ns` from now. Does nothing if the delivery has no lease. Returns

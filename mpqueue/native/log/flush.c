@@ -45,13 +45,15 @@
 #include "log/watermark.h"
 
 #define LEADER_TIMEOUT_MIN_NS (50 * MPQ_MS)
+/* Once is_contended() has detected three producers, it returns true for this many further puts. */
 #define CONTENTION_PUTS 64
 #define WRITE_AHEAD_BYTES (1u << 20)
-/* A flush that is larger than this is not extended, because writing its blocks twice would cost
- * more than the journal commit. */
+/* write_ahead() does nothing for a flush that is larger than this. With such large flushes, writing
+ * each disk block twice (first empty, then with data) would cost more than the filesystem journal
+ * commits that it saves. */
 #define SMALL_FLUSH_BYTES (64u << 10)
-/* The offset at which write_ahead() begins to flush whole chunks. A queue with only a few small
- * items never reaches it, and so does not flush unused space. */
+/* write_ahead() flushes unused space in advance only once the data in a segment has reached this
+ * offset. A queue with only a few small items thus avoids the extra writes. */
 #define WRITE_AHEAD_START (MPQ_SEGMENT_FIRST + 2 * MPQ_PAGE)
 /* If more calls than this are active on a handle, is_contended() returns true. The value allows for
  * two putting threads and one waiting consumer. */
@@ -447,8 +449,9 @@ static bool is_contended(struct mpq_queue *queue)
         mpq_load(control->flush_last_waiters[1]) != me) {
         mpq_store(control->flush_last_waiters[mpq_load(control->flush_started) & 1], me);
         /* flush_last_waiters lists the last two handles that waited for a flush, and this handle
-         * was not among them. If it has waited before, other producers have displaced it, so at
-         * least three are active. If this is its first flush, its absence shows nothing. */
+         * was not among them. If this handle has waited before, another producer has replaced it in
+         * the list, so at least three are active. A handle that waits for the first time was never
+         * in the list, so no conclusion is possible. */
         if (mpq_load(queue->fork->flushed)) {
             mpq_store(control->flush_contention, CONTENTION_PUTS);
             return true;
@@ -500,8 +503,9 @@ static mpq_status wait_ticket(struct mpq_queue *queue, uint64_t ticket, const st
         } else if (!contention) {
             status = flush_unless_done(queue, ticket, error);
         } else if (slept) {
-            /* Check for signals only if the wait continues. The check takes the GIL, which would
-             * delay a thread that can return or lead the next flush, and the threads behind it. */
+            /* Check for signals only when this thread is about to sleep again. The check has to
+             * acquire the GIL. Doing it right after waking would delay a thread that could lead the
+             * next flush, and with it every put that waits for that flush. */
             slept = false;
             status = mpq_call_check(queue, call, error);
         } else {

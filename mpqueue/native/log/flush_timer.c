@@ -6,9 +6,9 @@
  * I1. A put returns without a flush only while a timer thread is responsible for its items.
  * I2. The timer's state is in a page that fork zeroes, so a forked child starts without a timer.
  * I3. SIGTERM is postponed briefly, so that the timer can flush before the process dies. If the
- *     process dies suddenly in any other way, its items are flushed by the consumer's cursor writer
- *     thread. If there is no consumer, they are flushed by the next process that puts, opens or
- *     closes the queue, or exits with the queue open. */
+ *     process dies without flushing, as with SIGKILL, the consumer's cursor writer thread flushes
+ *     its items. If there is no consumer, the next put, open or close in any process flushes them.
+ *     So does the exit of a process that has the queue open. */
 #include "log/flush_timer.h"
 
 #include <limits.h>
@@ -136,10 +136,10 @@ uint64_t mpq_interval_check_ns(struct mpq_queue *queue)
 {
     if (mpq_load(queue->control->durability) != MPQ_DURABILITY_INTERVAL)
         return UINT64_MAX;
-    /* The consumer normally waits until the current interval ends. If it has already ended, the
-     * consumer waits for a whole interval, because the next put will flush its own items and
-     * thereby start a new one. The wait is limited to about MPQ_WAIT_INTERVAL_NS, so that the
-     * consumer notices if another process changes the options. */
+    /* The consumer normally waits until the current flush interval ends. If that time has passed,
+     * the next put will flush at once and start a new interval. No item can be overdue before that
+     * interval ends, so the consumer waits for a whole interval. The wait is limited to about
+     * MPQ_WAIT_INTERVAL_NS, so that the consumer notices if another process changes the options. */
     const uint64_t left_ns = time_left_ns(queue);
     const uint64_t due_ns = left_ns != 0 ? left_ns : mpq_load(queue->control->interval_ns);
     return mpq_min64(due_ns, MPQ_WAIT_INTERVAL_NS) + GRACE_NS;

@@ -56,7 +56,8 @@ struct mpq_mark mpq_mark_decode(uint64_t state)
 
 uint64_t mpq_mark_held(uint16_t attempts, bool confirmed, uint64_t due)
 {
-    /* Round up, but keep a due time that is already rounded. Recovery can store one again. */
+    /* Round the due time up to a whole unit. An exact multiple stays unchanged, so that decoding a
+     * mark and encoding it again does not postpone the item. */
     const uint64_t rounded = due == 0 ? 1 : ((due - 1) >> MPQ_MARK_DUE_SHIFT) + 1;
     const uint64_t units = confirmed ? mpq_min64(rounded, DUE_MAX) : 0;
     return encode(MPQ_MARK_HELD, units << ATTEMPTS_BITS | attempts);

@@ -100,10 +100,12 @@ static int reuse_kept_file(struct mpq_queue *queue, uint64_t bytes, const char *
     return -1;
 }
 
-/* Returns the free space that must remain after a dead-letter queue creates a segment of `bytes`.
- * A redrive frees space only after it has copied a dead letter into the main queue, which may need
- * a new segment. The result is enough for the new dead letter, and for any earlier one that fits in
- * segment_size. It must match for_dead_letter() in doctor/space.py. */
+/* Returns how much disk space a dead-letter queue must leave free when it creates a segment of
+ * `bytes`. If dead letters filled the disk, they could not be redriven: a redrive may need a new
+ * segment in the main queue before it can free any space.
+ *
+ * The result is enough to redrive the dead letter that is being stored, or any earlier one that
+ * fits in segment_size. The formula must match for_dead_letter() in doctor/space.py. */
 static uint64_t space_for_redrive(const struct mpq_queue *queue, uint64_t bytes)
 {
     const uint64_t resolved = mpq_consumer_record_read(queue->control).totals.resolved_bytes;
@@ -119,9 +121,10 @@ static mpq_status create_file(struct mpq_queue *queue, uint64_t bytes, const cha
     const uint64_t reserve = queue->stores_dead_letters ? space_for_redrive(queue, bytes) : 0;
     if (reserve != 0 && mpq_filesystem_free_bytes(io, mpq_dir_fd(queue)) < bytes + reserve) {
         errno = ENOSPC;
-        return mpq_fail_errno(
-            error, "%s: cannot allocate a segment of %llu bytes and leave %llu bytes for a redrive",
-            queue->path, (unsigned long long)bytes, (unsigned long long)reserve);
+        return mpq_fail_errno(error,
+                              "%s: cannot allocate a segment of %llu bytes and still leave the "
+                              "%llu bytes that are needed to redrive dead letters",
+                              queue->path, (unsigned long long)bytes, (unsigned long long)reserve);
     }
     int fd = io->open(io, mpq_dir_fd(queue), name, O_RDWR | O_CREAT | O_EXCL, 0600);
     if (fd < 0)
@@ -228,8 +231,8 @@ static mpq_status install_file(struct mpq_queue *queue, int fd, uint64_t generat
 
 /* Raises the high-water marks in meta, if necessary, to cover a new segment's generation and the
  * sequence numbers of its items. Call this only after the segment file exists, because recovery
- * takes the raised high-water marks as proof that the file was created, and treats its absence as a
- * loss. */
+ * takes the raised values as proof that the file was created. If they were raised first, a crash in
+ * between would make recovery report a false loss. */
 static mpq_status raise_high_water_marks(struct mpq_queue *queue, uint64_t generation,
                                          const struct mpq_call *call, struct mpq_error *error)
 {

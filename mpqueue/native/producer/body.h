@@ -9,8 +9,9 @@
  * cost less than the page faults that they avoid. */
 #define MPQ_LARGE_BODY_BYTES (64u << 10)
 
-/* The unit in which a larger body is written if the put will wait for the disk. Test builds use a
- * smaller unit, so that the crash models also write bodies in pieces. */
+/* If a put will wait for a flush, a large body is written in pieces of this size, so that the disk
+ * can write one piece while the next is copied. The crash tests use a smaller size, so that their
+ * bodies are split too. */
 #ifndef MPQ_BODY_PIECE_BYTES
 #define MPQ_BODY_PIECE_BYTES (1u << 20)
 #endif

@@ -289,8 +289,6 @@ static MPQ_INLINE mpq_status find_position(struct mpq_queue *queue,
             return MPQ_OK;
         }
     }
-    /* None of the next ROLL_MAX segments is large enough for the claim, so the caller must try
-     * again. */
     claim->need = MPQ_NEED_LOCK;
     return MPQ_AGAIN;
 }
@@ -420,11 +418,11 @@ static void skip_corrupt_segment(struct mpq_queue *queue, struct mpq_tail_snapsh
 
 /* Implements mpq_claim.
  *
- * In two cases, the tail moves although no frames are claimed, and the variable `stuck` is true.
- * The first is MPQ_CLAIM_ROLL. In the second, the item is too large for every preallocated segment,
- * and max_segments allows no further segment. Moving the tail through the empty segments lets the
- * consumer reclaim them, which makes room for a larger one. Otherwise the put would have to wait
- * until smaller items had filled them. */
+ * The variable `stuck` is true if the tail must move although no frames are claimed:
+ * - The caller asked only to move the tail (MPQ_CLAIM_ROLL).
+ * - The item is too large for every preallocated segment, and max_segments allows no further
+ *   segment. Moving the tail through the empty segments lets the consumer reclaim them, which makes
+ *   room for a larger one. Otherwise the put would wait until smaller items had filled them. */
 static MPQ_INLINE mpq_status claim_frames(struct mpq_queue *queue, const struct mpq_item_in *items,
                                           uint32_t count, const struct mpq_lock_wait *wait,
                                           struct mpq_guard *guard, struct mpq_claim *claim,

@@ -19,8 +19,9 @@
  *     invalidates a gap's key before it resolves the gap.
  * I4. A lookup decides whether a put has finished by reading the put's first frame, because that
  *     frame is published last.
- * I5. Dead-lettering an item releases its key. A released key still counts toward key_window, but a
- *     lookup that finds it reports no duplicate and ignores older matches. */
+ * I5. Dead-lettering an item releases its key, so the next put of that key adds a new item. That
+ *     holds even if the table has an older entry for the same key. The released entry still counts
+ *     toward key_window. */
 #include "producer/dedup.h"
 
 #include <stdlib.h>
@@ -254,7 +255,7 @@ static enum found look_up(struct mpq_queue *queue, const struct bounds *bounds,
     return FOUND_NONE;
 }
 
-/* Keys that an earlier attempt identified as duplicates are not looked up again. */
+/* Keys that an earlier call for this batch identified as duplicates are not looked up again. */
 mpq_status mpq_dedup_lookup(struct mpq_queue *queue, struct mpq_claim *claim)
 {
     MPQ_ASSERT_HEADER_LOCKED(queue);
@@ -276,9 +277,9 @@ mpq_status mpq_dedup_lookup(struct mpq_queue *queue, struct mpq_claim *claim)
         if (found == FOUND_NONE)
             continue;
         if (found != FOUND_ITEM) {
-            /* This key requires a wait. If earlier keys of the batch were duplicates, postpone the
-             * wait to the next attempt and remove them from new_items now. The next attempt skips
-             * known duplicates, so it would not remove them. */
+            /* Another put of this key may be unfinished, so this put must wait. However, if the
+             * loop has already found duplicates, remove them from new_items first and wait on the
+             * next call. That call skips known duplicates, so it would never remove them. */
             if (claim->need == MPQ_NEED_SMALLER_BATCH)
                 break;
             keyed->wait_position = position;

@@ -28,9 +28,10 @@ void mpq_dedup_append(struct mpq_queue *queue, const uint64_t hash[2], uint64_t 
 mpq_status mpq_dedup_wait(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
                           const struct mpq_call *call, struct mpq_error *error);
 
-/* Searches the newest `depth` keys, without a lock, for the newest one that has this hash and a seq
- * of at most `max_seq`. Returns its number and sets *position, or returns 0. The search includes
- * released keys and skips invalidated ones. */
+/* Finds the newest deduplication key that has this hash and whose item's seq is at most `max_seq`.
+ * Returns the key's number and sets *position, or returns 0 if there is none. Only the last `depth`
+ * keys are searched. A released key can match, but the key of a failed put cannot once it is
+ * invalidated. No lock is needed. */
 uint64_t mpq_dedup_find(const struct mpq_queue *queue, const uint64_t hash[2], uint64_t max_seq,
                         uint64_t depth, uint64_t *position);
 

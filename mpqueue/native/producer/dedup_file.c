@@ -7,8 +7,9 @@
  *     the file. Otherwise a key could survive a power cut in which its item was lost.
  * I3. Each key record has its own checksum. A corrupt record loses only its own key, so one
  *     duplicate of that item may be accepted.
- * I4. As an exception to I2, a released key is written at once, with MPQ_DEDUP_SEQ_RELEASED.
- *     Recovery would otherwise restore the key from its item's frame. */
+ * I4. When dead-lettering releases a key, the key is written at once with the flag
+ *     MPQ_DEDUP_SEQ_RELEASED, as an exception to I2. Otherwise recovery would find the key in the
+ *     item's frame, and the next put of that key would be dropped as a duplicate. */
 #include "producer/dedup_file.h"
 
 #include <errno.h>
@@ -34,15 +35,19 @@ static uint64_t file_bytes(const struct mpq_queue *queue)
     return MPQ_DEDUP_SLOTS(queue->initial_options.key_window) * sizeof(struct mpq_dedup_record);
 }
 
-/* Returns the number of recent keys whose key records are kept up to date. This includes the most
- * recently expired keys, which can return to the window if a power cut loses newer ones. */
+/* Returns how many of the newest keys are kept up to date in the `keys` file. This is more than
+ * key_window, because if a power cut loses the newest puts, older keys are among the last
+ * key_window keys again. */
 static uint64_t lookback_of(const struct mpq_queue *queue)
 {
     return queue->initial_options.key_window + MPQ_BATCH_MAX / 2;
 }
 
-/* Builds the key record for key `number`. Unless the key was released, the record is all zeros if
- * the key is invalid, has expired or is not below `saved_end`. */
+/* Builds the record that stores key `number` in the file. The record is all zeros if the key should
+ * not be saved:
+ * - A released key is saved if it is among the newest lookback_of() keys.
+ * - Any other key is saved if it is valid, is among the newest key_window keys, and has a number
+ *   below `saved_end`. */
 static void build_record(struct mpq_queue *queue, uint64_t number, uint64_t saved_end,
                          struct mpq_dedup_record *saved)
 {
@@ -135,8 +140,8 @@ mpq_status mpq_dedup_write_file(struct mpq_queue *queue, uint64_t end, struct mp
     return status;
 }
 
-/* Writes every slot at offset `base` of `fd` and syncs the file. The keys numbered [1, end) and
- * the released keys fill the slots with the same numbers, and the other slots become zeros. */
+/* Writes every slot at offset `base` of `fd` and syncs the file. Slot n receives key number n if n
+ * is below `end` or that key was released. All other slots are zeroed. */
 static int write_all_slots(struct mpq_queue *queue, int fd, uint64_t base, uint64_t end)
 {
     const uint64_t slots = MPQ_DEDUP_SLOTS(queue->initial_options.key_window);

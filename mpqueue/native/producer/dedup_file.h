@@ -36,9 +36,9 @@ bool mpq_dedup_file_is_complete(struct mpq_queue *queue);
  * because the control file's deduplication table is larger than the `keys` file. */
 #define MPQ_DEDUP_SAFETY_COPY MPQ_CONTROL_MEMBERS
 
-/* Like mpq_dedup_write_file, for a table that was just rebuilt, but allocates no disk space.
- * The keys are first made durable in the safety copy in `copy_fd` (see MPQ_DEDUP_SAFETY_COPY),
- * because a crash during the overwrite can lose some of the keys in the file. */
+/* Writes a newly rebuilt table over the existing `keys` file, which needs no free disk space. A
+ * crash during the overwrite could lose keys, so they are first written durably to `copy_fd` (see
+ * MPQ_DEDUP_SAFETY_COPY). `end` is as for mpq_dedup_write_file. */
 mpq_status mpq_dedup_overwrite_file(struct mpq_queue *queue, int copy_fd, uint64_t end,
                                     struct mpq_error *error);
 

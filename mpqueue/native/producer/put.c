@@ -206,9 +206,10 @@ mpq_status mpq_put_try(struct mpq_queue *queue, const struct mpq_item_in *item, 
     return mpq_put_batch_try(queue, item, 1, seq, ticket, error);
 }
 
-/* Returns when a put that found the queue full should be attempted again. The first call only arms
- * `waiter`, because space may have been freed before the consumer could know of the waiter. Later
- * calls sleep, and arm it again. Every sleep thus follows an attempt that was made while armed. */
+/* Waits until a put that found the queue full should try again. The first call does not sleep. It
+ * only registers `waiter`, because the consumer may have freed space just before, without waking
+ * anyone. Each later call sleeps and then registers again. The put thus always checks for space
+ * between registering and sleeping, so it cannot miss a wakeup. */
 static mpq_status wait_for_space(struct mpq_queue *queue, struct mpq_waiter *waiter,
                                  const struct mpq_call *call, struct mpq_error *error)
 {

@@ -31,9 +31,10 @@ mpq_status mpq_loss_bounds_load_acks(struct mpq_queue *queue, const struct mpq_m
  * quarantines them and removes them from `found`. Otherwise a rebuild would count the sequence
  * numbers between the restored tail and those segments as lost items.
  *
- * For a backup, a segment is left over if it is at or above generation_high_water. For any other
- * copy, it must lie beyond the tail in the restored control file and belong to another epoch. A dry
- * run only removes the segments from `found`. */
+ * If the copy is an mpqueue backup, the leftover segments are those at or above
+ * generation_high_water. If it was made in another way, such as with cp, they are the segments that
+ * lie beyond the restored tail and belong to another epoch. A dry run only removes the segments
+ * from `found`. */
 mpq_status mpq_quarantine_abandoned(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
                                     struct mpq_generations *found, bool dry_run,
                                     struct mpq_error *error);

@@ -3,7 +3,7 @@
  * A rebuild loads the cursor, scans the segments (rebuild_scan.c) and makes the result durable
  * (rebuild_commit.c). It starts a new epoch, whose first claim uses a new segment. If the disk has
  * no room for a second control file, the rebuild is repeated in memory and the result overwrites
- * the previous control file, so that a rebuild needs no free space unless one of the queue's files
+ * the previous control file. A rebuild therefore needs free space only if one of the queue's files
  * is missing, truncated or sparse.
  *
  * A rebuild also upgrades a queue of format 1, whose segments are valid as they are. The upgrade
@@ -42,7 +42,7 @@ static mpq_status load_cursor(struct mpq_rebuild_state *r, struct mpq_error *err
      * recreated later, by mpq_rebuild_commit(), which first frees space for it. */
     if (queue->control_buffer != NULL)
         r->cursor_missing_bytes = mpq_cursor_missing_bytes(queue);
-    /* Do not create or extend the cursor file. */
+    /* In a dry run or on a full disk, open the cursor file without creating or extending it. */
     if (r->options->dry_run || r->cursor_missing_bytes != 0) {
         r->cursor_fd = queue->io->open(queue->io, mpq_dir_fd(queue), "cursor", O_RDWR, 0);
         if (r->cursor_fd < 0 && errno != ENOENT)

@@ -12,7 +12,9 @@ struct mpq_rebuild_options {
      * consumer. */
     bool repair;
     bool dry_run;
-    bool poisoned; /* A flush failed, so even pages that appear clean must be written again. */
+    /* Set if a flush has failed. The kernel may have marked the unwritten pages as clean, so the
+     * rebuild must write them again. */
+    bool poisoned;
 };
 
 struct mpq_rebuild_state {

@@ -120,8 +120,9 @@ static struct mpq_tail_snapshot compute_tail(const struct mpq_rebuild_state *r,
     } else {
         uint64_t used =
             mpq_max64(MPQ_POSITION_GEN(r->window_position), meta->generation_high_water - 1);
-        /* No frames remain after the window start, so it will move to the new tail. Held and
-         * retained items must stay below the window start, so place the tail after every file. */
+        /* No frames remain after the window start, so the window start will move to the new tail.
+         * Held and retained items must stay below the window start, so place the tail after every
+         * file. */
         if (found->count != 0)
             used = mpq_max64(used, found->list[found->count - 1] + 1);
         tail.position = MPQ_POSITION(used + (r->missing_end != 0 ? 2 : 0), 0);
@@ -291,9 +292,9 @@ static uint64_t disk_usage(struct mpq_queue *queue, const char *name)
 }
 
 /* Checks that the disk has room to recreate a lost control file or cursor file. Segments without
- * unresolved items count as free space, because they will be deleted. The check makes the open fail
- * early. Otherwise each attempt to open the queue would start a new epoch before it ran out of
- * space. */
+ * unresolved items count as free space, because they will be deleted. Without this check, each
+ * attempt to open the queue would write a new epoch to the meta file, and only then fail for lack
+ * of space. */
 static mpq_status check_space(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                               struct mpq_error *error)
 {
@@ -392,9 +393,10 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
         if (found->list[i] >= window_generation && found->list[i] <= r->last)
             oldest = found->list[i];
     /* If the segment file at the window start is missing, still include it in the ring, so that the
-     * consumer tries to read it and reports the loss. There are two cases in which that file never
-     * existed (`no_file`): the queue is new, or an earlier rebuild placed the window start in the
-     * unused generation just before the oldest segment. */
+     * consumer tries to read it and reports the loss. However, nothing was lost if that file never
+     * existed (`no_file`). That is the case in a new queue. It is also the case if an earlier
+     * rebuild found no items, because it then placed the window start in a generation that has no
+     * file. */
     const bool no_file =
         window_generation == 0 || r->window_position == MPQ_POSITION(oldest - 1, 0);
     if (r->last != 0 && window_generation < oldest && (!no_file || r->missing_head))

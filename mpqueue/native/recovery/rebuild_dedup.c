@@ -1,8 +1,9 @@
 /* rebuild_dedup.c - Rebuild the deduplication table from the `keys` file and the surviving frames.
  * producer/dedup_file.c describes how that file is written.
  *
- * I1. A key from the file is used only if its item is below the window start. The exception is a
- *     key that the file lists as released. It stays released even if a frame has it.
+ * I1. A key from the `keys` file is used only if its item is below the window start. The exception
+ *     is a key that the file lists as released because its item was dead-lettered. That key stays
+ *     released even if the item's frame still exists.
  * I2. A key from a frame is used only if the frame is published and its body is intact.
  * I3. The table receives the newest key_window keys, in sequence order.
  * I4. While `keys` is overwritten in place, its new contents are durable in a safety copy (see
@@ -25,9 +26,10 @@
 struct key_entry {
     uint64_t hash[2], seq;
     bool released;
-    /* The key was found only in the frame of an imported item. Such an item's ID comes from another
-     * queue, so it does not reveal whether the item was requeued here. If it was, the key belongs
-     * to an earlier seq, and restore_key() copies the state of that earlier entry. */
+    /* Set if the key was found only in the frame of an item from `mpqueue import`. That frame may
+     * be a copy made by a requeue. A copy normally names its original seq, but an imported item's
+     * ID names a seq in another queue. restore_key() therefore looks for an earlier entry with the
+     * same key, and treats this entry as released if that one is. */
     bool imported;
 };
 

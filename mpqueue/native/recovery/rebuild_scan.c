@@ -9,8 +9,9 @@
  * I2. Corruption below the watermark stays in place for the consumer to report. During a repair,
  *     the scan counts the affected items as lost instead.
  * I3. Above the watermark a torn write looks the same as corruption. The affected items and the
- *     rest of their batches are counted as torn, quarantined, and turned into gaps or padding.
- *     However, I2 applies if the previous control file shows that no reboot has occurred. */
+ *     rest of their batches are counted as torn, quarantined, and turned into gaps or padding. If
+ *     the machine has not rebooted, no write can be torn, so invalid data is treated as corruption
+ *     (I2). */
 #include <string.h>
 
 #include "base/error.h"
@@ -32,9 +33,9 @@ static bool is_trusted(const struct mpq_rebuild_state *r, uint64_t generation, u
     return !r->options->repair && MPQ_POSITION(generation, offset) < r->durable;
 }
 
-/* Returns true if data that is missing at this position was lost to corruption and not to a power
- * cut. Either the position is below the durable watermark, or the machine has not rebooted since
- * the position was written. */
+/* Returns true if a power cut cannot explain missing data at this position, so that the cause must
+ * be corruption. That is so below the durable watermark, and for data written since the last
+ * boot. */
 static bool is_guaranteed(const struct mpq_rebuild_state *r, uint64_t generation, uint64_t offset)
 {
     return MPQ_POSITION(generation, offset) < mpq_max64(r->durable, r->bounds.position);
@@ -197,8 +198,8 @@ static uint64_t count_missing(struct mpq_rebuild_state *r, bool guaranteed, uint
 }
 
 /* Counts the items [r->next, upto), which were stored in the unreadable bytes [from, to), as
- * missing. Replaces those bytes with padding, unless they were lost to corruption and this is not a
- * repair. In that case they stay in place, so that the consumer reports the loss. */
+ * missing. Torn bytes are replaced with padding. Corrupt bytes are replaced only during a repair.
+ * Otherwise they stay in place, so that the consumer reports the loss. */
 static void handle_missing(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
                            uint64_t to, uint64_t upto)
 {
@@ -637,10 +638,12 @@ static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_ge
     if (ended == 0 || ended > first_seq)
         ended = first_seq;
     if (found->list[i] != MPQ_POSITION_GEN(r->window_position) && ended > r->next) {
-        /* The items below `ended` are missing. Normally their segment file has disappeared. A power
-         * cut cannot cause that, so they count as lost rather than torn. The exception (`here`) is
-         * a window start in the unused generation just before this segment. No file is missing
-         * then: the items were stored at the start of this segment, and may be torn. */
+        /* The items from r->next up to `ended` are missing. Normally their segment file has
+         * disappeared. A power cut cannot cause that, so they count as lost rather than torn.
+         *
+         * `here` is the exception. A rebuild that finds no items places the window start in a
+         * generation that has no file. If this segment directly follows that generation, the
+         * missing items were at the start of this segment, and a power cut may have torn them. */
         const bool here = r->last == 0 && r->window_position == MPQ_POSITION(found->list[i] - 1, 0);
         const bool guaranteed = !here || is_guaranteed(r, found->list[i], MPQ_SEGMENT_FIRST);
         const bool missing = count_missing(r, guaranteed, ended) != 0 && guaranteed;

@@ -191,9 +191,9 @@ static uint64_t oldest_needed(struct mpq_queue *queue, const struct mpq_generati
     if (fd >= 0)
         queue->io->close(queue->io, fd);
     queue->io->free(queue->io, slot);
-    /* Do not start the ring before its previous start, because the earlier segments were already
-     * reclaimed or detached. If items are held or `retain` is set, do not start it later either,
-     * because only the consumer can tell which segments may be deleted. */
+    /* oldest_generation must not decrease, because the earlier segments were already reclaimed or
+     * detached. If items are held or `retain` is set, it must not increase either, because only the
+     * consumer can tell which segments may be deleted. */
     const bool keep_ring = *any_held || mpq_load(queue->control->retain_ns) != 0;
     uint64_t previous_oldest = mpq_load(queue->control->oldest_generation);
     uint64_t current = MPQ_POSITION_GEN(mpq_consumer_record_read(queue->control).window_position);

@@ -5,8 +5,9 @@
 #include "include/mpq.h"
 
 /* Reuses the control file if it is verifiably current, the queue is not poisoned and its files were
- * not restored from a copy. Otherwise rebuilds it. If the rebuild cannot flush and the old control
- * file is current, the queue opens with that file. */
+ * not restored from a copy. Otherwise rebuilds it. If the rebuild fails because the disk cannot be
+ * flushed, the old control file is used after all, provided that it is up to date. The items can
+ * then still be read. */
 mpq_status mpq_recover(struct mpq_queue *queue, struct mpq_error *error);
 
 #endif

@@ -2,9 +2,9 @@
  *
  * Format 1 keeps acks and attempt counts in the control file. Its cursor slot has an earlier copy
  * of the acks, and lists the attempt counts of some retried items. Neither file counts the attempts
- * that an item had before it was moved to the tail, which are in its extension. The upgrade uses
- * the control file if it was written since the last boot, and stores each count as a mark in the
- * item's frame.
+ * that an item had before it was moved to the tail, because those are stored in the item's frame.
+ * The upgrade uses the control file if it was written since the last boot, and stores each count as
+ * a mark in the item's frame.
  *
  * I1. The marks are written after meta, so a release that reads only format 1 never sees them.
  * I2. The marks are durable before the cursor and the control file are overwritten, and a repeated
@@ -53,7 +53,8 @@ static const struct mpq_consumer_record *current_record(const struct mpq_rebuild
 }
 
 /* Copies the acks and the consumer's counters from a format 1 control file into the cursor slot.
- * queue->window contains the ack window of that file, and is cleared. */
+ * The caller has loaded that file's ack window into queue->window, which this function clears
+ * afterward. */
 static void update_slot(struct mpq_rebuild_state *r, const struct mpq_control *old,
                         const struct mpq_consumer_record *record)
 {

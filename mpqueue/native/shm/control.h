@@ -41,12 +41,13 @@ mpq_status mpq_control_create(struct mpq_queue *queue, const struct mpq_meta_slo
 bool mpq_control_can_overwrite(struct mpq_queue *queue);
 
 /* Opens the previous control file and durably erases its header, so that the rest of the file can
- * be overwritten. Meta must already have the new epoch. Sets *fd to -1 if the file cannot be
- * overwritten in place, which is not an error. Otherwise the caller closes *fd, even on failure. */
+ * be overwritten. The meta file must already have the new epoch. Sets *fd to -1 if the file cannot
+ * be overwritten in place, which is not an error. Otherwise the caller closes *fd, even on
+ * failure. */
 mpq_status mpq_control_erase(struct mpq_queue *queue, int *fd, struct mpq_error *error);
 
-/* Makes the new control block the queue's control file. This can change queue->control. Meta must
- * already have the new epoch, which makes the previous control file obsolete. */
+/* Makes the new control block the queue's control file. This can change queue->control. The meta
+ * file must already have the new epoch, which makes the previous control file obsolete. */
 mpq_status mpq_control_install(struct mpq_queue *queue, struct mpq_error *error);
 mpq_status mpq_control_map(struct mpq_queue *queue, int fd, uint64_t bytes,
                            struct mpq_error *error);

@@ -96,10 +96,12 @@ void mpq_file_lock_release(struct mpq_queue *queue, struct mpq_file_lock *file_l
     file_lock->map = NULL;
 }
 
-/* Returns true if the previous holder of the open lock still has its lock on all member bytes. The
- * kernel can release the two locks in either order, for example if that process is killed. The
- * remaining lock would look like a live member, so the caller would skip recovery. No member locks
- * the first byte of the range, because incarnations start at 1. */
+/* Returns true if some handle still holds the exclusive lock, which covers the bytes of all
+ * members. A process holds both that lock and the open lock during recovery. If it is killed, the
+ * kernel may release the open lock first. The next process to open the queue would then mistake the
+ * exclusive lock for a live member and skip recovery.
+ *
+ * Only the exclusive lock covers byte MPQ_BYTE_MEMBERS itself, because incarnations start at 1. */
 static bool exclusive_lock_remains(struct mpq_queue *queue)
 {
     return queue->io->locked(queue->io, mpq_meta_fd(queue), MPQ_BYTE_MEMBERS) == 1;

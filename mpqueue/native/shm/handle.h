@@ -157,18 +157,22 @@ void mpq_event_post(struct mpq_queue *queue, uint32_t event);
  * and write permission. */
 mode_t mpq_file_mode(struct mpq_queue *queue);
 
+/* Returns true if the handle is not a member of the queue in this process. Usually it was inherited
+ * through fork(), but the result is also true before the handle has joined and after it is
+ * closed. */
 static inline bool mpq_forked(const struct mpq_queue *queue)
 {
     return MPQ_UNLIKELY(mpq_load(queue->fork->incarnation) == 0);
 }
 
-/* These functions return a descriptor of the directory, the meta file or the given file. They
- * reopen the file if other code has closed the descriptor. If reopening fails they return -1, so
- * the system call that receives the result fails with EBADF. */
+/* These two functions return a descriptor of the queue directory and of the meta file. They reopen
+ * the file if other code has closed the descriptor. If reopening fails they return -1, so the
+ * system call that receives the result fails with EBADF. */
 int mpq_dir_fd(struct mpq_queue *queue);
 int mpq_meta_fd(struct mpq_queue *queue);
 /* Stats the file `name` in the queue directory. This is fastest if the file has the given inode. */
 int mpq_stat_own_file(struct mpq_queue *queue, const char *name, uint64_t inode, struct stat *out);
+/* Like mpq_meta_fd, for the file `name` whose descriptor is stored in `file`. */
 int mpq_file_fd(struct mpq_queue *queue, struct mpq_descriptor *file, const char *name);
 
 /* Asserts that the caller holds queue->mutex, or that the handle has not joined the queue yet. No

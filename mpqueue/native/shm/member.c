@@ -4,9 +4,9 @@
  * exclusive file lock on byte MPQ_BYTE_MEMBERS + incarnation of meta (see file_lock.c).
  *
  * I1. Incarnations are never reused.
- * I2. Once its file lock is released, a member can no longer write to shared memory. The exception
- *     is a weak lock, which a stray close() can release. Its holder therefore counts as dead only
- *     after a check in /proc (see weak_but_alive()).
+ * I2. A member whose file lock is released has closed or died, and will not write to shared memory
+ *     again. The exception is a member with a weak lock, which an accidental close() can release.
+ *     Such a member counts as dead only after a check in /proc (see weak_but_alive()).
  * I3. A member never acquires another member's lock, but only tests whether it is held. A process
  *     that needs exclusive access locks the bytes of all members at once, which succeeds only if no
  *     member holds its lock.
@@ -317,8 +317,9 @@ static mpq_status rejoin(struct mpq_queue *queue, const struct mpq_call *call,
     for (unsigned i = 0; i < MPQ_MAX_MAPPINGS; i++)
         if (queue->maps[i] != NULL) {
             queue->maps[i]->flushed_before = false;
-            /* The child shares the parent's open file, so it treats all frames in the mapping as
-             * inherited. See `inherited_end`. */
+            /* The child shares the parent's open file description, so an earlier write error may
+             * have been reported only to the parent. Make the child's first flush rewrite all
+             * unflushed frames (see I3 in log/flush.c). */
             queue->maps[i]->inherited_end = UINT64_MAX;
         }
     struct mpq_file_lock open_lock = MPQ_NO_FILE_LOCK;

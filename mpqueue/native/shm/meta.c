@@ -79,7 +79,7 @@ mpq_status mpq_meta_read(struct mpq_queue *queue, struct mpq_meta_slot *meta,
                             "directory, or run `mpqueue repair` if the file was overwritten",
                             queue->path);
         return mpq_fail(error, MPQ_FORMAT,
-                        "%s: both copies in `meta` are corrupt; nothing was changed. Run `mpqueue "
+                        "%s: the file `meta` is corrupt; nothing was changed. Run `mpqueue "
                         "repair` to restore the file",
                         queue->path);
     }

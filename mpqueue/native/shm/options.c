@@ -59,10 +59,10 @@ mpq_status mpq_options_check(const struct mpq_options *o, struct mpq_error *erro
     REQUIRE(o->max_members >= 1 && o->max_members <= 65536, "max_members must be from 1 to 65536");
     REQUIRE(o->max_attempts <= 0xFFFF, "max_attempts must be from 1 to 65535, or none");
     REQUIRE(o->key_window <= (1u << 22), "key_window must be at most 4194304, or none");
-    REQUIRE(o->backoff_count <= MPQ_BACKOFF_MAX, "backoff takes at most 16 steps");
+    REQUIRE(o->backoff_count <= MPQ_BACKOFF_MAX, "backoff must have at most 16 delays");
     REQUIRE(o->backoff_jitter <= MPQ_MILLION, "backoff_jitter must be from 0 to 1");
     REQUIRE((o->file_mode & ~0777u) == 0 && (o->file_mode & 0600) == 0600,
-            "mode must be permission bits with read and write for the owner");
+            "mode must be at most 0o777 and let the owner read and write, for example 0o660");
     return MPQ_OK;
 }
 

@@ -186,8 +186,8 @@ static void on_bus(const struct entry *entry, int signal_number, siginfo_t *info
     struct mpq_guard *guard = mpq_guard_top;
     const bool fault = mpq_signal_is_fault(info);
     /* A handler installed after ours may have caught the fault and raised the signal again. Such a
-     * signal has no fault address, so no pages can be replaced yet. They are replaced on the next
-     * access, whose fault reaches our handler directly. */
+     * signal has no fault address, so it is unknown which pages were truncated. They are replaced
+     * later, when a fault reaches our handler directly. */
     const bool reraised = guard != NULL && mpq_signal_is_from_raise(info);
     const bool replaced = fault && replace_truncated_pages((uintptr_t)info->si_addr);
     if (guard != NULL && (fault || reraised)) {
@@ -235,9 +235,9 @@ static bool same_action(const struct sigaction *one, const struct sigaction *oth
                                              : one->sa_handler == other->sa_handler;
 }
 
-/* Finds or allocates the entry that forwards signals to the handler `outer`. Returns its index, or
- * ENTRIES if all are in use. This function takes no lock, because a mutex held during a fork would
- * stay locked in the child. */
+/* Finds or allocates the element of `entries` that forwards signals to the handler `outer`. Returns
+ * its index, or ENTRIES if all are in use. This function takes no lock, because a mutex held during
+ * a fork would stay locked in the child. */
 static unsigned entry_for(const struct sigaction *outer)
 {
     for (unsigned i = 0; i < ENTRIES; i++)

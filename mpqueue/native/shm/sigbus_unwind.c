@@ -60,7 +60,7 @@ mpq_status mpq_guard_recover(struct mpq_guard *guard, struct mpq_queue *queue,
         return status;
     errno = EFAULT;
     mpq_fail(error, MPQ_SYSTEM,
-             "%s: a memory-mapped file became inaccessible (a queue file or the source of a put "
+             "%s: a memory-mapped file became inaccessible (a queue file or a file being put "
              "was truncated, or its disk failed); run `mpqueue verify`, then `mpqueue repair`",
              queue->path);
     if (error != NULL)

@@ -30,9 +30,10 @@ struct mpq_waiter mpq_wait_arm_shared(_Atomic uint32_t *event, _Atomic uint32_t 
 /* Sleeps until woken, for at most `interval_ns` and not past the call's deadline. Returns MPQ_OK
  * after any sleep, even one that timed out, or MPQ_INTERRUPTED if call->check asks to stop. Returns
  * MPQ_TIMEOUT without sleeping if the deadline has already passed or `interval_ns` is 0. These
- * results leave *error unchanged. One other result is possible: if call->check runs a signal
- * handler that forks, and the child cannot join the queue, the child gets the status of the failed
- * join, with *error filled in. */
+ * results leave *error unchanged.
+ *
+ * call->check may run a signal handler that forks. The child then has to join the queue. If that
+ * fails, the child returns the failure and fills in *error. */
 mpq_status mpq_wait_sleep(struct mpq_queue *queue, const struct mpq_waiter *waiter,
                           const struct mpq_call *call, uint64_t interval_ns,
                           struct mpq_error *error);
