@@ -108,7 +108,8 @@ class UnfinishedTasks(MpqueueError, RuntimeError):
 
     No item was lost. The error is raised after 30 seconds without progress, or sooner if waiting
     cannot help. A wait does not end with this error while another thread is known to be working on
-    the items. `get()` also raises it if an item's lease expired while acks were deferred.
+    the items. `get()` also raises it if an item's lease expired while acks were deferred. An ack is
+    deferred if `task_done()` does not say which of several items is finished.
     """
 
 
@@ -212,10 +213,11 @@ class QueueRemoved(_SystemError, FileNotFoundError):
     """The queue's files were deleted or replaced while this handle was open.
 
     Under the "sync" and "group" policies, the next put detects this. Under the other policies, the
-    next flush, durable ack or close does. Renaming the directory does not cause this error. A
-    truncated control file does.
+    next flush, durable ack or close does. Truncating the control file also causes this error, but
+    renaming the directory does not.
 
-    A `StoreQueue` raises this error at its next write, also if the store was renamed.
+    A `StoreQueue` raises this error at the next write after its store was deleted, replaced or
+    renamed.
     """
 
 
@@ -259,8 +261,9 @@ class LockTimeout(_SystemError, TimeoutError):
     """The timeout expired during a wait for a lock. The operation that waited changed nothing.
 
     The lock is usually the header lock. Even a non-blocking call waits up to 250 ms for that lock,
-    so its holder is probably stopped. A put can also time out while it waits for another put with
-    the same deduplication key, and a SQLite store while another connection locks its database.
+    so this error suggests that the process holding it is suspended. A put can also time out while
+    it waits for another put with the same deduplication key. A SQLite store can time out while
+    another connection locks its database.
 
     Attributes:
         pid: The process ID of the holder, or -1 if it is unknown.

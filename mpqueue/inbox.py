@@ -9,8 +9,9 @@ acks the item without repeating the effect.
 # I2  An item is acked only after its marker has been committed.
 # I3  A marker is pruned only when its item cannot be delivered again:
 #     - The item's ack must be durable.
-#     - If the item was moved, or is older than the inbox, a crash may have left a copy of it. All
-#       items that were in the queue at the time of the ack must then be resolved too.
+#     - A crash during a requeue or another move can leave two copies of an item. That may have
+#       happened if the item was moved, or was put before this Inbox was created. Its marker is then
+#       kept until all items that were queued at the time of the ack are resolved.
 #     - Markers of items with a `once-id` header, and the last markers of a crashed consumer, are
 #       kept for `keep` seconds and until their item is known to be resolved.
 # I4  A marker is inserted as incomplete and completed just before the commit. A committed
@@ -54,7 +55,7 @@ class _Acked(NamedTuple):
 
 
 class _WatchedList(list[T]):
-    """A list that records in `reached` the most elements that any one iterator has yielded."""
+    """A list that detects an unfinished loop. `reached` is how far the longest loop over it got."""
 
     reached = 0
 
@@ -65,10 +66,11 @@ class _WatchedList(list[T]):
 
 
 def _require_in_flight(items: Iterable[Item[Any]]) -> None:
-    """Raise TransactionError if a delivery has ended.
+    """Raise TransactionError if one of the items is no longer in flight.
 
-    Its handler may have stopped early, or a newer delivery may have applied the effect and pruned
-    the marker. A commit would then leave the effect incomplete, or apply it twice.
+    Committing would then be unsafe. The block may have stopped partway, leaving the effect
+    incomplete. Or a redelivery may have applied the effect already, and its marker may have been
+    pruned, so that the effect would be applied twice.
     """
     for item in items:
         if item.settled:
@@ -227,7 +229,7 @@ class Inbox:
                         continue
                     if item._blocks:
                         self._refuse_second_block(item)
-                _require_in_flight(held)  # Inserting a marker can wait for another delivery.
+                _require_in_flight(held)  # A lease may have expired while an insert was blocked.
                 for item in held:
                     item._blocks += 1
                 before, interrupted = uncommitted.puts_started(), interrupts()
@@ -266,7 +268,7 @@ class Inbox:
 
     @contextlib.contextmanager
     def _transaction(self, held: list[Item[T]], fresh: dict[str, Item[T]]) -> Iterator[None]:
-        """Run a transaction, and make every ack of the items raise until it has ended (I2)."""
+        """Run a transaction, during which acking one of the items raises UnsettledItem (I2)."""
         with (
             contextlib.ExitStack() as undo,
             self._database.transaction(lambda: self._complete(held, fresh)),
@@ -320,8 +322,9 @@ class Inbox:
         return self._database.run(sql, [*self._key(item), _INCOMPLETE, marked_at, enqueued_at]) == 1
 
     def _refuse_second_block(self, item: Item[Any]) -> None:
-        """Raise if this delivery has already used its marker, which would skip this block."""
-        # The time tells this marker from the item's markers in other databases.
+        """Raise if this delivery has already had a once() block with the same inbox table."""
+        # Another database may have a table of the same name, so identify the marker by its
+        # timestamp as well.
         sql = f"SELECT marked_at FROM {self._table} WHERE queue = ? AND id = ?"
         marker = f"{self._table}@{self._database.read(sql, self._key(item))}"
         used = getattr(item, "_outputs", set[str]())
@@ -372,12 +375,12 @@ class Inbox:
     def _ack(self, item: Item[Any]) -> None:
         with contextlib.suppress(StaleItem):
             self._consumer.ack(item)
-        # An item that was not acked needs its marker, which identifies it as already processed.
+        # If the ack failed, the item may be delivered again, so its marker must not be pruned.
         if item._acked:
             self._record_ack(item)
 
     def _collect_enclosed(self) -> None:
-        """Record the acks that outer blocks have made. A nacked item must keep its marker."""
+        """Allow pruning for the items that an enclosing `with item:` block has since acked."""
         items, self._enclosed = self._enclosed, []
         for item in items:
             if not item.settled:

@@ -194,7 +194,7 @@ class Traced:
             n: The maximum number of items.
             max_bytes: The size limit of the batch in bytes, or None for no limit.
             linger: Seconds to wait for more items after the first one.
-            timeout: Seconds to wait for the first item, or None to wait indefinitely.
+            timeout: Seconds to wait in total, or None to wait indefinitely for the first item.
 
         Returns:
             The reserved items, or an empty list on timeout.
@@ -255,7 +255,7 @@ class Traced:
             durable: Whether to flush the ack to disk before returning.
 
         Raises:
-            StaleItem: The item was already settled. A lost lease is only logged.
+            StaleItem: The item was already settled.
             ConsumerGone: The consumer is closed or belongs to the parent process.
             FlushFailed: The ack could not be written to disk.
         """
@@ -268,7 +268,7 @@ class Traced:
             item: A reserved item.
 
         Raises:
-            StaleItem: The item was already settled. A lost lease is only logged.
+            StaleItem: The item was already settled.
         """
         self._settle("nack", item, item.nack)
 

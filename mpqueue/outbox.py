@@ -68,11 +68,12 @@ _INCOMPLETE = {
     "= ANY (string_to_array(names, chr(10))) END",
 }
 
-# Each PostgreSQL change fires two triggers in succession, which communicate through settings. The
-# first formats the row with the writer's privileges, because to_json() can run user-defined casts.
-# Its SET clauses prevent the writer's settings from rounding or reformatting values. A trigger
-# without an argument was installed by an earlier version, and no second trigger follows it.
-# lc_monetary is taken from the caller of watch(), because it also determines the scale of `money`.
+# Each change to a watched PostgreSQL table fires two triggers. This first one formats the row as
+# JSON and passes it to the second in the setting `mpqueue.change`.
+# - It runs with the writer's privileges, because to_json() can run user-defined casts.
+# - Its SET clauses keep the writer's settings from rounding or reformatting values. lc_monetary
+#   comes from the caller of watch(), because it also determines the scale of `money`.
+# - Earlier versions installed only this trigger, without an argument. It then inserts the row.
 _FORMAT_CHANGE = """() RETURNS trigger LANGUAGE plpgsql
 SET extra_float_digits = 3 SET bytea_output = hex SET DateStyle = ISO
 SET IntervalStyle = postgres SET lc_monetary FROM CURRENT AS $$
@@ -216,8 +217,9 @@ class Outbox:
         too, and their changes name the partition or the child.
 
         Call this method again after changing the schema. In SQLite, writes to the table fail after
-        ALTER TABLE or CREATE UNIQUE INDEX until you do. The relay fails if the table was recreated
-        or has a new PostgreSQL inheritance child, and logs a warning if it has a new partition.
+        ALTER TABLE or CREATE UNIQUE INDEX until you do. Until then, the relay also fails if the
+        table was recreated or has a new PostgreSQL inheritance child. For a new partition, it only
+        logs a warning.
 
         Args:
             table: The table to watch.
@@ -248,7 +250,8 @@ class Outbox:
         outbox, function, add, scratch = (
             f'{schema}."{name}{suffix}"' for suffix in ("", "_watch", "_watch_add", "_lastval")
         )
-        # Take a lock, because concurrent calls would overwrite each other's comment.
+        # The watched tables are listed in the SQL comment of the trigger function. Take a lock, so
+        # that concurrent calls do not overwrite each other's additions to that list.
         self._database.run("SELECT pg_advisory_xact_lock(hashtext(?))", ["mpqueue " + function])
         tree = (
             "WITH RECURSIVE tree (relid, root) AS (SELECT ?::text::regclass::oid, true UNION "
@@ -503,8 +506,9 @@ def _check(name: str, seconds: float) -> None:
 class Relay:
     """Move committed rows from an outbox table into a queue.
 
-    A table has at most one relay at a time. No database transaction is open during a put. Behind a
-    PostgreSQL pooler, each step instead holds the relay lock in a transaction of its own.
+    A table has at most one relay at a time. Normally, no database transaction is open during a put.
+    Behind a PostgreSQL connection pooler such as PgBouncer, however, each `step()` runs in a
+    transaction, which holds the lock that excludes other relays.
 
     Args:
         connection: A dedicated sqlite3 or synchronous psycopg 3 connection that is not in a
@@ -634,7 +638,8 @@ class Relay:
             try:
                 self._finish(done, refused)
             except Exception as error:
-                # run() retries after a lock timeout, so that must not replace the first exception.
+                # If the database is locked, raise the original exception instead. run() retries
+                # after a lock error, so the original would otherwise go unnoticed.
                 if not _database.is_locked(error):
                     raise
             raise
@@ -642,7 +647,7 @@ class Relay:
         return len(done) + len(refused)
 
     def _check_triggers(self, grace: float) -> None:
-        """Warn once if a table lacks a trigger, and raise if it has none for `grace` seconds."""
+        """Warn of missing triggers. Raise if a table has had no triggers for `grace` seconds."""
         now = time.monotonic()
         self._next_check = now + _WATCH_CHECK_S
         rows = self._database.read(_INCOMPLETE[self._database.kind], [self._name])
@@ -720,7 +725,7 @@ class Relay:
             interval: Seconds to sleep after a step that made no progress.
             until_empty: Return when no rows are pending.
             stop: Called after each step. A true result ends the loop.
-            stall_timeout: Seconds to wait while the consumer makes no more room in the full queue,
+            stall_timeout: Seconds to wait if the queue is full and the consumer frees no space,
                 or `math.inf`. The default is 300 seconds, or 10 if no consumer can free space.
 
         Raises:

@@ -62,10 +62,11 @@ def _once_id(body: bytes, headers: Mapping[str, str]) -> str | None:
 def _sink_headers(
     item_id: str, body: bytes, headers: Mapping[str, str], moved: bool
 ) -> Mapping[str, str]:
-    """Return the headers to send to a sink, whose readers cannot validate `once-id`.
+    """Return the headers to send to a sink, whose readers do not check `once-check`.
 
-    An invalid `once-id` is replaced with the item's ID. A missing one is added if `moved` is true,
-    which means that the ID cannot be derived from the item's position, as after a requeue.
+    A `once-id` that was copied from a different item is replaced with this item's ID. If the item
+    was `moved`, as by a requeue, its sequence number no longer identifies it, so a missing
+    `once-id` is also set to its ID.
     """
     if not moved and ONCE_ID not in headers:
         return headers
@@ -86,7 +87,8 @@ def _with_identity(key: str, body: bytes, headers: Mapping[str, str]) -> dict[st
 def _versions(key: str) -> set[tuple[int, int]]:
     """Return the outputs that this process recently put with a `once-id`.
 
-    Each is the hash of a body, and the input's sequence number if it was requeued or else 0.
+    Each output is a pair (hash of its body, seq). `seq` is the input's sequence number if the input
+    was requeued, and otherwise 0. The caller adds to the cached set.
     """
     return set()
 
@@ -178,7 +180,8 @@ def put(
         stored = codec.encrypt(plain)
     else:
         stored = plain = _native.body_of(body if queue._encode is None else queue._encode(body))
-    # An exact copy of the item cannot contain data from the inbox's transaction.
+    # Inside Inbox.once(), an output may contain data that is later rolled back. Allow only an exact
+    # copy of the item, which cannot depend on the transaction.
     if item._ack_refused and (stored != item.body or carried != _stored_headers(item)):
         raise ValueError(
             f"{queue.path}: cannot put an output of item {item.id} inside Inbox.once(), because a "
@@ -194,8 +197,9 @@ def put(
         queue.flush()
     # Record the output last, so that the caller can repeat a put that failed.
     item._outputs.add(key)
-    # A different body, or any output after a requeue, may be either new work or a retry. A retry
-    # must still be deduplicated, so only warn, once for each `once-id`.
+    # An earlier delivery may have put the same `part`. If the body has changed since then, or the
+    # item was requeued, this output may be new work that an inbox will wrongly discard. It may also
+    # be a harmless retry, so log one warning instead of raising.
     if len(versions := _versions(key)) < 2:
         # A redrive also changes the sequence number, but it resets the attempt count.
         requeued = item.attempts > 1 and not item.id.endswith(f":{item.seq}")
@@ -221,7 +225,7 @@ def forward(
 ) -> None:
     """Put the only output of `item` into `queue` durably, and then ack the item.
 
-    Inside `with item:` or `Inbox.once()`, the ack is left to that block, which may still fail.
+    Inside `with item:` or `Inbox.once()`, the item is acked only when that block succeeds.
 
     Args:
         item: The input, which must be in flight.
@@ -247,8 +251,8 @@ def forward(
                 pipeline.forward(item, bills, make_bill(item.value))
     """
     if item.settled:
-        if item._lost:  # The newer delivery makes the put, and this ack only logs a warning.
-            item.ack()
+        if item._lost:  # The lease expired, so leave the put to the item's next delivery.
+            item.ack()  # This only logs a warning about the lease.
             return
         raise StaleItem(
             f"cannot forward item {item.id}, because it is no longer in flight; nothing was put. "

@@ -87,7 +87,9 @@ def warn_same_key(path: str) -> None:
 
 def same_key(path: str, others_put: bool = False) -> ValueError:
     """Return the error for a retry that has the deduplication key of the original item."""
-    outcome = "only the other items were put" if others_put else "nothing was put"
+    outcome = "nothing was put"
+    if others_put:
+        outcome = "the duplicate was not put, but the rest of the batch was"
     return ValueError(
         f"{path}: this put has the deduplication key of the item being processed, so it would be "
         f"discarded as a duplicate; {outcome}. {ADVICE}"

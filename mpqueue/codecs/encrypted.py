@@ -67,7 +67,8 @@ class Aes(Base, Generic[T]):
         keys: A mapping from key ID (0 to 2^32 - 1) to a key of 32 random bytes.
         current: The ID of the key that encrypts new items. Required if there are several keys.
         key_file: A file with one "ID HEX" line per key, used instead of `keys` and `current`. The
-            last key in the file encrypts new items. Keys that are added later can decrypt items.
+            last key in the file encrypts new items. If an item needs an unknown key, the file
+            is read again.
 
     Raises:
         ImportError: The ``crypto`` extra is not installed.
@@ -179,7 +180,7 @@ class _Bound(Generic[T]):
         return self.encrypt(self.plaintext(value))
 
     def plaintext(self, value: T) -> bytes:
-        """Encode a new item with the inner codec. Raise KeyMismatch if its key was removed."""
+        """Encode `value` without encrypting it. Raise KeyMismatch if the current key is retired."""
         self._ring.require_current()
         return body_of(self._inner.encode(value))
 

@@ -58,7 +58,8 @@ class FieldCipher:
         if reason in _FIXED_REASONS:
             return reason
         data = reason.encode("utf-8", "backslashreplace")[:REASON_MAX]
-        # Consumers are not restarted for a key rotation, so use the key file's current key.
+        # The keys may have been rotated since this consumer started, so read the key file again and
+        # encrypt with its current key.
         if (ring := self._writer._ring.reloaded()) != self._writer._ring:
             self._writer = _Bound("reason", Bytes(), ring, self._uuid)
         return PREFIX + base64.b64encode(self._writer.encrypt(data)).decode()

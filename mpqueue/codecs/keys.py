@@ -105,7 +105,7 @@ class KeyRing(_Unpicklable):
         return self._keys.get(id)
 
     def reloaded(self) -> KeyRing:
-        """Return the keys that are now in the key file, or this ring if it is unreadable."""
+        """Read the key file again and return its keys. Return `self` if it cannot be read."""
         if os.path.isfile(self._file):  # Opening a pipe could block.
             with contextlib.suppress(OSError, ValueError):
                 return read_keys(self._file)
@@ -125,7 +125,8 @@ class KeyRing(_Unpicklable):
     def is_outdated(self, id: int, key_state: KeyState) -> bool:
         """Return whether the queue has a key `id` that is missing or different in this ring.
 
-        A key that is older than all keys of the ring was retired on purpose and does not count.
+        Return False if key `id` is older than all keys in this ring, because the user has then
+        presumably removed it on purpose.
         """
         uuid, _, recorded, _ = key_state
         check = dict(itertools.dropwhile(lambda key: key[0] not in self._keys, recorded)).get(id)
@@ -166,7 +167,7 @@ class KeyRing(_Unpicklable):
         return _Secret(a ^ b for a, b in zip(data, pad, strict=True))
 
     def verify(self, key_state: KeyState, path: str) -> bool:
-        """Check the keys against `key_state`, and return whether it includes the current key.
+        """Check the keys against `key_state`. Return whether the current key is already recorded.
 
         Raise KeyMismatch if a key differs from the recorded key with the same ID, or if the queue's
         newest key is missing.

@@ -201,7 +201,7 @@ def _check_same(sent: Any, received: Any, encode: Callable[[Any], bytes]) -> Non
 
 
 def _parts(sent: Any, received: Any, encode: Callable[[Any], bytes]) -> Iterator[tuple[Any, Any]]:
-    """Pair each part of `sent` with its decoded form. Raise ValueError if a part has none."""
+    """Pair each field or element of `sent` with its decoded form. Raise if one was dropped."""
     names = () if isinstance(sent, Enum) and isinstance(received, Enum) else _field_names(sent)
     if names is not None and type(received) is not tuple:
         if type(received) is not type(sent):

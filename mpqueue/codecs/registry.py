@@ -103,7 +103,7 @@ def lookup(name: str) -> Codec[Any]:
 
 
 def is_safe(name: str) -> bool:
-    """Return whether a codec may be used merely because the queue has recorded its name."""
+    """Return whether the codec `name` is safe to use without an explicit request (R1)."""
     return name.removesuffix(_ZSTD) in _SAFE
 
 
@@ -174,7 +174,8 @@ def bind(codec: Codec[Any], queue: Queue[Any]) -> Codec[Any]:
 def require_key(queue: Any, body: bytes) -> None:
     """Raise KeyMismatch if `body` could not be decoded because this process missed a key rotation.
 
-    Call this before giving up on an undecodable item, because such an item is not at fault.
+    Call this before dead-lettering an item that cannot be decoded. If only the key is missing, the
+    item is valid and must stay in the queue.
     """
     if isinstance(codec := queue._codec, Aes) and len(body) >= HEAD.size:
         id = HEAD.unpack_from(body)[1]

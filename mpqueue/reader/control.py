@@ -1,8 +1,10 @@
 """Read the shared control file without locking, and check which members are alive.
 
-A control file is current if it was built since the last boot for this meta file and epoch, has the
-newest format version, and is not corrupt, and if the queue was not restored afterwards. Only a
-current control file describes the state of the queue.
+The control file describes the state of the queue only if it is "current", which means that:
+
+- It was built since the last boot, for this meta file and epoch.
+- It has the newest format version and is not corrupt.
+- The queue has not been restored from a backup since the file was built.
 """
 
 from __future__ import annotations
@@ -198,18 +200,22 @@ def _control_reason(raw: bytes, values: Mapping[str, Any], meta: Meta, path: Pat
 def _files_changed(directory: Path, descriptor: int, recorded: int) -> bool:
     """Return whether the next open will rebuild the control file because its stamp is out of date.
 
-    The stamp is computed as in mpq_files_stamp(). Recovery checks it only if no member is alive.
+    The stamp is a hash of the meta file's ctime and the control file's inode number, as in
+    mpq_files_stamp(). It changes if another program restores those files. Recovery checks it only
+    if no member is alive.
     """
     changed = (directory / "meta").stat().st_ctime_ns
     stamp = xxh64(struct.pack("<q", changed), os.fstat(descriptor).st_ino)
     if not recorded or not changed or recorded == stamp:
         return False
     with descriptors.closing(open_file(directory / "meta")) as meta:
-        # Each member locks one byte after BYTE_MEMBERS, whereas recovery locks the whole range.
+        # Check for a live member. Members lock single bytes after BYTE_MEMBERS. If that first byte
+        # is locked too, the lock belongs to a recovery instead.
         first = layout.BYTE_MEMBERS
         if linux.is_locked(meta, first, 0) and not linux.is_locked(meta, first):
             return False
-    # A member may have updated both `meta` and the stamp, and then closed the queue.
+    # Read the stamp again. Since the first read, a member may have updated both `meta` and the
+    # stamp, and then closed the queue.
     latest = os.pread(descriptor, 8, layout.CONTROL.offset("files_stamp"))
     return int.from_bytes(latest, "little") == recorded
 

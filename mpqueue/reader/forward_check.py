@@ -60,7 +60,7 @@ def _check_contents(data: bytes, queue: str, name: str) -> list[Finding]:
         )
         findings.append(Finding("warning", name, -1, -1, text))
     if state.in_doubt:
-        text = f"the sink may have lost unread items; run `mpqueue {name}` to see how to continue"
+        text = f"the sink may have lost items; run `mpqueue {name}` to see how to continue"
         findings.append(Finding("warning", name, -1, -1, text))
     if state.unreported:
         text = (

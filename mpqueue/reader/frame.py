@@ -71,11 +71,9 @@ class Frame(NamedTuple):
     def still_unresolved(self, before: Acks, after: Acks) -> int:
         """Return how many of the unreadable items in this range are still unresolved in `after`.
 
-        `before` and `after` are the ack states before and after the scan. They do not show which
-        items below the window start are resolved. Only the items' marks show that, and those may
-        have been in a segment that is now reclaimed. For a range below the window start, this
-        method therefore assumes that every item resolved by a mark during the scan was in the
-        range. The result can then be too low.
+        `before` and `after` are the ack states before and after the scan. For held items, they show
+        how many were resolved during the scan, but not which ones. This method assumes that all of
+        those were in this range, so the result can be too low.
         """
         if self.kind == LOST_HELD or self.seq + self.span <= before.window_start:
             committed = after.committed_mark_number - before.committed_mark_number

@@ -145,8 +145,9 @@ class Scan:
         missing = max(0, (acks.held_items or 0) - held)
         yield from self._lost_at_end(pending + held + missing)
         if missing and held_skipped and self._skip_below < acks.window_start:
-            # The caller wants some of the held items, and only a count of all of them reveals a
-            # loss (W10). Counting them last saves that work for a caller that stops early.
+            # Fewer held items were found than expected, but some were skipped. Scan again without
+            # skipping to find out whether any are lost (W10). This is done last, so that a caller
+            # that stops early does not pay for it.
             complete = Scan(self._source, self._deep, resolved=False)
             yield from (frame for frame in complete if frame.kind == LOST_HELD)
         elif missing and held_skipped:

@@ -353,7 +353,7 @@ def _check_bounds(inspection: Inspection, scan: Scan) -> Iterator[Finding]:
             text = f"the sequence number high-water mark ({high_water_mark}) is below the tail"
             yield Finding("error", "meta", -1, control.tail["next_seq"], text)
     if inspection.acks.window_start > scan.next_seq:
-        text = f"the consumer's position is beyond the last item (sequence number {scan.next_seq})"
+        text = f"the consumer's position is beyond the next sequence number ({scan.next_seq})"
         yield Finding("error", "cursor", -1, inspection.acks.window_start, text)
 
 

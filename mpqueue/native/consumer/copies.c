@@ -1,9 +1,9 @@
 /* copies.c - Keep the delivery order of the delayed items that compaction copied to the tail.
  *
- * A copy must be delivered in the place of its original, so its rank in the ready heap is the
- * original's seq. However, the copy is near the tail, and enters the heap only when the scan
- * reaches it. Therefore, if an unread copy might have to be delivered before the next item, the
- * consumer first scans ahead until it has read all copies.
+ * Suppose that items 5 and 9 have the same due time, and compaction copies item 5 to the tail as
+ * item 80. The copy must still be delivered before item 9, so its rank in the ready heap is 5.
+ * However, the copy enters the heap only when the scan reaches it, and is "unread" until then.
+ * Before it delivers item 9, the consumer therefore scans ahead until it has read all copies.
  *
  * I1. The position and the due time of every unread copy are within the bounds in consumer->copies.
  * I2. Compaction makes a copy durable and then acks the original, which erases the due time in the
@@ -24,8 +24,9 @@
 bool mpq_copies_may_tie(const struct mpq_consumer *consumer, const struct mpq_scan_result *item)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    /* An item that has had an attempt, or was put without a delay, cannot have the same due time as
-     * a copy. Its due time, if any, comes from a nack, and each nack computes a different one. */
+    /* Only items that got their due time from a put can share that time. If this item has had an
+     * attempt or was put without a delay, any due time that it has comes from a nack, and no two
+     * nacks compute the same time. */
     if (item->attempts != 0 || (item->frame.header.flags & MPQ_FLAG_DELAYED) == 0)
         return false;
     const uint64_t due = mpq_frame_due(item->segment, item->offset, &item->frame.header);
@@ -133,8 +134,8 @@ static int compare(const void *left, const void *right)
     return (a->original_seq > b->original_seq) - (a->original_seq < b->original_seq);
 }
 
-/* Delays each ready item of which a delayed copy exists, until the copy's deadline. Also raises the
- * item's attempt count to that of the copy. Returns false if out of memory. */
+/* Finds each ready item that has a delayed copy, and delays it until the copy is due (I2). Also
+ * raises the item's attempt count to that of the copy. Returns false if out of memory. */
 static bool delay_originals(struct mpq_consumer *consumer, struct delayed_copies *copies)
 {
     qsort(copies->list, copies->count, sizeof *copies->list, compare);

@@ -2,7 +2,7 @@
  *
  * Producers do not use the descriptor. A thread in the consumer's process waits as a blocking
  * reserve would, then signals the descriptor. A reserve that finds nothing clears the descriptor
- * and arms the thread, which then waits for items again.
+ * and "arms" the thread, which means that it tells the thread to wait for items again.
  *
  * I1. notify_armed and the descriptor's readability change together, under consumer->mutex.
  * I2. The descriptor is cleared before the thread is armed, and the thread checks for items after

@@ -84,8 +84,8 @@ mpq_status mpq_peek_many(struct mpq_consumer *consumer, struct mpq_item *items, 
     return status;
 }
 
-/* Discards the scanned items with seqs in [first, end) that are ready or delayed, and the items
- * below `end` that are waiting to be moved to the dead-letter queue. Items in flight are kept.
+/* Discards the ready and delayed items that the scan has found with seqs in [first, end). Also
+ * discards the items below `end` that are waiting to be dead-lettered. Items in flight are kept.
  * Returns the number of discarded items. */
 static uint64_t discard_scanned(struct mpq_consumer *consumer, uint64_t first, uint64_t end)
 {

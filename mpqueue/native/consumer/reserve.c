@@ -34,7 +34,8 @@
 static void deliver(struct mpq_consumer *consumer, struct mpq_entry *entry, struct mpq_item *item)
 {
     struct mpq_control *control = consumer->queue->control;
-    consumer->next_token += consumer->next_token == UINT32_MAX; /* 0 is not valid with a lease. */
+    /* Skip 0 when the counter wraps around, because a token of 0 means that a delivery ended. */
+    consumer->next_token += consumer->next_token == UINT32_MAX;
     entry->token = ++consumer->next_token;
     entry->state = MPQ_ENTRY_IN_FLIGHT;
     entry->prefetched = false;
@@ -184,9 +185,9 @@ static mpq_status next_with_attempts_left(struct mpq_consumer *consumer, struct 
     }
 }
 
-/* Returns true if compaction should move another batch before `wanted` items are delivered. Between
- * deliveries, compaction may move about as many items as the caller requests. It therefore keeps up
- * even with a consumer that reserves rarely, but in large batches. */
+/* Returns true if compaction should move another batch before `wanted` items are delivered. For
+ * example, a reserve of 1,000 items first lets compaction move about 1,000 items. With only one
+ * batch per reserve, compaction would fall behind a consumer that makes few, large reserves. */
 static inline bool must_compact(const struct mpq_consumer *consumer, uint64_t wanted)
 {
     return consumer->compacted < wanted && mpq_compaction_due(consumer);

@@ -38,9 +38,10 @@ struct wanted {
 /* Returns true if the fast path can be used, which requires all of these conditions:
  * - The ready heap is empty, no delayed item or dead letter is due, and no error is pending.
  * - Leases are off, and the handle was not shut down with `immediate`.
- * - consumer->sole_seq is 0 and max_attempts is not 1. The fast path does not track whether an item
- *   on its last attempt is the only one in flight (see ack/attempts.c).
- * - The last scan did not stop at an unpublished frame, and consumer->idle_waits is 0. */
+ * - No item is alone in flight on its last attempt (consumer->sole_seq), and max_attempts is not 1.
+ *   The fast path omits the bookkeeping that ack/attempts.c needs for a last attempt.
+ * - The last scan did not stop at an unpublished frame, and the consumer has not been waiting for
+ *   unread frames to become readable (consumer->idle_waits). */
 static MPQ_INLINE bool fast_path_allowed(const struct mpq_consumer *consumer)
 {
     const struct mpq_queue *queue = consumer->queue;

@@ -5,13 +5,15 @@
  * position. If a producer died before publishing the head, the consumer turns the head into a gap.
  * If the producer died before flushing the head, the consumer flushes it.
  *
- * If several threads wait, a put or nack wakes only one of them. Likewise, only one thread, the
- * poller, checks the queue every MPQ_WAIT_INTERVAL_NS, and only one watches the next deadline,
- * which means that it sleeps until that lease or delay ends. The others sleep longer.
+ * If several threads wait, a put or nack wakes only one of them. Two duties are also given to one
+ * thread each, so that the other threads can sleep longer:
+ * - The "poller" checks the queue every MPQ_WAIT_INTERVAL_NS.
+ * - One thread "watches the next deadline": it wakes up when the next lease or delay ends.
  *
  * I1. Under `sync` and `group`, a gap is durable before the consumer passes it.
  * I2. A thread that stops waiting wakes another if there is more work than it will take itself.
- * I3. A peek and the notification thread leave the item in the queue, so they wake another thread.
+ * I3. A peek or the notification thread may receive the only wake-up for an item. Neither takes the
+ *     item, so each passes the wake-up on to another thread.
  * I4. A thread that stops waiting wakes another if no thread watches the next deadline. */
 #include "consumer/reserve_wait.h"
 
@@ -40,9 +42,9 @@
 /* If items remain unflushed after this many waits (of 1, 2 and 4 ms), the consumer flushes them
  * instead of waiting for their producer to do so. */
 #define WAITS_BEFORE_FLUSH 3
-/* The longest sleep of a waiting thread other than the poller (see the top of this file). This
- * timeout is a fallback for the case that a wake-up is lost while the poller has stopped waiting to
- * process an item. */
+/* The longest sleep of a waiting thread that is not the poller. Normally the poller notices an item
+ * whose wake-up was lost. If the poller is busy processing an item, the other threads notice the
+ * new item after this time. */
 #define BACKUP_INTERVAL_NS (5 * MPQ_WAIT_INTERVAL_NS)
 
 bool mpq_reserve_has_work(struct mpq_consumer *consumer, bool rescan)
@@ -80,8 +82,9 @@ static bool deadline_is_unwatched(const struct mpq_consumer *consumer)
            (watched == 0 || watched > mpq_next_deadline(consumer));
 }
 
-/* Makes the caller watch the next deadline, unless another thread does, and stores that deadline in
- * *watched. Returns the time until then, or UINT64_MAX if the caller has nothing to watch. */
+/* Makes this thread responsible for waking up when the next lease or delay ends. Stores that
+ * deadline in *watched and returns the time until then. Returns UINT64_MAX instead if another
+ * thread is already responsible, or if no deadline is near. */
 static uint64_t watch_deadline(struct mpq_consumer *consumer, uint64_t *watched)
 {
     uint64_t timeout_ns = UINT64_MAX;

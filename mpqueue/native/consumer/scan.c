@@ -301,8 +301,9 @@ struct mpq_entry *mpq_ready_entry(struct mpq_consumer *consumer, const struct mp
         return NULL;
     struct mpq_entry *entry = mpq_window_append(consumer, out, MPQ_ENTRY_READY);
     mpq_heap_set(&consumer->ready, entry, seq);
-    /* A copy takes the rank of its original. Reading that rank from the frame can raise SIGBUS, so
-     * the entry was first added under its own seq, to be sure that it is in the heap. */
+    /* An item that compaction copied is ranked by the seq of its original. Reading that seq from
+     * the frame can raise SIGBUS, which would abort this function. The entry is added to the heap
+     * first so that it is not left out in that case. */
     if (entry->copied)
         mpq_heap_set(&consumer->ready, entry, mpq_ready_rank(consumer, entry));
     mpq_scan_publish(consumer);

@@ -113,7 +113,7 @@ static PyMethodDef functions[] = {
      "Return the number of such puts so far."},
     {"puts_started", module_puts_started, METH_NOARGS, "Return the number of count_put() calls."},
     {"note_signal", module_note_signal, METH_O,
-     "Record SIGINT or SIGTERM. The argument says whether the signal counts as an interruption."},
+     "Count a signal, in interrupts() if the argument is True and otherwise in signals_handled()."},
     {"interrupts", module_interrupts, METH_NOARGS,
      "Return how often SIGINT or SIGTERM has interrupted this thread.\n"
      "Only signals that arrive after the first call are counted."},

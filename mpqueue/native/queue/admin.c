@@ -174,8 +174,8 @@ static mpq_status repair_one(const struct mpq_open_args *args, bool dry_run,
     return status;
 }
 
-/* The dead-letter queue is repaired before the main queue. A process may have only the dead-letter
- * queue open, and the call must then fail without having changed the main queue. */
+/* Repair the dead-letter queue first. If another process has it open, this call then fails before
+ * it has changed the main queue. */
 mpq_status mpq_repair_queue(const char *path, const struct mpq_io *io, bool dry_run,
                             const struct mpq_call *call, struct mpq_repair_report *report,
                             struct mpq_error *error)

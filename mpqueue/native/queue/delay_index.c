@@ -8,7 +8,7 @@
  * passed.
  *
  * I1. The frames that the index covers do not change. Only a consumer changes a frame, and only
- *     below its read position. The index is discarded whenever the consumer changes.
+ *     below its read position. The index is discarded whenever a consumer opens, closes or dies.
  * I2. Every unresolved frame between the start of the indexed range (`from` in summarize()) and
  *     `ready_from` is delayed and in the index. The search for a ready item can therefore start at
  *     `ready_from`. */
@@ -56,7 +56,8 @@ static bool is_unresolved(const struct pass *pass, const struct mpq_frame_info *
     return frame->code != MPQ_GAP && !mpq_is_acked(pass->queue, frame->header.seq);
 }
 
-/* Returns the first generation from `generation` on that may have unresolved items. */
+/* Returns the first segment generation, starting at `generation`, that may have unresolved
+ * items. */
 static uint64_t next_generation(const struct pass *pass, uint64_t generation)
 {
     const uint64_t oldest = mpq_load(pass->queue->control->oldest_generation);

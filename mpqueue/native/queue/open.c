@@ -300,8 +300,8 @@ static mpq_status map_live_control(struct mpq_queue *queue, struct mpq_error *er
     int fd = io->open(io, mpq_dir_fd(queue), "control", O_RDWR, 0);
     if (fd < 0 && errno == ENOENT)
         return mpq_fail(error, MPQ_REMOVED,
-                        "%s: control is missing while other processes have the queue open; close "
-                        "the queue in every process, then open it again to rebuild the file",
+                        "%s: the control file is missing while other processes have the queue "
+                        "open; close it in every process, then open it again to rebuild the file",
                         queue->path);
     if (fd < 0)
         return mpq_fail_errno(error, "%s: cannot open the control file", queue->path);

@@ -6,7 +6,8 @@
  * A held item keeps its whole segment from being reclaimed. If such segments use up max_segments or
  * the disk, producers find the queue full although it contains little data. The consumer then moves
  * the items of the emptiest segment to the tail, as in requeue.c, one batch at a time. Delivery
- * never depends on compaction. Segments that it cannot free are trimmed (ack/trim.c).
+ * never depends on compaction. If a segment cannot be compacted, ack/trim.c frees the disk blocks
+ * of its resolved frames instead.
  *
  * I1. Compaction cannot go on forever. It selects only segments whose copies fill at most half of a
  *     segment, so each compacted segment frees more space than its copies take.
@@ -59,9 +60,8 @@ static const struct mpq_held_segment *select_segment(const struct mpq_consumer *
 }
 
 /* Returns true if the consumer should roll to a new segment so that an oversized file can be
- * reclaimed. That is so if the tail is in a segment that was made for an item larger than
- * segment_size, and the ack window has passed all its items. The segment that contains the tail is
- * never reclaimed. */
+ * reclaimed. An item larger than segment_size gets a segment of its own size. Even after the ack
+ * window has passed that item, the segment cannot be reclaimed while it contains the tail. */
 static bool must_roll(const struct mpq_consumer *consumer)
 {
     const uint64_t position = consumer->record.window_position;
@@ -90,10 +90,9 @@ struct copies {
     uint64_t seqs[BATCH_ITEMS];
     uint64_t deadlines[BATCH_ITEMS];
     uint64_t dues[BATCH_ITEMS]; /* in ns since 1970 */
-    /* For each item, a limit that the attempt count of its copy is kept below, or 0 for no limit.
-     * The limit is max_attempts if the item's latest attempt is unconfirmed. A copy cannot record
-     * that an attempt is unconfirmed, so the copy of a suspect would otherwise be dead-lettered
-     * without being delivered again. */
+    /* The attempt count of copy i is kept below limits[i], unless that is 0. This protects a
+     * suspect (see isolation.c). A copy cannot record that it is a suspect, so with max_attempts
+     * attempts it would be dead-lettered without another delivery. */
     uint32_t limits[BATCH_ITEMS];
     struct mpq_item_copy *items[BATCH_ITEMS];
     struct mpq_item_in in[BATCH_ITEMS];
@@ -116,7 +115,7 @@ static void gather(struct mpq_consumer *consumer, const struct mpq_held_segment 
         copies->limits[copies->count] = entry->confirmed ? 0 : mpq_attempts_limit(consumer);
         copies->deadlines[copies->count] = mpq_heap_rank(&consumer->delays, entry);
         copies->dues[copies->count++] = mpq_delay_due(consumer, entry);
-        entry->token = 0; /* An expired delivery stays stale even if the move fails. */
+        entry->token = 0; /* Reject a late ack after a lease expiry, even if the move fails. */
         mpq_delay_end(consumer, entry, MPQ_ENTRY_MOVING);
         mpq_count_moving(consumer, 1);
     }

@@ -7,9 +7,9 @@
  * I3. If an automatic move fails, the item stays unresolved and the move is retried. Later items
  *     are still delivered. In the meantime, the item counts as delayed. A consumer that has called
  *     mpq_keep_order() receives the item again instead.
- * I4. These moves run only in calls that may sleep: mpq_reserve_wait(), mpq_checkpoint(),
- *     mpq_dead_letter() and mpq_dead_letter_if_exhausted(). A move holds dead->mutex, which is
- *     acquired before any other lock.
+ * I4. Moves to the dead-letter queue run only in calls that may sleep: mpq_reserve_wait(),
+ *     mpq_checkpoint(), mpq_dead_letter() and mpq_dead_letter_if_exhausted(). A move holds
+ *     dead->mutex, which is acquired before any other lock.
  * I5. The item's deduplication key is durably released before the dead letter exists, so whoever
  *     reads the dead letter can put it again. If the move then fails, the key stays released, which
  *     can cause a duplicate but not a loss. */
@@ -300,7 +300,8 @@ static mpq_status schedule_if_exhausted(struct mpq_consumer *consumer, uint64_t 
     return status;
 }
 
-/* Makes the current or next reserve retry any move that has failed, and report the failure. */
+/* Wakes a waiting reserve and lets it retry any failed move to the dead-letter queue at once. That
+ * reserve, or the next one, also reports the failure. */
 static mpq_status pass_to_reserve(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);

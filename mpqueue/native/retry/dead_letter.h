@@ -30,7 +30,8 @@ static inline bool mpq_dead_letter_due(const struct mpq_consumer *consumer)
  * mpq_keep_order()). The caller holds no lock. */
 bool mpq_dead_letter_run(struct mpq_consumer *consumer);
 
-/* Repeats the moves that failed, without waiting for their retry time. The caller holds no lock. */
+/* Retries the failed moves to the dead-letter queue now, instead of after the usual pause. The
+ * caller holds no lock. */
 void mpq_dead_letter_retry_now(struct mpq_consumer *consumer);
 void mpq_dead_letter_close(struct mpq_consumer *consumer);
 void mpq_dead_letter_free(struct mpq_consumer *consumer);

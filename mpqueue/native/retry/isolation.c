@@ -13,19 +13,20 @@
  * I2. The time limit doubles with each attempt beyond max_attempts, up to a maximum. If a suspect
  *     runs for a long time and then crashes the consumer, the limit thus grows until the crash
  *     happens while the suspect is still alone.
- * I3. A suspect blocks the items that were in flight during a crash for EXCLUSION_FACTOR times the
- *     usual limit. Those items are likely to cause another crash, which would again leave the cause
- *     unknown.
+ * I3. Items that were in flight during a crash are kept apart from a suspect for longer: up to
+ *     EXCLUSION_FACTOR times the limit of I2. One of them may crash the consumer again, and the
+ *     cause would then still be unknown.
  * I4. Suspects and unread items take turns at being delivered, so that the time for which unread
  *     items wait does not grow with the number of suspects.
  * I5. Before a suspect is delivered, delivery pauses for up to ISOLATION_NS so that the items in
  *     flight can finish. If some do not, the oldest is recorded as a "long job". As long as that
  *     job stays in flight, there is no further pause: suspects are delivered alongside it, and
  *     block other items only briefly.
- * I6. All suspects share one period of EXCLUSION_FACTOR times the usual limit. After it, they are
- *     delivered like other items, until another shared failure starts a new period. An application
- *     that collects items before it settles them would otherwise wait once for each suspect. A
- *     supervisor never does that, so each of its suspects starts a new period. */
+ * I6. The total time for isolating all suspects is also at most EXCLUSION_FACTOR times the limit of
+ *     I2. Any remaining suspects are then delivered like other items, until the next shared
+ *     failure. Otherwise, an application that collects 100 items before it acks any would wait out
+ *     the limit for each of 100 suspects. The supervisor of a worker pool does not collect items,
+ *     so there the total starts again with each suspect. */
 #include "retry/isolation.h"
 
 #include "shm/control.h"
@@ -103,9 +104,9 @@ static mpq_status postpone(struct mpq_consumer *consumer, struct mpq_entry *entr
 }
 
 /* Suspects and unread items take turns at being delivered (I4). Returns the nanoseconds until the
- * suspects' next turn, or 0 if a suspect may be delivered now. The unread items' turn lasts as long
- * as the suspects' previous turn did, but ends at most twice ISOLATION_NS after that turn began. A
- * suspect that arrives long after the previous one therefore does not wait. */
+ * suspects' next turn, or 0 if a suspect may be delivered now. For example, after 3 seconds of
+ * suspects, unread items get 3 seconds. The two turns together last at most twice ISOLATION_NS, so
+ * a suspect that arrives long after the previous one does not wait. */
 static uint64_t time_to_next_turn(struct mpq_consumer *consumer)
 {
     struct mpq_isolation *isolation = &consumer->isolation;
@@ -128,8 +129,8 @@ static bool long_job_in_flight(struct mpq_consumer *consumer)
            mpq_token_is_valid(entry, seq, consumer->isolation.long_job_token);
 }
 
-/* Records the oldest delivery in flight as the long job (I5). At least one item must be in
- * flight. */
+/* Remembers the oldest delivery in flight as the "long job", which later suspects do not wait for
+ * (I5). At least one item must be in flight. */
 static void note_long_job(struct mpq_consumer *consumer)
 {
     struct mpq_isolation *isolation = &consumer->isolation;
@@ -188,8 +189,8 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
     isolation->seq = entry->seq;
     isolation->attempts = entry->attempts;
     /* If other items are already in flight, the suspect cannot be isolated, so block further
-     * deliveries only for POSTPONE_NS. That is long enough to ensure that no further item is added
-     * to the suspect's batch. */
+     * deliveries only for POSTPONE_NS. This short pause still keeps the current reserve_many() from
+     * adding more items to the suspect's batch. */
     isolation->until_ns = deadline(consumer, alone ? time_limit(consumer, entry) : POSTPONE_NS);
     isolation->exclusion_end_ns = period_end;
     return MPQ_OK;

@@ -12,9 +12,9 @@
 mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
                        struct mpq_error *error);
 
-/* Returns true if `item` must not be delivered while the current suspect is in flight, because the
- * latest attempt of `item` is unconfirmed, as after a crash. The exclusion has a time limit (see
- * isolation.c). The caller passes such an item to mpq_isolate(). */
+/* Returns true if `item` must wait for the suspect that is in flight. This applies, for a limited
+ * time, if `item` was itself part of a shared failure such as a crash, and so might cause another.
+ * The caller then passes `item` to mpq_isolate(), which delays it. */
 bool mpq_isolation_excludes(struct mpq_consumer *consumer, const struct mpq_scan_result *item);
 
 /* Returns true if no item may be delivered now, because a suspect is in flight or is waiting for

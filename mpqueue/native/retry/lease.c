@@ -1,13 +1,15 @@
 /* lease.c - Redeliver items that are not settled within lease_timeout.
  *
  * I1. Only in-flight items that the application has received have a lease.
- * I2. Expiry makes the item ready or delayed, but the entry keeps its token. The delivery stays
- *     valid until the item is redelivered, moved or rewound, and is never valid again after that.
+ * I2. Expiry makes the item ready or delayed, but the entry keeps its token. The application can
+ *     therefore still settle the expired delivery, but only until the item is redelivered, moved or
+ *     rewound.
  * I3. If several leases expire together, the application may have been stuck on one of the items
  *     and never started the others. The expiry therefore counts as a shared failure, for which no
  *     single item is blamed (see isolation.c and nack.c).
- * I4. Each delivery that is lost to expiry doubles the item's later leases. A slow job therefore
- *     finishes eventually, and a job that hangs takes further workers ever more slowly. */
+ * I4. Each time that an item is redelivered because its lease expired, its lease is twice as long.
+ *     A slow job therefore gets enough time eventually. A job that hangs blocks one more thread
+ *     with each redelivery, and the doubling makes that happen less and less often. */
 #include "retry/lease.h"
 
 #include "shm/handle.h"
@@ -34,7 +36,8 @@ static mpq_status expire_leases(struct mpq_consumer *consumer, struct mpq_error 
         if (mpq_heap_second(&consumer->leases) - deadline <= TOGETHER_NS)
             consumer->shared_expiry = mpq_heap_second(&consumer->leases);
         const uint32_t token = entry->token;
-        /* Without a backoff, one job that hangs would soon occupy every worker. */
+        /* Apply the backoff from the second attempt on. If the job hangs, each redelivery blocks
+         * another thread, so immediate redeliveries would soon block all of them. */
         const uint64_t delay =
             entry->attempts >= 2 && token != 0 ? mpq_backoff(consumer->queue, entry->attempts) : 0;
         const mpq_status status =
@@ -45,7 +48,7 @@ static mpq_status expire_leases(struct mpq_consumer *consumer, struct mpq_error 
         if (status != MPQ_OK)
             return status;
         entry->token = token;
-        if (token != 0) { /* The application has not given the item up. */
+        if (token != 0) { /* The application did not end the lease with extend_lease(0). */
             if (entry->expiries < MPQ_EXPIRIES_MAX)
                 entry->expiries++;
             consumer->highest_expired_seq = mpq_max64(consumer->highest_expired_seq, entry->seq);

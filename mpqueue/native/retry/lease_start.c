@@ -39,7 +39,7 @@ bool mpq_delivery_resume(struct mpq_consumer *consumer, struct mpq_entry *entry,
     else
         mpq_heap_remove(&consumer->ready, entry);
     entry->state = MPQ_ENTRY_IN_FLIGHT;
-    entry->expiries--; /* The delivery was not lost after all. */
+    entry->expiries--; /* The item was not redelivered, so do not double its lease. */
     mpq_count_in_flight(consumer, 1, entry->extent);
     mpq_lease_begin(consumer, entry);
     return true;

@@ -60,7 +60,8 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
     const uint64_t rank = mpq_ready_rank(consumer, entry); /* This can raise SIGBUS. */
     if (!count_attempt)
         mpq_attempts_refund(entry);
-    /* Mark the attempt as confirmed (see ack/attempts.c), except in two cases:
+    /* Set `confirmed`, which means that no other item is to blame for this item's latest failure
+     * (see ack/attempts.c). There are two exceptions:
      * - This was the last allowed attempt, and another item may have caused the failure. The flag
      *   keeps its value, which is true only if the item was alone in flight. If it was not, the
      *   item becomes a suspect.
@@ -69,7 +70,7 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
     if (!exhausted || cause != MPQ_CAUSE_UNKNOWN)
         entry->confirmed = !entry->uncounted || !mpq_attempts_exhausted(consumer, entry->attempts);
     else if (!entry->confirmed)
-        consumer->isolation.period_began_ns = 0; /* See I6 in isolation.c. */
+        consumer->isolation.period_began_ns = 0; /* Restart the total time for isolation. */
     if (count_attempt)
         mpq_fairness_note_failure(consumer, entry);
     /* Clear the token so that a late ack of this delivery fails as stale, even if the item has been
@@ -120,7 +121,8 @@ bool mpq_separate(struct mpq_consumer *consumer, struct mpq_entry *entry)
         !mpq_heap_reserve(consumer->queue->io, &consumer->delays))
         return false;
     mpq_heap_remove(&consumer->ready, entry);
-    /* Confirm the attempt, because the frame's mark could not store the due time otherwise. */
+    /* Set `confirmed`, because a frame's mark can store a due time only for an item that has this
+     * flag. */
     entry->confirmed = true;
     mpq_delay_begin(consumer, entry,
                     mpq_deadline_after(consumer,

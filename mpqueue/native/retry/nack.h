@@ -16,9 +16,9 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
  * shortened at random by up to half, so that the items are not delivered together again. */
 uint64_t mpq_expiry_backoff(struct mpq_queue *queue, uint32_t attempts);
 
-/* Called for a ready item, which it may delay by a random backoff. Returns true if it did. This
- * spreads out the items that were in flight together when a consumer crashed, so that the one that
- * causes the crashes cannot keep the others from finishing.
+/* Delays a ready item by a random backoff if it meets the conditions below, and returns whether it
+ * was delayed. This spreads out the items that were in flight together when a consumer crashed, so
+ * that the one that causes the crashes cannot keep the others from finishing.
  *
  * The item is delayed only if it was in flight during a crash, it has had at least three attempts,
  * and other items are in flight now. It is never delayed during a peek or if max_attempts is

@@ -154,7 +154,7 @@ def test_a_batch_that_catches_the_cancellation_of_a_shutdown_is_not_acked(
 def test_a_delayed_batch_that_retries_the_current_item_raises(q: Any, atomic: bool) -> None:
     q.put(b"job", key="job")
     with q.consumer() as consumer:
-        with pytest.raises(ValueError, match="other items were put"), consumer.reserve():
+        with pytest.raises(ValueError, match="rest of the batch was"), consumer.reserve():
             q.put_many([b"new", b"job"], keys=["new", "job"], delay=60, atomic=atomic)
         assert len(q) == 2
         with consumer.reserve():  # Other duplicates are still discarded silently.

@@ -17,8 +17,9 @@ enum { BLOCK_INTERRUPTED = 1, BLOCK_CANCELED };
 int block_is_unfinished(struct state *state, struct block_events before, unsigned signals);
 /* The number of Batch.append() calls and asynchronous puts that this process has started. */
 extern unsigned long long puts_started;
-/* Returns -1 with an exception set if the caller has started a put since `puts_started` had the
- * value `before`, and that put is unfinished. Otherwise returns 0. This runs Python code. */
+/* Raises UnsettledItem and returns -1 if the caller has an unfinished put, such as one in an
+ * uncommitted Batch. Otherwise returns 0. `before` is an earlier value of `puts_started`, and only
+ * the puts started since then are checked. This runs Python code. */
 int refuse_uncommitted(unsigned long long before);
 
 PyObject *module_count_put(PyObject *module, PyObject *ignored);

@@ -3,10 +3,12 @@
  * mpqueue/_util/interrupts.py wraps the Python handlers of all signals and decides which signals
  * are interruptions. The count is kept here because every `with item:` block reads it twice.
  *
- * I1. Every signal is passed on, so the application behaves as it would without this file.
- * I2. Only the main thread can wrap an existing Python handler. If another thread comes first, it
- *     installs a C handler that only increments `signals_handled`. That happens at most once for
- *     each signal, so handlers that pass signals on cannot form a cycle. */
+ * I1. Every signal still reaches the application's own handler, so the application behaves as it
+ *     would without this file.
+ * I2. Only the main thread can wrap an existing Python handler. If another thread calls
+ *     interrupts_watch() first, it installs a C handler that increments `signals_handled` and calls
+ *     the previous handler. The C handler is installed at most once per signal, so it cannot end up
+ *     calling itself. */
 #include "python/checks/interrupts.h"
 
 #include "python/support/error.h"
@@ -65,7 +67,8 @@ void interrupts_watch(void)
             atomic_store_explicit(&watching, true, memory_order_relaxed);
         Py_DECREF(module);
     }
-    /* The main thread tries again, because a signal may have interrupted this attempt. */
+    /* If wrapping failed in the main thread, a signal may have interrupted it, so the next call
+     * tries again. In any other thread it would fail again, so do not retry there. */
     if (!atomic_load_explicit(&watching, memory_order_relaxed) && !is_main_thread())
         tried_in = current_pid();
 }

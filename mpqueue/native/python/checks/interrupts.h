@@ -15,9 +15,12 @@ void interrupts_watch(void);
 /* Returns the number of signals that interrupts_watch() has counted, or 0 if the caller is not the
  * main thread. */
 unsigned interrupts_count(void);
-/* Like is_shutdown(), but a cancellation also qualifies if `signals_handled` no longer equals
- * `signals`, its value at the delivery. One signal thus refunds at most one attempt of an item,
- * even if the cancellation is a timeout. NULL stands for a cancellation that was caught. */
+/* Like is_shutdown(), but also treats the cancellation of a task as an orderly shutdown if the
+ * program has handled SIGINT or SIGTERM since the item was delivered. Earlier signals are ignored,
+ * or every later timeout would be mistaken for a shutdown.
+ *
+ * `signals` is the value that `signals_handled` had at the delivery. Pass NULL as `error` for a
+ * cancellation that the application caught. */
 bool is_shutdown_since(PyObject *error, unsigned signals);
 
 PyObject *module_signals_handled(PyObject *module, PyObject *ignored);

@@ -6,14 +6,18 @@
  * these cases:
  *
  * - Its key is the very object that `Item.key` last returned in this thread, for the same queue,
- * and the queue still remembers that key.
- * - It has a delay, and it duplicates the item of the job that this process runs, or the current
- *   item of the caller's `contextvars` context while that item is in flight.
+ *   and the queue still remembers that key.
+ * - It has a delay, and it duplicates the item that the caller is processing. In a worker, that is
+ *   the item of the running job. Elsewhere, it is the keyed item that the caller's thread or task
+ *   read last, provided that the item is still in flight.
  * - It copies the `once-id` header of an item that an inbox is processing. See _core/retries.py.
  *
- * A put that may be either a retry or an ordinary duplicate only logs a warning. That applies to
- * any other duplicate of an item being processed, to a delayed duplicate of an item that this
- * process has read past, and to a key from the first delivery of an item in another queue.
+ * A put that may be either a retry or an ordinary duplicate is discarded with a warning. The cases
+ * are:
+ *
+ * - It duplicates an item that is being processed, but matches none of the rules above.
+ * - It has a delay, and this process has already read the original item or a later keyed item.
+ * - Its key is the `Item.key` of an item in another queue, and that item is on its first attempt.
  *
  * I1. A refused put adds no items, with one exception: if one item of a batch with a delay is
  *     refused, the other items of the batch are put. The error message says whether that
@@ -32,7 +36,9 @@ static int refuse(const char *path, bool others_put)
                 "%s: this put has the deduplication key of the item being processed, so it would "
                 "be discarded as a duplicate; %s. Put it with a different key or, if you have an "
                 "Item, retry it with item.nack(delay=...)",
-                path, others_put ? "only the other items were put" : "nothing was put");
+                path,
+                others_put ? "the duplicate was not put, but the rest of the batch was"
+                           : "nothing was put");
 }
 
 static int warn(PyObject *retries, const char *path)
@@ -118,8 +124,9 @@ void retry_read_record(struct item_object *item, bool entering)
         error_ignore();
 }
 
-/* Returns whether the item is unsettled, was read, and was put as `seq`. A requeued or redriven
- * item has a new seq, but its deduplication key still refers to the seq in its ID. */
+/* Returns whether the application is processing `item`, and `seq` is its current or original
+ * sequence number. A requeued or redriven item has a new seq, but its deduplication key still
+ * refers to the seq in its ID. */
 static bool is_original(const struct item_object *item, uint64_t seq)
 {
     if (item->settled || !item->read_id)
@@ -138,8 +145,8 @@ static bool is_original(const struct item_object *item, uint64_t seq)
 
 int retry_duplicate_check(const struct handle *handle, uint64_t seq, bool delayed, bool others_put)
 {
-    /* Duplicates are common, so do not call Python in a process that only produces. The worker of a
-     * pool, and a process that has read an item with a key, have already imported the module. */
+    /* Duplicates are common, so skip the check in a process that cannot be processing a keyed item.
+     * Such a process has not imported the module below, and is not running a job (MPQUEUE_ID). */
     PyObject *name = PyUnicode_FromString("mpqueue._core.retries");
     PyObject *module = name ? PyImport_GetModule(name) : NULL;
     if (!module && !PyErr_Occurred() && getenv("MPQUEUE_ID"))

@@ -13,7 +13,8 @@ PyObject *retry_key_remember(const struct item_object *item, PyObject *key);
 int retry_key_refuse(struct handle *handle, PyObject *key, PyObject *stored);
 int retry_duplicate_check(const struct handle *handle, uint64_t seq, bool delayed, bool others_put);
 int retry_headers_refuse(PyObject *queue, PyObject *body, PyObject *headers);
-/* Makes the item the caller's current item if it has a deduplication key. Never raises. */
+/* If the item has a deduplication key, records that the calling thread or task is processing it, so
+ * that retry_duplicate_check() can recognize a retry. Never raises. */
 void retry_read_record(struct item_object *item, bool entering);
 
 #endif

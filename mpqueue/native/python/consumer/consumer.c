@@ -428,7 +428,7 @@ static PyMethodDef consumer_methods[] = {
      "`max_attempts` replaces the queue's option for this consumer."},
     {"_keep_order", consumer_keep_order, METH_NOARGS,
      "_keep_order($self, /)\n--\n\n"
-     "Deliver without leases, and in order except for the items that were put with a delay."},
+     "Disable leases and deliver in sequence order. An item put with a delay can be overtaken."},
     {"take", FAST(consumer_take),
      "take($self, /, timeout=None)\n"
      "--\n\n"

@@ -78,7 +78,8 @@ static bool is_known_caller(const struct state *state, const struct tasks_object
     return known;
 }
 
-/* Returns whether the arguments of get() are certainly valid. The general path reports errors. */
+/* Returns true if get() has simple, valid arguments. Any others are left to the Python
+ * implementation, which raises the error if they are invalid. */
 static bool are_plain_arguments(struct state *state, PyObject *const *args, Py_ssize_t nargs,
                                 PyObject *kwnames)
 {

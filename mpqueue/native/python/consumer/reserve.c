@@ -23,7 +23,8 @@
 
 /* ---- waiting --------------------------------------------------------------------------------- */
 
-/* Under gevent, this many rounds of greenlet_sleep() take as long as one sleep in the core. */
+/* Under gevent, wait_for_items() polls and calls greenlet_sleep() in between. It returns after this
+ * many sleeps, which together last about as long as one wait without gevent. */
 #define GREENLET_ROUNDS 10
 
 int wait_for_items(struct consumer_object *self, uint64_t deadline)
@@ -202,9 +203,11 @@ PyObject *consumer_take(PyObject *object, PyObject *const *args, Py_ssize_t narg
     struct item_object *taken = (struct item_object *)item;
     if (!item || (item_ack(taken, false) == 0 && !taken->lost && PyErr_CheckSignals() == 0))
         return item;
-    if (!PyErr_Occurred()) /* Returning the item would deliver it twice. */
+    /* Without an exception, the ack came too late: the lease expired and the item was redelivered.
+     * take() delivers at most once, so it must not return the item as well. */
+    if (!PyErr_Occurred())
         error_format(self->state, MPQ_STALE,
-                     "item %llu lost its lease while it was being decoded; increase lease_timeout",
+                     "the lease of item %llu expired during decoding; increase lease_timeout",
                      (unsigned long long)taken->seq);
     /* The ack or its sync failed, or a signal handler raised. The item may be acked, so attach it
      * to the exception, where the caller can still retrieve it. */

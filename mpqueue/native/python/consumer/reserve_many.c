@@ -182,8 +182,8 @@ static int collector_run(struct consumer_object *self, struct collector *collect
             uint64_t end = deadline_after(linger);
             deadline = end < deadline ? end : deadline;
         }
-        /* Stop if a delivery has already ended, because the next step could reserve that item
-         * again. */
+        /* Stop if a collected item is no longer in flight, for example after a rewind() in another
+         * thread. The next step could otherwise add that item to the batch again. */
         if (role_check(self->role, NULL) == MPQ_OK && mpq_grants_leases(self->role->consumer) &&
             !collector_set_prefetched(self->role, collector, true))
             break;
@@ -194,10 +194,10 @@ static int collector_run(struct consumer_object *self, struct collector *collect
             break;
         if (step == STEP_CONTINUE)
             continue;
-        /* STEP_WORK means that the core must move items to the tail before it can deliver more, and
-         * wait_for_items() performs that move. Call it even if the deadline has passed, or the
-         * batch would end although items are ready. `worked_at` prevents a second such call until
-         * more items have been collected. */
+        /* STEP_WORK means that the core has work to do before it can deliver more, such as
+         * compaction or dead-lettering. wait_for_items() does that work. Call it even if the
+         * deadline has passed, or the batch would end although items are ready. `worked_at`
+         * prevents a second such call until more items have been collected. */
         const bool work = step == STEP_WORK && worked_at != collector->got;
         if (!work && (last || (lingering && linger == 0)))
             break;

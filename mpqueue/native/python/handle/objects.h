@@ -44,14 +44,14 @@ struct role {
      * role_check(), which tests both flags. */
     bool closing;
     bool close_deferred; /* A signal handler called close(), and waiter_end() will perform it. */
-    uint64_t loop_seq; /* the item whose release loop was logged last, or 0 */
+    uint64_t loop_seq; /* the last item reported for being released over and over, or 0 */
 };
 
 struct queue_object {
     PyObject_HEAD struct handle *handle; /* NULL before __init__ */
     struct state *state;
     PyObject *encode; /* NULL, or a callable that converts a value to a body */
-    PyObject *decode; /* NULL, or a callable that returns the value of a TypedItem */
+    PyObject *decode; /* NULL, or the Decoder that converts a body to a value */
     PyObject *tasks; /* NULL, or the FastTasks object behind get() */
 };
 
@@ -87,15 +87,17 @@ struct item_object {
     PyObject *on_drop;
     /* NULL, or a set with one entry for each output that mpqueue.pipeline has put while processing
      * this delivery. mpqueue.pipeline uses it to reject a second output with the same destination
-     * queue and `part` argument. mpqueue.inbox adds its markers for the same purpose. */
+     * queue and `part` argument. mpqueue.inbox also adds entries, to reject a second once() block
+     * that uses the same table. */
     PyObject *outputs;
     PyObject *headers; /* NULL until Item.headers is read */
     PyObject *read_id; /* NULL, or the latest result of retries.record_read() for this item */
     uint64_t seq, epoch, origin_seq, enqueued_at, token;
     uint32_t attempts;
     uint32_t blocks; /* the number of open `with` blocks; only the outermost one acks */
-    /* The counts when the outermost block was entered. Until then, `puts` is the count at the first
-     * read of the item, or at its delivery if it is unread. */
+    /* The event counters at the start of the outermost `with` block. If no block was entered, only
+     * `puts` is set. It is recorded at the delivery, and again when the application first reads the
+     * item. */
     struct block_events entered;
     unsigned signals; /* the value of `signals_handled` at the delivery */
     char settled;
@@ -105,7 +107,7 @@ struct item_object {
      * reject its token as stale. */
     char acked;
     char single; /* reserved by itself, not by reserve_many() */
-    char lost; /* item_is_lost() has returned true */
+    char lost; /* this delivery is known to have ended because its lease expired */
     char ack_refused; /* an inbox has not yet committed the effect of the item */
 };
 

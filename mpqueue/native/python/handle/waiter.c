@@ -4,8 +4,8 @@
  * I2. If a signal handler closes the queue or consumer that an interrupted call is using, the close
  *     runs only after this thread's interrupted calls on that handle have ended.
  * I3. Under gevent, a wait for an item or for space switches greenlets only while the thread has no
- *     core call in progress. The core's locks, its SIGBUS guard and the stack of waiters are thus
- *     unused, and other greenlets may use or close the handle as other threads could. */
+ *     core call in progress. At a switch, the thread therefore holds no core lock and has no SIGBUS
+ *     guard or waiter, so another greenlet can safely use or close the handle. */
 #include "python/handle/waiter.h"
 
 #include "python/support/arguments.h"

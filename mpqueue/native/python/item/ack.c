@@ -1,6 +1,7 @@
 /* ack.c - Ack one Item.
  *
- * An inbox refuses the ack of an item until it has committed the effect of that item.
+ * While Inbox.once() has an open transaction for an item, it sets the item's `ack_refused` flag. An
+ * ack at that point would lose the item if the transaction were then rolled back.
  *
  * I1. item_ack() never acks an item whose `ack_refused` is set.
  * I2. Repeating a successful ack does not raise StaleItem. */
@@ -12,7 +13,8 @@
 #include "python/handle/role.h"
 #include "python/item/lease.h"
 
-/* The number of items whose `ack_refused` is set. It usually saves items_check_ack() its search. */
+/* The number of items whose `ack_refused` is set. While it is 0, items_check_ack() does not have to
+ * search the list of items. */
 static long acks_refused;
 
 int item_refuse_ack(const struct item_object *item)

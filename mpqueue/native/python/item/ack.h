@@ -14,7 +14,8 @@ int item_ack(struct item_object *item, bool durable);
 
 PyObject *item_method_ack(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
                           PyObject *kwnames);
-/* Raises UnsettledItem if an unsettled Item of the role before `seq` has `ack_refused` set. */
+/* Checks that ack_up_to(seq) is allowed. Raises UnsettledItem if it would ack an Item whose inbox
+ * transaction is still open. */
 int items_check_ack(const struct role *role, uint64_t seq);
 
 #endif

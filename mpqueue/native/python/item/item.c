@@ -268,8 +268,9 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
     item_start(self, true);
     if (LIKELY(self->blocks++ == 0))
         self->entered = block_events(self->role->state);
-    /* Raising for a lost lease would end a loop over a batch. A single item has instead been
-     * waiting for an executor, whose backlog would keep growing if it ran every lost delivery. */
+    /* If the lease expired and the item was redelivered, raise only if it was reserved singly. Such
+     * an item has probably waited in an executor, whose backlog would grow if it ran stale
+     * deliveries too. For an item of a batch, raising would abort the loop over the other items. */
     if (LIKELY(item_in_flight(self)) || (item_is_lost(self) && !self->single)) {
         if (LIKELY(yield_refuse(self->role->state) == 0))
             return Py_NewRef(object);
@@ -283,7 +284,7 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
                    "that is still reserved",
                    mpq_path(self->role->handle->queue), (unsigned long long)self->seq,
                    self->acked  ? "already acked"
-                   : self->lost ? "not in flight since its lease expired"
+                   : self->lost ? "no longer in flight (its lease expired)"
                                 : "not in flight");
     const bool gone =
         role_check(self->role, &error) != MPQ_OK || mpq_consumer_is_closed(self->role->consumer);
@@ -312,7 +313,7 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
         else if (item_nack(self, DELAY_FROM_BACKOFF) < 0)
             error_ignore(); /* propagate the block's exception instead */
         self->settled = 1;
-        if (failed && !self->rejected) /* item_nack() has not done so */
+        if (failed && !self->rejected) /* If item_nack() ran, it has already made this call. */
             item_dead_letter_if_exhausted(self);
         exit_report(self->role, value);
         Py_RETURN_FALSE;
@@ -578,7 +579,7 @@ static PyMethodDef item_methods[] = {
      "Args:\n"
      "    durable: If true, wait until the ack is on disk. The \"sync\" policy always waits.\n\n"
      "Raises:\n"
-     "    StaleItem: The item was already settled without an ack. A lost lease is only logged.\n"
+     "    StaleItem: The item was already settled without an ack.\n"
      "    ConsumerGone: The consumer is closed or belongs to the parent process.\n"
      "    FlushFailed: The ack could not be written to disk.\n\n"
      "Example::\n\n"
@@ -595,11 +596,11 @@ static PyMethodDef item_methods[] = {
      "Args:\n"
      "    delay: Seconds before the item can be delivered again. None uses the queue's\n"
      "        `backoff` option, which by default delays every retry after the first. Even with 0,\n"
-     "        an item that has failed twice lets others go first, unless `backoff` is `(0,)`.\n"
+     "        newer items can overtake an item that has failed twice, unless `backoff` is `(0,)`.\n"
      "    reason: A description of the failure. If the queue has `max_attempts`, it is\n"
      "        included in the item's dead letter.\n\n"
      "Raises:\n"
-     "    StaleItem: The item was already settled. A lost lease is only logged.\n\n"
+     "    StaleItem: The item was already settled.\n\n"
      "Example::\n\n"
      "    try:\n"
      "        send(item.value)\n"
@@ -617,7 +618,7 @@ static PyMethodDef item_methods[] = {
      "Raises:\n"
      "    Full: The dead-letter queue is full. The item remains reserved.\n"
      "    NoSpace: The disk is full. The item remains reserved.\n"
-     "    StaleItem: The item was already settled. A lost lease is only logged."},
+     "    StaleItem: The item was already settled."},
     {"array", (PyCFunction)(void (*)(void))item_array, METH_VARARGS | METH_KEYWORDS,
      "array($self, /, dtype=None)\n"
      "--\n\n"
@@ -636,21 +637,21 @@ static PyMethodDef item_methods[] = {
      "If the queue had no `lease_timeout` when the item was delivered, only 0 has an effect.\n\n"
      "Args:\n"
      "    seconds: The seconds until the lease expires. This may shorten the lease.\n"
-     "        0 gives the item up, which ends this delivery.\n\n"
+     "        0 ends this delivery and returns the item to the queue.\n\n"
      "Raises:\n"
-     "    StaleItem: The item was already settled, or has lost its lease."},
+     "    StaleItem: The item was already settled, or was redelivered after its lease expired."},
     {"release", (PyCFunction)(void (*)(void))item_release, METH_VARARGS | METH_KEYWORDS,
      "release($self, delay=0, /)\n"
      "--\n\n"
      "Return the item to the queue without counting a delivery attempt.\n\n"
      "This undoes the reservation. The item keeps its position, so it is delivered again before\n"
      "newer items. To let other items go first, pass a delay. After a failure, use `nack()`.\n"
-     "After 1,000 releases of one item, other items go first, except in strict order, and each\n"
-     "call sleeps for a millisecond so that the loop does not spin.\n\n"
+     "Once one item has been released 1,000 times, each call sleeps for a millisecond to avoid a\n"
+     "busy loop. Newer items can then overtake released items, unless `backoff` is `(0,)`.\n\n"
      "Args:\n"
      "    delay: Seconds before the item can be delivered again.\n\n"
      "Raises:\n"
-     "    StaleItem: The item was already settled. A lost lease is only logged."},
+     "    StaleItem: The item was already settled."},
     {"_unreserve", item_method_unreserve, METH_VARARGS,
      "_unreserve($self, delay=0, /)\n"
      "--\n\n"
@@ -677,7 +678,7 @@ static PyMemberDef item_members[] = {
     {"_on_drop", T_OBJECT_EX, offsetof(struct item_object, on_drop), 0,
      "A callback that receives the seq if the item is deallocated while in flight. The\n"
      "callback must not refer to the item, because that cycle would never be collected."},
-    {"_blocks", T_UINT, offsetof(struct item_object, blocks), 0, "The number of open blocks."},
+    {"_blocks", T_UINT, offsetof(struct item_object, blocks), 0, "The depth of `with` blocks."},
     {"_puts_started", T_ULONGLONG, offsetof(struct item_object, entered.puts), READONLY,
      "The value of puts_started() when the processing of the item began."},
     {"_signals", T_UINT, offsetof(struct item_object, signals), READONLY,
@@ -730,10 +731,11 @@ static PyType_Slot item_slots[] = {
      "block acks it on a normal exit and nacks it on an exception. If an attempt to nack,\n"
      "release, requeue or dead-letter the item has failed, the block nacks it even if the error\n"
      "was caught.\n\n"
-     "Entering the block of a settled item raises :exc:`StaleItem`, unless it belongs to a batch\n"
-     "and has lost its lease. That block runs, but does not ack. If the consumer is\n"
-     "closed inside the block, an unsettled item returns to the queue and the block raises\n"
-     ":exc:`Closed`.\n\n"
+     "Entering the block of a settled item raises :exc:`StaleItem`. If the consumer is closed\n"
+     "inside the block, an unsettled item returns to the queue and :exc:`Closed` is raised.\n\n"
+     "If the lease expires and the item is redelivered, settling the old delivery only logs a\n"
+     "warning. Entering its block raises :exc:`StaleItem`, except for an item from\n"
+     "`reserve_many()`, whose block runs but does not ack.\n\n"
      "A generator must not yield inside the block, because resuming it would ack the item.\n"
      "Entering such a block returns the item to the queue and raises :exc:`UnsettledItem`.\n\n"
      "An item that is garbage-collected while unsettled returns to the queue. This causes a\n"
@@ -741,8 +743,8 @@ static PyType_Slot item_slots[] = {
      "If an item is garbage-collected or its consumer is closed, the delivery counts as an\n"
      "attempt only if processing had started. Processing starts when the `with` block is entered\n"
      "or when `value`, `body`, `headers` or `key` is read.\n\n"
-     "A delivery never counts if an orderly shutdown ends the block or the consumer. The\n"
-     "following are orderly shutdowns:\n\n"
+     "A delivery does not count as an attempt if an orderly shutdown ends the block or closes\n"
+     "the consumer. The following are orderly shutdowns:\n\n"
      "- `KeyboardInterrupt`.\n"
      "- `SystemExit` with status 0, 130 or 143, unless it was raised while handling an error.\n"
      "- Cancellation by `asyncio.run()`, when it stops for one of these reasons or because its\n"

@@ -2,8 +2,9 @@
  *
  * I1. If extend_lease() raises because the reservation has ended, it marks the Item as settled, so
  *     an enclosing `with item:` block does not try to ack it.
- * I2. Settling a delivery that has lost its lease changes nothing and does not raise,
- *     because correct code cannot prevent the loss. */
+ * I2. A delivery has "lost its lease" if the lease expired and the item was then redelivered or
+ *     moved. Settling such a delivery only logs a warning. It does not raise, because even correct
+ *     code can be too slow for a lease. */
 #include "python/item/lease.h"
 
 #include "python/support/arguments.h"
@@ -32,7 +33,7 @@ PyObject *item_extend_lease(PyObject *object, PyObject *seconds)
         (void)item_is_lost(item);
         item->settled = 1;
     }
-    /* The `with` block of an item that was given up must not try to ack it. */
+    /* extend_lease(0) ends the delivery, so an enclosing `with` block must not try to ack it. */
     item->rejected |= status == MPQ_OK && ns == 0;
     if (status == MPQ_OK)
         Py_RETURN_NONE;

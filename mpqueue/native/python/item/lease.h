@@ -9,15 +9,16 @@ PyObject *item_extend_lease(PyObject *object, PyObject *seconds);
 /* Calls the function `name` of mpqueue._util.blame to log a warning about an item. This runs Python
  * code, but never raises. */
 void item_report(struct role *role, const char *name, uint64_t seq);
-/* Logs a warning if a lease has expired since the previous call, or if isolation has begun. */
+/* Logs a warning if a lease has expired since the previous call, and another the first time that
+ * this consumer retries a suspect in isolation. */
 void redelivery_report(struct role *role);
 
-/* Returns whether the delivery ended because its lease expired. Call this before setting `settled`
- * for a stale delivery. */
+/* Returns whether the delivery ended because its lease expired. Call this before setting
+ * item->settled, because the core is not consulted once that flag is set. */
 bool item_is_lost(struct item_object *item);
 PyObject *item_get_lost(PyObject *object, void *closure);
-/* Handles the error of a call that settles an item. Logs a lost lease and returns 0, or raises and
- * returns -1. */
+/* Handles the error of a call that settles an item. If the delivery had ended because its lease
+ * expired, logs a warning and returns 0. Otherwise raises and returns -1. */
 int item_settle_failed(struct item_object *item, mpq_status status, const struct mpq_error *error);
 
 #endif

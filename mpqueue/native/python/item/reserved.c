@@ -150,7 +150,7 @@ struct settling {
     uint32_t count;
     uint64_t seqs[CHUNK], tokens[CHUNK];
     size_t indexes[CHUNK]; /* positions in the batch */
-    uint64_t lost_seq; /* an item that has lost its lease, or 0 */
+    uint64_t lost_seq; /* an item whose delivery had ended through lease expiry, or 0 */
 };
 
 static bool is_lost(const struct reserved_object *self, size_t index)
@@ -204,7 +204,8 @@ static void settle_all(struct reserved_object *self, struct settling *settling)
                 settle_add(self, settling, i);
 }
 
-/* Dead-letters the nacked items that have no attempts left. NULL selects every position. */
+/* Dead-letters the nacked items that have no attempts left. If `positions` is NULL, checks the
+ * first `count` items of the batch. */
 static void dead_letter_exhausted(struct reserved_object *self, const Py_ssize_t *positions,
                                   size_t count)
 {
@@ -286,7 +287,8 @@ static size_t count_in_flight(const struct reserved_object *self, bool any)
 }
 
 /* If the batch has items and none of them is in flight, raises StaleItem (ConsumerGone if the
- * consumer is closed) and returns true. */
+ * consumer is closed) and returns true. Does not raise if one of the deliveries ended because its
+ * lease expired. */
 static bool refuse_settled(const struct reserved_object *self, const char *action)
 {
     if (self->count == 0 || count_in_flight(self, true))

@@ -23,7 +23,7 @@ struct reserved_object {
     size_t count, capacity; /* number of items, and number of entries allocated */
     size_t used; /* buffer only: the total size of the bodies */
     size_t reached; /* the number of leading items that the application has read one by one */
-    struct block_events entered; /* the counts when the `with` block was entered */
+    struct block_events entered; /* the event counters when the `with` block was entered */
     unsigned signals; /* the value of `signals_handled` at the delivery */
     char iterated; /* The application has started a loop over the batch. */
     char settled; /* the batch was settled as a whole */

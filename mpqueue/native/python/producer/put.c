@@ -47,7 +47,7 @@ static bool holds_objects(PyObject *object)
 /* Like PyObject_GetBuffer, but raises TypeError if the object cannot be used as a body. */
 static int body_get_buffer(PyObject *object, Py_buffer *view, int flags)
 {
-    /* A subclass of str can have a buffer. That of numpy.str_ contains UTF-32. */
+    /* Reject a str even if it has a buffer. A numpy.str_ would otherwise be stored as UTF-32. */
     const bool buffer = PyObject_CheckBuffer(object) && !PyUnicode_Check(object);
     if (buffer) {
         if (PyObject_GetBuffer(object, view, flags) < 0)

@@ -17,7 +17,8 @@ PyObject *error_raise(struct state *state, mpq_status status, const struct mpq_e
 /* Like error_raise, but raises ConsumerGone if the item's consumer is closed or was inherited
  * through fork(). */
 PyObject *error_raise_item(struct state *state, mpq_status status, const struct mpq_error *error);
-/* Replaces the exception that a codec has raised with the one that `decoder` raises for it. */
+/* Passes the current exception, which a codec raised, to decoder.fail(). That method normally
+ * raises a CodecError in its place. */
 void error_raise_decode(PyObject *decoder, PyObject *item);
 /* Clears the current exception, if any. In the main thread, an exception that stops the program,
  * such as KeyboardInterrupt, is raised again as soon as the interpreter runs Python code. */
