@@ -11,6 +11,7 @@ import select
 import weakref
 from collections.abc import Iterator
 
+from mpqueue._native import file_status
 from mpqueue._util import linux
 
 _TAGS = itertools.cycle(range(1, 62))
@@ -201,8 +202,8 @@ os.register_at_fork(after_in_child=_drop_inherited_locks)
 
 def _identify(fd: int) -> tuple[int, int, int] | None:
     try:
-        found = os.fstat(fd)
-        return found.st_dev, found.st_ino, fcntl.fcntl(fd, fcntl.F_GETSIG)
+        device, inode, _ = file_status(fd)
+        return device, inode, fcntl.fcntl(fd, fcntl.F_GETSIG)
     except OSError:
         return None
 

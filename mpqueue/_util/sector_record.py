@@ -12,11 +12,12 @@ T = TypeVar("T")
 
 SIZE = 512
 """The size of a sector record in bytes. Disks write a sector of this size atomically."""
+_ENCODER = json.JSONEncoder(separators=(",", ":"))
 
 
 def pack(values: Mapping[str, object]) -> bytes:
     """Encode `values` as one line of SIZE bytes. Raise ValueError if they do not fit."""
-    text = json.dumps(values, separators=(",", ":")).encode().ljust(SIZE - 17)
+    text = _ENCODER.encode(values).encode().ljust(SIZE - 17)
     if len(text) != SIZE - 17:
         raise ValueError(f"the record has {len(text)} bytes, but the limit is {SIZE - 17}")
     return text + b"%016x\n" % _native.xxh64(text)

@@ -26,6 +26,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, Literal
 
+from mpqueue._native import file_status
 from mpqueue._util import linux
 from mpqueue.logging import tcp
 from mpqueue.logging.record import is_feedback
@@ -701,9 +702,9 @@ def _is_deleted(handler: Any) -> bool:
     if isinstance(handler, logging.handlers.WatchedFileHandler):  # It reopens the file itself.
         return False
     try:
-        status = os.fstat(handler.stream.fileno())
+        _, _, links = file_status(fd := handler.stream.fileno())
         # A path such as /dev/stdout can still lead to a file that has no links.
-        return not (status.st_nlink or os.path.samestat(status, os.stat(handler.baseFilename)))
+        return not (links or os.path.samestat(os.fstat(fd), os.stat(handler.baseFilename)))
     except (AttributeError, ValueError, OSError) as error:  # The handler may have no open file.
         return isinstance(error, FileNotFoundError)
 

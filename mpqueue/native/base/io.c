@@ -615,3 +615,8 @@ uint64_t mpq_wall_ns(void)
 {
     return mpq_io_system.wall_ns(&mpq_io_system);
 }
+
+int mpq_fstat(int fd, struct stat *out)
+{
+    return mpq_io_system.fstat(&mpq_io_system, fd, out);
+}

@@ -106,6 +106,9 @@ uint64_t mpq_monotonic_ns(void);
 uint64_t mpq_wall_ns(void);
 /* Returns a descriptor that becomes readable when the process exits, or -1 with errno set. */
 int mpq_pidfd_open(int pid);
+struct stat;
+/* Like fstat(), but omits the owner and the times. Reading the times slows the next write. */
+int mpq_fstat(int fd, struct stat *out);
 uint64_t mpq_xxh64(const void *data, size_t bytes, uint64_t seed);
 /* Copies data and returns its XXH64 hash, in one pass. The hash matches the copy even if the source
  * is being modified. */

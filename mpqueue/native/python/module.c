@@ -26,6 +26,9 @@
 #include "python/queue/encryption_keys.h"
 #include "python/queue/queue.h"
 
+#include <errno.h>
+#include <sys/stat.h>
+
 /* ---- functions ------------------------------------------------------------------------------- */
 
 static PyObject *module_destroy(PyObject *module, PyObject *args)
@@ -91,6 +94,23 @@ static PyObject *module_pidfd_open(PyObject *Py_UNUSED(module), PyObject *args)
     return fd >= 0 ? PyLong_FromLong(fd) : PyErr_SetFromErrno(PyExc_OSError);
 }
 
+static PyObject *module_file_status(PyObject *Py_UNUSED(module), PyObject *file)
+{
+    const int fd = PyObject_AsFileDescriptor(file);
+    if (fd < 0)
+        return NULL;
+    struct stat found;
+    PyThreadState *thread = PyEval_SaveThread();
+    const int failure = mpq_fstat(fd, &found) == 0 ? 0 : errno;
+    PyEval_RestoreThread(thread);
+    if (failure != 0) {
+        errno = failure;
+        return PyErr_SetFromErrno(PyExc_OSError);
+    }
+    return Py_BuildValue("KKK", (unsigned long long)found.st_dev, (unsigned long long)found.st_ino,
+                         (unsigned long long)found.st_nlink);
+}
+
 static PyMethodDef functions[] = {
     {"destroy", module_destroy, METH_VARARGS,
      "Delete the queue at a path. Return the name of its semaphore, which the caller removes."},
@@ -125,6 +145,9 @@ static PyMethodDef functions[] = {
     {"getpid", module_getpid, METH_NOARGS, "Return the process ID without a system call."},
     {"pidfd_open", module_pidfd_open, METH_VARARGS,
      "Like os.pidfd_open(), which some builds of Python lack, such as those of conda-forge."},
+    {"file_status", module_file_status, METH_O,
+     "Return (st_dev, st_ino, st_nlink) for a descriptor.\n"
+     "Unlike os.fstat(), this does not read the timestamps, which would slow the next write."},
     {"xxh64", module_xxh64, METH_VARARGS,
      "Return the XXH64 hash of data, with an optional seed. The file format uses this hash."},
     {NULL, NULL, 0, NULL},
