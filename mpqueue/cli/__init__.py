@@ -61,8 +61,8 @@ def _dispatch(words: list[str]) -> int:
     if not (secret and (reader := stdout_pipe.Reader()).is_pipe):
         return int(args.run(args))
     pipe_format.announce_decrypted(reader.descriptor)
-    # The announcement is a lock that ends with this process, so wait until the output has been
-    # read, unless a signal stopped the command.
+    # announce_decrypted() holds a lock on the pipe, and exiting releases it. Keep running until the
+    # output has been read, unless a signal stopped the command.
     if (code := int(args.run(args))) < 128:
         sys.stdout.flush()
         reader.wait(

@@ -87,8 +87,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--trust-backup",
         action="store_true",
-        help="for the first run of a restored queue: the original's forwarder neither counted a "
-        "loss nor stopped with exit status 7 after the backup",
+        help="on the first run of a restored queue, assume that the original queue's forwarder "
+        "did not report a loss or exit with status 7 after the backup was made",
     )
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument(
@@ -112,7 +112,7 @@ def run(args: argparse.Namespace) -> int:
 
     With --once, stop as soon as no item is ready. With --check, only test the sink.
     """
-    # Do not let a later error quote a misplaced URL or connection string as the queue's path.
+    # Reject a URL in place of a path. A later error would print it, including its password.
     if re.search("[:=@]", args.path) and not os.path.isdir(args.path):
         raise exit_codes.UsageError(
             "PATH is not a directory and looks like a URL; pass the queue directory first"
@@ -204,7 +204,7 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
         )
         failed = False
     except exit_codes.Terminated:
-        # Status 0 must mean that every ready item was sent.
+        # With --once, status 0 means that every ready item was sent, so exit with 143 instead.
         if once and not (forwarder.lost or forwarder.missing or forwarder.loss_events):
             raise
         failed, stopped = False, True

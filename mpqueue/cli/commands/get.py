@@ -2,7 +2,7 @@
 
 If stdout is a pipe or a Unix socket, an item is acked only after the reader has read it. The next
 item is not written until then, so a reader such as `head` cannot buffer items and discard them.
-`mpqueue exec` acks only after an item has been processed.
+To ack an item only after it has been processed, use `mpqueue exec`.
 """
 
 from __future__ import annotations
@@ -235,7 +235,7 @@ class _ItemWriter:
                 output.report(str(failure))
                 if self._policy == "stop":
                     return failure
-                self._pass_over(item)
+                self._handle_undecodable(item)
                 continue
             if self._separator is not None and self._separator in body:
                 if not self._single:
@@ -264,7 +264,7 @@ class _ItemWriter:
             written.append(item)
         return None
 
-    def _pass_over(self, item: mpqueue.Item) -> None:
+    def _handle_undecodable(self, item: mpqueue.Item) -> None:
         """Dead-letter, delete or keep an undecodable item, as --undecodable specifies."""
         if self._policy != "keep":
             require_key(self._consumer.queue, item.body)

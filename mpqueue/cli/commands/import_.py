@@ -209,7 +209,8 @@ class _Importer:
         """Return a deduplication key made of an item's ID, location, enqueue time and checksum.
 
         The ID alone is not enough, because a queue that was restored to an earlier state reuses
-        IDs. The key changes when this queue discards items, so that they can be imported again.
+        IDs. The key also includes the number of items that this queue has discarded, so that the
+        same export can be imported again after `mpqueue purge`.
         """
         return f"{id}@{location}/{int(enqueued_at * 1000)}/{content}{self._key_suffix}".encode()
 
@@ -374,7 +375,7 @@ class _Importer:
         return self._put_keyed(entry, entry.key, identity)
 
     def _new_id(self, id: str, content: str) -> str:
-        """Return the ID for an edited item, which must not pass for a duplicate of the original.
+        """Return a new ID for an edited item, so that it is not skipped as a duplicate.
 
         The ID is derived from the checksum, so a repeated import produces the same one. IDs are
         stored unencrypted, so in an encrypted queue it also depends on the encryption key.
@@ -406,8 +407,8 @@ class _Importer:
         used: bytes | None = key
         if not self._claim(entry, key) and identity not in self._stored_ids():
             self._warn(
-                "some dedup keys are already in use, by other items or by items that are no longer "
-                "stored; the new items are imported anyway"
+                "some deduplication keys are already in use, by other items or by items that are "
+                "no longer stored; the new items are imported anyway"
             )
             used = self._put_qualified(entry, key, identity)
         if self._ids is not None:
@@ -491,7 +492,8 @@ class _Importer:
     def how_to_resume(self) -> str | None:
         """Return the safest way to continue, or None if the import finished or made no progress.
 
-        A count is the last resort, because a new export omits the items that were acked meanwhile.
+        --skip N is suggested only if deduplication cannot be relied on. It needs identical input,
+        whereas a new export omits the items that were acked in the meantime.
         """
         last = self._last
         if self._finished or last is None or self.done == self._skipped:

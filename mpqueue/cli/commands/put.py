@@ -70,8 +70,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--key-from",
         metavar="SPEC",
-        help="deduplicate by the text before the delimiter SPEC (\\t is a tab) or, with --jsonl, "
-        "by the field SPEC, such as headers.order; requires a queue with key_window",
+        help="use the text before the delimiter SPEC (\\t is a tab) as the deduplication key. With "
+        "--jsonl, SPEC names a field, such as headers.order. The queue must have a key_window",
     )
     parser.add_argument("--key", metavar="KEY", help="deduplication key for the --file item")
     arguments.add_time(
@@ -216,10 +216,10 @@ def run(args: argparse.Namespace) -> int:
     ):
         writer = _BatchWriter(queue, args, headers)
         max_size = queue.options.max_item
-        # With --key-from, reject items that were read from this same queue. The selected field may
-        # be the key with which the item was first put, so the item would be dropped as a duplicate
-        # of itself. `--jsonl --key-from id` is allowed, because the ID was not that key.
-        # Dead letters are also allowed, because their keys were released.
+        # With --key-from, reject items that come from this same queue, as in `get A | put A`. The
+        # queue may remember the key from the item's first put, and would drop the item as a
+        # duplicate. Two cases are safe: `--jsonl --key-from id`, because the ID did not exist
+        # before the first put, and dead letters, because the queue has forgotten their keys.
         checked = key_from and (form, key_from) != ("jsonl", "id")
         own = _uuids(Path(queue.path)) if checked else ()
         # The dead-letter queue may not exist until its first item arrives.

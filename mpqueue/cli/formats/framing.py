@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 FRAME_MAX = 1 << 31
 _FIELDS = {"body", "body_base64", "headers", "due_at", "codec", "body_codec"}
-# The fields of a line that mpqueue wrote for an item or a dead letter. It always has enqueued_at.
+# The fields that mpqueue itself writes. They are accepted in any line that has `enqueued_at`.
 _OUTPUT_FIELDS = _FIELDS | {
     *("seq", "id", "enqueued_at", "key", "key_base64", "attempts", "failures", "location"),
     *("reason", "dead_at", "first_failure", "first_failed_at", "last_failure", "last_failed_at"),
@@ -483,9 +483,9 @@ def locator(meta: Meta) -> Locator:
     queues. With the location, `import` can tell an item that is returning from another queue from
     an item whose export is being imported twice.
 
-    A backup does not move items, so the location has the UUID that the queue had when the item
-    arrived. Only a QueueRecord has the epoch that determines this UUID. For a delivered Item, the
-    current UUID is used, which can cause a duplicate but not a loss.
+    A backup has a new UUID, but its items have not moved. The location therefore uses the UUID that
+    the queue had when the item was put, which is looked up by the epoch of a QueueRecord. An Item
+    has no epoch, so the current UUID is used. At worst, `import` then stores that item twice.
     """
     uuids = queues.uuids(meta)
 

@@ -1,1 +1,1 @@
-"""Sampling and rendering for the `top`, `stats` and `doctor` subcommands."""
+"""Sampling and rendering for the `top` and `stats` subcommands."""

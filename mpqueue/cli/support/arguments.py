@@ -173,7 +173,7 @@ OPTIONS: Mapping[str, Option] = {
     "ack_linger": Option(duration, "how long acks are buffered before a flush", "TIME", "10ms"),
     "max_members": Option(
         positive_int,
-        "number of open handles that the member table can list, 1 to 65536",
+        "number of open handles that `stats` and `top` can list, 1 to 65536",
         "N",
         "1024",
     ),

@@ -1,7 +1,8 @@
 """Write the output of successful jobs to the regular file on stdout.
 
-Jobs must not inherit the file. They would share its offset, which copy_file_range(2) does not
-update atomically, and a job that opened /dev/stdout would truncate the file.
+Jobs do not write to the file directly, for two reasons. Parallel jobs could overwrite each other's
+output, because copy_file_range(2), which `cat` uses, does not update the shared offset atomically.
+A job that opened /dev/stdout would also truncate the file.
 """
 
 from __future__ import annotations
@@ -46,7 +47,8 @@ class FileRelay(OutputRelay):
         self._unwritten: list[Items] = []
         self._dirty = False
         self._write_error: Exception | None = None
-        # A file that is shared with stderr can end with an unfinished progress message.
+        # Do not check for an incomplete last line if stderr goes to the same file, because a
+        # progress message need not end with a newline.
         self._check_end = not os.path.sameopenfile(descriptor, 2)
         # A failed sync is permanent, because a later one can succeed although data was lost.
         self._sync_error: OSError | None = None

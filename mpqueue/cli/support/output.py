@@ -56,16 +56,13 @@ def describe_error(error: BaseException) -> str:
     """Return the message for an error.
 
     An OSError with no file name and only the standard errno text is attributed to stdout, because
-    errors from all other files carry a file name.
+    errors from other files carry a file name, and those from the C extension have a longer text.
     """
-    text = str(error) or type(error).__name__
     if isinstance(error, OSError) and error.errno is not None and error.filename is None:
         bare = os.strerror(error.errno)
-        # An error with no file name and only the standard text came from writing to stdout. It
-        # cannot be from the C extension, whose messages always say more.
         if error.strerror == bare:
             return f"stdout: {bare}"
-    return text
+    return str(error) or type(error).__name__
 
 
 @contextlib.contextmanager
@@ -77,11 +74,12 @@ def attribute_errors_to(name: str) -> Iterator[None]:
         raise OSError(error.errno, error.strerror, name) from error
 
 
-_stdout_had_name = False  # A parent process may capture stdout in a file that never had a name.
+# Whether stdout was a named file at startup. An unnamed temporary file does not count as deleted.
+_stdout_had_name = False
 
 
 def prepare_stdout() -> None:
-    """Guard a regular file on stdout against being deleted unnoticed, or overwritten by stderr."""
+    """Record whether stdout is a named file, and keep stderr from overwriting that file."""
     global _stdout_had_name
     with contextlib.suppress(OSError):
         status = os.fstat(1)

@@ -7,11 +7,13 @@ it takes a POSIX record lock on the pipe, at an offset that encodes the format a
 The reader looks for that lock. Other programs are not affected, and several writers can share a
 pipe.
 
-Other commands use these locks too. `exec` and `work` tell the reader that the pipe carries the
-output of jobs. `put` and `import` tell the writer which format they read, so that `exec` and `work`
-can end the output of each job with the right separator. `get` also announces its queue, so that
-`put` does not deduplicate a queue's items against themselves. Finally, `get` announces whether
-storing its output would lose headers, and every command announces decrypted data.
+Locks at other offsets carry further announcements:
+
+- `exec` and `work` announce that the pipe carries the output of jobs.
+- `put` and `import` announce the format that they read, so that `exec` and `work` can end each
+  job's output with the right separator.
+- `get` announces its queue and codec, and whether its output omits an item's headers.
+- A command that decrypts items announces that its output must not be stored as plaintext.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ WITHOUT_HEADERS = "without headers"
 """The format of an item that has headers, if only its body is written."""
 
 EXPORT = "export"
-"""Any format of `export`."""
+"""The format that `export` announces, regardless of its format option."""
 
 JOB_FORMATS = {"lines": "job lines", "jsonl": "job lines", "null": "job null"}
 """The format that `exec` announces for each text format that its command can print."""
@@ -176,8 +178,8 @@ def carries_jobs(descriptor: int) -> bool:
 def announce_rejection(descriptor: int) -> None:
     """Tell `exec` or `work` that the pipe contains invalid output.
 
-    The announcement ends with this process, so wait until the writer has seen it. The wait is
-    limited, because the writer may be suspended.
+    Exiting releases the lock that carries the announcement, so wait until the writer has seen it.
+    The wait is limited, because the writer may be suspended.
     """
     deadline = time.monotonic() + _REJECTION_TIMEOUT_S
     while carries_jobs(descriptor) and time.monotonic() < deadline:

@@ -77,7 +77,7 @@ def busy(activity: str) -> Iterator[None]:
 
 
 def draw(done: int, total: int, text: str) -> None:
-    """Draw a bar followed by `text` at once. Call this inside `erased`."""
+    """Immediately draw a bar followed by `text`. Call this inside `with erased():`."""
     from rich import progress as columns
 
     details = columns.TextColumn("{task.description}", markup=False)

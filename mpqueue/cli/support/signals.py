@@ -46,7 +46,7 @@ class SignalPipe:
         return os.read(self.descriptor, 4096)
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
-        """Do nothing by default. The interpreter writes the signal number to the pipe."""
+        """Do nothing. The interpreter writes the signal number to the pipe."""
 
 
 class Interrupts:
@@ -70,8 +70,9 @@ class Interrupts:
     def finalize_status(cls) -> None:
         """Keep later signals from interrupting the subcommand or changing its exit status.
 
-        A subcommand calls this before it erases the evidence of a failure that its exit status
-        reports. Its remaining work must be brief.
+        For example, `forward` calls this before it clears its saved record of lost items. From then
+        on, only exit status 5 reports the loss, so SIGTERM must not change it to 143. The caller
+        must exit soon afterward.
         """
         if (current := cls._current) is None:
             return

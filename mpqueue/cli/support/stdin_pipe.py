@@ -53,8 +53,8 @@ def chunks(
 
     A chunk is removed from a pipe or a socket only when the next one is requested, so the caller
     must store every item that ends in the chunk before then. `incomplete` returns the number of
-    bytes that the caller has received after the end of its last item. These bytes stay in a pipe
-    if it has room for more, so that a later reader does not begin in the middle of an item.
+    bytes that the caller has received after the end of its last item. These bytes stay in the pipe
+    unless it is full. If this process is killed, the next reader thus starts at a whole item.
 
     Raises:
         UsageError: Another process has read a chunk in the meantime, or `mpqueue get` writes a
@@ -193,9 +193,9 @@ class _Pipe:
                 self._readable.poll()
 
     def peek_beyond(self, size: int) -> bytes | None:
-        """Wait until the pipe no longer holds exactly `size` bytes or has no writer, and copy it.
+        """Wait for a change in a pipe that holds `size` bytes, and return a copy of its contents.
 
-        Return None if nothing more can arrive until these bytes are removed.
+        The wait also ends if the last writer closes the pipe. Return None if the pipe is full.
         """
         with contextlib.suppress(OSError):  # The system limits the size of pipes.
             while size < CHUNK:

@@ -45,7 +45,7 @@ class Reader:
     def make_room(self, size: int) -> None:
         """Try to enlarge the pipe so that a write of `size` bytes fits in it.
 
-        A larger write would block, and a signal could then leave part of an item in the pipe.
+        A write that does not fit blocks, and a signal could then leave part of an item in the pipe.
         """
         if self.is_pipe and size > select.PIPE_BUF:
             with contextlib.suppress(OSError, OverflowError):  # The system limits the size.

@@ -155,8 +155,9 @@ class StdoutRelay(OutputRelay):
             self._identify(output)
         if self._sent and self._form != _ORDINARY:
             neighbors = (*self._sent[-1][1], *self._pending[0][1])
-            # The first output is also sent alone. A reader that fails removes nothing of what it
-            # last read, so repeated runs into a small queue might otherwise never ack a job.
+            # Keep the output of a retried job, and that of the first job, alone in the pipe. If
+            # `put` reads several outputs and they do not all fit in its queue, it leaves them all
+            # in the pipe. Sending the first one alone lets each run ack at least one job.
             if not self._delivered() or any(item.attempts > 1 for item in neighbors):
                 return False
         if self._form in ("u32", "full") and self._offset in (0, self._written):

@@ -6,7 +6,7 @@ periodically whether each stream is writable. A stream that stays full is discon
 replaced with a broken pipe, and stderr with /dev/null. The timer's SIGALRM interrupts the blocked
 write, and Python retries the write on the replacement descriptor.
 
-A process has only one such timer, so it also enforces the time limits of cleanup code.
+A process has only one SIGALRM timer, so interrupt_at() uses the same timer for its deadline.
 """
 
 from __future__ import annotations

@@ -119,7 +119,6 @@ def _measure(path: str, work: Path, args: argparse.Namespace) -> dict[str, Any]:
     seconds = time.monotonic() - started
     with mpqueue.Queue(path, create=False) as queue:
         stats = queue.stats()
-    consumed = stats.items_acked
     puts = [json.loads((work / f"producer-{n}").read_text()) for n in range(args.producers)]
     items = sum(put["items"] for put in puts)
     times = sorted(value for put in puts for value in put["times"])
@@ -136,7 +135,7 @@ def _measure(path: str, work: Path, args: argparse.Namespace) -> dict[str, Any]:
         "seconds": round(put_seconds, 3),
         "put_items_per_second": round(items / put_seconds),
         "put_megabytes_per_second": round(items * args.size / put_seconds / 1e6, 1),
-        "through_items_per_second": round(consumed / seconds),
+        "through_items_per_second": round(stats.items_acked / seconds),
         "put_p50_us": percentile_us(0.5),
         "put_p99_us": percentile_us(0.99),
         "put_max_us": percentile_us(1.0),

@@ -159,7 +159,7 @@ class Demo:
         self._kills[role] += process.exitcode == -signal.SIGKILL
 
     def _put_counts(self) -> tuple[int, int]:
-        """Return how many lines the producers have passed to put, and how many of those returned.
+        """Return how many lines the producers have passed to put, and how many were accepted.
 
         A line that is put again after a restart counts twice in the first number.
         """

@@ -22,7 +22,7 @@ import mpqueue
 
 TAG = struct.Struct("<HI")  # Prefix of each body: producer index, line number.
 LOG_ENTRY = struct.Struct("<QIHH")  # Sequence number, line number, producer, intact flag.
-_LEDGER = struct.Struct("<QQ")
+_COUNTS = struct.Struct("<QQ")
 
 
 class Job(NamedTuple):
@@ -71,12 +71,12 @@ class ProgressFile:
 
     def read(self) -> tuple[int, int]:
         """Return the numbers of attempted and accepted lines."""
-        data = os.pread(self._descriptor, _LEDGER.size, 0)
-        return _LEDGER.unpack(data) if data else (0, 0)
+        data = os.pread(self._descriptor, _COUNTS.size, 0)
+        return _COUNTS.unpack(data) if data else (0, 0)
 
     def write(self, attempted: int, accepted: int) -> None:
         """Update both counts in one small write, which SIGKILL cannot leave half done."""
-        os.pwrite(self._descriptor, _LEDGER.pack(attempted, accepted), 0)
+        os.pwrite(self._descriptor, _COUNTS.pack(attempted, accepted), 0)
 
 
 def produce(job: Job, producer: int, stop_at: int) -> None:

@@ -267,7 +267,7 @@ def _as_owner(directory: os.stat_result) -> Iterator[None]:
 
 
 def permissions(view: Inspection) -> Iterator[str]:
-    """Yield a message with a remedy if the mode of the directory or a file excludes its owner.
+    """Yield a message with a remedy if the owner may not read or write the directory or a file.
 
     Only the first such path is reported. Paths that root owns are not checked.
     """
@@ -311,7 +311,7 @@ def _consumer(view: Inspection, now: Stats) -> Iterator[str]:
 
 
 def _isolation(view: Inspection, now: Stats) -> Iterator[str]:
-    """Report a consumer that withholds ready items while it isolates a suspect."""
+    """Report a consumer that has paused delivery in order to retry one item alone."""
     control = view.source.control
     waiting = now.ready_items + now.delayed_items  # Suspects are delayed while they wait.
     if control is None or not (now.consumer_pid and waiting and now.reserved_items):
@@ -326,7 +326,7 @@ def _isolation(view: Inspection, now: Stats) -> Iterator[str]:
 
 
 def _strict_order(view: Inspection, now: Stats) -> Iterator[str]:
-    """Report a failing item that holds up the others because the queue has no backoff."""
+    """Report a failing item that blocks the others because the queue has no backoff."""
     if any(view.options["backoff"]) or not (now.consumer_pid and now.items_redelivered):
         return
     latest, deadline = now, time.monotonic() + _STALL_S

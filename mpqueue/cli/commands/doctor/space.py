@@ -37,7 +37,7 @@ def amount(size: int) -> str:
 
 
 def shortage(path: Path, need: Need) -> str | None:
-    """Return what the disk lacks and the remedy, or None if the disk meets the need."""
+    """Return a message that says how much to free, or None if the disk has room for `need`."""
     disk = os.statvfs(path)
     free = disk.f_bavail * disk.f_frsize
     has, remedies = [], []
@@ -51,7 +51,7 @@ def shortage(path: Path, need: Need) -> str | None:
 
 
 def for_segment(segment_size: int, frame_bytes: int, empty: bool) -> Need:
-    """Return what a put needs for the smallest new segment that can hold `frame_bytes`.
+    """Return the disk space for the smallest new segment that can hold `frame_bytes`.
 
     `empty` is true if the queue has no items. Two inodes are counted, because the file has two
     names while it is created.
@@ -86,7 +86,8 @@ def for_dead_letter(view: Inspection, frame_bytes: int, backlog_bytes: int) -> N
     """Return the free space needed to store one dead letter.
 
     This covers a new segment and any files of the dead-letter queue that do not exist yet. It also
-    covers the space left for a redrive, which depends on that queue's `backlog_bytes`.
+    covers the space that must stay free so that `mpqueue dead retry` can move the dead letters
+    back. `backlog_bytes` is the size of the existing dead letters.
     """
     path = view.path / "dead"
     need = _for_files(view, path, 0).plus(Need(_OVERHEAD, not path.exists()))

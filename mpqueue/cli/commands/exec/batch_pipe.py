@@ -1,8 +1,9 @@
 """Pass a batch to a command through a pipe, and find out whether the command read all of it.
 
-Programs such as `head` read ahead into a buffer, so an empty pipe proves little. The last item is
-therefore written only after all other items have been read. A program that stops at an earlier
-item then leaves the last item unread, unless it fills its buffer before it starts, as mawk does.
+An empty pipe does not prove that every item was processed: `head -n 1` reads many lines into its
+buffer and discards all but one. The last item is therefore written only after all other items have
+been read, so a program that stops early leaves it unread. This check misses a program that waits
+for a full buffer before it processes anything, as mawk does.
 """
 
 from __future__ import annotations

@@ -80,7 +80,7 @@ class Command(Child):
         """Start the process, or raise OSError.
 
         `data` is the input for a single item, or a list with the input for each item of a batch.
-        `watch_input` enables `ignored_input`, which costs a descriptor.
+        If `watch_input` is true, an extra descriptor stays open so that `ignored_input` can be set.
         If `secret` is true, the output is never buffered on disk.
         """
         self.items = items
@@ -93,7 +93,7 @@ class Command(Child):
         """Whether the command is known not to have read its single item. `finish` sets it."""
         self._input: int | None = None
         self.exited_at = math.inf
-        """The monotonic time since which only subprocesses can keep stdout open."""
+        """The monotonic time at which the command exited. Subprocesses may still use its stdout."""
         self.reported = False
         """Whether the wait for those subprocesses has been reported."""
         self._batch: BatchPipe | None = None

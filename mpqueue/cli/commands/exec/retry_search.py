@@ -1,8 +1,10 @@
 """Find the items that make a batch exit with status 75, so that the other items can proceed.
 
-The status can also mean an outage, in which a full bisection would run two commands per item. A
-search therefore has a budget of splits that is enough to isolate one item, and successful commands
-replenish it. The refused parts are postponed together, so that they form one batch again.
+A batch is "refused" if its command exits with 75 (try again later). The cause may be one item, or
+an outage that affects all items. Bisecting the whole batch during an outage would run two commands
+per item, so the number of splits is limited by a budget. The budget is enough to find one item (10
+splits for 1,000 items), and each successful command restores two splits. When the search ends, the
+refused parts are delayed together, so that they form one batch again.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ import random
 from mpqueue._pool.deliveries import Items
 
 _SEARCH_AFTER = 3  # A batch is split after this many refusals if any budget is left.
-_REFILL_AFTER = 20  # After this many refusals, it is split even if no command has succeeded.
+_REFILL_AFTER = 20  # After this many refusals, the whole budget is restored.
 
 
 class RetrySearch:
@@ -46,7 +48,7 @@ class RetrySearch:
         return False
 
     def split(self, items: Items, strict_order: bool) -> None:
-        """Split a refused part if the budget allows it, and otherwise set it aside."""
+        """Split a refused part if the budget allows it, and otherwise add it to `refused`."""
         if len(items) > 1 and self._budget:
             self._budget -= 1
             halves = [items[len(items) // 2 :], items[: len(items) // 2]]

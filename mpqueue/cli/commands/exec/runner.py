@@ -108,7 +108,8 @@ class Runner(Supervisor):
         self._batches: deque[Items] = deque()  # Reserved, but not yet started.
         self._search = RetrySearch(args.batch or 1)
         self._probe: Command | None = None  # The command that is running a part of the search.
-        # The command that is checked for reading its item. Another is chosen only if it fails.
+        # Only one command is checked for having read its stdin. If that command fails, the next one
+        # to start is checked instead.
         self._watched: Command | None = None
 
     def busy(self) -> Collection[Command]:
