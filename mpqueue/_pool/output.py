@@ -22,6 +22,7 @@ import select
 import stat
 import sys
 import threading
+import time
 import traceback
 import weakref
 from collections.abc import Callable, Iterable
@@ -31,6 +32,9 @@ from typing import Any
 from mpqueue._pool import compressed, stray_errors
 from mpqueue._util import linux
 from mpqueue.exceptions import Reject
+
+# How long a finished job waits for another thread to close a compressed file.
+THREAD_WAIT_SECONDS = 60.0
 
 _BUFFERED = (io.BufferedWriter, io.BufferedRandom)
 _WRAPPERS = (*_BUFFERED, io.TextIOWrapper)
@@ -149,7 +153,7 @@ class OpenFiles:
         self._stdout_references = sys.getrefcount(self._stdout)
         self._compressed: Files = []
         self._positions: weakref.WeakKeyDictionary[Any, float] = weakref.WeakKeyDictionary()
-        self._opened_by_thread: dict[int, bool] = {}  # The keys are descriptors.
+        self._openers: dict[int, threading.Thread] = {}  # The keys are descriptors.
         self._flushes = 0
         self.compressed_path = ""
         """The path of a compressed file that was open during the last flush(), or ""."""
@@ -174,15 +178,14 @@ class OpenFiles:
     def _record(self, file: Any) -> None:
         self._new.append(weakref.ref(file))
         if type(file) in _BUFFERED:
-            background = threading.current_thread() is not threading.main_thread()
-            self._opened_by_thread[file.fileno()] = background
+            self._openers[file.fileno()] = threading.current_thread()
         _watch(file)
 
     def flush(self) -> None:
         """Flush stdout and the files.
 
-        Raise OSError if one of the files cannot be written. Raise Reject if data was written
-        since the last call to a file that is unreadable until it is closed.
+        Raise OSError if a file other than stderr cannot be written. Raise Reject if data was
+        written since the last call to a file that is unreadable until it is closed.
         """
         # Searching the heap for compressed files is slow, so search only at startup, after the
         # first job, and after a job that left a binary file open.
@@ -202,6 +205,7 @@ class OpenFiles:
                     search |= type(reference()) in _BUFFERED
         if search:
             self._compressed = _compressed_files()
+            self._wait_for_threads()
         self.compressed_path = ""
         unreadable = self._changed_compressed_files() if self._compressed else []
         if unreadable:
@@ -219,6 +223,8 @@ class OpenFiles:
             except (AttributeError, ValueError):  # The file was collected, closed or detached.
                 continue
             except OSError as error:
+                if file in _layers(sys.__stderr__):  # If the error persists, finalize() reports it.
+                    continue
                 if isinstance(name := getattr(file, "name", None), str):
                     error.filename = name
                 raise
@@ -230,6 +236,21 @@ class OpenFiles:
                     f"an uncompressed file: {linux.descriptor_path(descriptor)}"
                 )
 
+    def _wait_for_threads(self) -> None:
+        """Give other threads time to close the compressed files that they have opened.
+
+        A thread may be doing work that is unrelated to the job, such as compressing a rotated log.
+        """
+        deadline = time.monotonic() + THREAD_WAIT_SECONDS
+        for reference in self._compressed:
+            thread = self._openers.pop(compressed.descriptor_of(reference()) or -1, None)
+            if thread is None or thread is threading.current_thread():
+                continue
+            while thread in threading.enumerate() and time.monotonic() < deadline:
+                if not compressed.descriptor_of(reference()):
+                    break
+                time.sleep(0.01)
+
     def _changed_compressed_files(self) -> Files:
         """Return the open compressed files that were written to since the last call."""
         changed = []
@@ -239,9 +260,6 @@ class OpenFiles:
                 if not (descriptor := compressed.descriptor_of(_layers(file)[-1])):
                     continue
                 self.compressed_path = linux.descriptor_path(descriptor)
-                # A thread may be doing unrelated work, such as compressing a rotated log.
-                if self._opened_by_thread.get(descriptor):
-                    continue
                 if type(file) in _WRAPPERS:
                     file.flush()
                 elif (position := compressed.position(file)) != self._positions.get(file, 0):

@@ -46,13 +46,14 @@ def connect():
     out, packed = open("out", "a"), gzip.open("packed", "wt")
     scratch = tempfile.TemporaryDirectory(prefix="scratch", dir=".")
     atexit.register(print, "worker exit")
+    atexit.register(packed.write, "last")
 
 def handle(value):
     global late
     if value == "crash":
         os._exit(1)
     late = open("late", "a")
-    for file in (early, out, packed, late, sys.stdout):
+    for file in (early, out, late, sys.stdout):
         file.write(value)
 
 if __name__ == "__main__":
@@ -63,9 +64,12 @@ if __name__ == "__main__":
         early.flush()
     with mpqueue.Queue("spool", codec="json", durability="none", max_attempts=1) as q:
         q.put_many(sys.argv[2:])
-        mpqueue.WorkerPool(
+        summary = mpqueue.WorkerPool(
             q, handle, processes=1, initializer=connect, start_method=sys.argv[1]
         ).run(until_empty=True)
+    crashes = sys.argv.count("crash")
+    assert (summary.done, summary.dead_lettered) == (2 - crashes, crashes), summary
+    assert summary.unclean_exits == crashes, summary
     mpqueue.destroy("spool")
     assert os.path.isdir(kept.name)
 """
@@ -82,7 +86,7 @@ def test_a_worker_exits_like_a_normal_program(tmp_path: Path, method: str) -> No
     assert run(tmp_path, method, "a", "b") == "abworker exit\nsupervisor exit\n"
     found = [(tmp_path / name).read_text() for name in ("early", "out", "late")]
     assert found == ["header\nab", "ab", "ab"]
-    assert gzip.decompress((tmp_path / "packed").read_bytes()) == b"ab"
+    assert gzip.decompress((tmp_path / "packed").read_bytes()) == b"last"
     assert not list(tmp_path.glob("scratch*"))
     with zipfile.ZipFile(tmp_path / "archive") as archive:
         assert archive.namelist() == ["last"]
@@ -439,14 +443,15 @@ def connect():
     gc.freeze()
 
 def handle(value):
-    early.write("x"), packed.write("x")
+    (packed if value == b"packed" else early).write("x")
 
 if __name__ == "__main__":
     with mpqueue.Queue("spool") as q:
-        q.put(b"")
-        mpqueue.WorkerPool(
+        q.put_many([b"plain", b"packed"])
+        summary = mpqueue.WorkerPool(
             q, handle, processes=1, initializer=connect, start_method=sys.argv[1]
         ).run(until_empty=True)
+        assert (summary.done, [letter.body for letter in q.dead]) == (1, [b"packed"])
 """
 
 
@@ -508,12 +513,74 @@ def test_archives_that_hold_no_output_of_a_job_are_allowed(
 
     def handle(value: bytes) -> None:
         kept.extend([archive(io.BytesIO()), archive(tempfile.TemporaryFile())])
-        kept.append(ThreadPoolExecutor().submit(archive, tmp_path / "background").result())
         cycle: list[Any] = [archive(tmp_path / "garbage")]
         cycle.append(cycle)
 
     assert work(open_queue(), handle).done == 1
     assert zipfile.is_zipfile(tmp_path / "garbage")
+
+
+@FORK
+@pytest.mark.parametrize("thread_ends", [True, False])
+def test_a_compressed_file_that_a_thread_leaves_open_is_not_exempt(
+    open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, thread_ends: bool
+) -> None:
+    def handle(value: bytes) -> None:
+        if value == b"2":
+            kept.append(executor := ThreadPoolExecutor())
+            kept.append(executor.submit(gzip.open, tmp_path / "out.gz", "wt").result())
+            kept[-1].write("x")
+            if thread_ends:
+                executor.shutdown()
+
+    monkeypatch.setattr("mpqueue._pool.output.THREAD_WAIT_SECONDS", 1e9 if thread_ends else 0.01)
+    assert work(q := open_queue(), handle, 4).done == 3
+    assert [letter.body for letter in q.dead] == [b"2"]
+
+
+@FORK
+def test_a_job_waits_for_a_thread_to_close_a_compressed_file(
+    open_queue: OpenQueue, tmp_path: Path
+) -> None:
+    written, waiting = threading.Event(), threading.Event()
+
+    def compress() -> None:
+        with gzip.open(tmp_path / "log.gz", "wb") as file:
+            file.write(b"log")
+            written.set()
+            waiting.wait()
+
+    thread = threading.Thread(target=compress, daemon=True)
+
+    def handle(value: bytes) -> None:
+        if value == b"0":
+            vars(time)["sleep"] = lambda _: (waiting.set(), thread.join())
+            thread.start()
+            written.wait()
+        else:
+            assert gzip.decompress((tmp_path / "log.gz").read_bytes()) == b"log"
+
+    assert work(open_queue(), handle, 2).done == 2
+
+
+FULL_LOG = """
+import logging, resource
+resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 20, 1 << 20))
+
+def handle(value):
+    logging.warning("finished")
+"""
+
+
+def test_a_full_stderr_does_not_fail_jobs(tmp_path: Path) -> None:
+    (tmp_path / "jobs.py").write_text(FULL_LOG)
+    (tmp_path / "stderr").write_bytes(bytes(1 << 20))
+    command = [sys.executable, "-E", "-m", "mpqueue", "work", "spool", "jobs:handle", "-j1"]
+    with mpqueue.Queue(tmp_path / "spool") as q, (tmp_path / "stderr").open("a") as stderr:
+        q.put_many([b"a", b"b"])
+        code = subprocess.call([*command, "--until-empty"], cwd=tmp_path, stderr=stderr)
+        # The exit status still reports that the log is incomplete.
+        assert (code, len(q), len(q.dead), q.stats().items_nacked) == (74, 0, 0, 0)
 
 
 def test_a_signal_does_not_hide_an_unclean_exit() -> None:
