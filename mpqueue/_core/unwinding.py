@@ -69,17 +69,32 @@ def current(stack: Stack | None = None) -> Unwinding | None:
     if stack and (wrapper := _exit_stack_frame(stack)) and (error := wrapper.f_locals.get("exc")):
         return Unwinding(type(error), get_ident(), vars(error))
     for error in (sys.exception(), stack.error if stack else None):
-        if error is None:
-            continue
-        if isinstance(error, Exception) and (traceback := error.__traceback__):
-            frame = traceback.tb_frame  # The frame that caught the exception last.
-            if not _propagates(frame.f_code, frame.f_lasti) and _is_caller(frame, error, stack):
-                continue
-        return Unwinding(type(error), get_ident(), vars(error))
+        if error is not None and (error := _unhandled(error, stack)) is not None:
+            return Unwinding(type(error), get_ident(), vars(error))
     return _forwarded.get() or _cancellation()
 
 
-def _is_caller(frame: FrameType, error: Exception, stack: Stack | None) -> bool:
+def _unhandled(innermost: BaseException, stack: Stack | None) -> BaseException | None:
+    """Return the first active exception that ends the caller's work, starting with `innermost`.
+
+    Several exceptions are active if, for example, an `except` clause runs inside a `finally`
+    clause. `__context__` leads to the outer ones, but also to exceptions that are no longer active.
+    """
+    error: BaseException | None = innermost
+    seen: dict[int, FrameType | None] = {}  # The frame that last caught each exception, by id().
+    while error is not None and id(error) not in seen:
+        frame = error.__traceback__.tb_frame if error.__traceback__ else None
+        propagates = None
+        if frame and _is_caller(frame, error, stack):
+            propagates = _propagates(frame.f_code, frame.f_lasti, list(seen.values()).count(frame))
+        active = error is innermost or propagates is not None
+        if active and not (propagates is False and isinstance(error, Exception)):
+            return error
+        seen[id(error)], error = frame, error.__context__
+    return None
+
+
+def _is_caller(frame: FrameType, error: BaseException, stack: Stack | None) -> bool:
     """Return whether `frame`, which is handling `error`, belongs to the caller.
 
     Every task or thread that waits for a failed future gets the same exception object.
@@ -195,16 +210,24 @@ def _cancellation() -> Unwinding | None:
 
 
 @code_cache
-def _propagates(code: CodeType, offset: int) -> bool:
-    """Return whether the exception handler that is running at `offset` passes the exception on.
+def _propagates(code: CodeType, offset: int, level: int) -> bool | None:
+    """Return whether an exception handler that is running at `offset` passes its exception on.
+
+    `level` is 0 for the innermost handler, 1 for the handler that contains it, and so on. The
+    result is None if there is no such handler.
 
     A `finally` block and the exit of a `with` block lead to RERAISE. An `except` block leads to
     POP_EXCEPT, unless it always raises.
     """
     flow = ControlFlow(code)
-    exits = {at for at, each in flow.instructions.items() if each.opname == "POP_EXCEPT"}
-    names = {flow.instructions[at].opname for at in flow.reachable([flow.at(offset)], exits)}
-    return "RERAISE" in names or "POP_EXCEPT" not in names
+    exits, starts = flow.named("POP_EXCEPT"), {flow.at(offset)}
+    # Each running handler is protected by cleanup code whose second instruction is POP_EXCEPT.
+    if level >= sum(target + 2 in exits for target in flow.handlers_of(offset)):
+        return None
+    for _ in range(level + 1):
+        reached = flow.reachable(starts, exits)
+        starts = reached & exits
+    return bool(reached & flow.named("RERAISE")) or not starts
 
 
 class _Forwarding:

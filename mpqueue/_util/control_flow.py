@@ -19,8 +19,8 @@ class ControlFlow:
     def __init__(self, code: CodeType) -> None:
         bytecode = dis.Bytecode(code)
         self.instructions = {each.offset: each for each in bytecode}
-        entries = bytecode.exception_entries  # type: ignore[attr-defined]
-        self.handlers: set[int] = {entry.target for entry in entries}
+        self._entries = bytecode.exception_entries  # type: ignore[attr-defined]
+        self.handlers: set[int] = {entry.target for entry in self._entries}
         self._offsets = list(self.instructions)
 
     def at(self, offset: int) -> int:
@@ -33,6 +33,17 @@ class ControlFlow:
         nearest = self._offsets[max(index - 3, 0) : index]
         sends = (each for each in nearest if self.instructions[each].opname == "SEND")
         return next(sends, nearest[-1])
+
+    def handlers_of(self, offset: int) -> list[int]:
+        """Return the handlers that an exception at `offset` would reach, innermost first."""
+        for entry in self._entries:
+            if entry.start <= offset < entry.end:
+                return [entry.target, *self.handlers_of(entry.target)]
+        return []
+
+    def named(self, opname: str) -> set[int]:
+        """Return the offsets of all instructions with this name."""
+        return {at for at, each in self.instructions.items() if each.opname == opname}
 
     def successors(self, offset: int) -> list[int]:
         """Return the offsets that can run after this instruction, unless it raises."""

@@ -59,23 +59,15 @@ def _block_yields(code: CodeType, offset: int, constants: bool) -> bool | None:
 
     An instruction is inside the block if an exception there would reach the block's handler.
     """
-    bytecode = dis.Bytecode(code)
-    entries = bytecode.exception_entries  # type: ignore[attr-defined]
-
-    def handlers(at: int) -> list[int]:
-        for entry in entries:
-            if entry.start <= at < entry.end:
-                return [entry.target, *handlers(entry.target)]
-        return []
-
+    flow = ControlFlow(code)
+    bytecode, handlers = flow.instructions.values(), flow.handlers_of
     body = next(each for each in bytecode if each.offset > offset and each.opname not in _AWAIT)
     # Find the exception handler of each `with` block. It starts with PUSH_EXC_INFO, which is two
     # bytes long and is followed by WITH_EXCEPT_START.
-    exits = {each.offset - 2 for each in bytecode if each.opname == "WITH_EXCEPT_START"}
+    exits = {at - 2 for at in flow.named("WITH_EXCEPT_START")}
     block = next((target for target in handlers(body.offset) if target in exits), None)
     if block is None:
         return None
-    flow = ControlFlow(code)
     return any(
         block in handlers(each.offset) and (constants or not flow.yields_constant(each.offset))
         for each in filter(follows_yield, bytecode)

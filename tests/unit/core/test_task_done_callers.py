@@ -480,3 +480,63 @@ def test_a_task_that_handles_a_shared_exception_does_not_hide_it(q: Any, in_thre
 
     asyncio.run(main())
     assert left(q) == (2, 1)
+
+
+def finish_after_a_failed_cleanup(q: Any) -> None:
+    try:
+        raise KeyError
+    except KeyError:
+        q.task_done()
+
+
+@pytest.mark.parametrize("helper", [False, True])
+@pytest.mark.parametrize(("kind", "expected"), [(OSError, (2, 1)), (KeyboardInterrupt, (3, 0))])
+def test_a_nested_except_does_not_hide_a_propagating_exception(
+    q: Any, kind: Any, expected: Any, helper: bool
+) -> None:
+    q.get()
+    with suppress(kind):
+        try:
+            raise kind
+        finally:
+            try:
+                finish_after_a_failed_cleanup(q) if helper else int("cleanup")
+            except ValueError:
+                q.task_done()
+    assert left(q) == expected
+
+
+def test_a_nested_except_acks_only_if_the_outer_clause_handles_its_exception(q: Any) -> None:
+    q.get()
+    try:
+        raise OSError
+    except OSError:
+        try:
+            raise KeyError
+        except KeyError:
+            q.task_done()
+    assert left(q) == (2, 0)
+    q.get()
+    with suppress(OSError):
+        try:
+            raise OSError
+        except OSError:
+            try:
+                raise KeyError
+            except KeyError:
+                q.task_done()
+            raise
+    assert left(q) == (1, 1)
+
+
+def test_a_handled_exception_that_replaced_another_one_acks(q: Any) -> None:
+    async def main() -> None:
+        q.get()
+        try:
+            async with asyncio.timeout(0):
+                await asyncio.Event().wait()
+        except TimeoutError:
+            q.task_done()
+
+    asyncio.run(main())
+    assert left(q) == (2, 0)
