@@ -343,7 +343,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         alias._share(self)
         alias._has_semaphore = self._has_semaphore
         consumer = self._register(Consumer(alias, on_loss=self._on_loss))
-        tasks = Tasks(consumer, self.options.lease_timeout, StdlibMixin.get_nowait.__code__)
+        tasks = Tasks(consumer, self.options, StdlibMixin.get_nowait.__code__)
         self._set_tasks(tasks)
         return tasks
 

@@ -38,7 +38,7 @@ from mpqueue._core.iteration import ack_on_read
 from mpqueue._core.task_flow import TaskFlow, Verdict
 from mpqueue._core.task_matching import Call, Delivery, choose, failed_items, reason_for
 from mpqueue._model.stats import Stats
-from mpqueue._native import FastTasks, interrupts
+from mpqueue._native import FastTasks, interrupts, is_exiting_after_signal
 from mpqueue._util import blame, call_stack, log, task_groups, uncommitted
 from mpqueue._util.call_stack import is_application
 from mpqueue._util.plural import count
@@ -52,10 +52,8 @@ WARN_ITEMS = 1000
 UNACKED_MAX = 32768  # Limits the memory that get() uses if task_done() calls are missing.
 STALL_WARN_SECONDS = 1.0
 SLOW_WARN_SECONDS = 30.0
-# A task_done() without an argument does not say which item is finished, so its ack is deferred
-# until all items are finished. To let that happen, get() pauses when PAUSE_AFTER_ITEMS acks are
-# deferred, or when acks have been deferred for PAUSE_AFTER_SECONDS. A short lease lowers the time
-# limit. Both limits double after a pause that ends with the acks still deferred.
+# get() pauses when this many acks are deferred, or one has been deferred for this long. A small
+# capacity or a short lease lowers these limits. See Tasks._pause_to_balance().
 PAUSE_AFTER_ITEMS = 256
 PAUSE_AFTER_SECONDS = 2.0
 PAUSE_SECONDS = 0.5
@@ -76,7 +74,7 @@ _UNFINISHED_ADVICE = (
 )
 _INTERRUPTED_ADVICE = (
     "task_done() does not ack during sys.exit(), Ctrl-C or a cancellation, because the work may be "
-    "unfinished. To stop at a sentinel, use break or return"
+    "unfinished. Stop at a sentinel with break or return, and join worker threads before exiting"
 )
 _FAILED_ADVICE = (
     "Failed items could not be dead-lettered. Check the free space and the permissions of the queue"
@@ -114,9 +112,7 @@ def _out_of_space(queue: StdlibMixin[Any]) -> bool:
 class Tasks(FastTasks):
     """The consumer behind get() in one process, and its unacked items. Thread-safe."""
 
-    def __init__(
-        self, consumer: Any, lease_timeout: float | None, nowait: CodeType | None = None
-    ) -> None:
+    def __init__(self, consumer: Any, options: Any, nowait: CodeType | None = None) -> None:
         """Take ownership of `consumer`. `nowait` is get_nowait()'s code, for the fast path."""
         self._nowait = nowait
         self._last_caller: CodeType | None = None  # The function that called get() last.
@@ -126,7 +122,8 @@ class Tasks(FastTasks):
         self._deferred_calls: list[Call] = []
         self._path = consumer.queue.path
         self._pid = os.getpid()
-        self._lease = lease_timeout or math.inf
+        self._lease = options.lease_timeout or math.inf
+        self._capacity = options.capacity or math.inf
         self._lock = threading.RLock()  # Reentrant for signal handlers.
         self._balanced = threading.Condition(self._lock)
         # The unfinished deliveries, keyed by the id() of their value. Each item keeps its value
@@ -149,6 +146,7 @@ class Tasks(FastTasks):
         # The threads that are presumably working on an item, because they got one and have not
         # called get() again. Each maps to the value that `delivered` had when it got the item.
         self._workers: dict[int, int] = {}
+        self._put_blocked_at: dict[int, float] = {}  # When each thread last waited for space.
         # For each thread, the value of uncommitted.puts_started() at its last get().
         self._puts_started: dict[int, int] = {}
         # For each asyncio task, the items that it received through `await to_thread(q.get)`. Each
@@ -424,7 +422,8 @@ class Tasks(FastTasks):
         found = found or unwinding.current(stack)
         verdict = Verdict.FINISHED if found else self._flow.check_done(stack.frames)
         caught_ctrl_c = not found and self._this_thread.interrupts not in (None, interrupts())
-        if caught_ctrl_c or verdict is Verdict.INTERRUPTED:
+        # During the exit, every job that needs an executor fails, and a worker may catch the error.
+        if caught_ctrl_c or verdict is Verdict.INTERRUPTED or is_exiting_after_signal():
             found = unwinding.interruption()
         if self._task_items and found is None:
             items_of_task = self._unsettled_items(stack.task or call_stack.calling_task())
@@ -565,13 +564,12 @@ class Tasks(FastTasks):
         self._keep_in_flight([item])
 
     def _keep_in_flight(self, items: list[Any]) -> None:
-        """Keep interrupted items in flight without acking them.
-
-        They are not nacked, because code written for `queue.Queue` does not expect redelivery.
-        """
+        """Keep interrupted items unacked. Code for `queue.Queue` would not expect a retry."""
         self._interrupted.update((item.seq, item) for item in items if not item.settled)
 
     def _retry_interrupted(self) -> None:
+        if is_exiting_after_signal():  # A retry could not be acked, and would use up an attempt.
+            return
         with self._lock:
             items, self._interrupted = self._interrupted, {}
             self._failed.clear()
@@ -614,7 +612,8 @@ class Tasks(FastTasks):
             if not self._pause_until:
                 age = min(PAUSE_AFTER_SECONDS, self._lease / 4) * scale
                 overdue = self.deferred and now - self._deferred_at >= age
-                if not overdue and self.deferred < PAUSE_AFTER_ITEMS * scale:
+                limit = min(PAUSE_AFTER_ITEMS, self._capacity / 2) * scale
+                if not overdue and self.deferred < limit:
                     return
                 if scale > 1 and self._slow_job_may_remain(now):
                     return
@@ -688,6 +687,7 @@ class Tasks(FastTasks):
         """
         self._leave_fast_path()
         if applies := bool(self._count and get_ident() in self._workers):
+            self._put_blocked_at[get_ident()] = time.monotonic()
             self._check_stall(queue, queue.stats(), math.inf)
         return applies
 
@@ -739,11 +739,8 @@ class Tasks(FastTasks):
         if prolonged or (noticeable and owes_acks):
             self._warn(problem)
         deadlocked = noticeable and left == math.inf and threading.active_count() == 1
-        # No other thread is known to be working on the items, so nothing is expected to ack them.
-        # The exception is an application that passes items from one thread to another
-        # (`_handed_off`). Give up after a long stall, or when the caller's timeout expires while
-        # ready items are withheld. In the second case, Empty would wrongly report that no item is
-        # ready.
+        # Unless items are passed between threads, no thread is left to ack them. If the timeout
+        # expires while ready items are withheld, raise at once, because Empty would be misleading.
         abandoned = not self._handed_off and (prolonged or (withheld and left <= 0))
         if deadlocked or abandoned:
             raise UnfinishedTasks(self._explain(problem))
@@ -773,10 +770,12 @@ class Tasks(FastTasks):
     def _others_working(self, since: float = math.inf) -> bool:
         """Return whether another live thread got an item and has not called get() again.
 
-        Deliveries are numbered from 1. A thread is ignored if its latest delivery has a number
-        above `since`.
+        A thread is ignored if it is waiting for space in this queue, or if it got its latest item
+        after `self.delivered` had reached `since`.
         """
         others = {thread for thread, number in self._workers.copy().items() if number <= since}
+        recently = time.monotonic() - 2 * STALL_WARN_SECONDS
+        others -= {thread for thread, at in self._put_blocked_at.copy().items() if at > recently}
         others.discard(get_ident())
         return any(thread.ident in others for thread in threading.enumerate())
 

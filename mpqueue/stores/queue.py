@@ -264,7 +264,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         consumer = self.consumer()
         consumer.queue = proxy(self)
         finalize(self, setattr, consumer, "closed", True).atexit = False
-        return Tasks(consumer, self.lease_timeout)
+        return Tasks(consumer, self)
 
     def _producer_blocked(self) -> bool:
         return self._wants_space

@@ -22,7 +22,11 @@ unsigned interrupts_count(void);
  * `signals` is the value that `signals_handled` had at the delivery. Pass NULL as `error` for a
  * cancellation that the application caught. */
 bool is_shutdown_since(PyObject *error, unsigned signals);
+/* Returns whether the process has received SIGINT or SIGTERM and the main program has ended. The
+ * result is always false in the main thread. This may run Python code, but it never raises. */
+bool is_exiting_after_signal(void);
 
+PyObject *module_is_exiting_after_signal(PyObject *module, PyObject *ignored);
 PyObject *module_signals_handled(PyObject *module, PyObject *ignored);
 PyObject *module_note_signal(PyObject *module, PyObject *interrupted);
 PyObject *module_interrupts(PyObject *module, PyObject *ignored);

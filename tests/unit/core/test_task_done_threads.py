@@ -1,0 +1,85 @@
+"""Worker threads that use task_done() neither stall a small queue nor lose items at exit."""
+
+from __future__ import annotations
+
+import math
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from pathlib import Path
+
+import pytest
+
+import mpqueue
+from conftest import OpenQueue, RunPython
+from mpqueue._core import tasks
+
+
+def test_deferred_acks_leave_space_for_the_puts_of_workers(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def finish_the_other_job(_: float) -> None:
+        q.task_done()
+
+    monkeypatch.setattr(tasks, "PAUSE_AFTER_SECONDS", math.inf)
+    monkeypatch.setattr(tasks, "PAUSE_SECONDS", 60)
+    q = open_queue(capacity=10)
+    q.put_many([b"other", b"job"])
+    with ThreadPoolExecutor(1) as other:
+        other.submit(q.get).result()
+        monkeypatch.setattr(q._take_role()._balanced, "wait", finish_the_other_job)
+        for _ in range(12):
+            q.put_nowait(q.get())
+            q.task_done()
+    assert len(q) == 1
+
+
+@pytest.mark.filterwarnings("ignore:.*fill the queue")
+def test_workers_that_all_wait_for_space_raise(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tasks, "SLOW_WARN_SECONDS", 0)
+    with ThreadPoolExecutor(1) as one, ThreadPoolExecutor(1) as two, open_queue(capacity=2) as q:
+        q.put_many([b"a", b"b"])
+        for worker in one, two:
+            worker.submit(q.get).result()
+        puts = [worker.submit(q.put, b"next") for worker in (one, two)]
+        assert isinstance(next(as_completed(puts, 30)).exception(), mpqueue.UnfinishedTasks)
+
+
+@pytest.mark.parametrize("end", ["signal", "signal, then join", "return"])
+def test_jobs_that_fail_during_the_exit_after_a_signal_stay_queued(
+    run_python: RunPython, spool: Path, end: str
+) -> None:
+    script = """
+        import contextlib, signal, sys, threading, warnings, mpqueue
+        from concurrent.futures import ThreadPoolExecutor
+
+        def work():
+            for _ in range(10):
+                job = q.get()
+                try:
+                    if job == b"late":
+                        started.set()
+                        signaled.wait() if "join" in end else threading.main_thread().join()
+                    if end == "signal":
+                        pool.submit(len, job).result()
+                except Exception:
+                    pass
+                finally:
+                    q.task_done()
+
+        warnings.simplefilter("ignore")
+        q, end, pool = mpqueue.Queue(sys.argv[1]), sys.argv[2], ThreadPoolExecutor()
+        q.put_many([b"early"] * 3 + [b"late"] * 7)
+        started, signaled = threading.Event(), threading.Event()
+        (worker := threading.Thread(target=work)).start()
+        started.wait()
+        if "signal" in end:
+            with contextlib.suppress(KeyboardInterrupt):
+                signal.raise_signal(signal.SIGINT)
+        if "join" in end:
+            signaled.set()
+            worker.join()
+    """
+    run_python(script, spool, end)
+    with mpqueue.Queue(spool) as q:
+        assert (len(q), len(q.dead)) == (7 if end == "signal" else 0, 0)
