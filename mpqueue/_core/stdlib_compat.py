@@ -146,8 +146,12 @@ class StdlibMixin(Generic[T]):
             cause = "every running job of its worker pool is waiting for space"
         else:
             return
+        raise self._deadlock_error(cause)
+
+    def _deadlock_error(self, cause: str) -> Full:
+        """Return the error for a put that would wait forever, and restart the stall timer."""
         self._self_blocked = 0.0, 0.0, 0
-        raise Full(
+        return Full(
             f"{self.path}: the queue is full, and put() would wait forever because {cause}; "
             "nothing was put. Raise the queue's limit, put into another queue, or ack items "
             "before putting more"

@@ -92,17 +92,23 @@ def _own_puts() -> _Puts:
     return own[1]
 
 
-def begin_block() -> int:
+def begin_block(number: int = 0) -> int:
     """Note that the caller starts to process an item, and return `puts_started()`.
 
-    The puts of asyncio tasks that the caller creates from now on belong to that item.
+    The puts of asyncio tasks that the caller creates from now on belong to that item. The C
+    extension passes the serial `number` of the `with` block.
     """
     if call_stack.running_loop():
         task_groups.repair()
         puts = _own_puts()
-        puts.block = object()
+        puts.block = number or object()
         _block.set((puts, puts.block))
     return puts_started()
+
+
+def current_block() -> object:
+    """Return the identifier of the block that this task, or the task that created it, began."""
+    return (found := _block.get()) and found[1]
 
 
 def _share_with_parent(puts: _Puts, key: int) -> None:

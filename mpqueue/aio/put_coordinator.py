@@ -13,9 +13,12 @@ from collections import OrderedDict
 from typing import Any
 
 from mpqueue._core.queue import Queue
+from mpqueue._core.stdlib_compat import consuming_handles
+from mpqueue._util.uncommitted import current_block
 from mpqueue.aio.executor import ThreadPool
 from mpqueue.exceptions import Full
 
+DEADLOCK_SECONDS = 30.0  # Gives an idle task time to reserve and ack another item.
 _OWN_FLUSH = 2**64 - 1
 """The ticket of a put that needs its own flush, as under the "sync" durability policy."""
 
@@ -31,6 +34,8 @@ class PutCoordinator:
         Each key is a *turn*, the future on which a put waits. Its value is the put's timeout timer.
         """
         self._expired: set[asyncio.Future[None]] = set()
+        # For each waiting put without a timeout, the `with item:` block that started it, if any.
+        self._blocks: dict[asyncio.Future[None], object] = {}
         self._full: Full | None = None
         self._queue = queue
         self._threads = threads
@@ -51,6 +56,8 @@ class PutCoordinator:
         elif deadline is not None:
             timer = self.loop.call_at(deadline, self._expire, turn)
         self.turns[turn] = timer
+        if deadline is None:
+            self._blocks[turn] = current_block()
         return turn
 
     def leave(self, turn: asyncio.Future[None]) -> None:
@@ -59,6 +66,7 @@ class PutCoordinator:
         if (timer := self.turns.pop(turn)) is not None:
             timer.cancel()
         self._expired.discard(turn)
+        self._blocks.pop(turn, None)
         if was_first:
             self._full = None
             # Wake the next put, unless it was canceled or has timed out. In that case, it will call
@@ -71,6 +79,24 @@ class PutCoordinator:
         self._full = error
         while self._expired:
             self._expire(self._expired.pop())
+
+    def refuse_deadlock(self, first: asyncio.Future[None]) -> None:
+        """Fail the puts of the `with item:` blocks if all of those blocks are waiting for space.
+
+        The first put in the line calls this method periodically, and passes its own turn.
+        """
+        queue = self._queue
+        running = consuming_handles.get(queue.uuid, queue)._running_blocks()
+        if not running or not running.issubset(self._blocks.values()):
+            return
+        if queue._stall()[0] < DEADLOCK_SECONDS:
+            return
+        error = queue._deadlock_error("every running `with item:` block is waiting for space")
+        for turn, block in self._blocks.items():
+            if block in running and not turn.done():
+                turn.set_exception(copy.copy(error))
+        if self._blocks.get(first) in running:
+            raise error
 
     def _expire(self, turn: asyncio.Future[None]) -> None:
         if turn.done():

@@ -101,7 +101,8 @@ class AsyncQueue(Generic[T]):
             The sequence number of the item.
 
         Raises:
-            Full: The timeout expired. See `Queue.put` for the other exceptions.
+            Full: The timeout expired, or the put is in a ``with item:`` block and has deadlocked
+                this queue's consumer. See `Queue.put` for the other exceptions.
         """
         self._threads.check_process()
         deadline = deadline_of(timeout)
@@ -276,6 +277,7 @@ class AsyncQueue(Generic[T]):
                     coordinator.report_full(error)
                 if deadline is None:
                     self.queue._warn_if_stalled()
+                coordinator.refuse_deadlock(turn)
         finally:
             if job is not None and not job.done():
                 # The thread may still add the item, so make later puts wait until the thread ends.

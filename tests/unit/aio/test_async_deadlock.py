@@ -1,4 +1,4 @@
-"""A put that may be blocking its queue's consumer logs one warning and keeps waiting."""
+"""A put that may be blocking its queue's consumer warns, and raises if all jobs are blocked."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from mpqueue.aio import AsyncQueue, executor
 def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stdlib_compat, "STALL_WARN_SECONDS", 0)
     monkeypatch.setattr(stdlib_compat, "PUT_WARN_SECONDS", 0)
+    monkeypatch.setattr("mpqueue.aio.put_coordinator.DEADLOCK_SECONDS", 0)
     monkeypatch.setattr(executor, "WAIT_INTERVAL", 0.001)
 
 
@@ -68,3 +69,29 @@ def test_a_put_in_another_thread_warns(
     with q.consumer() as consumer, ThreadPoolExecutor(1) as threads, consumer.reserve() as item:
         threads.submit(q.put, b"link").result(30)
     assert len(q) == 1
+
+
+@pytest.mark.parametrize("behind_a_producer", [False, True])
+def test_puts_raise_once_every_job_is_waiting_for_space(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, behind_a_producer: bool
+) -> None:
+    async def job(q: Any, item: Any, slow: bool) -> None:
+        with pytest.raises(mpqueue.Full, match="would wait forever"), item:
+            for _ in range(3 * slow):
+                await checks.acquire()
+                assert queue.stats().reserved_items == 2  # The other put is still waiting.
+            await asyncio.gather(q.put(b"link"))
+
+    async def main() -> None:
+        async with asyncio.timeout(30), AsyncQueue(queue) as q, q.consumer() as consumer:
+            producers = [asyncio.create_task(q.put(b"new")) for _ in range(behind_a_producer)]
+            first, second = await consumer.reserve_many(2)
+            await asyncio.gather(job(q, first, False), job(q, second, True))
+            assert len(queue) == 2
+            (await consumer.reserve()).ack()
+            await asyncio.gather(*producers)
+
+    queue, checks = open_queue(capacity=2), asyncio.Semaphore(0)
+    queue.put_many([b"a", b"b"])
+    monkeypatch.setattr(queue, "_warn_if_stalled", checks.release)
+    asyncio.run(main())

@@ -55,15 +55,18 @@ static int task_cancellations(struct state *state)
 struct block_events block_events(struct state *state)
 {
     interrupts_watch();
+    static unsigned long long blocks_begun;
+    unsigned long long block = 0;
     int cancellations = 0;
     if (may_run_loop(state)) {
+        block = ++blocks_begun;
         PyObject *begin =
             function_import(&state->begin_block, "mpqueue._util.uncommitted", "begin_block");
-        Py_XDECREF(begin ? PyObject_CallNoArgs(begin) : NULL);
+        Py_XDECREF(begin ? PyObject_CallFunction(begin, "K", block) : NULL);
         error_ignore();
         cancellations = task_cancellations(state);
     }
-    return (struct block_events){cancellations, interrupts_count(), puts_started};
+    return (struct block_events){cancellations, interrupts_count(), puts_started, block};
 }
 
 int block_is_unfinished(struct state *state, struct block_events before, unsigned signals)

@@ -75,6 +75,7 @@ struct block_events {
     int cancellations; /* the value of Task.cancelling(), or 0 outside an asyncio task */
     unsigned interrupts; /* the value of interrupts_count() */
     unsigned long long puts; /* the value of `puts_started` */
+    unsigned long long block; /* the serial number of the block, or 0 outside an event loop */
 };
 
 struct item_object {

@@ -147,6 +147,21 @@ static PyObject *queue_producer_blocked(PyObject *object, PyObject *Py_UNUSED(ig
     return handle ? PyBool_FromLong(mpq_producer_blocked(handle->queue)) : NULL;
 }
 
+static PyObject *queue_running_blocks(PyObject *object, PyObject *Py_UNUSED(ignored))
+{
+    PyObject *found = PySet_New(NULL);
+    const struct handle *handle = ((struct queue_object *)object)->handle;
+    for (struct item_object *it = handle ? handle->items : NULL; it && found; it = it->next) {
+        if (it->settled || !it->started)
+            continue;
+        PyObject *number = PyLong_FromUnsignedLongLong(it->blocks ? it->entered.block : 0);
+        if (!number || PySet_Add(found, number) < 0)
+            Py_CLEAR(found);
+        Py_XDECREF(number);
+    }
+    return found;
+}
+
 static PyObject *queue_close(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct queue_object *self = (struct queue_object *)object;
@@ -484,6 +499,9 @@ static PyMethodDef queue_methods[] = {
      "Raises:\n"
      "    Closed: This handle is closed."},
     {"_set_tasks", queue_set_tasks, METH_O, "Set the FastTasks object behind get(), or None."},
+    {"_running_blocks", queue_running_blocks, METH_NOARGS,
+     "Return the serial numbers of the `with item:` blocks that are running in event loops.\n"
+     "The set also contains 0 if an Item is being processed outside such a block."},
     {"_share", queue_share, METH_O,
      "_share($self, other, /)\n--\n\nInitialize this object with the handle and decoder of other."},
     {"_producer_blocked", queue_producer_blocked, METH_NOARGS,
