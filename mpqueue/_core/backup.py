@@ -9,8 +9,8 @@ The consumer records the ack of a slow, delayed or failing item inside its segme
 while the segment is being copied. Each such ack has a serial number. The copy ignores acks with a
 higher number than the snapshot recorded, so it still contains those items.
 
-`control` is not copied, so the first open of the copy rebuilds it. That increases the epoch, a
-number that is part of every item ID, so new items never share an ID with items of the original.
+`control` is not copied, so the first open of the copy rebuilds it. The copy gets its own UUID,
+which is part of every new item ID, so new items never share an ID with items of the original.
 
 Invariants:
     I1. The copy gets its final name only after all of it is on disk.

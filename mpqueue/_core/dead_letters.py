@@ -369,8 +369,8 @@ class _RedriveTarget:
     def __init__(self, queue: mpqueue.Queue[Any], timeout: float | None) -> None:
         self.queue = queue
         self.timeout = timeout
-        # To save memory, 100 consecutive IDs share one entry. For each item, it has the last two
-        # characters of the ID and the checksum.
+        # To save memory, IDs that differ only in their last two characters share one entry. Its
+        # value concatenates those two characters and a content checksum for each item.
         self._seen: dict[str, bytes] = {}
 
     def is_first(self, item: Item[Any]) -> bool:

@@ -14,11 +14,12 @@ Invariants:
     I3. `State.offered` is an upper bound on the records that may have been sent. It is made durable
         before those records are sent. Other changes are synced every SYNC_S seconds. After a power
         cut, it may be unknown which records up to that bound were sent, but no later one was.
-    I4. `StateFile.incomplete` is true whenever the ledger may lack such records.
+    I4. `StateFile.incomplete` is true whenever the ledger may lack records that were sent.
     I5. The file `progress` receives a copy of each `State` of `forward`. If `forward` is replaced
         by an older copy, the newer `State` from `progress` is used, and the ledger is incomplete
-        as in I4. A `progress` file that a restore has left behind applies only if this queue
-        descends from its writer. If `forward` is missing or corrupt, only the totals are used.
+        as in I4. `progress` is ignored unless it was written by this queue, or by a queue of which
+        this one is a backup. If `forward` is missing or corrupt, only the totals are taken from
+        `progress`.
 
 If the disk has no space for the file, the state is kept in memory until forwarding has freed some.
 After a crash in that period, the next forwarder may refuse to continue with the sink, but it never
@@ -105,8 +106,8 @@ class StateFile:
             state = newest(found, read_progress(self._directory), lineage)
         elif name == NAME:
             state = salvage(queue._files_uuid, read_progress(self._directory))
-        # The counter can be lower than the saved value after a power cut, or in a backup.
-        # A new file starts at 0, because it may replace a lost file that had unreported events.
+        # The queue's count of loss events can be below the saved count after a power cut, or in a
+        # backup. A new file starts at 0, so that events are reported even if the old file was lost.
         state = state._replace(events=min(state.events, queue.stats().loss_events))
         self.ledger = Ledger(position_of(state.offset))
         self.bases: Bases = ()
@@ -176,7 +177,7 @@ class StateFile:
         )._replace(events=old.events)
 
     def unreported_events(self) -> int:
-        """Return how often the queue has skipped corrupt data since a forwarder reported that."""
+        """Return the number of losses to corruption that no forwarder has reported yet."""
         return self._queue.stats().loss_events - self.state.events
 
     def save(self, state: State) -> None:

@@ -29,7 +29,7 @@ __all__ = ["IterationMixin", "LoopState", "ack_on_read"]
 _CHECK_INTERVAL_S = 0.1
 _DRAIN_TIMEOUT_S = 1.0  # How long drain() waits for an unfinished put.
 _DRAIN_POLL_S = 0.002
-# A livelock is an error only if this many items keep expiring. A few may just be jobs that hang.
+# The loop raises if the leases of this many items keep expiring. Fewer may just be jobs that hang.
 _LIVELOCK_ITEMS = 32
 
 

@@ -107,7 +107,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
     The keyword arguments that are not listed here are described in `Options`, and apply when the
     queue is created. An existing queue keeps its stored options, with one RuntimeWarning if they
-    differ from the requested ones. Three differences raise OptionsMismatch instead; see below.
+    differ from the requested ones. The differences listed under OptionsMismatch are errors.
 
     Args:
         path: The queue directory.
@@ -575,7 +575,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         """Read the member table.
 
         Returns:
-            One entry for each of up to `max_members` handles of all processes.
+            One entry for each open handle in any process, up to `max_members` entries.
         """
         return [member(entry) for entry in self._members()]
 

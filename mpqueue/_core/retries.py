@@ -33,8 +33,8 @@ class _PerThread(threading.local):
 
 
 this_thread = _PerThread()
-# The read ID of the current item, which is the keyed item that this context read last. New tasks
-# and asyncio.to_thread() inherit it.
+# The result of record_read() for the current item, which is the last item with a deduplication key
+# that this context read. New tasks and asyncio.to_thread() inherit the value.
 _current: ContextVar[object] = ContextVar("mpqueue_item", default=False)
 # For each queue UUID, the highest seq of an item with a key that this process has read.
 _highest_read: dict[bytes | str, int] = {}

@@ -40,7 +40,7 @@ class Stall:
         self._progress_at = self._consumable_at = 0.0
 
     def cause(self) -> str | None:
-        """Return the reason to give up, or None to keep waiting. Call this after each refusal."""
+        """Return the reason to give up, or None to keep waiting. Call this after each Full."""
         stats, now = self._queue.stats(), time.monotonic()
         removed = stats.items_resolved - stats.items_moved  # Moving an item frees no space.
         if self._first_new_seq is None:

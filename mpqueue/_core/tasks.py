@@ -159,8 +159,8 @@ class Tasks(FastTasks):
         self._pause_until = 0.0
         # When the most recent pause timed out, as (value of `delivered`, monotonic time).
         self._failed_pause = 0, 0.0
-        # The progress made while unacked items block a get() or put(), as (`delivered + finished`,
-        # the time at which that sum last changed). It is None while no call is blocked.
+        # While unacked items block a get() or put(), this is the value of `delivered + finished`
+        # and the time at which that value last changed. Otherwise it is None.
         self._stall: tuple[int, float] | None = None
         self._warned = False
         self.ended_by_ctrl_c = False  # Whether an uncaught KeyboardInterrupt is ending the process.
@@ -417,7 +417,7 @@ class Tasks(FastTasks):
         interrupted stays unacked.
         """
         stack = call_stack.capture(2)
-        task_groups.repair()  # The next get() may take the fast path.
+        task_groups.repair()  # get() does not make this call when it takes the fast path.
         in_callback, found = unwinding.done_callback(stack)
         found = found or unwinding.current(stack)
         verdict = Verdict.FINISHED if found else self._flow.check_done(stack.frames)
@@ -554,7 +554,7 @@ class Tasks(FastTasks):
                     del self._interrupted[seq]
 
     def _interrupt(self, item: Any) -> None:
-        """Nack an item whose job was canceled, as `with item:` does. Keep others in flight."""
+        """Return the item to the queue if its job was canceled, or else keep it in flight."""
         if unwinding.job_canceled():
             with suppress(MpqueueError, OSError):  # Do not mask the cancellation.
                 if blame.is_shutdown_since(sys.exception(), item._signals):
@@ -661,8 +661,7 @@ class Tasks(FastTasks):
             if self._count or self._interrupted or queue.is_shutdown:
                 stats = queue.stats()
                 if queue.is_shutdown or stats.sealed:
-                    # Read the statistics again, because the first read may have missed the last
-                    # put.
+                    # The first read may have missed a put that came just before the seal.
                     stats = queue.stats()
                     # Unlike reserve(), get() raises Sealed even if items are still in flight.
                     if queue._immediate_shutdown or stats.depth <= stats.reserved_items:
@@ -701,11 +700,10 @@ class Tasks(FastTasks):
         unfinished = self.unfinished
         if not unfinished or waited < STALL_WARN_SECONDS:
             return
+        note = ", even with auto_ack=True" if queue._auto_ack else ""
         problem = (
             f"{self._path}: join() is waiting for task_done() on {count(unfinished, 'item')} from "
-            "get(). Call task_done() once for every get()"
-            + ", even with auto_ack=True"
-            * queue._auto_ack
+            f"get(). Call task_done() once for every get(){note}"
         )
         if get_ident() in self._workers and threading.active_count() == 1:
             raise UnfinishedTasks(problem)

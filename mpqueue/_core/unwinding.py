@@ -64,8 +64,8 @@ def current(stack: Stack | None = None) -> Unwinding | None:
     If no such exception is active, return the exception that the `forwarding` decorator saved, or
     else a cancellation of the current asyncio task, or else None.
     """
-    # An ExitStack catches the exception of one cleanup before it calls the next, and raises it
-    # again at the end.
+    # An ExitStack catches the exception of one callback before it calls the next, so
+    # sys.exception() does not report it. Read it from the ExitStack's frame instead.
     if stack and (wrapper := _exit_stack_frame(stack)) and (error := wrapper.f_locals.get("exc")):
         return Unwinding(type(error), get_ident(), vars(error))
     for error in (sys.exception(), stack.error if stack else None):
@@ -97,7 +97,8 @@ def _unhandled(innermost: BaseException, stack: Stack | None) -> BaseException |
 def _is_caller(frame: FrameType, error: BaseException, stack: Stack | None) -> bool:
     """Return whether `frame`, which is handling `error`, belongs to the caller.
 
-    Every task or thread that waits for a failed future gets the same exception object.
+    The frame may belong to another task or thread, because all those that wait for a failed future
+    receive the same exception object.
     """
     if stack is None:
         return any(frame is each for each, _ in walk_stack(sys._getframe()))

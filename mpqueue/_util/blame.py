@@ -14,7 +14,7 @@ from mpqueue._native import interrupts, is_shutdown, signals_handled
 from mpqueue._util import log, task_groups
 from mpqueue._util.call_stack import running_loop
 
-RELEASE_LOOP = 1000  # This many releases of one item begin a release loop.
+RELEASE_LOOP = 1000  # Releasing one item this many times in a row causes a warning.
 _EXIT_STACKS = ("ExitStack.__exit__", "AsyncExitStack.__aexit__")
 
 
@@ -107,7 +107,7 @@ def report_suspect(path: str, seq: int) -> None:
 
 
 def report_release_loop(path: str, seq: int) -> None:
-    """Log a loop of releases. It is not an error, because the loop may be waiting on purpose."""
+    """Log that one item keeps being released. This may be deliberate, so it is not an error."""
     log.warn_rarely(
         "%s: item %d was released %d times in a row. release() now sleeps briefly and, except in "
         "strict order, lets other items go first. To retry an item later, pass a delay",

@@ -101,7 +101,7 @@ def _suspended_stack(task: Any) -> tuple[list[FrameType], BaseException | None]:
 def _inherited_error(task: Any) -> BaseException | None:
     """Return the exception of the task that waits for `task` through shield() or wait_for().
 
-    As for an executor call, the first result is saved. A task that was already using the queue is
+    The first result for each task is saved and reused. A task that was already using the queue is
     therefore not affected if another task fails and then waits for it.
     """
     if not hasattr(task, "_mpqueue_error"):

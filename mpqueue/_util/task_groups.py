@@ -21,7 +21,7 @@ def is_aborting(task: Any) -> bool:
 
 
 def repair() -> None:
-    """Install the correction if asyncio is imported and needs it. Call this before each job."""
+    """Wrap TaskGroup before Python 3.13, if asyncio is imported. Call this before each job."""
     module = sys.modules.get("asyncio.taskgroups") if sys.version_info < (3, 13) else None
     if task_group := getattr(module, "TaskGroup", None):
         _wrap(task_group)

@@ -112,7 +112,7 @@ class PutCoordinator:
         `ticket` is the number that the put received. It stands for a flush, which waiting puts
         share where possible, or is 0 if the next segment file must be allocated.
         """
-        if ticket in (0, _OWN_FLUSH):  # Ticket 0 requests preallocation of the next segment.
+        if ticket in (0, _OWN_FLUSH):
             await self._threads.start(self._queue._await_flush, ticket)
             return
         future = self.loop.create_future()

@@ -2,7 +2,8 @@
 
 A reserve that finds an item does not suspend its task, so tasks that drain a backlog would delay
 timers and I/O. The limit is shared by all tasks. If each task had its own limit, the length of an
-iteration would grow with the number of tasks. A time limit applies too, because jobs can be slow.
+iteration would grow with the number of tasks. Because even a few slow jobs can delay the loop,
+reserves are also limited to a time slice in each iteration.
 """
 
 from __future__ import annotations
