@@ -109,7 +109,7 @@ def test_reserve_many_obeys_its_bounds(q: mpqueue.Queue, c: mpqueue.Consumer) ->
     for wrong in ((0, None), (-1, None), (1, 0)):
         with pytest.raises(ValueError, match="reserve_many"):
             c.reserve_many(wrong[0], max_bytes=wrong[1])
-    with pytest.raises(ValueError, match="timeout"):
+    with pytest.raises(ValueError, match=r"^linger must be a number of seconds >= 0, not -1"):
         c.reserve_many(1, linger=-1)
     with pytest.raises(TypeError):
         c.reserve_many("many")

@@ -79,12 +79,16 @@ unsigned interrupts_count(void)
     return LIKELY(count == 0) || is_main_thread() ? count : 0;
 }
 
+bool is_canceled_by_signal(PyObject *error, unsigned signals)
+{
+    return atomic_load(&signals_handled) != signals &&
+           !PyErr_GivenExceptionMatches(error, PyExc_Exception) &&
+           !PyErr_GivenExceptionMatches(error, PyExc_SystemExit);
+}
+
 bool is_shutdown_since(PyObject *error, unsigned signals)
 {
-    return (atomic_load(&signals_handled) != signals &&
-            !PyErr_GivenExceptionMatches(error, PyExc_Exception) &&
-            !PyErr_GivenExceptionMatches(error, PyExc_SystemExit)) ||
-           is_shutdown(error);
+    return is_canceled_by_signal(error, signals) || is_shutdown(error);
 }
 
 bool is_exiting_after_signal(void)

@@ -22,6 +22,8 @@ unsigned interrupts_count(void);
  * `signals` is the value that `signals_handled` had at the delivery. Pass NULL as `error` for a
  * cancellation that the application caught. */
 bool is_shutdown_since(PyObject *error, unsigned signals);
+/* Performs only the check that is_shutdown_since() adds. It runs no Python code. */
+bool is_canceled_by_signal(PyObject *error, unsigned signals);
 /* Returns whether the process has received SIGINT or SIGTERM and the main program has ended. The
  * result is always false in the main thread. This may run Python code, but it never raises. */
 bool is_exiting_after_signal(void);

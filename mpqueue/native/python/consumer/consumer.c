@@ -294,7 +294,7 @@ static int consumer_init(PyObject *object, PyObject *args, PyObject *kwargs)
                                      self->state->queue_type, &queue, &wait, &views, &on_loss,
                                      &PyType_Type, &items))
         return -1;
-    if (wait && wait != Py_None && timeout_parse(wait, &timeout) < 0)
+    if (wait && wait != Py_None && seconds_parse(wait, "wait", &timeout) < 0)
         return -1;
     interrupts_watch();
     /* Check this only after parsing, which can run Python code that calls __init__ again. */

@@ -222,11 +222,9 @@ PyObject *consumer_reserve_many(PyObject *object, PyObject *const *args, Py_ssiz
     uint64_t linger = 0, timeout;
     struct collector collector = {0};
     if (arguments_parse(self->state, SIGNATURE_RESERVE_MANY, args, nargs, kwnames, given) < 0 ||
-        (given[2] && timeout_parse(given[2], &linger) < 0) || timeout_parse(given[3], &timeout) < 0)
+        (given[2] && seconds_parse(given[2], "linger", &linger) < 0) ||
+        timeout_parse(given[3], &timeout) < 0)
         return NULL;
-    if (given[2] == Py_None)
-        return PyErr_Format(PyExc_TypeError, "linger must be a number of seconds, not None; use 0 "
-                                             "to return without waiting for more items");
     Py_ssize_t wanted = PyNumber_AsSsize_t(given[0], NULL); /* clamps on overflow */
     if (wanted == -1 && PyErr_Occurred())
         return NULL;
@@ -257,8 +255,8 @@ PyObject *consumer_reserve_buffer(PyObject *object, PyObject *args)
     uint64_t linger, timeout;
     if (!PyArg_ParseTuple(args, "O!KKOO:_reserve_buffer", &PyType_Type, &type, &wanted, &max_bytes,
                           &linger_given, &timeout_given) ||
-        timeout_parse(linger_given, &linger) < 0 || timeout_parse(timeout_given, &timeout) < 0 ||
-        !role_of(self) || loss_raise(self) < 0)
+        seconds_parse(linger_given, "linger", &linger) < 0 ||
+        timeout_parse(timeout_given, &timeout) < 0 || !role_of(self) || loss_raise(self) < 0)
         return NULL;
     struct collector collector = {.wanted = wanted, .bytes_max = max_bytes};
     collector.batch = reserved_new(self, type);

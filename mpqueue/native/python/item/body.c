@@ -48,8 +48,10 @@ inline PyObject *bytes_copy(const struct mpq_item *item, const uint8_t *from, si
 PyObject *item_exporter(struct role *role, const struct mpq_item *item)
 {
     const uint8_t *body;
-    /* An empty item may have no segment. */
-    struct mpq_segment *segment = item->segment ? mpq_item_view(role->consumer, item, &body) : NULL;
+    /* An empty item may have no segment. A closing handle may unmap its control file at any time.
+     */
+    struct mpq_segment *segment =
+        item->segment && !role->handle->closing ? mpq_item_view(role->consumer, item, &body) : NULL;
     return segment ? view_new(role->state, segment, body, item->length)
                    : bytes_copy(item, item->body, item->length);
 }

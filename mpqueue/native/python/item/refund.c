@@ -19,11 +19,12 @@ void items_refund(struct handle *handle)
     const bool all = is_shutdown(error);
     const bool failed = error && error != Py_None;
     reserved_refund(handle, all, failed);
-    /* Leave each Item's `settled` flag unset, so that a later ack raises ConsumerGone. */
+    /* Leave each Item's `settled` flag unset, so that a later ack raises ConsumerGone. The loop
+     * must not run Python code, which could free `item`. */
     for (struct item_object *item = handle->items; item; item = item->next) {
         if (item->settled || role_check(item->role, NULL) != MPQ_OK)
             continue;
-        if (all || !item->started || (failed && is_shutdown_since(error, item->signals)))
+        if (all || !item->started || (failed && is_canceled_by_signal(error, item->signals)))
             (void)!mpq_unreserve(item->role->consumer, item->seq, item->token, NULL);
         else if (failed)
             mpq_consumer_set_failed(item->role->consumer);

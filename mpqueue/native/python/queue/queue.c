@@ -169,9 +169,15 @@ static PyObject *queue_close(PyObject *object, PyObject *Py_UNUSED(ignored))
     if (!handle)
         Py_RETURN_NONE;
     events_report(self);
+    /* mpq_stats_get() must not be the call that joins the queue in a forked child. It would wait
+     * with the GIL held, possibly for a join that this thread's signal handler has interrupted. */
+    if (!waiter_is_active(handle, NULL) && handle_join(handle) < 0)
+        return NULL;
+    if (!handle->closing)
+        items_refund(handle); /* This can run Python code that closes the handle. */
     if (!handle->closing) {
-        items_refund(handle);
-        mpq_stats_get(handle->queue, &handle->last);
+        if (mpq_is_joined(handle->queue))
+            mpq_stats_get(handle->queue, &handle->last);
         mpq_options_get(handle->queue, &handle->last_options);
         handle->closing = true;
     }

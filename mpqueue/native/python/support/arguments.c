@@ -108,6 +108,16 @@ int timeout_parse(PyObject *object, uint64_t *timeout_ns)
     return 0;
 }
 
+int seconds_parse(PyObject *object, const char *name, uint64_t *ns)
+{
+    if (object == Py_None)
+        return FAIL(PyExc_TypeError, "%s must be a number of seconds >= 0, not None", name);
+    const int result = timeout_parse(object, ns);
+    if (result < 0 && PyErr_ExceptionMatches(PyExc_ValueError))
+        PyErr_Format(PyExc_ValueError, "%s must be a number of seconds >= 0, not %R", name, object);
+    return result;
+}
+
 int number_parse(PyObject *object, const char *name, uint64_t *number)
 {
     *number = PyLong_AsUnsignedLongLong(object);

@@ -18,6 +18,8 @@ int arguments_parse(struct state *state, enum signature_index index, PyObject *c
 /* Converts non-negative seconds to nanoseconds. NULL, None and values of 1e9 seconds or more become
  * FOREVER. */
 int timeout_parse(PyObject *object, uint64_t *timeout_ns);
+/* Like timeout_parse, but for an argument called `name` that cannot be NULL or None. */
+int seconds_parse(PyObject *object, const char *name, uint64_t *ns);
 /* Parses an unsigned 64-bit integer. `name` is used in the error message. */
 int number_parse(PyObject *object, const char *name, uint64_t *number);
 
