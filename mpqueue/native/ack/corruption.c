@@ -100,8 +100,7 @@ static uint64_t first_seq_at(struct mpq_consumer *consumer, uint64_t from)
 
 /* Resolves the items [first, next_seq), stored at positions [from, to), as lost, and resumes the
  * scan at `to`. Seqs that were already resolved or never issued are not counted. Returns
- * MPQ_CORRUPT if any item was lost, and MPQ_OK if none was. During a peek, returns MPQ_CORRUPT and
- * records nothing.
+ * MPQ_CORRUPT if any item was lost, and MPQ_OK if none was.
  *
  * The item `first` is resolved last, so the window start stays there until the whole range is
  * counted. If this process dies partway through, the next consumer finds the range again and counts
@@ -112,8 +111,6 @@ static mpq_status record_loss(struct mpq_consumer *consumer, uint64_t first, uin
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     const uint64_t extent = MPQ_POSITION_GEN(from) == MPQ_POSITION_GEN(to) ? (to - from) << 5 : 0;
-    if (consumer->peeking)
-        return mpq_fail_peek_corrupt(queue, error);
     uint64_t lost = 0;
     if (next_seq > first) {
         const mpq_status status = mpq_window_make_room(consumer, next_seq - 1, error);
@@ -218,6 +215,8 @@ mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment
     mpq_status status = mpq_check_control(queue, error);
     if (status != MPQ_OK)
         return status;
+    if (consumer->peeking)
+        return mpq_fail_peek_corrupt(queue, error);
     const struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
     const uint64_t from = consumer->read_position;
     const uint64_t generation = MPQ_POSITION_GEN(from), offset = MPQ_POSITION_OFF(from);
@@ -243,7 +242,7 @@ mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment
         mpq_quarantine(queue, segment, offset,
                        found != 0 ? found : mpq_min64(limit, segment->bytes));
     status = record_loss(consumer, first_seq_at(consumer, from), from, to, next_seq, error);
-    if (status == MPQ_CORRUPT && segment == NULL && !consumer->peeking)
+    if (status == MPQ_CORRUPT && segment == NULL)
         mpq_counter_add(queue->control->lost_segments,
                         count_missing_segments(queue, generation, tail.position));
     return status;

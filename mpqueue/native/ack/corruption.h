@@ -8,7 +8,7 @@
  * skipped items as lost. If the segment has no further valid frame, the position moves to the next
  * segment or the tail. `segment` is NULL if the whole file is missing or unusable. Returns
  * MPQ_CORRUPT if items were lost, and MPQ_OK if none were. During a peek, returns MPQ_CORRUPT
- * without moving the position or recording a loss. */
+ * and changes nothing. */
 mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment *segment,
                                struct mpq_error *error);
 

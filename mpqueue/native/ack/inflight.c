@@ -12,12 +12,13 @@
 mpq_status mpq_consumer_check(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
+    /* Check this first, because mpq_forked() is also true for a closed handle. */
+    if (consumer->closed || atomic_load_explicit(&queue->closing, memory_order_relaxed) != 0)
+        return mpq_fail(error, MPQ_CLOSED, "%s: this consumer was closed", queue->path);
     if (mpq_forked(queue) || queue->incarnation != consumer->incarnation)
         return mpq_fail(error, MPQ_FORKED,
                         "%s: the consumer belongs to the parent process; open one in this process",
                         queue->path);
-    if (consumer->closed || atomic_load_explicit(&queue->closing, memory_order_relaxed) != 0)
-        return mpq_fail(error, MPQ_CLOSED, "%s: this consumer was closed", queue->path);
     return MPQ_OK;
 }
 

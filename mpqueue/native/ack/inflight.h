@@ -246,8 +246,8 @@ bool mpq_drained(const struct mpq_consumer *consumer);
 
 mpq_status mpq_fail_memory(const struct mpq_consumer *consumer, struct mpq_error *error);
 
-/* Fails with MPQ_FORKED if the consumer was inherited through fork(), and with MPQ_CLOSED if it is
- * closed or its queue handle is closing. */
+/* Fails with MPQ_CLOSED if the consumer is closed or its queue handle is closing, and otherwise
+ * with MPQ_FORKED if it was inherited through fork(). */
 mpq_status mpq_consumer_check(struct mpq_consumer *consumer, struct mpq_error *error);
 
 /* Like mpq_consumer_check(), but also keeps the handle open until the caller calls mpq_exit(). */
@@ -276,6 +276,7 @@ void mpq_consumer_unlock_if_local(struct mpq_consumer *consumer, bool local);
     struct mpq_guard guard;                                                                        \
     mpq_guard_init(&guard);                                                                        \
     if (sigsetjmp(guard.jump, 0) != 0) {                                                           \
+        (consumer)->peeking = false;                                                               \
         status = mpq_guard_recover(&guard, (consumer)->queue, error);                              \
         mpq_mutex_unlock(&(consumer)->mutex);                                                      \
         return status;                                                                             \

@@ -79,10 +79,13 @@ static mpq_status fail_attached(struct mpq_queue *queue, const char *action,
                                 struct mpq_error *error)
 {
     int64_t pid = find_live_pid(queue);
+    char holder[64] = "";
+    if (pid > 0)
+        snprintf(holder, sizeof holder, " (process %lld, and possibly others)", (long long)pid);
     mpq_fail(error, MPQ_ATTACHED,
-             "%s: cannot %s the queue while it is open (process %lld, and possibly others); "
+             "%s: cannot %s the queue while it is open%s; "
              "nothing was changed. Close it in every process first",
-             queue->path, action, (long long)pid);
+             queue->path, action, holder);
     if (error != NULL)
         error->pid = pid;
     return MPQ_ATTACHED;

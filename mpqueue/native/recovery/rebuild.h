@@ -78,6 +78,10 @@ struct mpq_segment *mpq_rebuild_map(struct mpq_rebuild_state *r, uint64_t genera
 void mpq_rebuild_pad(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
                      uint64_t to);
 
+/* Quarantines the bytes [from, to) and counts them in the report. A dry run only counts them. */
+void mpq_rebuild_quarantine(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
+                            uint64_t to);
+
 /* Counts the held items, which are the unresolved items below the window start, and lists their
  * segments in r->held. The list also includes the scanned segments with corrupt data, which may
  * have contained held items. */

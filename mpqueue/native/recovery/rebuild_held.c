@@ -12,17 +12,8 @@
 #include "log/flush.h"
 #include "log/frame.h"
 #include "log/mark.h"
-#include "log/quarantine.h"
 #include "log/segment.h"
 #include "recovery/rebuild.h"
-
-static void quarantine(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
-                       uint64_t to)
-{
-    r->report->quarantined++;
-    if (!r->options->dry_run)
-        mpq_quarantine(r->queue, segment, from, to);
-}
 
 /* Quarantines a held item with a corrupt body and marks its frame as resolved. The item then counts
  * as missing. A dry run only updates the counts. */
@@ -30,7 +21,7 @@ static mpq_status discard(struct mpq_rebuild_state *r, struct mpq_segment *segme
                           const struct mpq_frame_iter *iter, struct mpq_error *error)
 {
     mpq_io *io = r->queue->io;
-    quarantine(r, segment, iter->offset, iter->next);
+    mpq_rebuild_quarantine(r, segment, iter->offset, iter->next);
     r->lost_bytes += iter->frame.extent;
     if (r->options->dry_run)
         return MPQ_OK;
@@ -92,7 +83,7 @@ static void quarantine_corrupt(struct mpq_rebuild_state *r)
         while (mpq_frame_next(r->queue, &iter))
             ;
         if (iter.corrupt_to != 0)
-            quarantine(r, segment, iter.corrupt_from, iter.corrupt_to);
+            mpq_rebuild_quarantine(r, segment, iter.corrupt_from, iter.corrupt_to);
     }
 }
 

@@ -1,9 +1,10 @@
-/* rebuild_map.c - Map a segment for any step of a rebuild.
+/* rebuild_map.c - Map a segment, or quarantine part of it, for any step of a rebuild.
  *
  * I1. A missing or corrupt file does not fail the rebuild. Any other error does, because the file
  *     may still contain items. */
 #include "recovery/rebuild.h"
 
+#include "log/quarantine.h"
 #include "log/segment.h"
 
 struct mpq_segment *mpq_rebuild_map(struct mpq_rebuild_state *r, uint64_t generation,
@@ -19,4 +20,12 @@ struct mpq_segment *mpq_rebuild_map(struct mpq_rebuild_state *r, uint64_t genera
     if (segment != NULL)
         mpq_segment_retain(segment);
     return segment;
+}
+
+void mpq_rebuild_quarantine(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
+                            uint64_t to)
+{
+    r->report->quarantined++;
+    if (!r->options->dry_run)
+        mpq_quarantine(r->queue, segment, from, to);
 }

@@ -19,7 +19,6 @@
 #include "shm/meta.h"
 #include "log/frame.h"
 #include "log/mark.h"
-#include "log/quarantine.h"
 #include "log/segment.h"
 #include "log/watermark.h"
 #include "ack/inflight.h"
@@ -68,20 +67,12 @@ void mpq_rebuild_pad(struct mpq_rebuild_state *r, struct mpq_segment *segment, u
     mpq_frame_header_write(r->queue, segment, from, &header);
 }
 
-static void quarantine(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
-                       uint64_t to)
-{
-    r->report->quarantined++;
-    if (!r->options->dry_run)
-        mpq_quarantine(r->queue, segment, from, to);
-}
-
 #define TORN_SPAN_MAX (4u << 20)
 
 static void quarantine_torn(struct mpq_rebuild_state *r, struct mpq_segment *segment)
 {
     if (r->torn_to != 0)
-        quarantine(r, segment, r->torn_from, r->torn_to);
+        mpq_rebuild_quarantine(r, segment, r->torn_from, r->torn_to);
     r->torn_to = 0;
 }
 
@@ -209,7 +200,7 @@ static void handle_missing(struct mpq_rebuild_state *r, struct mpq_segment *segm
     if (guaranteed && !r->options->repair)
         return;
     if (guaranteed) {
-        quarantine(r, segment, from, to);
+        mpq_rebuild_quarantine(r, segment, from, to);
         r->lost_bytes += count != 0 ? to - from : 0;
     } else if (count != 0) {
         note_torn(r, segment, from, to);
@@ -237,7 +228,7 @@ static void recover_frame(struct mpq_rebuild_state *r, struct mpq_segment *segme
             /* The corrupt item is already resolved, so leave it unchanged. If it became a gap, the
              * other items of its batch would be discarded too. */
         } else if (!resolved_before(r, seq) && guaranteed) {
-            quarantine(r, segment, offset, offset + info->extent);
+            mpq_rebuild_quarantine(r, segment, offset, offset + info->extent);
             r->lost++;
             r->accounted++;
             r->lost_bytes += info->extent;
@@ -510,7 +501,7 @@ static void quarantine_end(struct mpq_rebuild_state *r)
     const uint64_t start = mpq_max64(r->scanned, MPQ_POSITION(generation, MPQ_SEGMENT_FIRST));
     const uint64_t end = mpq_min64(r->durable, MPQ_POSITION(generation, segment->bytes));
     if (start < end)
-        quarantine(r, segment, MPQ_POSITION_OFF(start), MPQ_POSITION_OFF(end));
+        mpq_rebuild_quarantine(r, segment, MPQ_POSITION_OFF(start), MPQ_POSITION_OFF(end));
 }
 
 /* Counts the items missing at the end of the log: those that the queue accepted, but that were
@@ -631,8 +622,9 @@ static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_ge
 {
     const uint64_t next = r->next, unresolved = r->unresolved;
     mpq_status status = close_up_to(r, found, open, i, first_seq, error);
-    struct mpq_segment *segment = mpq_rebuild_map(r, found->list[i], &status, error);
-    if (segment == NULL || status != MPQ_OK)
+    struct mpq_segment *segment =
+        status == MPQ_OK ? mpq_rebuild_map(r, found->list[i], &status, error) : NULL;
+    if (segment == NULL)
         return status;
     uint64_t ended = previous_end_seq(r, segment);
     if (ended == 0 || ended > first_seq)

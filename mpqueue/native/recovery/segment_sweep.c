@@ -22,7 +22,7 @@ void mpq_sweep_segments(struct mpq_queue *queue, const struct mpq_generations *f
         char name[MPQ_NAME_MAX];
         mpq_segment_name(generation, name);
         struct stat now;
-        if (keep > 0 && oldest - generation <= 64 &&
+        if (keep > 0 && oldest - generation <= MPQ_KEPT_RANGE &&
             queue->io->stat(queue->io, mpq_dir_fd(queue), name, &now) == 0 &&
             (uint64_t)now.st_size == queue->segment_size) {
             struct mpq_ring_entry *entry = mpq_ring_at(queue, generation);

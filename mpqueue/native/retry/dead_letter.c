@@ -45,6 +45,7 @@ struct mpq_dead_letters {
     /* Seqs that are waiting to be moved. Protected by consumer->mutex. */
     uint64_t *pending;
     uint32_t count, capacity;
+    bool popped; /* One slot is reserved for the seq that is being moved, in case the move fails. */
     uint64_t after_ns; /* earliest time to retry a failed move */
     bool reported;
 };
@@ -67,8 +68,8 @@ static bool add_pending(struct mpq_consumer *consumer, uint64_t seq)
     struct mpq_dead_letters *dead = ensure_state(consumer);
     if (dead == NULL)
         return false;
-    uint64_t *pending =
-        mpq_array_reserve(io, dead->pending, sizeof seq, dead->count, &dead->capacity);
+    uint64_t *pending = mpq_array_reserve(io, dead->pending, sizeof seq, dead->count + dead->popped,
+                                          &dead->capacity);
     if (pending == NULL)
         return false;
     dead->pending = pending;
@@ -332,6 +333,7 @@ static bool pop_pending(struct mpq_consumer *consumer, uint64_t *seq)
 {
     mpq_mutex_lock(&consumer->mutex);
     const bool due = mpq_dead_letter_due(consumer);
+    consumer->dead_letters->popped = due;
     if (due)
         *seq = consumer->dead_letters->pending[--consumer->dead_letters->count];
     mpq_mutex_unlock(&consumer->mutex);
@@ -344,7 +346,8 @@ static void schedule_retry(struct mpq_consumer *consumer, uint64_t seq,
     struct mpq_dead_letters *dead = consumer->dead_letters;
     struct mpq_queue *queue = consumer->queue;
     mpq_mutex_lock(&consumer->mutex);
-    dead->pending[dead->count++] = seq; /* There is room, because pop_pending() removed `seq`. */
+    dead->pending[dead->count++] = seq;
+    dead->popped = false;
     dead->after_ns = queue->io->monotonic_ns(queue->io) + RETRY_NS;
     const bool report = !dead->reported;
     dead->reported = true;
@@ -386,7 +389,9 @@ bool mpq_dead_letter_run(struct mpq_consumer *consumer)
     if (!due)
         return false;
     pthread_mutex_lock(&consumer->dead_letters->mutex);
-    while (pop_pending(consumer, &seq)) {
+    /* mpq_dead_letter_close() waits only for a thread that already holds the mutex. */
+    const bool closing = atomic_load(&consumer->closing) != 0;
+    while (!closing && pop_pending(consumer, &seq)) {
         const mpq_status status = move(consumer, seq, reason, sizeof reason - 1, &error);
         if (status == MPQ_CORRUPT)
             mpq_defer_error(consumer, &error);

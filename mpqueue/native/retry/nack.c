@@ -137,6 +137,8 @@ static mpq_status nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t tok
                        struct mpq_error *error)
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
+    /* Decide under the mutex, which keeps a concurrent close from unmapping the control file. */
+    const bool sync = delay_ns != 0 && delay_ns != BACKOFF && mpq_ack_needs_sync(consumer);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     if (mpq_delivery_resume(consumer, entry, seq, token)) {
         status = nack_entry(consumer, entry, cause, delay_ns, error);
@@ -150,6 +152,10 @@ static mpq_status nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t tok
         status = mpq_fail_stale(consumer, seq, mpq_entry_is_acked(entry, seq, token), error);
     }
     MPQ_CONSUMER_UNLOCK(consumer, guard);
+    /* The nack has succeeded even if the sync fails. At worst, the item is delivered early after a
+     * power cut. The next ack reports the sync error. */
+    if (status == MPQ_OK && sync)
+        (void)!mpq_consumer_sync(consumer, NULL);
     return status;
 }
 
@@ -180,15 +186,8 @@ mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, uint64_t tok
 mpq_status mpq_nack_delayed(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                             bool count_attempt, uint64_t delay_ns, struct mpq_error *error)
 {
-    const mpq_status status =
-        nack(consumer, seq, token, count_attempt ? MPQ_CAUSE_ITEM : MPQ_CAUSE_NONE,
-             mpq_min64(delay_ns, BACKOFF - 1), NULL, error);
-    /* The nack has succeeded even if the sync fails. At worst, the item is delivered early after a
-     * power cut. The next ack reports the sync error. */
-    if (status == MPQ_OK && delay_ns != 0 && mpq_ack_needs_sync(consumer)) {
-        MPQ_UNUSED const mpq_status synced = mpq_consumer_sync(consumer, NULL);
-    }
-    return status;
+    return nack(consumer, seq, token, count_attempt ? MPQ_CAUSE_ITEM : MPQ_CAUSE_NONE,
+                mpq_min64(delay_ns, BACKOFF - 1), NULL, error);
 }
 
 mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *bytes,

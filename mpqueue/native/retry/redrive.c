@@ -105,16 +105,20 @@ mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t *seqs, cons
                        uint32_t *moved, struct mpq_error *error)
 {
     struct mpq_queue *from = consumer->queue;
-    const struct mpq_copy_args args = {.target = MPQ_COPY_TO_ORIGIN,
-                                       .max_attempts = mpq_load(to->control->max_attempts)};
     struct copies copies = {.count = 0};
     *moved = 0;
     mpq_status status = mpq_consumer_enter(consumer, error);
     if (status != MPQ_OK)
         return status;
-    status = gather(consumer, seqs, tokens, count, &args, &copies, error);
-    if (status == MPQ_OK)
-        status = send(to, &copies, call, moved, error);
+    status = mpq_enter(to, call, error);
+    if (status == MPQ_OK) {
+        const struct mpq_copy_args args = {.target = MPQ_COPY_TO_ORIGIN,
+                                           .max_attempts = mpq_load(to->control->max_attempts)};
+        status = gather(consumer, seqs, tokens, count, &args, &copies, error);
+        if (status == MPQ_OK)
+            status = send(to, &copies, call, moved, error);
+        mpq_exit(to);
+    }
     for (uint32_t i = 0; i < copies.count; i++)
         from->io->free(from->io, copies.items[i]);
     /* Ack the dead letters that were copied. If an ack is stale, that dead letter remains, and has

@@ -247,7 +247,8 @@ void mpq_poison(struct mpq_queue *queue, int failed_errno, uint32_t stage)
     struct mpq_control *control = queue->control;
     uint32_t none = 0;
     uint32_t latch = failed_errno == 0 ? EIO : (uint32_t)failed_errno;
-    mpq_store(control->poison_stage, stage);
+    if (mpq_load(control->poison_errno) == 0)
+        mpq_store(control->poison_stage, stage);
     if (!atomic_compare_exchange_strong(&control->poison_errno, &none, latch))
         return; /* The queue is already poisoned. */
     mpq_wake_flush_waiters(queue);
