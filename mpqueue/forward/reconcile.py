@@ -312,6 +312,8 @@ class Reconciler(Prober):
             if self._sink_asked and isinstance(error, (SinkRefused, SinkLost)):
                 state = state._replace(in_doubt=1)
             if (bases, state) != (file.bases, file.state):
+                if error._annotate:
+                    file.annotate(error._annotate(file.notes))
                 file.rebase(bases)
                 file.save(state)
                 file.sync()

@@ -60,6 +60,8 @@ class SinkError(MpqueueError):
     # saved receipt with `_distrust(receipt)`. Given such a receipt, the sink no longer assumes that
     # readers removed the missing records.
     _distrust: Callable[[int], int] | None = None
+    # A function that adds the error's reason to the saved `Source.notes`, for the next run.
+    _annotate: Callable[[str], str] | None = None
     # The sink offset, if it is known despite the error, or (0, 0) if the sink has no records. For
     # SinkChanged, it is the offset on the server's successor.
     _kept: Offset | None = None

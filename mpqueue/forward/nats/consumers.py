@@ -1,16 +1,13 @@
-"""Use the counters of a stream's consumers to tell whether removed messages were delivered.
+"""Compare the counters of a stream's consumers at two checks. `nats.evidence` uses the result.
 
-NATS moves a consumer past missing messages, so its position alone proves nothing. A message that is
-removed before its delivery is first counted in `ahead`. When the consumer moves past it, it is
-counted in `skipped` instead. A consumer has therefore missed messages if `ahead` or
-`ahead + skipped` has grown since the previous check.
+A consumer's "position" is the sequence number of the last message that it received or skipped. Its
+"ack floor" is the sequence number up to which it awaits no ack. NATS advances both numbers past
+removed messages. The only proof of consumption is therefore that a check saw the ack floor at or
+above a message while the stream still stored that message.
 
-NATS does not count skipped messages. They are estimated as the position minus the number of
-deliveries, so each redelivery hides one message that is skipped between the same two checks.
-
-The messages that are missing ahead come from the leader's list of removed messages. `num_pending`
-can be stale or describe another replica, so it is used only to estimate how many messages a
-consumer may legitimately skip.
+The counters can also show that a message was never delivered. A consumer at position 10 after 7
+deliveries has skipped at least 3 messages. It may have skipped more, because some of the deliveries
+may have been redeliveries. It will also skip every removed message after position 10.
 """
 
 from __future__ import annotations
@@ -22,9 +19,9 @@ from typing import Any, NamedTuple
 
 from mpqueue.forward.nats.retention import stores_subject
 
-# The oldest version that was tested to keep a consumer's position if a redelivery exceeds the size
-# of a pull request. NATS 2.9 moves it back, so that acked messages appear to be missing ahead.
-_MOVES_FORWARD = (2, 15)
+# The oldest version that was tested to support consumer resets, and never to move a consumer back
+# otherwise. NATS 2.9 moves it back if a redelivered message is too large for a pull request.
+_MODERN = (2, 15)
 
 
 class Progress(NamedTuple):
@@ -32,17 +29,19 @@ class Progress(NamedTuple):
 
     name: str
     deliveries: int
-    skipped: int  # The number of messages that it has skipped, minus its redeliveries.
-    ahead: int  # The number of messages that are known to be missing after its position.
-    own_ahead: int  # The same, without the gaps that may belong to other subjects.
-    may_skip: int  # An upper bound for `ahead` plus the messages that its filter excludes.
-    in_memory: bool  # Whether a restart of its server can erase its state.
-    start: int  # The position before the oldest message, to which a loss of its state returns it.
-    settled: bool  # Whether it has finished with as many messages as were removed behind it.
-    filtered: bool
+    skipped: int  # The number of skipped messages, minus the number of redeliveries.
+    ahead: int  # The number of removed messages after the consumer's position.
+    own_ahead: int  # Like `ahead`, but without the gaps that may belong to other subjects.
+    may_skip: int  # An upper bound for `ahead` plus the later messages that the filter excludes.
+    in_memory: bool  # Whether a server restart can return the consumer to `start`.
+    start: int  # The sequence number before the stream's oldest message.
+    settled: bool  # Whether there are enough acks to explain the removals up to the position.
+    filtered: bool  # Whether the consumer receives only some of the stream's subjects.
     durable: bool
-    from_start: bool  # Whether it started at or before the oldest stored message.
-    excluded: int = 0  # A lower bound for the messages that it has yet to skip due to its filter.
+    from_start: bool  # Whether the consumer seems to have started at the oldest message or earlier.
+    excluded: int = 0  # A lower bound for the later messages that the filter excludes.
+    floor: int = 0  # The ack floor, or 0 if it does not prove that the stored messages were acked.
+    above_floor: int = 0  # The number of removed messages after the ack floor.
 
 
 Consumers = Mapping[str, Progress]
@@ -59,6 +58,35 @@ class Baseline(NamedTuple):
     leader: str = ""  # Its leader and the time of the election, if the server reports that time.
     size: int = 0  # Its size in bytes.
     size_seq: int = 0  # Its last sequence number when it had that size.
+    reason: str = ""  # Why the forwarder has stopped since this check, if it has.
+
+
+class Snapshot(NamedTuple):
+    """The observations of the stream at the current check."""
+
+    state: Any  # The stream's state before the consumers were listed.
+    deleted: Sequence[int] | None  # The sorted removed numbers after `state.first_seq`, if known.
+    removed_after: int  # The number of removed messages after the consumers were listed.
+    settings: Any
+    version: tuple[int, ...]
+    subject: str
+    end: int  # An upper bound for the sequence numbers of the subject's messages.
+
+    def removed_above(self, seq: int) -> int:
+        """Return the number of messages after `seq` that are known to have been removed."""
+        deleted = self.deleted or ()
+        return int(max(0, self.state.first_seq - 1 - seq)) + len(deleted) - bisect(deleted, seq)
+
+
+class Finding(NamedTuple):
+    """What one consumer's counters show about the messages removed since the previous check."""
+
+    name: str
+    acked: bool  # Whether the previous check proved that the consumer had acked all of them.
+    plausible: bool  # Whether the counters are consistent with normal consumption.
+    missed: int  # A lower bound for the number of messages that the consumer never received.
+    reset: bool  # Whether the consumer may have been reset, which makes `missed` meaningless.
+    main: bool  # Whether the application is assumed to rely on this consumer.
 
 
 def load_baselines(text: str) -> dict[str, Baseline]:
@@ -72,15 +100,16 @@ def load_baselines(text: str) -> dict[str, Baseline]:
         return {}
 
 
-def read_progress(
-    listed: Any, state: Any, deleted: Sequence[int] | None, settings: Any, subject: str, end: int
-) -> Consumers:
-    """Summarize the listed consumers that receive `subject`.
+def with_reason(subject: str, reason: str, text: str) -> str:
+    """Add the reason for a stop to the JSON form of the baselines."""
+    baselines = load_baselines(text)
+    baselines[subject] = baselines.get(subject, Baseline())._replace(reason=reason)
+    return json.dumps(baselines)
 
-    `deleted` has the sorted numbers of the removed messages from `state.first_seq` onward, if they
-    are known. Both must have been read before the list of consumers. No message on `subject` has a
-    sequence number above `end`.
-    """
+
+def read_progress(listed: Any, stream: Snapshot) -> Consumers:
+    """Summarize the listed consumers that receive the queue's subject."""
+    state, settings, subject = stream.state, stream.settings, stream.subject
     removed, start = state.last_seq - state.messages, max(0, state.first_seq - 1)
     exclusive, found = settings["subjects"] == [subject], {}
     for each in listed:
@@ -91,11 +120,13 @@ def read_progress(
         filtered = not exclusive and filters not in ([">"], settings["subjects"])
         deliveries, position = delivered["consumer_seq"], delivered["stream_seq"]
         behind, floor = max(0, start - position), each["ack_floor"]["stream_seq"]
-        may_skip = ahead = behind + (len(deleted) - bisect(deleted, position) if deleted else 0)
-        if filtered or deleted is None:
+        may_skip = ahead = stream.removed_above(position)
+        if filtered or stream.deleted is None:  # `num_pending` can be stale, so it is a fallback.
             may_skip = max(ahead, state.last_seq - position - each["num_pending"])
-        tail = max(0, state.last_seq - max(end, position, start))
+        tail = max(0, state.last_seq - max(stream.end, position, start))
         done = floor if settings["retention"] == "limits" else position - each["num_ack_pending"]
+        reads_all = config["deliver_policy"] == "all"
+        covers_all = reads_all or 0 < config.get("opt_start_seq", 0) <= state.first_seq
         found[" ".join([each["name"], each["created"], *filters])] = Progress(
             each["name"],
             deliveries,
@@ -108,73 +139,88 @@ def read_progress(
             settled=done >= removed - ahead,
             filtered=filtered,
             durable="durable_name" in config,
-            from_start=config["deliver_policy"] == "all" or position - deliveries <= removed,
+            from_start=reads_all or position - deliveries <= removed,
             excluded=tail if filtered and filters == [subject] else 0,
+            # A removal during the check may have advanced the ack floor.
+            floor=floor if covers_all and removed == stream.removed_after else 0,
+            above_floor=stream.removed_above(floor),
         )
     return found
 
 
-def were_consumed(before: Baseline, now: Consumers, workqueue: bool) -> bool:
-    """Return whether the consumers account for every message that was removed since `before`.
+def compare(before: Baseline, now: Consumers, stream: Snapshot) -> list[Finding]:
+    """Return a finding for each consumer."""
+    pairs = [(before.consumers.get(key), new) for key, new in now.items()]
+    workqueue = stream.settings["retention"] != "limits"
+    served = any(
+        new.deliveries
+        and (new.durable or (old or new).from_start)
+        and _adds_up(old, new, workqueue)
+        for old, new in pairs
+    )
 
-    Any consumer can reveal a loss, but only the result of `_readers()` can prove consumption.
+    def rank(old: Progress | None, new: Progress) -> tuple[bool, bool, bool]:
+        # A durable consumer without deliveries is unused only if another consumer does the work.
+        unused = served and new.durable and not new.deliveries
+        return not unused, new.durable, (old or new).from_start
+
+    findings, highest = [], max((rank(*pair) for pair in pairs), default=None)
+    for old, new in pairs:
+        used, durable, from_start = rank(old, new)
+        main, plausible = rank(old, new) == highest, _adds_up(old, new, workqueue)
+        if main:
+            plausible &= new.settled and from_start
+        elif not used or not (old or from_start):
+            plausible = True  # Such a consumer skips messages even if nothing was lost.
+        missed = max(0, _count_missed(before, old, new, stream)) if durable else 0
+        # Removals cannot explain a count that exceeds their number.
+        excess = missed > max(0, stream.removed_after - before.removed)
+        reset = old is not None and (excess or _has_restarted(old, new, stream.version))
+        acked = old is not None and not (missed or reset) and _had_acked(old, stream)
+        findings.append(Finding(new.name, acked, plausible, missed, reset, main))
+    return findings
+
+
+def _had_acked(old: Progress, stream: Snapshot) -> bool:
+    """Return whether the earlier ack floor covers the subject's messages removed since then."""
+    unchanged = stream.deleted is not None and stream.removed_above(old.floor) == old.above_floor
+    return old.floor > 0 and (unchanged or old.floor >= stream.end)
+
+
+def _adds_up(old: Progress | None, new: Progress, workqueue: bool) -> bool:
+    """Return whether the consumer's deliveries and acks can explain the new removals."""
+    ahead = new.ahead - (old.ahead if old else 0)
+    total = ahead + new.skipped - (old.skipped if old else 0)
+    # A negative total shows redeliveries, which can hide skipped messages. A workqueue must
+    # tolerate them, because it removes messages continuously and most elections cause redeliveries.
+    balanced = total <= 0 if workqueue else total == 0
+    return ahead <= 0 and balanced and (new.settled or not new.deliveries)
+
+
+def _has_restarted(old: Progress, new: Progress, version: tuple[int, ...]) -> bool:
+    """Return whether the count of deliveries seems to have restarted from zero.
+
+    If the count restarts at position 10, `skipped` becomes 10. A reset restarts it at the ack
+    floor, and the loss of a consumer's state restarts it before the oldest message.
     """
-    for key, new in now.items():
-        old = before.consumers.get(key)
-        if not old and not new.from_start:
-            continue
-        ahead = new.ahead - (old.ahead if old else 0)
-        total = ahead + new.skipped - (old.skipped if old else 0)
-        # A decrease shows redeliveries, which can hide skipped messages. A workqueue tolerates it,
-        # because it removes messages continuously and most failovers would stop the forwarder.
-        if ahead > 0 or total > 0 or (total < 0 and not workqueue):
-            return False
-        if new.deliveries and not new.settled:
-            return False
-    readers = _readers(before, now)
-    return bool(readers) and all(new.settled and (old or new).from_start for old, new in readers)
+    erased = new.in_memory and new.skipped == old.start
+    reset = version >= _MODERN and new.deliveries > old.deliveries and 0 < old.floor == new.skipped
+    return new.deliveries < old.deliveries or (new.skipped != old.skipped and (erased or reset))
 
 
-def find_missed(
-    before: Baseline, now: Consumers, last_seq: int, version: tuple[int, ...]
-) -> tuple[int, str] | None:
-    """If every reader has missed messages, return the lowest count and that consumer's name."""
-    counts = [
-        (_count_missed(before, old, new, last_seq, version), new.name)
-        for old, new in _readers(before, now)
-    ]
-    return min(counts) if counts and min(counts)[0] > 0 else None
-
-
-def _readers(before: Baseline, now: Consumers) -> list[tuple[Progress | None, Progress]]:
-    """Return the earlier and current progress of the consumers that are meant to read the most."""
-    ranks: dict[tuple[bool, bool], list[tuple[Progress | None, Progress]]] = {}
-    for key, new in now.items():
-        old = before.consumers.get(key)
-        ranks.setdefault((new.durable, (old or new).from_start), []).append((old, new))
-    return ranks[max(ranks)] if ranks else []
-
-
-def _count_missed(
-    before: Baseline, old: Progress | None, new: Progress, last_seq: int, version: tuple[int, ...]
-) -> int:
-    if not new.durable:
-        return 0
+def _count_missed(before: Baseline, old: Progress | None, new: Progress, stream: Snapshot) -> int:
     if not old:
         if new.filtered:
             return 0
         if before.last_seq and not before.consumers and new.from_start:
             return new.own_ahead + new.skipped - before.removed
-        # A predecessor may have received the messages that this consumer has skipped.
+        # An earlier consumer may have received the messages that this one has skipped.
         return 0 if new.deliveries else new.start - new.skipped
-    # A reset restarts the count of deliveries, so that all earlier messages appear as skipped.
-    erased = new.in_memory and old.skipped != new.skipped == old.start
-    if erased or new.deliveries < old.deliveries:
-        return 0
-    excused = old.may_skip
+    expected = old.may_skip
     if new.filtered:
-        # The position was read after `last_seq`, so it can be higher.
-        foreign = max(0, max(last_seq, new.skipped + new.deliveries) - before.last_seq)
-        excused = max(0, excused + foreign - new.excluded)
+        # The consumer also skips the new messages of other publishers. Its position was read after
+        # the stream's state, and so can exceed `last_seq`.
+        last_seq = max(stream.state.last_seq, new.skipped + new.deliveries)
+        expected = max(0, expected + max(0, last_seq - before.last_seq) - new.excluded)
     skipped = new.skipped - old.skipped
-    return new.own_ahead - excused + (max(0, skipped) if version >= _MOVES_FORWARD else skipped)
+    return new.own_ahead - expected + (max(0, skipped) if stream.version >= _MODERN else skipped)

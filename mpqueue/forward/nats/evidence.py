@@ -1,33 +1,75 @@
-"""Decide whether missing NATS messages may have been lost, and explain why to the operator.
+"""Classify missing NATS messages as consumed, possibly lost or unverified.
 
-The sink gathers the evidence, and this module does no I/O. `nats.receipt` describes the rules.
+The sink collects the evidence, and `classify()` decides without any I/O. The verdict applies to all
+messages that have disappeared since the previous check, because NATS reports only totals.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
 
 from mpqueue._model.ledger import NO_EVIDENCE
 from mpqueue._model.offset import Offset
+from mpqueue.forward.nats.consumers import Finding
 from mpqueue.forward.nats.receipt import DISTRUSTED, Receipt, hash_offset
+
+
+class Verdict(Enum):
+    """What happened to the missing messages."""
+
+    CONSUMED = auto()  # The sink continues quietly.
+    POSSIBLY_LOST = auto()  # The sink searches the subject, and stops or resends if it has a gap.
+    UNVERIFIED = auto()  # The sink continues with a warning.
+
+
+def classify(seen: Evidence) -> tuple[Verdict, str]:
+    """Return the verdict and its reason, which is phrased to follow the word "because"."""
+    if seen.receipt == NO_EVIDENCE:
+        return Verdict.POSSIBLY_LOST, "this is not the stream that the forwarder last checked"
+    if not seen.receipt or seen.weak:
+        return Verdict.CONSUMED, ""
+    if not seen.drained and (fault := _find_fault(seen)):
+        return Verdict.POSSIBLY_LOST, fault
+    unproven = [each for each in seen.consumers if not each.acked]
+    if not seen.removed or (seen.consumers and not unproven):
+        return Verdict.CONSUMED, ""
+    if seen.drained:
+        return Verdict.UNVERIFIED, "their subject is unknown (it was probably not this queue's)"
+    if seen.elected and not (unproven and all(each.plausible for each in unproven)):
+        return Verdict.POSSIBLY_LOST, (
+            "the stream has a new leader, and messages have disappeared since the last check"
+        )
+    main = [(0 if each.reset else each.missed, each.name) for each in seen.consumers if each.main]
+    missed, name = min(main, default=(0, ""))
+    if missed:
+        return Verdict.POSSIBLY_LOST, (
+            "messages were removed before the stream's consumers received them "
+            f"(the consumer {name} missed at least {missed}). A consumer that was reset or is no "
+            "longer used can also cause this error, so delete any unused consumer"
+        )
+    return Verdict.UNVERIFIED, _describe_doubt(unproven, seen.elected)
 
 
 @dataclass
 class Evidence:
     """The observations of one check of a stream."""
 
-    receipt: int  # A result of `for_stream()`.
+    receipt: int  # The saved receipt, 0 if there is none, or NO_EVIDENCE for another stream.
     confirmed: Offset
     running: list[str]  # The ids of the stream's servers.
-    trusted: list[str]  # The result of `Limits.to_trust()` for those ids.
+    trusted: list[str]  # The saved ids that would show that a server has not restarted.
     limits: str  # The result of `Limits.describe()`.
     weak: bool  # Whether the operator accepts that every missing message counts as consumed.
     corrupt: bool = False  # Whether the server cannot read a message that it has not removed.
     lost: bool = False  # Whether the server reports a new loss.
     forbidden: bool = False  # Whether messages disappeared although no reader can remove any.
-    diverged: bool = False  # Whether a new leader lacks messages that may not have been consumed.
-    missed: tuple[int, str] | None = None  # The result of `find_missed()`.
-    deferred: bool = False  # Whether consumers may have missed messages removed before `receipt`.
+    removed: bool = False  # Whether there are new removals that no accepted limit explains.
+    elected: bool = False  # Whether the leader has changed since the previous check.
+    consumers: Sequence[Finding] = ()
+    deferred: bool = False  # Whether a consumer missed messages that no check has classified.
+    earlier_reason: str = ""  # Why an earlier run stopped, if the operator has not yet responded.
     displaced: str = ""  # How the stream contradicts the receipt's sequence number, if it does.
     replicas_in_doubt: bool = False  # Whether a replica may still apply an unsafe setting.
     leader_is_intact: bool = False  # Whether only the other replicas may lack messages.
@@ -35,7 +77,7 @@ class Evidence:
     @property
     def distrusted(self) -> bool:
         """Whether the sink has refused the stream while it may have had unread messages."""
-        return self.strict and Receipt.unpack(self.receipt).servers == DISTRUSTED
+        return self.suspect and Receipt.unpack(self.receipt).servers == DISTRUSTED
 
     @property
     def drained(self) -> bool:
@@ -45,23 +87,22 @@ class Evidence:
         return current and not saved.undrained and not self.deferred
 
     @property
-    def strict(self) -> bool:
+    def suspect(self) -> bool:
         """Whether a missing message may have been lost, and not removed by a reader."""
-        if self.receipt == NO_EVIDENCE:
-            return True
-        if not self.receipt or self.weak or self.drained:
-            return False
-        survived = Receipt.unpack(self.receipt).has_survivor(self.trusted)
-        suspect = self.lost or self.forbidden or self.diverged or self.missed
-        return bool(suspect or self.displaced or not survived)
+        return classify(self)[0] is Verdict.POSSIBLY_LOST
 
-    def explain(
-        self, stream: str, subject: str, gap: tuple[Offset, int] | None, asked: bool
-    ) -> str:
+    @property
+    def reason(self) -> str:
+        """Why a gap in the subject may be a loss."""
+        if self.suspect:
+            return classify(self)[1]
+        return _find_fault(self) or "the stream's leader may have changed since the last check"
+
+    def explain(self, stream: str, subject: str, gap: tuple[Offset, int] | None) -> str:
         """Return the message that asks for --acked.
 
         `gap` has the offset and sequence number of the message before the gap, or is None if the
-        subject is empty. `asked` is true if an earlier run has already asked.
+        subject is empty.
         """
         repair = (
             "If a replica was down while the stream's settings changed, first restart it with an "
@@ -81,67 +122,49 @@ class Evidence:
             missing += f" (stream sequence {gap[1]})" if gap[1] else ""
         return (
             f"the stream {stream} {missing} on the subject {subject}. Unread items may be "
-            f"missing, because {self._reason(asked)}. {repair}If readers have processed the "
+            f"missing, because {self.reason}. {repair}If readers have processed the "
             "missing items, pass --acked skip. Otherwise, pass --acked resend to send the acked "
             "items again and count those that the queue no longer stores as lost"
         )
 
-    def _reason(self, asked: bool) -> str:
-        saved = Receipt.unpack(self.receipt)
-        if self.corrupt or self.lost:
-            return f"the server {'reports lost' if self.lost else 'cannot read some'} messages"
-        if self.displaced:
-            return self.displaced
-        if self.forbidden:
-            return "messages have disappeared although deny_purge and deny_delete are set"
-        if self.diverged:
-            return "the stream has a new leader, and messages have disappeared since the last check"
-        if self.missed:
-            return (
-                "messages were removed before the stream's consumers received them "
-                f"(the consumer {self.missed[1]} missed at least {self.missed[0]}). A consumer "
-                "that was reset or is no longer used can also cause this error, so delete any "
-                "unused consumer"
-            )
-        if self.receipt == NO_EVIDENCE:
-            return "this is not the stream that the forwarder last checked"
-        if saved.servers == DISTRUSTED:
-            if asked:
-                return "an earlier run could not rule out a loss"
-            return "an earlier check found that the stream had an unsafe setting or was missing"
-        if saved.has_survivor(self.trusted):
-            return "the stream's leader may have changed since the last check"
-        if saved.has_survivor(self.running):
-            return f"the stream was limited to {self.limits} after the last check"
-        # The receipt has one hash for a server's id and the limits, so either may have changed.
-        who = "replicas have" if len(self.running) > 1 else "server has"
-        return (
-            f"the {who} restarted since the last check, or the stream's limits "
-            f"(now {self.limits or 'none'}) have changed"
-        )
+
+def _find_fault(seen: Evidence) -> str:
+    """Describe an event in which the broker itself may have lost messages, or return ""."""
+    saved = Receipt.unpack(seen.receipt)
+    if seen.corrupt or seen.lost:
+        return f"the server {'reports lost' if seen.lost else 'cannot read some'} messages"
+    if seen.displaced:
+        return seen.displaced
+    if seen.forbidden:
+        return "messages have disappeared although deny_purge and deny_delete are set"
+    if saved.servers == DISTRUSTED:
+        refused = "an earlier check found that the stream had an unsafe setting or was missing"
+        return seen.earlier_reason or refused
+    if saved.has_survivor(seen.trusted):
+        return ""
+    if saved.has_survivor(seen.running):
+        return f"the stream was limited to {seen.limits} after the last check"
+    # The receipt has one hash for a server's id and the limits, so either may have changed.
+    who = "replicas have" if len(seen.running) > 1 else "server has"
+    return (
+        f"the {who} restarted since the last check, or the stream's limits "
+        f"(now {seen.limits or 'none'}) have changed"
+    )
+
+
+def _describe_doubt(unproven: Sequence[Finding], elected: bool) -> str:
+    """Return the reason for a warning. It omits names and counts, so that repeats are identical."""
+    if not unproven:
+        return "no consumer of the queue's subject was found"
+    if elected:
+        return "the stream has a new leader, and redeliveries or new consumers can hide a loss"
+    if any(each.reset for each in unproven):
+        return "a consumer seems to have been reset"
+    if any(each.missed or not each.plausible for each in unproven):
+        return "a consumer has unacked, redelivered or skipped messages, possibly of other subjects"
+    return "NATS reports every removed message as acked (this is normal if readers remove messages)"
 
 
 def describe_gap(after: Offset) -> str:
     """Describe where a gap begins, given the offset of the item before it or (0, 0)."""
     return f"after item {after[1]}" if any(after) else "at the first item"
-
-
-def find_displacement(saved: Receipt, confirmed: Offset, found: Offset | None, end: int) -> str:
-    """Describe how the message at `saved.seq` differs from the confirmed one, or return "".
-
-    `found` is the offset of that message, (0, 0) if it has another subject, or None if it does not
-    exist. `end` is the stream's last sequence number. The receipt can describe an earlier item than
-    `confirmed` after a power cut, and a later one if the queue was restored from a backup.
-    """
-    if found is None:
-        text = f"the stream ends at message {end}, but had confirmed message {saved.seq}"
-        return text if end < saved.seq else ""
-    if not any(found):
-        return f"the confirmed message {saved.seq} now belongs to another subject"
-    current = saved.offset == hash_offset(confirmed)
-    if saved.reordered:  # The message filled a gap, so only an upper bound is known.
-        same = found <= confirmed or not current
-    else:
-        same = found == confirmed if current else saved.offset in (0, hash_offset(found))
-    was = f"item {confirmed[1]}" if current and not saved.reordered else "another item"
-    return "" if same else f"message {saved.seq} was confirmed as {was}, but is now item {found[1]}"

@@ -1,4 +1,12 @@
-"""Identify and read the messages that the NATS sink has published for one queue."""
+"""Identify and read the messages that the NATS sink has published for one queue.
+
+A message's id is UUID:EPOCH:SEQ:HASH. The server drops a message whose id it has recently seen on
+any subject, and acknowledges it as a duplicate. HASH covers the subject, enqueue time and body, so
+that a different item with the same offset is not dropped. Ids without a hash are also recognized.
+
+The server also remembers the ids of discarded messages, and a NATS 2.10 cluster those of rejected
+messages. If the original of a duplicate does not exist, the sink resends it under another id.
+"""
 
 from __future__ import annotations
 

@@ -130,6 +130,27 @@ def for_stream(receipt: int, created: int) -> int:
     return receipt if not receipt or Receipt.unpack(receipt).created == created else NO_EVIDENCE
 
 
+def find_displacement(saved: Receipt, confirmed: Offset, found: Offset | None, end: int) -> str:
+    """Describe how the message at `saved.seq` differs from the confirmed one, or return "".
+
+    `found` is the offset of that message, (0, 0) if it has another subject, or None if it does not
+    exist. `end` is the stream's last sequence number. The receipt can describe an earlier item than
+    `confirmed` after a power cut, and a later one if the queue was restored from a backup.
+    """
+    if found is None:
+        text = f"the stream ends at message {end}, but had confirmed message {saved.seq}"
+        return text if end < saved.seq else ""
+    if not any(found):
+        return f"the confirmed message {saved.seq} now belongs to another subject"
+    current = saved.offset == hash_offset(confirmed)
+    if saved.reordered:  # The message filled a gap, so only an upper bound is known.
+        same = found <= confirmed or not current
+    else:
+        same = found == confirmed if current else saved.offset in (0, hash_offset(found))
+    was = f"item {confirmed[1]}" if current and not saved.reordered else "another item"
+    return "" if same else f"message {saved.seq} was confirmed as {was}, but is now item {found[1]}"
+
+
 def without_survivor(created: int | None, receipt: int) -> int:
     """Return `receipt`, changed so that no running server matches it.
 

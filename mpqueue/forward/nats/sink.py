@@ -1,22 +1,12 @@
 """The NATS JetStream sink, for `nats://HOSTS` and `tls://HOSTS`.
 
-Records are published to the subject `mpq.NAME.UUID` with the message id UUID:EPOCH:SEQ:HASH. The
-server drops a message whose id it has recently seen on any subject, but still acknowledges it as
-stored. This removes late duplicates from an abandoned connection. HASH covers the subject, enqueue
-time and body, so that a different item with the same offset is not dropped. Ids without a hash are
-also recognized.
+Records are published to the subject `mpq.NAME.UUID`. Each message names its predecessor, so that a
+gap can be found (`nats.chain`). The forwarder saves a description of the stream with each
+confirmation (`nats.receipt`). A later check compares the stream with that receipt, and classifies
+any messages that have disappeared (`nats.evidence`).
 
-The messages of a batch are sent without waiting for each reply. After a leader election, or in a
-nearly full stream, the server may therefore store a message but miss an earlier one. To reveal such
-gaps, each message names its predecessor, which links the messages into a "chain". See `nats.chain`.
-To detect that the stream has lost messages that it had confirmed, the forwarder saves a "receipt",
-which describes the stream at the last confirmation. See `nats.receipt`.
-
-Some stream settings make the server discard a message that it acknowledges, and settings can change
-at any time. They are therefore checked both before messages are sent and before they are reported
-as stored. The server remembers the id of a discarded message, and drops a resent copy as a
-duplicate. A NATS 2.10 cluster even remembers the id of a message that it rejected. A duplicate
-therefore counts as stored only if the original exists, and is otherwise sent under another id.
+Some stream settings make the server discard a message that it acknowledges. Settings can change at
+any time, so the sink checks them both before and after it sends messages (`nats.retention`).
 """
 
 from __future__ import annotations
@@ -38,7 +28,7 @@ from nats.js import errors as js_errors
 
 from mpqueue._model.ledger import NO_EVIDENCE
 from mpqueue._model.offset import Offset
-from mpqueue.forward.nats import consumers
+from mpqueue.forward.nats import consumers, retention
 from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, find_break
 from mpqueue.forward.nats.consumers import Baseline
 from mpqueue.forward.nats.create import create_stream
@@ -52,7 +42,7 @@ from mpqueue.forward.nats.errors import (
     describe_rejection,
     sink_error,
 )
-from mpqueue.forward.nats.evidence import Evidence, describe_gap, find_displacement
+from mpqueue.forward.nats.evidence import Evidence, Verdict, classify, describe_gap
 from mpqueue.forward.nats.limits import Limits
 from mpqueue.forward.nats.losses import Removals
 from mpqueue.forward.nats.messages import AFTER, CONTIGUOUS, HEADERS, NO_OFFSET, Messages
@@ -60,25 +50,13 @@ from mpqueue.forward.nats.optional import OptionalChecks
 from mpqueue.forward.nats.receipt import (
     REMOVED_MODULUS,
     Receipt,
+    find_displacement,
     for_stream,
     hash_created,
     hash_offset,
     hash_servers,
     hash_settings,
     without_survivor,
-)
-from mpqueue.forward.nats.retention import (
-    find_excess,
-    find_obstacle,
-    find_weakness,
-    forbids_removal,
-    has_capacity,
-    message_times,
-    size_limit,
-    storage_settings,
-    stores_subject,
-    within_limit,
-    without_unreached,
 )
 from mpqueue.forward.nats.rollout import Rollout
 from mpqueue.forward.nats.servers import Servers, find_unreadable, parse_url
@@ -277,7 +255,7 @@ class NatsSubject:
         """
         asked_at = monotonic()
         found, self._created, leader, settings = await self._stream_info()
-        if not stores_subject(settings, self._subject):
+        if not retention.stores_subject(settings, self._subject):
             raise SinkUnavailable(f"the subject was removed from the stream {self._stream}")
         self.receipt = for_stream(self.receipt, self._created)
         if self.receipt == NO_EVIDENCE:
@@ -286,7 +264,7 @@ class NatsSubject:
         self._clustered = config.num_replicas > 1 or self._is_remote(found.cluster)
         cluster, self.unverified = found.cluster if self._clustered else None, _UNVERIFIED
         if cluster:
-            digest = hash_settings(self._created, storage_settings(settings))
+            digest = hash_settings(self._created, retention.storage_settings(settings))
             self._rollout.observe(digest, cluster.leader, cluster.replicas or (), asked_at)
             self.unverified += (_UNVERIFIED_IN_CLUSTER, *self._rollout.unverified)
         else:
@@ -304,13 +282,13 @@ class NatsSubject:
                 f"cannot fail over; run nats stream edit {self._stream} --replicas 3"
             )
         self._readers_remove = config.retention != api.RetentionPolicy.LIMITS
-        self._size_max = size_limit(config, self._client.max_payload)
-        if obstacle := find_obstacle(settings, self._subject, self._size_max):
+        self._size_max = retention.size_limit(config, self._client.max_payload)
+        if obstacle := retention.find_obstacle(settings, self._subject, self._size_max):
             raise self._refusal(obstacle)
         if not self._options.allow_weak:
             version = self._running.version
-            if weakness := find_weakness(settings, self._subject, version, self._clustered):
-                raise self._refusal(f"{weakness}, or pass --allow-weak")
+            if risk := retention.find_weakness(settings, self._subject, version, self._clustered):
+                raise self._refusal(f"{risk}, or pass --allow-weak")
             self._running.check_answered()
         weak = self._options.allow_weak and not self._in_doubt
         self._trusts_removals = weak and self._readers_remove
@@ -369,7 +347,7 @@ class NatsSubject:
         created = hash_created(response["created"])
         leader = f"{cluster.get('leader')} {cluster.get('leader_since')}"
         check_leader(response)
-        self._times = message_times(response)
+        self._times = retention.message_times(response)
         return api.StreamInfo.from_response(response), created, leader, settings
 
     def _receipt_for(self, seq: int, offset: Offset) -> int:
@@ -421,12 +399,13 @@ class NatsSubject:
         saved = Receipt.unpack(self.receipt)
         if not self._offset_read:
             await self._read_lost()
-        if self._evidence().strict:
+        if self._evidence().suspect:
             await self._running.await_all()  # The server that kept running may answer last.
         if self._state.consumer_count and not self._offset_read:
             await self._optional.check_consumers(self._running.version, self._options.allow_weak)
         seen = self._evidence()
-        seen.corrupt = seen.strict and await self._find_corruption()
+        seen.earlier_reason = self._baselines[self._subject].reason
+        seen.corrupt = seen.suspect and await self._find_corruption()
         baseline = await self._examine_removals(saved, seen)
         end, last = seen.confirmed, await self._messages.last()
         # A single server that is behind has lost only the newest messages, which are resent.
@@ -434,7 +413,7 @@ class NatsSubject:
             message = last if last.seq == saved.seq else await self._messages.get(seq=saved.seq)
             offset = self._messages.own_offset(message)
             seen.displaced = find_displacement(saved, end, offset, self._state.last_seq)
-        if seen.strict and (seen.lost or seen.displaced):
+        if seen.suspect and (seen.lost or seen.displaced):
             self._offset_read = False  # Check the subject as after a restart.
         found, receipt = await self._follow_chain(last, saved, seen)
         if last and (
@@ -448,8 +427,14 @@ class NatsSubject:
         )
         self._offset_is_exact = at_end or self._state.messages == self._state.last_seq
         limits = last and await self._limits_of_chain(last, saved, seen)
-        known = not limits and not self._leader.endswith(" None")
-        self._baselines[self._subject] = baseline._replace(leader=self._leader if known else "")
+        verdict, reason = classify(seen)
+        if verdict is Verdict.UNVERIFIED:
+            self._warn_once(
+                f"cannot verify that the messages removed from the stream {self._stream} were "
+                f"processed, because {reason}; they will not be resent"
+            )
+        leader = "" if limits or self._leader.endswith(" None") else self._leader
+        self._baselines[self._subject] = baseline._replace(leader=leader, reason="")
         if not limits:
             return found, receipt
         self._offset_is_exact = False
@@ -472,7 +457,7 @@ class NatsSubject:
         lost = removals.find_loss(self._state, self._created, saved.removed, same_leader)
         seen.lost = lost and not same_list
         if changed := bool(changed and self._confirmed and saved.created):
-            seen.forbidden = forbids_removal(self._settings, version)
+            seen.forbidden = retention.forbids_removal(self._settings, version)
         same_leader |= same_list or not self._clustered
         return await self._examine_consumers(saved, seen, changed, same_leader)
 
@@ -485,32 +470,36 @@ class NatsSubject:
         # Twice the largest payload leaves room for a message's subject and metadata.
         size = before.size + (state.last_seq - before.size_seq) * 2 * self._client.max_payload
         peaks = time - before.oldest, state.last_seq - before.removed, size
-        settings = without_unreached(self._settings, *peaks)
-        weak = find_weakness(settings, self._subject, version, clustered=False)
-        elected = changed and not (same_leader or weak or seen.strict)
-        listed = await self._optional.list_consumers(elected) if state.consumer_count else ()
+        settings = retention.without_unreached(self._settings, *peaks)
+        weak = retention.find_weakness(settings, self._subject, version, clustered=False)
+        seen.elected = changed and not (same_leader or weak or seen.suspect)
+        listed = await self._optional.list_consumers(seen.elected) if state.consumer_count else ()
         if state.consumer_count and not listed:
             self.unverified += (_UNLISTED,)
             if listed is None or before.consumers:
                 if changed:
                     self._warn_once(f"cannot yet verify {_UNLISTED}")
-                seen.diverged = elected
+                seen.removed = seen.elected  # Only an election forces a verdict now.
                 return before
-        end, gaps = saved.seq or state.last_seq, self._removals.gaps()
+        end = (saved.offset == hash_offset(seen.confirmed) and saved.seq) or state.last_seq
         if listed and end < state.last_seq and (last := await self._messages.last()):
             end = max(end, last.seq)
-        now = consumers.read_progress(listed, state, gaps, settings, self._subject, end)
-        missed = None if weak else consumers.find_missed(before, now, state.last_seq, version)
-        seen.diverged = elected and not consumers.were_consumed(before, now, self._readers_remove)
-        if missed and self._confirmed and saved.created:
+        after = (await self._stream_info())[0].state if listed else state
+        removals = self._removals.gaps(), after.last_seq - after.messages
+        stream = consumers.Snapshot(state, *removals, settings, version, self._subject, end)
+        now = consumers.read_progress(listed, stream)
+        if self._confirmed and saved.created and not weak:
+            seen.removed = changed or removed != before.removed
+            seen.consumers = consumers.compare(before, now, stream)
+        for each in (each for each in seen.consumers if each.missed and each.main):
             seen.deferred = bool((before.removed - saved.removed) % REMOVED_MODULUS)
-            if not changed and removed == before.removed:
+            if not seen.removed:
+                if stream.removed_after != removed:
+                    return before  # The next check will classify the concurrent removal.
                 self._warn_once(
-                    f"the consumer {missed[1]} has skipped at least {missed[0]} messages, unless "
+                    f"the consumer {each.name} has skipped at least {each.missed} messages, unless "
                     "it was reset; the stream may still have them, so read them before purging it"
                 )
-                return before  # The state may be outdated, so compare again later.
-            seen.missed = None if seen.strict else missed
         return Baseline(now, state.last_seq, removed, oldest, "", state.bytes, state.last_seq)
 
     async def _find_corruption(self) -> bool:
@@ -537,7 +526,7 @@ class NatsSubject:
         if last is not None and self._messages.offset(last) == end:
             return end, self._receipt_for(last.seq, end)
         intact = await self._confirmed_is_intact(last)
-        if intact and last is None and seen.strict:
+        if intact and last is None and seen.suspect:
             intact = not self._must_resend(seen, None)
         links, numbers, contiguous = await self._messages.recent_links(last, self._confirmed)
         if intact:
@@ -600,15 +589,17 @@ class NatsSubject:
         repaired = saved.repaired or (self.receipt > 0 and self._messages.offset(last) >= end)
         undone = bool(repaired) and last.seq < saved.seq
         gap = (NO_OFFSET, 0) if seen.corrupt else None
-        if not gap and (seen.strict or not self._readers_remove):
+        if not gap and (seen.suspect or not self._readers_remove):
             elected = restarted and self._baselines[self._subject].leader != self._leader
-            doubt = seen.strict or (elected and saved.created and not seen.drained)
-            read_all = undone or self.receipt == NO_EVIDENCE or bool(seen.strict and seen.displaced)
+            doubt = seen.suspect or (elected and saved.created and not seen.drained)
+            read_all = (
+                undone or self.receipt == NO_EVIDENCE or bool(seen.suspect and seen.displaced)
+            )
             if read_all or (doubt and (seen.deferred or self._removals.checked != saved.removed)):
                 # During and after a repair, adjacent messages need not be adjacent in the chain.
-                read_all |= seen.strict and bool(saved.repaired or self.receipt < 0)
+                read_all |= seen.suspect and bool(saved.repaired or self.receipt < 0)
                 until = end if saved.reordered and last.seq >= saved.seq else NO_OFFSET
-                gap = await self._find_gap(last, seen.strict or undone, read_all, until)
+                gap = await self._find_gap(last, seen.suspect or undone, read_all, until)
         if undone and not seen.displaced:
             seen.displaced = f"the subject ends at message {last.seq}, but had reached {saved.seq}"
         weak = self._options.allow_weak and not self._in_doubt
@@ -662,7 +653,9 @@ class NatsSubject:
         """
         # An intact leader could drop resent messages as duplicates.
         if (choice := self._acked()) is None or (choice == "resend" and seen.leader_is_intact):
-            raise self._refusal(seen.explain(self._stream, self._subject, gap, self._in_doubt))
+            refusal = self._refusal(seen.explain(self._stream, self._subject, gap))
+            refusal._annotate = partial(consumers.with_reason, self._subject, seen.reason)
+            raise refusal
         return choice == "resend"
 
     async def _confirmed_is_intact(self, last: Any = None) -> bool:
@@ -695,7 +688,7 @@ class NatsSubject:
         await self._rollout.wait(self._check_settings)
         if not self._options.allow_weak:
             self._rollout.check(self._stream, self._created)
-        batch = within_limit(batch, self._size_max)
+        batch = retention.within_limit(batch, self._size_max)
         if batch[0].offset < self._resend_until:
             # Lost records are being resent. _find_last() cannot detect a gap just before the
             # subject's first message or before the record that was confirmed earlier. To avoid such
@@ -705,7 +698,7 @@ class NatsSubject:
         if self._clustered and self._may_be_rejected and batch[0].offset <= self._offered:
             batch = batch[:1]  # Later records would overtake one that needs another id.
         free = await self._optional.free_bytes(self._js, self._config.num_replicas)
-        while len(batch) > 1 and not has_capacity(self._config, self._state, batch, free):
+        while len(batch) > 1 and not retention.has_capacity(self._config, self._state, batch, free):
             batch = batch[: len(batch) // 2]
         # Check before every batch, because the stream can be restored from a backup while this
         # connection stays open.
@@ -783,7 +776,7 @@ class NatsSubject:
         return self._acks
 
     def _rejections(self, batch: Sequence[Record]) -> list[str | None]:
-        return [find_excess(record, self._size_max) for record in batch]
+        return [retention.find_excess(record, self._size_max) for record in batch]
 
     async def _note_ack(self, message: Any) -> None:
         batch_id, number = map(int, message.subject.split(".")[-2:])

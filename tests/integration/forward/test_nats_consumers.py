@@ -10,6 +10,7 @@ from unittest import mock
 import pytest
 
 from brokers import Nats
+from clusters import nats_version
 from conftest import OpenQueue
 from mpqueue.forward import Forwarder, SinkRefused, open_sink
 from test_nats_removals import clustered, create_stream, nats, server
@@ -20,10 +21,11 @@ __all__ = ["clustered", "nats", "server"]  # fixtures
 class Stream:
     """A stream with ten forwarded messages and a durable consumer that has acked the first."""
 
-    def __init__(self, nats: Nats, q: Any, retention: str) -> None:
+    def __init__(self, nats: Nats, q: Any, retention: str, pattern: str = "") -> None:
         self.nats, self.q, self.subject = nats, q, f"mpq.spool.{q.uuid}"
-        self.sink = open_sink(nats.url)
-        create_stream(nats, retention=retention, subjects=[self.subject])
+        self.warnings: list[str] = []
+        self.sink = open_sink(nats.url, on_warning=self.warnings.append)
+        create_stream(nats, retention=retention, subjects=[pattern or self.subject])
         q.put_many([b"x"] * 10)
         self.check()
         self.read("a")
@@ -90,7 +92,7 @@ def test_a_failed_listing_only_postpones_the_comparison(
     stream.sink = open_sink(nats.url)
     stream.check(f"missed at least {9 - keep}.*reset or is no longer used")
     assert "could not be listed" in warnings[0]
-    stream.check("an earlier run could not rule out a loss")
+    stream.check(f"missed at least {9 - keep}")
     stream.check(acked="skip")
     stream.check()
 
@@ -100,7 +102,7 @@ def test_a_consumer_that_skips_stored_messages_is_reported(
 ) -> None:
     stream, warnings = Stream(nats, open_queue(), "limits"), list[str]()
     stream.sink = open_sink(nats.url, on_warning=warnings.append)
-    with mock.patch("mpqueue.forward.nats.consumers.find_missed", return_value=(3, "reader")):
+    with mock.patch("mpqueue.forward.nats.consumers._count_missed", return_value=3):
         stream.check()
     assert "reader has skipped at least 3" in warnings[0]
 
@@ -184,3 +186,71 @@ def test_a_new_connection_to_the_same_leader_accepts_a_deleted_message(
     nats.call(lambda js: js.delete_msg("mpq", 3))
     year += 1
     stream.check("leader may have changed")
+
+
+@pytest.mark.parametrize(("action", "warnings"), [("a", 0), ("h", 1)])
+def test_the_removal_of_unacked_messages_is_reported_once(
+    nats: Nats, open_queue: OpenQueue, action: str, warnings: int
+) -> None:
+    async def await_removal(js: Any) -> None:
+        while (await js.consumer_info("mpq", "reader")).num_ack_pending:
+            pass
+
+    stream = Stream(nats, open_queue(), "limits")
+    for keep in 7, 5:
+        stream.read(action * 2)
+        stream.check()
+        stream.limit_briefly(keep)
+        nats.call(await_removal, timeout=60)
+        stream.check()
+        assert len(stream.warnings) == warnings
+
+
+def test_a_deletion_inside_a_wildcard_stream_is_reported(nats: Nats, open_queue: OpenQueue) -> None:
+    stream = Stream(nats, open_queue(), "limits", "mpq.>")
+    nats.call(lambda js: js.delete_msg("mpq", 5))
+    stream.check()
+    assert "possibly of other subjects" in stream.warnings[0]
+
+
+def test_redeliveries_that_equal_a_loss_at_an_election_are_reported(
+    nats: Nats, open_queue: OpenQueue, ids: list[str]
+) -> None:
+    stream = Stream(nats, open_queue(), "limits")
+    stream.limit_briefly(7)
+    stream.read("nnaa")
+    ids.reverse()
+    stream.check()
+    assert "has a new leader" in stream.warnings[0]
+
+
+@pytest.mark.parametrize(
+    "config", [{}, {"deliver_policy": "by_start_sequence", "opt_start_seq": 5}], ids=["all", "late"]
+)
+def test_an_idle_consumer_beside_a_reader_causes_a_warning_at_an_election(
+    nats: Nats, open_queue: OpenQueue, ids: list[str], config: Any
+) -> None:
+    stream = Stream(nats, open_queue(), "limits")
+    nats.call(lambda js: js.add_consumer("mpq", durable_name="idle", **config))
+    stream.limit_briefly(9)
+    ids.reverse()
+    stream.check()
+    assert "has a new leader" in stream.warnings[0]
+
+
+@pytest.mark.parametrize("checked", [True, False])
+def test_a_consumer_reset_causes_only_a_warning(
+    nats: Nats, open_queue: OpenQueue, checked: bool
+) -> None:
+    stream = Stream(nats, open_queue(), "limits")
+    if nats_version() >= (2, 15):
+        nats.call(lambda js: js._api_request("$JS.API.CONSUMER.RESET.mpq.reader"))
+    else:  # An older server can only recreate the consumer.
+        nats.call(lambda js: js.delete_consumer("mpq", "reader"))
+    stream.read("aaa")
+    if checked:
+        stream.check()
+    stream.read("a")
+    stream.limit_briefly(6)
+    stream.check()
+    assert stream.warnings

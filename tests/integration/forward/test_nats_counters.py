@@ -1,8 +1,10 @@
-"""Test the rules for NATS consumer counters against a simulated stream and its consumers."""
+"""Test the classification of missing NATS messages against a simulated stream and its consumers."""
 
 from __future__ import annotations
 
 import json
+import re
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
@@ -13,6 +15,8 @@ from hypothesis import strategies as st
 pytest.importorskip("nats")
 
 from mpqueue.forward.nats import consumers
+from mpqueue.forward.nats.evidence import Evidence, Verdict, classify
+from mpqueue.forward.nats.receipt import Receipt, hash_servers
 
 SUBJECT = "mpq.spool.uuid"
 READS = ["send", "fetch", "fetch", "ack", "ack", "exhaust", "trim"]
@@ -35,6 +39,7 @@ class Simulation:
         self.redelivered = False
         self.stored: set[int] = set()
         self.foreign: set[int] = set()
+        self.processed: set[int] = set()
         self.viewers: list[Any] = []
         self.baseline = consumers.Baseline()
         self.recreate()
@@ -74,7 +79,32 @@ class Simulation:
         self.exhaust()
 
     def exhaust(self) -> None:
+        self.processed.update(self.unacked[-1:])
         del self.unacked[-1:]
+
+    def remove(self, numbers: Any) -> None:
+        """Remove messages. Like NATS, stop waiting for their acks."""
+        self.stored -= set(numbers)
+        self.unacked = [n for n in self.unacked if n in self.stored]
+
+    def expire(self) -> None:
+        self.remove([self.first()])
+
+    def delete(self) -> None:
+        self.remove(sorted(self.stored)[1:2])
+
+    def purge(self) -> None:
+        self.remove(self.stored)
+        self.position = self.last
+
+    def reset_unseen(self) -> None:
+        self.position, self.deliveries, self.unacked = self.floor(), 0, []
+
+    def abandon(self) -> None:
+        """Add a durable consumer that never receives a message."""
+        self.view()
+        start = {"consumer_seq": 0, "stream_seq": self.first() - 1}
+        self.viewers[-1].update(name="unused", config=self.config, delivered=start, ack_floor=start)
 
     def trim(self) -> None:
         self.stored = {n for n in self.stored if n > self.floor()}
@@ -100,7 +130,7 @@ class Simulation:
         ambiguous = self.redelivered and self.settings["retention"] == "limits"
         consumed, missed = self.compare()
         assert missed is None
-        assert consumed != ambiguous or self.foreign or self.viewers
+        assert consumed or ambiguous or self.foreign or self.viewers
 
     def race(self) -> None:
         """Publish and skip a message between the requests for the state and for the consumers."""
@@ -126,19 +156,32 @@ class Simulation:
             "num_pending": max(0, len(self.unread()) + self.pending_error),
         }
 
-    def compare(
-        self, version: Any = (2, 15), state: Any = None
-    ) -> tuple[bool, tuple[int, str] | None]:
-        """Return the verdicts for a new and for an unchanged leader, and save a baseline."""
+    def observe(self, version: Any = (2, 15), state: Any = None) -> Evidence:
+        """Return the evidence of a check under an unchanged leader, and save a baseline."""
         state, self.redelivered = state or self.state(), False
         first, last = state.first_seq, state.last_seq
         deleted = sorted(set(range(first, last + 1)) - self.stored)
         listed = [self.describe(), *self.viewers]
-        now = consumers.read_progress(listed, state, deleted, self.settings, SUBJECT, self.own_last)
+        removed = self.last - len(self.stored)
+        stream = consumers.Snapshot(
+            state, deleted, removed, self.settings, version, SUBJECT, self.own_last
+        )
+        now = consumers.read_progress(listed, stream)
         before = consumers.load_baselines(json.dumps({SUBJECT: self.baseline}))[SUBJECT]
         self.baseline = consumers.Baseline(now, last, last - state.messages)
-        missed = consumers.find_missed(before, now, last, version)
-        return consumers.were_consumed(before, now, self.settings["retention"] != "limits"), missed
+        receipt = Receipt(self.own_last, True, False, False, 1, hash_servers(["a"])).pack()
+        seen = Evidence(receipt, (1, self.own_last), ["a"], ["a"], "", weak=False)
+        seen.removed = self.baseline.removed != before.removed
+        seen.consumers = consumers.compare(before, now, stream)
+        return seen
+
+    def compare(
+        self, version: Any = (2, 15), state: Any = None
+    ) -> tuple[bool, tuple[int, str] | None]:
+        """Return whether a new leader is accepted, and the loss under an unchanged leader."""
+        seen = replace(self.observe(version, state), removed=True)
+        missed = re.search(r"consumer (\w+) missed at least (\d+)", classify(seen)[1])
+        return not replace(seen, elected=True).suspect, missed and (int(missed[2]), missed[1])
 
     def run(self, *events: str) -> None:
         for event in events:
@@ -154,7 +197,7 @@ def sequences(events: list[str], min_size: int = 20) -> st.SearchStrategy[list[s
 def test_the_forwarder_stops_exactly_once_for_a_loss(retention: str, error: int, data: Any) -> None:
     stream = Simulation(retention, ">" if error else "mpq.spool.>", error)
     stream.run(*data.draw(sequences(EVENTS)), "send", "check")
-    position = stream.position
+    position, floor = stream.position, stream.floor()
     lost = data.draw(st.sampled_from(stream.unread()))
     stream.stored -= {lost} if retention == "workqueue" else set(range(lost + 1))
     stream.unacked = [n for n in stream.unacked if n in stream.stored]
@@ -163,7 +206,8 @@ def test_the_forwarder_stops_exactly_once_for_a_loss(retention: str, error: int,
         stream.run("redeliver", "redeliver")
     consumed, missed = stream.compare()
     assert not consumed
-    assert missed
+    # A reset at the earlier ack floor would have produced exactly the same counters.
+    assert missed or stream.position - stream.deliveries == floor
     stream.run(*data.draw(sequences([*READS, "redeliver", "check"], 0)), "check")
 
 
@@ -221,8 +265,8 @@ def test_only_a_consumer_in_memory_is_assumed_to_have_restarted(in_memory: bool)
     stream.config["mem_storage"] = in_memory
     stream.run("send", "fetch", "ack", "trim", "check")
     stream.deliveries = 0
-    stream.run("fetch", "fetch")
-    assert stream.compare()[1] == (None if in_memory else (1, "r"))
+    stream.run("fetch", "fetch", "expire")
+    assert stream.compare((2, 9))[1] == (None if in_memory else (1, "r"))
 
 
 def test_an_old_server_may_move_a_consumer_back_over_an_acked_message() -> None:
@@ -230,3 +274,58 @@ def test_an_old_server_may_move_a_consumer_back_over_an_acked_message() -> None:
     stream.run("send", "fetch", "fetch", "ack", "check")
     stream.position -= 1
     assert stream.compare((2, 9))[1] is None
+
+
+FAULTS = ["expire", "delete", "purge", "redeliver", "reset_unseen", "view", "abandon", "publish"]
+
+
+@settings(max_examples=300, deadline=None)
+@given(
+    st.sampled_from(["limits", "workqueue"]),
+    st.sampled_from([(2, 9), (2, 15)]),
+    st.sampled_from([">", SUBJECT]),
+    sequences([*READS, *READS, *FAULTS, *["check"] * 5]),
+)
+def test_no_unprocessed_message_disappears_silently(
+    retention: str, version: Any, pattern: str, events: list[str]
+) -> None:
+    stream, reported = Simulation(retention, pattern), set[int]()
+    for event in "send", "fetch", "ack", "check", *events, "check":
+        if event != "check":
+            stream.run(event)
+            continue
+        seen = stream.observe(version)
+        lost = set(range(1, stream.last + 1)) - stream.stored - stream.foreign - stream.processed
+        if lost - reported:
+            assert classify(seen)[0] is not Verdict.CONSUMED
+            assert classify(replace(seen, elected=True))[0] is not Verdict.CONSUMED
+        assert classify(replace(seen, trusted=["restarted"]))[0] is Verdict.POSSIBLY_LOST
+        reported = lost
+
+
+@settings(deadline=None)
+@given(sequences([*READS, "redeliver", "check"]), st.booleans())
+def test_messages_that_a_check_saw_acked_are_removed_quietly(
+    events: list[str], elected: bool
+) -> None:
+    stream = Simulation("limits", ">")
+    stream.run(*events, "check", "trim", "send", "fetch", "redeliver")
+    assert classify(replace(stream.observe(), elected=elected))[0] is Verdict.CONSUMED
+
+
+def test_a_purge_during_a_check_does_not_count_as_an_ack() -> None:
+    stream = Simulation("limits", ">")
+    stream.run("send", "fetch", "fetch", "fetch", "check")
+    state = stream.state()
+    stream.purge()
+    stream.observe(state=state)
+    assert classify(stream.observe())[0] is Verdict.UNVERIFIED
+
+
+@pytest.mark.parametrize("read", [True, False])
+def test_a_consumer_is_unused_only_if_another_one_received_the_messages(read: bool) -> None:
+    stream = Simulation("limits", ">")
+    stream.run("send", "abandon")
+    stream.config = {"deliver_policy": "all"}  # The reader is ephemeral.
+    stream.run("check", *["fetch", "ack"] * read, "expire")
+    assert classify(stream.observe())[0] is (Verdict.UNVERIFIED if read else Verdict.POSSIBLY_LOST)

@@ -188,10 +188,10 @@ def test_the_request_for_a_choice_names_the_gap_and_the_event(
     open_queue().put_many(FIVE)
     forward_once(nats.url, "--create")
     restart_without(nats, 3)
-    for reason in ("the server has restarted", "an earlier run could not rule out a loss"):
+    for _ in range(3):
         text = forward_once(nats.url, code=7)
         assert "has a gap after item 2 (stream sequence 2)" in text
-        assert f"because {reason}" in text
+        assert "because the server has restarted" in text
 
 
 @pytest.mark.usefixtures("clustered")
