@@ -23,7 +23,7 @@ from typing import NamedTuple
 from mpqueue._model.offset import Offset
 
 GAP_SEARCH_LIMIT = 8192
-"""The number of messages that are searched for a missing one. A batch must be smaller."""
+"""The maximum number of messages to search for a missing one. A batch must be smaller."""
 
 
 class Link(NamedTuple):

@@ -44,7 +44,7 @@ class Limits:
         return _labeled(ids, [self._current])
 
     def to_trust(self, ids: Iterable[str]) -> list[str]:
-        """Return the saved ids that show that no limit has been lowered since they were saved."""
+        """Return each id that `to_save()` can have returned under the current or lower limits."""
         return _labeled(ids, [each for each in self._seen if self._allows(each)])
 
     def _allows(self, limits: tuple[float, float]) -> bool:

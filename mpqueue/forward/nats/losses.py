@@ -15,7 +15,7 @@ from mpqueue import _native
 from mpqueue.forward.nats.errors import check_leader
 from mpqueue.forward.nats.receipt import REMOVED_MODULUS
 
-_DELETED_MAX = 1 << 20  # The number of removed messages that the server is asked to list.
+_DELETED_MAX = 1 << 20  # The sink does not request a list of removed messages longer than this.
 
 
 class Removals:
@@ -24,7 +24,7 @@ class Removals:
     def __init__(self, request: Callable[..., Awaitable[Any]]) -> None:
         self._request = request
         self.checked = 0
-        """The value for `Receipt.removed`. It excludes removals after the last `find_loss()`."""
+        """The number of removed messages at the last `find_loss()`, for `Receipt.removed`."""
         self._created = self._first_seq = 0
         self._lost: list[int] = []
         self._label = ""
@@ -49,9 +49,10 @@ class Removals:
         return True
 
     def find_loss(self, state: Any, created: int, saved: int, same_leader: bool) -> bool:
-        """Return whether a listed message may have existed when `Receipt.removed` was `saved`.
+        """Return whether a message that is listed as lost may have existed at the previous check.
 
-        `same_leader` is true if this server is known to have listed nothing at that time.
+        `saved` is the `Receipt.removed` of that check. `same_leader` is true if this server was the
+        leader at that check and listed no lost messages. The call also updates `checked`.
         """
         removed = state.last_seq - state.messages
         added = (removed - saved) % REMOVED_MODULUS
@@ -71,7 +72,7 @@ class Removals:
         return _deleted(await self._details(state), state)
 
     def gaps(self) -> list[int] | None:
-        """Return the set of `deleted()` as of the last `read_lost()`, in ascending order."""
+        """Return the sorted removed numbers that `read_lost()` last saw, or None if unknown."""
         return None if self._listed is None else sorted(self._listed)
 
     async def _details(self, state: Any) -> Any:
@@ -86,7 +87,7 @@ def _deleted(details: Any, state: Any) -> tuple[int, set[int] | None]:
     if not details:
         return state.first_seq, None
     first, last = details["first_seq"], details["last_seq"]
-    listed = (*(details.get("deleted") or ()), *_lost(details))  # These differ in NATS 2.9.
+    listed = (*(details.get("deleted") or ()), *_lost(details))  # NATS 2.9 lists them separately.
     deleted = {seq for seq in listed if first <= seq <= last}
     return first, deleted if len(deleted) >= last - first + 1 - details["messages"] else None
 

@@ -1,50 +1,25 @@
 """The receipt, which the NATS sink saves in order to detect later that the stream lost messages.
 
-A missing message may have been lost, or removed normally by a reader or a retention limit. The
-server does not record which. The sink applies one rule: a missing message counts as removed only if
-the stream's server, or two of its replicas, have been running ever since the last check. One of
-three replicas is not enough, because the other two can confirm a message without it.
+The receipt describes the stream and its servers at the last confirmation or check. A server gets a
+new id whenever it starts, so the saved ids reveal a restart, which can lose messages. In a cluster,
+two replicas must have kept running. One of three is not enough, because the other two can confirm a
+message without it.
 
-The field `servers` identifies the servers that were running at that check. A server gets a new id
-whenever it starts. After a failover, two servers still have their saved ids. After a power cut or
-a restored disk, they do not, and the sink needs other evidence that nothing was lost. Any one of
-the following is enough. If there is none, the operator must choose whether to resend.
+After a restart or another event that can lose messages (see `nats.evidence`), the operator must
+choose whether to resend, unless one of these facts shows that nothing was lost:
 
-- `undrained` is false, so all confirmed messages had already been removed at the last check.
-- `removed` shows that no message has disappeared from the stream since then.
+- `undrained` is false, so readers had already removed all confirmed messages.
+- `removed` is unchanged, so no message has disappeared. This is not enough if the stream was
+  copied, renumbered or rolled back, because the server then lists no missing message as removed.
 - The subject has an unbroken chain from the queue's first message (see `nats.chain`).
-
-The sink needs the same evidence if it has refused the stream because of an unsafe setting, such as
-`max_age`, or if a limit was lowered (see `nats.limits`), or if the stream does not permit readers
-to remove messages, or if its consumers have missed messages (see `nats.consumers`).
-
-A receipt is evidence only about the stream that `created` identifies. For any other stream, the
-sink discards the whole receipt, and accepts only an unbroken chain. It then reads every message of
-the subject, because an incomplete copy of a stream does not list the missing messages as removed.
 
 After a power cut on the queue's machine, the saved receipt can be older than the last confirmed
 message. This is safe: the sink then compares the stream with an earlier check. `undrained` applies
 only to `offset`, so an old receipt cannot hide the loss of a later message.
 
-The message at `seq` must be exactly the one that `offset` identifies. If the stream has a different
-message there, or has not reached that number, it was rolled back or its leader is a replica that
-has omitted messages and renumbered the rest. The server lists no message as removed in that case,
-so the sink reads the whole chain.
-
-`repairing` is set while the messages after a gap are being resent. The subject's newest messages
-then do not show how far the repair has come, so the sink offset is taken from the receipt.
-
-`repaired` stays set once the subject has had a gap, or if its history is unknown. A rollback can
-restore the gap without changing `removed`, so only an unbroken chain is then accepted.
-
-The sink can read only the leader's copy of a stream. Another replica may have lost messages at any
-time, so a change of leader is treated like a restart, unless the stream's consumers have received
-all missing messages. Even then, the sink looks for gaps between the remaining messages.
-
-The receipt cannot always reveal that a snapshot was restored into a running server. The server's id
-stays the same, and NATS 2.9 also keeps the creation time. Messages from other publishers could then
-reuse the lost sequence numbers and hide the loss. The sink therefore accepts a stream with
-`workqueue` retention only if it receives nothing but this queue's subject.
+Restoring a snapshot into a running NATS 2.9 server changes neither the server's id nor the stream's
+creation time. Other publishers could then reuse the lost sequence numbers and hide the loss. A
+stream with `workqueue` retention must therefore receive only this queue's subject.
 """
 
 from __future__ import annotations
@@ -64,7 +39,7 @@ DISTRUSTED = 1
 
 _CREATED_BITS, _SERVER_BITS, _OFFSET_BITS = 32, 24, 16
 _SERVERS = 3
-_SHARED_BITS = 6  # The low bits of each server's hash, which a cluster uses for `Receipt.settings`.
+_SHARED_BITS = 6  # In a cluster, these low bits of each server's hash store `Receipt.settings`.
 _SHARED = sum((1 << _SHARED_BITS) - 1 << n * _SERVER_BITS for n in range(_SERVERS))
 _UNKNOWN_SETTINGS = 1 << _SERVER_BITS
 _WIDTHS = (45, 1, 1, 1, _CREATED_BITS, _SERVER_BITS * _SERVERS, 1, 23, _OFFSET_BITS)
@@ -78,7 +53,7 @@ class Receipt(NamedTuple):
     undrained: int
     """Whether the subject still had messages. It has no meaning if `offset` is 0."""
     repaired: int
-    """Whether an earlier state of the subject may have a gap."""
+    """Whether the subject may once have had a gap, which a rollback could bring back."""
     reordered: int
     """Whether the message at `seq` filled a gap, and so is not the confirmed message itself."""
     created: int
@@ -86,7 +61,7 @@ class Receipt(NamedTuple):
     servers: int = 0
     """The hashes of the ids of the leader and up to two other running replicas, and `settings`."""
     repairing: int = False
-    """Whether the subject has later messages that follow a gap."""
+    """Whether a gap is being filled. If so, the newest message does not show the sink offset."""
     removed: int = 0
     """The number of messages that the stream has ever removed, modulo REMOVED_MODULUS."""
     offset: int = 0
@@ -117,7 +92,7 @@ class Receipt(NamedTuple):
 
     @classmethod
     def unpack(cls, receipt: int) -> Receipt:
-        """Return the fields of a receipt or of its bitwise complement."""
+        """Return the fields of a receipt. The forwarder inverts its bits to mark a known loss."""
         rest, fields = max(receipt, ~receipt), []
         for width in _WIDTHS:
             rest, value = divmod(rest, 1 << width)
@@ -174,7 +149,7 @@ def without_settings(created: int, receipt: int) -> int:
 
 
 def hash_settings(created: int, text: str) -> int:
-    """Return a value for `Receipt.settings`. It always extends beyond the first server's hash."""
+    """Return a value for `Receipt.settings`. It is large enough to mark a receipt as clustered."""
     value = _hash(f"{created} {text}", 64) & _SHARED
     return value if value > _UNKNOWN_SETTINGS else _SHARED
 

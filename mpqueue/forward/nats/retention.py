@@ -72,7 +72,7 @@ def storage_settings(config: Mapping[str, Any]) -> str:
 
 
 def message_times(info: Mapping[str, Any]) -> tuple[float, float]:
-    """Return a Unix time that no stored or future message precedes, and the current time."""
+    """Return a lower bound for the Unix times of the stream's messages, and the current time."""
     now = datetime.fromisoformat(info["ts"]).timestamp() if "ts" in info else time.time()
     state = info["state"]
     oldest = state["first_ts" if state["messages"] else "last_ts"]
@@ -82,7 +82,7 @@ def message_times(info: Mapping[str, Any]) -> tuple[float, float]:
 def without_unreached(
     config: Mapping[str, Any], age_s: float, messages: int, size: int
 ) -> dict[str, Any]:
-    """Return the settings without the limits that exceed the given age, count and size in bytes."""
+    """Return the settings without the limits that a stream of this age and size has not reached."""
     age = (age_s + _CLOCK_SKEW_S) * 1e9
     peaks = {"max_age": age, "max_msgs": messages, "max_msgs_per_subject": messages}
     peaks["max_bytes"] = size
@@ -210,7 +210,7 @@ def size_limit(config: api.StreamConfig, max_payload: int) -> tuple[int, str]:
     """Return the size of the largest message that an empty stream accepts, and the limit's name."""
     limits = (
         (max_payload, "the server's max_payload"),
-        # A record can have 32 MiB with its overhead. NATS 2.9 confirms a larger one and loses it.
+        # The limit is 32 MiB including overhead. NATS 2.9 confirms a larger message and loses it.
         (31 << 20, "the limit of the JetStream file store"),
         (config.max_msg_size or 0, "the stream's max_msg_size"),
         (config.max_bytes or 0, "the stream's max_bytes"),

@@ -22,7 +22,7 @@ _POLL_S = 0.05
 
 
 class Rollout:
-    """The replicas that have the current settings. `wait_s` limits the wait for the others."""
+    """Tracks which replicas have the current settings, and waits up to `wait_s` for the rest."""
 
     def __init__(self, wait_s: float) -> None:
         self._wait_s, self._deadline = wait_s, 0.0
@@ -36,7 +36,7 @@ class Rollout:
         self._pending: list[str] = []
 
     def resume(self, saved: Receipt) -> None:
-        """Start a connection with the given receipt."""
+        """Load the result that an earlier connection saved in its receipt."""
         if saved.servers == DISTRUSTED:
             self.reset()
         elif saved.created:
@@ -89,6 +89,6 @@ class Rollout:
                 f"settings of the stream {stream}, so it could discard new messages; start it, "
                 "move it to a spare server (nats stream cluster peer-remove), or pass --allow-weak"
             )
-            # Undoing the change must not end the wait.
+            # The replica must be checked even if the operator restores the earlier settings.
             error._distrust = partial(without_settings, created)
             raise error

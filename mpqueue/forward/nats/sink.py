@@ -139,10 +139,10 @@ class NatsSubject:
         self._rollout.resume(saved)
         self._reordered = saved.seq if saved.reordered else 0
         self._leader, self._repair_until = "", NO_OFFSET
-        self._may_be_rejected = True  # Whether the server may have rejected the next record before.
+        self._may_be_rejected = True  # Whether an earlier send of the next record may have failed.
         self._resend_until = source.confirmed or NO_OFFSET
         self._subject = f"mpq.{source.name}.{source.uuid}"
-        # The checks of other subjects, such as a former name, may not have been saved yet.
+        # Keep the unsaved baselines of other subjects, such as that of the queue's former name.
         loaded = consumers.load_baselines(source.notes)
         own = {self._subject: loaded.get(self._subject, Baseline())}
         self._baselines = loaded | self._baselines | own
@@ -408,7 +408,8 @@ class NatsSubject:
         seen.corrupt = seen.suspect and await self._find_corruption()
         baseline = await self._examine_removals(saved, seen)
         end, last = seen.confirmed, await self._messages.last()
-        # A single server that is behind has lost only the newest messages, which are resent.
+        # Check that the confirmed message has kept its sequence number. A single server whose
+        # subject ends earlier needs no check, because its missing messages are resent anyway.
         if last and saved.seq and (self._clustered or self._messages.offset(last) >= end):
             message = last if last.seq == saved.seq else await self._messages.get(seq=saved.seq)
             offset = self._messages.own_offset(message)
@@ -426,25 +427,25 @@ class NatsSubject:
             last is not None and found == self._messages.offset(last) and not self._readers_remove
         )
         self._offset_is_exact = at_end or self._state.messages == self._state.last_seq
-        limits = last and await self._limits_of_chain(last, saved, seen)
+        gaps = last and await self._find_older_gaps(last, saved, seen)
         verdict, reason = classify(seen)
         if verdict is Verdict.UNVERIFIED:
             self._warn_once(
                 f"cannot verify that the messages removed from the stream {self._stream} were "
                 f"processed, because {reason}; they will not be resent"
             )
-        leader = "" if limits or self._leader.endswith(" None") else self._leader
+        leader = "" if gaps or self._leader.endswith(" None") else self._leader
         self._baselines[self._subject] = baseline._replace(leader=leader, reason="")
-        if not limits:
+        if not gaps:
             return found, receipt
         self._offset_is_exact = False
-        offset, seq = min((found or NO_OFFSET, Receipt.unpack(receipt).seq), *limits)
+        offset, seq = min((found or NO_OFFSET, Receipt.unpack(receipt).seq), *gaps)
         self._repair_until = max(self._repair_until, end, found or end, self._messages.offset(last))
         return None if offset == NO_OFFSET else offset, self._receipt_for(seq, offset)
 
     async def _read_lost(self) -> None:
         while await self._removals.read_lost(self._state):
-            await self._check_settings()  # The state must count every listed message as removed.
+            await self._check_settings()  # Refresh the state, so that it counts the lost messages.
 
     async def _examine_removals(self, saved: Receipt, seen: Evidence) -> Baseline:
         """Add the evidence about new removals to `seen`, and return the next baseline."""
@@ -464,10 +465,11 @@ class NatsSubject:
     async def _examine_consumers(
         self, saved: Receipt, seen: Evidence, changed: bool, same_leader: bool
     ) -> Baseline:
-        """Compare the consumers' counters. `changed` means that there are new removals."""
+        """Add the consumers' findings to `seen`. `changed` means that there are new removals."""
         state, before, (oldest, time) = self._state, self._baselines[self._subject], self._times
         version, removed = self._running.version, state.last_seq - state.messages
-        # Twice the largest payload leaves room for a message's subject and metadata.
+        # Find the limits that the stream may have reached since the previous check. Count each new
+        # message as twice the largest payload, to allow for its subject and metadata.
         size = before.size + (state.last_seq - before.size_seq) * 2 * self._client.max_payload
         peaks = time - before.oldest, state.last_seq - before.removed, size
         settings = retention.without_unreached(self._settings, *peaks)
@@ -557,7 +559,7 @@ class NatsSubject:
         earlier = [seq for offset, seq in numbers.items() if offset < contiguous]
         return contiguous, self._receipt_after(earlier, numbers[contiguous], contiguous)
 
-    async def _limits_of_chain(
+    async def _find_older_gaps(
         self, last: Any, saved: Receipt, seen: Evidence
     ) -> list[tuple[Offset, int]]:
         """Find the gaps that `_follow_chain()` misses because it reads only the newest messages.
@@ -566,25 +568,25 @@ class NatsSubject:
         (NO_OFFSET, 0) for a gap at the start of the subject. Raise SinkRefused if acked items may
         be missing and the operator has not passed --acked.
         """
-        limits, end = [], self._confirmed or NO_OFFSET
+        gaps, end = [], self._confirmed or NO_OFFSET
         if saved.repairing:
             message = saved.seq and await self._messages.get(seq=saved.seq)
             if await self._confirmed_is_intact():
-                limits.append((end, saved.seq))
+                gaps.append((end, saved.seq))
             elif message and message.subject == self._subject:
-                limits.append((self._messages.offset(message), message.seq))
+                gaps.append((self._messages.offset(message), message.seq))
             else:
-                limits.append((NO_OFFSET, 0))
+                gaps.append((NO_OFFSET, 0))
         # Assume a restart on each new connection to a cluster. The leader may have restarted even
         # though another replica has kept running.
         restarted = not saved.has_survivor(seen.trusted)
         restarted |= self._clustered and not self._offset_read
-        if restarted and not limits and end < self._messages.offset(last) <= self._offered:
+        if restarted and not gaps and end < self._messages.offset(last) <= self._offered:
             # Look for a gap among the messages that were sent but not confirmed. Their items are
             # still queued, so a missing one is simply resent, even if a reader removed it.
             start = end, saved.seq if self._confirmed and not seen.displaced else 0
             if gap := await find_break(self._messages.next_link, start):
-                limits.append(gap)
+                gaps.append(gap)
         # `undone` means that a rollback may have removed resent messages that had filled a gap.
         repaired = saved.repaired or (self.receipt > 0 and self._messages.offset(last) >= end)
         undone = bool(repaired) and last.seq < saved.seq
@@ -604,15 +606,15 @@ class NatsSubject:
             seen.displaced = f"the subject ends at message {last.seq}, but had reached {saved.seq}"
         weak = self._options.allow_weak and not self._in_doubt
         seen.replicas_in_doubt = self._clustered and seen.distrusted and not weak
-        if seen.replicas_in_doubt and not gap:  # The leader is no evidence about other replicas.
+        if seen.replicas_in_doubt and not gap:  # The other replicas may still have a gap.
             gap, seen.leader_is_intact = (NO_OFFSET, 0), True
         if gap:
             # If the items after the gap will be sent anyway, no decision is needed. Otherwise the
             # operator must choose whether to resend them.
-            pending = gap[0] >= min([end, *(offset for offset, _ in limits)])
+            pending = gap[0] >= min([end, *(offset for offset, _ in gaps)])
             if pending or self._must_resend(seen, gap):
-                limits.append(gap)
-        return limits
+                gaps.append(gap)
+        return gaps
 
     async def _find_gap(
         self, last: Any, whole: bool, read_all: bool, until: Offset
@@ -696,7 +698,7 @@ class NatsSubject:
             below = [record for record in batch if record.offset < self._resend_until]
             batch = below[:1] if self._last == NO_OFFSET else below
         if self._clustered and self._may_be_rejected and batch[0].offset <= self._offered:
-            batch = batch[:1]  # Later records would overtake one that needs another id.
+            batch = batch[:1]  # If it must be resent under a new id, no record may overtake it.
         free = await self._optional.free_bytes(self._js, self._config.num_replicas)
         while len(batch) > 1 and not retention.has_capacity(self._config, self._state, batch, free):
             batch = batch[: len(batch) // 2]
@@ -704,6 +706,7 @@ class NatsSubject:
         # connection stays open.
         if self._confirmed and self.receipt and not await self._confirmed_is_intact():
             raise SinkChanged("the sink no longer ends with the last item it confirmed")
+        # The last record is sent separately, so that it can have the `Mpq-Whole` header.
         accepted = await self._send(batch[:-1] or batch)
         if accepted == len(batch) - 1:
             with contextlib.suppress(RecordRefused):  # The next write reports this record.
@@ -725,7 +728,8 @@ class NatsSubject:
             pending = [number for number in pending if acks[number].get("duplicate")]
             unnumbered = any(not acks[number].get("seq") for number in pending)
             if unnumbered and self._clustered and not self._may_be_rejected:
-                # The original was rejected or is still being replicated. Rule out the latter.
+                # A duplicate has no sequence number if its original was rejected or is still
+                # being replicated. Wait for replication, and then try the same id once more.
                 await self._await_replication()
                 self._may_be_rejected = True
                 continue
@@ -747,7 +751,8 @@ class NatsSubject:
     async def _await_replication(self) -> None:
         """Wait until the leader has stored or rejected every message that it has received.
 
-        A message with an impossible condition is rejected only after all earlier ones are applied.
+        This method publishes a message that expects an impossible sequence number. The leader
+        handles messages in order, so its rejection shows that all earlier ones were handled.
         """
         headers = {"Nats-Expected-Last-Sequence": str(1 << 59)}
         reply = await self._client.request(self._subject, b"", self.write_timeout, headers=headers)
@@ -785,7 +790,7 @@ class NatsSubject:
         if message.headers and message.headers.get("Status") == "503":
             self._acks[number] = {"error": {"description": NO_RESPONDER}}
         elif ((ack := json.loads(message.data)).get("stream") or self._stream) == self._stream:
-            self._acks[number] = ack  # Another stream may answer too, but was never checked.
+            self._acks[number] = ack  # Ignore other streams, whose settings were not checked.
         if len(self._acks) == self._wanted:
             self._answered.set()
 
