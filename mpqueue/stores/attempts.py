@@ -26,12 +26,14 @@ _UNCONFIRMED = 1 << 31
 
 
 def load(queue: stores.StoreQueue[Any]) -> tuple[dict[int, int], set[int]]:
-    """Return the stored attempt counts by seq, and the seqs whose latest attempt is unconfirmed.
-
-    An attempt is unconfirmed if it is not known whether the item itself caused it to fail.
-    """
+    """Return the attempt counts by seq, and the seqs whose latest attempt is unconfirmed."""
     values = scan(queue.store, ATTEMPTS) if queue._prefix == ITEMS else ()
     words = {seq: int.from_bytes(value, "little") for seq, value in values}
+    # A count outlives its item if one thread stores it while another acks the item. Delete such
+    # counts, because a new item may reuse the sequence number.
+    if orphans := {seq for seq in words if queue.store.get(key_of(ITEMS, seq)) is None}:
+        queue.store.commit([(key_of(ATTEMPTS, seq), None) for seq in orphans], False)
+        words = {seq: word for seq, word in words.items() if seq not in orphans}
     counts = {seq: word & ~_UNCONFIRMED for seq, word in words.items()}
     return counts, {seq for seq, word in words.items() if word & _UNCONFIRMED}
 

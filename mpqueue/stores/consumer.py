@@ -56,15 +56,11 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             FlushFailed: The attempt could not be stored. The item stays in the queue.
             Closed: The consumer or the queue is closed.
         """
-        return self._deliver_one(self._prefetch(timeout))
-
-    def _prefetch(self, timeout: float | None) -> StoreItem[T] | None:
-        """Wait for an item and reserve it. The caller must pass it to `_deliver`."""
         deadline = _deadline(timeout)
         while True:
             item = self._next(deliver=True)
             if item is not None or not self._wait_for_more(deadline):
-                return item
+                return self._deliver_one(item)
 
     @defer_signals(lambda found, _: found[0] and found[0]._unreserve())
     def _reserve_range(
@@ -373,28 +369,30 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             )
         check_timeout(linger)
         items: list[StoreItem[T]] = []
-        size = 0
-        deadline = time.monotonic() + linger
-        while len(items) < n:
-            if items and max_bytes is not None:
-                ahead = self.peek()
-                if ahead is not None and size + max(1, len(ahead._entry.body)) > max_bytes:
+        size, deadline = 0, _deadline(timeout)
+        try:
+            while len(items) < n:
+                if items and max_bytes is not None:
+                    with self._reserve_lock:  # No other thread may take the item after the peek.
+                        ahead = self.peek()
+                        if ahead and size + max(1, len(ahead._entry.body)) > max_bytes:
+                            break
+                        item = ahead and self._next(deliver=True)
+                else:
+                    item = self._next(deliver=True)
+                if item is not None:
+                    if not items:
+                        deadline = time.monotonic() + linger
+                    items.append(item)
+                    size += len(item._entry.body)
+                elif not self._wait_for_more(deadline):
                     break
-            try:
-                item = self._prefetch(max(0.0, deadline - time.monotonic()) if items else timeout)
-            except Sealed:
-                if not items:
-                    raise
-                break
-            except BaseException:
-                _unreserve_all(items)
-                raise
-            if item is None:
-                break
+        except Sealed:
             if not items:
-                deadline = time.monotonic() + linger
-            items.append(item)
-            size += len(item._entry.body)
+                raise
+        except BaseException:
+            _unreserve_all(items)
+            raise
         if items:
             self._deliver(items)
         return items

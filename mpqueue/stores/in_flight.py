@@ -36,6 +36,7 @@ TEXT_MAX = 1000  # The maximum stored size of a failure reason, in bytes.
 # Waiting threads recheck the queue at this interval, because a finalizer cannot always take
 # the lock to wake them.
 POLL_S = 1.0
+BUSY_POLL_S = 0.001  # The polling interval while another thread loads or settles an item.
 
 
 class InFlight(Generic[T]):
@@ -148,13 +149,21 @@ class InFlight(Generic[T]):
         """Return whether a delivery is valid, and put it back in flight if it has expired.
 
         If another thread is loading the item, release the lock until it is known whether that
-        thread redelivers the item or only peeks at it.
+        thread redelivers the item or only peeks at it. If another thread is settling the delivery,
+        wait for its commit in the same way. If `wait` is false, return False in both cases.
         """
-        while seq in self._in_flight and self._expired.get(seq, False) is delivery:
-            if wait and not self._reserve_lock._is_owned():
-                self.queue._items.wait(0.001)
-            else:
+        while (current := self._in_flight.get(seq)) is not None:
+            if current is delivery and current.committing:
+                if not wait:
+                    return False
+                self._guard.check()
+            elif self._expired.get(seq, False) is not delivery:
+                return current is delivery
+            elif not wait or self._reserve_lock._is_owned():
                 del self._expired[seq]
+                return False
+            self.queue._items.wait(BUSY_POLL_S)
+            self._check()
         if delivery is not None and self._expired.get(seq) is delivery:
             self._returned.remove([seq])
             self._returned.clear_rank(seq)
@@ -292,7 +301,9 @@ class InFlight(Generic[T]):
         if not seconds >= 0:
             raise ValueError(f"extend_lease() requires a number of seconds >= 0, got {seconds}")
         with self._lock:
-            self._require(item)
+            self._check()
+            if not self._has(item):  # Unlike settling, this need not wait for a running commit.
+                self._require(item)
             if self.queue.lease_timeout is not None or seconds == 0:
                 if seconds == 0:  # The item is given up, so detach it from its delivery.
                     self._in_flight[item.seq] = replace(self._in_flight[item.seq], received=False)

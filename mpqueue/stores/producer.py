@@ -10,6 +10,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from copy import copy
 from functools import cache
 from itertools import compress, repeat
 from typing import TYPE_CHECKING, Any, Generic, Literal, Unpack, cast, overload
@@ -29,6 +30,7 @@ from mpqueue.exceptions import (
     Full,
     LockTimeout,
     NoSpace,
+    Poisoned,
     QueueRemoved,
     Sealed,
     TooLarge,
@@ -62,8 +64,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
     _sealed: bool
     _is_shutdown: bool
     _wants_space: bool
-    _poison: str | None
-    _poison_errno: int
+    _poison: list[Poisoned]
     _encode: Any
     _cipher: Any
     _waiting: list[Put]
@@ -271,7 +272,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
                 else:
                     ranges.append(self._put(part, left).span)
             except BaseException as error:
-                done = len(part) if hasattr(error, "accepted") else 0
+                done = len(part) if getattr(error, "accepted", 0) else 0
                 error.accepted = at + done  # type: ignore[attr-defined]
                 raise
         return ranges if names is None else seqs
@@ -334,7 +335,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
             if isinstance(other.error, NOT_WRITTEN):
                 retry.append(at)  # The original put failed, so this item is not a duplicate.
             elif other.error is not None:
-                raise other.error
+                raise copy(other.error) from other.error.__cause__
         if retry:
             some = [bodies[at] for at in retry], [keys[at] for at in retry]
             for at, seq in zip(retry, self._append_keyed(*some, time_left(deadline)), strict=True):
@@ -377,7 +378,8 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         put = self._claim(values, also, deadline_after(timeout), hashes, bounded)
         self._finish(put)
         if put.error is not None:
-            raise put.error
+            # Raise a copy, because other threads share this error and each sets `accepted` on it.
+            raise copy(put.error) from put.error.__cause__
         return put
 
     def _claim(
@@ -494,9 +496,9 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
             return error
         except BaseException as error:
             text = f"{self.path}: a commit failed: {error}"
-            self._poison = f"{text}; close and reopen the queue to recover"
-            self._poison_errno = errno_of(error)
-            failure = FlushFailed(self._poison_errno, f"{text}; its outcome is unknown")
+            code = errno_of(error)
+            self._poison[:] = [Poisoned(code, f"{text}; close and reopen the queue to recover")]
+            failure = FlushFailed(code, f"{text}; its outcome is unknown")
             failure.__cause__ = error
             return failure if isinstance(error, Exception) else error
         if durable:

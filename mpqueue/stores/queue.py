@@ -30,13 +30,7 @@ from mpqueue._model.stats import Stats
 from mpqueue._util.interrupts import Condition, defer_signals
 from mpqueue.codecs import Aes, Codec, registry
 from mpqueue.codecs.keys import KeyState
-from mpqueue.exceptions import (
-    Closed,
-    ConsumerBusy,
-    OptionsMismatch,
-    Poisoned,
-    QueueInUse,
-)
+from mpqueue.exceptions import Closed, ConsumerBusy, OptionsMismatch, QueueInUse
 from mpqueue.stores import attempts
 from mpqueue.stores import entry as entries
 from mpqueue.stores.base import Store
@@ -45,7 +39,7 @@ from mpqueue.stores.dead import StoreDeadLetters
 from mpqueue.stores.dedup import DedupWindow
 from mpqueue.stores.delays import Delays
 from mpqueue.stores.entry import CIPHERS, ITEMS, KEYS, META
-from mpqueue.stores.in_flight import POLL_S
+from mpqueue.stores.in_flight import BUSY_POLL_S, POLL_S
 from mpqueue.stores.producer import NOT_WRITTEN, ProducerMixin
 from mpqueue.stores.put import Put
 from mpqueue.stores.reentry import ReentryGuard
@@ -117,12 +111,13 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         self.max_attempts = max_attempts
         self.dead_retain = dead_retain
         other = _OPEN.get(id(store))
-        if other is not None and not (other._closed or other._poison or other._dead_queue._poison):
+        if other is not None and not (other._closed or other._poison):
             raise QueueInUse(
                 errno.EAGAIN,
                 f"{self.path}: another queue has this store open; use that queue or close it",
             )
         self.uuid, self.epoch, self._sealed = entries.begin_epoch(store)
+        self._poison = []  # Holds an error once a commit fails. The dead-letter queue shares it.
         self._start(ITEMS, auto_ack)
         self._key_window = key_window
         self._dedup = DedupWindow(store, key_window)
@@ -188,8 +183,6 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         self._prefix = prefix
         self._pid = os.getpid()
         self._closed = self._is_shutdown = self._wants_space = False
-        self._poison: str | None = None
-        self._poison_errno = 0
         # This is an RLock so that `_guard` can check whether the current thread holds it.
         self._state_lock = threading.RLock()
         self._space = Condition(self._state_lock)
@@ -241,8 +234,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         deadline = time.monotonic() + (wait or 0)
         with self._state_lock:
             self._check()
-            while self._own_consumer() is not None:
-                left = deadline - time.monotonic()
+            while (left := self._role_wait(deadline)) is not None:
                 if left <= 0:
                     raise ConsumerBusy(errno.EAGAIN, f"{self.path}: another consumer is open")
                 self._items.wait(min(left, POLL_S))
@@ -250,6 +242,18 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
             consumer = StoreConsumer(self)
             self._consumer_ref = ref(consumer)
             return consumer
+
+    def _role_wait(self, deadline: float) -> float | None:
+        """Return the seconds to wait for the previous consumer, or None if it has finished."""
+        if (previous := self._consumer_ref()) is None:
+            return None
+        if not previous.closed:
+            return deadline - time.monotonic()
+        # A thread may still be settling an item, which the next consumer must not receive.
+        if any(delivery.committing for delivery in previous._in_flight.values()):
+            self._guard.check()
+            return BUSY_POLL_S
+        return None
 
     def _own_consumer(self) -> StoreConsumer[T] | None:
         """Return the open consumer, or None.
@@ -359,8 +363,8 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
             raise Closed(f"{self.path}: this queue was closed")
         if self._pid != os.getpid():
             self._take_over()
-        if writes and self._poison is not None:
-            raise Poisoned(self._poison_errno, self._poison)
+        if writes and self._poison:
+            raise copy(self._poison[0])
 
     def _take_over(self) -> None:
         """Reload the queue in a forked child, such as a daemon, so that the child can use it.
@@ -493,7 +497,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         with self._state_lock:
             if self._closed:
                 return
-            poisoned = self._poison is not None or self._pid != os.getpid()
+            poisoned = self._poison or self._pid != os.getpid()
             consumers = self._own_consumer(), self._dead_queue._own_consumer()
         self._retry_dead_letters()
         for consumer in filter(None, consumers):

@@ -105,14 +105,6 @@ class ReadyItems:
             return seq
         return self._sorted.pop(0)[1]
 
-    def take(self, seq: int) -> bool:
-        """Remove `seq`, and return whether it was ready."""
-        for index, (_, each) in enumerate(self._sorted):
-            if each == seq:
-                del self._sorted[index]
-                return True
-        return False
-
     def pop_in_pass(self, read: Callable[[int], int | None], seqs: range) -> int | None:
         """Like `pop`, for one pass over the queue, as made by drain().
 

@@ -44,6 +44,11 @@ def _why_no_queue(rocks: Any, path: str) -> str | None:
     return None
 
 
+def _pair_at(cursor: Any) -> tuple[bytes, bytes] | None:
+    cursor.status()  # Raise any read error, which would otherwise look like the end of the data.
+    return (cursor.key(), cursor.value()) if cursor.valid() else None
+
+
 class RocksdbStore:
     """A `Store` in the default column family of a RocksDB database.
 
@@ -141,7 +146,7 @@ class RocksdbStore:
         """
         cursor = self._db.iter()
         cursor.seek(key)
-        return (cursor.key(), cursor.value()) if cursor.valid() else None
+        return _pair_at(cursor)
 
     def seek_back(self, key: bytes) -> tuple[bytes, bytes] | None:
         """Find the highest key that is less than or equal to `key`, in byte order.
@@ -157,7 +162,7 @@ class RocksdbStore:
         """
         cursor = self._db.iter()
         cursor.seek_for_prev(key)
-        return (cursor.key(), cursor.value()) if cursor.valid() else None
+        return _pair_at(cursor)
 
     def commit(self, ops: Sequence[Op], durable: bool) -> None:
         """Apply a sequence of writes atomically.

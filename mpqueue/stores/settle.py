@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Iterable, Iterator, Sequence
+from copy import copy
 from typing import Any, Generic
 
 from typing_extensions import TypeVar
@@ -16,7 +17,7 @@ from mpqueue._model import extension, layout
 from mpqueue._util import blame, uncommitted
 from mpqueue._util.interrupts import defer_signals
 from mpqueue._util.log import warn
-from mpqueue.exceptions import NoSpace, OutOfRange, Poisoned, StaleItem
+from mpqueue.exceptions import NoSpace, OutOfRange, StaleItem
 from mpqueue.stores import attempts
 from mpqueue.stores import entry as entries
 from mpqueue.stores.base import Op
@@ -63,14 +64,18 @@ class SettleMixin(InFlight[T], Generic[T]):
     def _ack_list(self, items: list[StoreItem[T]], durable: bool) -> None:
         with self._lock:
             self._check()
-            for item in items:
-                self._resume(item.seq, item._delivery)
-            current = [item.seq for item in items if self._has(item)]
+            while True:
+                for item in items:
+                    self._resume(item.seq, item._delivery)
+                current = [item.seq for item in items if self._has(item)]
+                # While _resume() waited for one item, a thread may have begun to settle another.
+                if len(items) == 1 or not any(self._in_flight[seq].committing for seq in current):
+                    break
             self._begin_ack(current)
             others = [item for item in items if not self._has(item)]
         self._settle(current, durable)
         for item in items:
-            item._settled = True
+            item._settled |= item._consumer is self
         for item in others:
             if item._delivery is None or not item._delivery.acked:
                 with self._tolerating_lost_lease(item):
@@ -91,7 +96,7 @@ class SettleMixin(InFlight[T], Generic[T]):
     def ack_up_to(self, seq: int) -> int:
         """Ack all items in flight whose sequence number is below `seq`.
 
-        Items that a running `reserve_many` call has not returned yet are not acked.
+        Items that another thread is settling, or is collecting in `reserve_many`, are not acked.
 
         Args:
             seq: The first sequence number that is not acked.
@@ -112,11 +117,15 @@ class SettleMixin(InFlight[T], Generic[T]):
             for each, delivery in list(self._expired.items()):
                 if each < seq and delivery.received:
                     self._resume(each, delivery)
-            in_flight = self._in_flight.items()
-            below = [each for each, delivery in in_flight if each < seq and delivery.received]
+            below = [each for each in self._with_application() if each < seq]
             self._begin_ack(below)
         self._settle(below)
         return len(below)
+
+    def _with_application(self) -> list[int]:
+        """Return the seqs that the application has received and has not begun to settle."""
+        in_flight = self._in_flight.items()
+        return [seq for seq, delivery in in_flight if delivery.received and not delivery.committing]
 
     def _begin_ack(self, seqs: Sequence[int]) -> None:
         for seq in seqs:
@@ -128,9 +137,9 @@ class SettleMixin(InFlight[T], Generic[T]):
         queue = self.queue
         if not seqs:
             return
-        if durable and queue._poison is not None:
+        if durable and queue._poison:
             self._abort_commit(seqs)
-            raise Poisoned(queue._poison_errno, queue._poison)
+            raise copy(queue._poison[0])
         durable = durable or queue.durability == "sync"
         ops = [op for seq in seqs for op in self._removal(seq)]
         if failure := queue._commit(ops, durable):
@@ -213,7 +222,7 @@ class SettleMixin(InFlight[T], Generic[T]):
         with self._lock:
             self._check()
             if not self._resume(item.seq, item._delivery):
-                item._settled = True
+                item._settled |= item._consumer is self
                 self._raise_stale(item)
             self._record_failure(item.seq, reason)
             queue._counters["nacked_items"] += 1
@@ -265,8 +274,9 @@ class SettleMixin(InFlight[T], Generic[T]):
             with contextlib.suppress(NoSpace):
                 queue._commit_or_raise([(key_of(KEYS, released[1]), None)], None)
         with self._lock:
-            if not self._returned.take(item.seq):
+            if self.closed or item.seq not in self._returned:
                 return
+            self._returned.remove([item.seq])
             delivery = self._in_flight[item.seq] = Delivery()
         self._retire(StoreItem(item._consumer, item.seq, item._entry, item.attempts, delivery))
 
@@ -286,6 +296,9 @@ class SettleMixin(InFlight[T], Generic[T]):
                     item.seq,
                     error,
                 )
+        except BaseException:
+            self._return_all([item.seq])  # The next reserve tries again.
+            raise
         else:
             self._move_failed = False
 
@@ -315,7 +328,7 @@ class SettleMixin(InFlight[T], Generic[T]):
 
     @defer_signals()
     def rewind(self) -> tuple[int, int]:
-        """Make the items in flight ready again, except those that are being settled.
+        """Make the items in flight ready again, except those that are being reserved or settled.
 
         Their deliveries count as attempts, but no backoff delay applies.
 
@@ -324,7 +337,7 @@ class SettleMixin(InFlight[T], Generic[T]):
         """
         with self._lock:
             self._check()
-            seqs = [seq for seq, delivery in self._in_flight.items() if not delivery.committing]
+            seqs = self._with_application()
             self._expired.clear()
             size = sum(self._in_flight[seq].size for seq in seqs)
             for seq in seqs:

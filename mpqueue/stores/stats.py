@@ -50,7 +50,7 @@ def stats_of(queue: stores.StoreQueue[Any]) -> Stats:
             depth=queue._depth,
             keys_remembered=len(queue._dedup),
             sealed=queue._sealed,
-            poison_errno=queue._poison_errno,
+            poison_errno=queue._poison[0].errno if queue._poison else 0,
             consumer_attached=consumer is not None,
             consumer_pid=0 if consumer is None else queue._pid,
             reserved_items=0 if consumer is None else len(consumer._in_flight),
