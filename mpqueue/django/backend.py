@@ -86,10 +86,14 @@ class Backend(BaseTaskBackend):
             MpqueueError: The put failed for another reason; see `Queue.put`.
         """
         self.validate_task(task)
-        if discovery.find(task.module_path) is None:
+        if (found := discovery.find(task.module_path)) and found.func is not task.func:
+            discovery.discover()  # The module may have been reloaded.
+            found = discovery.find(task.module_path)
+        if found is None or found.func is not task.func:
             raise InvalidTask(
                 f"a worker could not find the task {task.module_path}; define it in, or import it "
-                "into, the tasks module of an application in INSTALLED_APPS"
+                "into, the tasks module of an application in INSTALLED_APPS, and give its function "
+                "a name that no other task has"
             )
         result = TaskResult(
             task=task,

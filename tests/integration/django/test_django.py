@@ -187,6 +187,14 @@ def test_an_item_can_select_only_a_task(site: Site) -> None:
     assert all("is not in the tasks module" in reason for _, reason in letters[4:])
 
 
+def test_a_task_is_refused_if_the_worker_would_run_another_function(site: Site) -> None:
+    shared = "\ncharge = task(lambda: show('charge'))\nrefund = task(lambda: show('refund'))\n"
+    site.write("probe/tasks.py", FILES["probe/tasks.py"] + shared)
+    errors = site.python("attempt(charge.enqueue)")
+    assert site.work() == []
+    assert [error[0] for error in errors] == ["InvalidTask"]
+
+
 def test_a_refused_task_is_not_enqueued(site: Site) -> None:
     site.configure("TASKS['default'].update(QUEUES=[], OPTIONS={'capacity': 1})")
     errors = site.python("""
