@@ -24,6 +24,7 @@ from typing import Any, Self
 from mpqueue import _native
 from mpqueue._core.queue import Queue, require_queue
 from mpqueue._core.stall import Stall
+from mpqueue._model import extension
 from mpqueue._sinks import database as _database
 from mpqueue._sinks.database import Connection, Database, TransactionError, WeakDurability
 from mpqueue._util import log, uncommitted
@@ -195,12 +196,14 @@ class Outbox:
 
         Raises:
             TransactionError: The connection is in autocommit mode and no transaction is open.
-            ValueError: Two header names, such as 1 and "1", are equal as strings.
+            TypeError: A header value is not a string.
+            ValueError: The headers are too large, or two names collide, as 1 and "1" do.
         """
         self._database.require_transaction()
         text = json.dumps(dict(headers)) if headers else None
         if text:
             check_json_keys(text.encode())
+            extension.pack_headers(json.loads(text))  # Fail now, and not later in the relay.
         self._database.run(
             f"INSERT INTO {self._table} (body, headers) VALUES (?, ?)",
             [_native.body_of(body), text],
@@ -564,7 +567,7 @@ class Relay:
         _refuse_second_table(self._database, table)
         self._table = _create(self._database, table)
         self._name = table if self._database.kind == "sqlite" else self._table
-        self._put: set[str] = set()
+        self._put: set[tuple[int, str]] = set()  # The id and key of rows put but not yet deleted.
         self._incomplete: dict[str, float] = {}  # When each table was found to lack a trigger.
         self._next_check = 0.0
         self._warned_full = False
@@ -613,13 +616,13 @@ class Relay:
             "ORDER BY id LIMIT ?",
             [self._batch],
         )
-        done: dict[str, int] = {}
+        done: list[tuple[int, str]] = []
         refused: list[tuple[str, int]] = []
         try:
             for number, stored, body, headers in rows:
                 key = _database.text(stored)
                 try:
-                    self._put_row(key, body, headers, timeout)
+                    self._put_row(number, key, body, headers, timeout)
                 except (Full, LockTimeout) as error:
                     self._blocked = error
                     if not self._warned_full:
@@ -633,7 +636,7 @@ class Relay:
                         raise
                     refused.append((f"{type(error).__name__}: {error}", number))
                 else:
-                    done[key] = number
+                    done.append((number, key))
         except BaseException:
             try:
                 self._finish(done, refused)
@@ -668,8 +671,8 @@ class Relay:
                     "that were made since the table was created"
                 )
 
-    def _put_row(self, key: str, body: Any, headers: Any, timeout: float) -> None:
-        if key in self._put:
+    def _put_row(self, number: int, key: str, body: Any, headers: Any, timeout: float) -> None:
+        if (number, key) in self._put:
             self.skipped += 1
             return
         stored = json.loads(headers) if headers else {}
@@ -687,16 +690,16 @@ class Relay:
         # This put does not wait for the disk, because _finish() flushes the whole batch.
         ticket = self._queue._claim(data, _with_identity(key, data, stored), timeout)[1]
         self.relayed += 1
-        self._put.add(key)
+        self._put.add((number, key))
         if ticket == 0:  # A ticket of 0 asks the caller to preallocate the next segment.
             self._queue._await_flush(0)
 
-    def _finish(self, done: dict[str, int], refused: list[tuple[str, int]]) -> None:
+    def _finish(self, done: list[tuple[int, str]], refused: list[tuple[str, int]]) -> None:
         if not (done or refused):
             return
         self._queue.flush()
         with self._database.transaction():
-            if numbers := ", ".join(f"{number:d}" for number in done.values()):
+            if numbers := ", ".join(f"{number:d}" for number, _ in done):
                 self._database.run(f"DELETE FROM {self._table} WHERE id IN ({numbers})")
             sql = f"UPDATE {self._table} SET refused = ? WHERE id = ?"
             self._database.run_many(sql, refused)

@@ -291,10 +291,10 @@ class Sqlite:
     def transaction(self, before_commit: Callable[[], None] = lambda: None) -> Iterator[None]:
         """Run a transaction. BEGIN IMMEDIATE takes the write lock first to avoid deadlocks."""
         self.require_idle()
-        if not self._always_open:
-            self.run("BEGIN IMMEDIATE")
-        self._inside = True
         try:
+            self._inside = True
+            if not self._always_open:
+                self.run("BEGIN IMMEDIATE")
             self.run(f"SAVEPOINT {_SAVEPOINT}")
             yield
             try:

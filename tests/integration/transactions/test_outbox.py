@@ -179,7 +179,8 @@ def test_oversized_row_does_not_block_other_rows(
     writer = backend.connect()
     box = Outbox(writer)
     box.add(b"x" * 11)
-    box.add(b"1", {"long": "x" * 70000})
+    headers = json.dumps({"long": "x" * 70000})  # add() would reject these headers.
+    writer.execute(f"INSERT INTO mpqueue_outbox (body, headers) VALUES ('1', '{headers}')")
     box.add(b"2")
     writer.commit()
     with Relay(backend.connect(), q) as relay, caplog.at_level(logging.WARNING, "mpqueue"):
@@ -644,3 +645,30 @@ def test_the_guide_drops_a_column_without_missing_a_change(tmp_path: Path) -> No
         connection.execute(writes[0])
         bodies = connection.execute("SELECT body FROM mpqueue_outbox").fetchall()
     assert [json.loads(body)["row"] for (body,) in bodies] == [{"id": 1, "note": "old"}, {"id": 2}]
+
+
+def test_add_rejects_a_header_that_the_relay_would_refuse(sqlite: Backend) -> None:
+    headers: Any = {"order": 17}
+    with pytest.raises(TypeError, match="header 'order'"):
+        Outbox(sqlite.connect()).add(b"body", headers)
+
+
+def test_rows_with_the_same_key_are_all_relayed(sqlite: Backend, q: mpqueue.Queue) -> None:
+    Outbox(connection := sqlite.connect())
+    connection.execute("INSERT INTO mpqueue_outbox (key, body) VALUES ('k', 'a'), ('k', 'b')")
+    connection.commit()
+    assert _relayed(sqlite, q) == [b"a", b"b"]
+
+
+def test_ctrl_c_during_begin_releases_the_write_lock(sqlite: Backend) -> None:
+    class Interrupted(database.Sqlite):
+        def run(self, sql: str, arguments: Any = ()) -> int:
+            changed = super().run(sql, arguments)
+            if sql.startswith("BEGIN"):
+                raise KeyboardInterrupt
+            return changed
+
+    connection = sqlite.connect()
+    with pytest.raises(KeyboardInterrupt), Interrupted(connection).transaction():
+        pass
+    assert not connection.in_transaction
