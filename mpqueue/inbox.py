@@ -55,7 +55,7 @@ class _Acked(NamedTuple):
 
 
 class _WatchedList(list[T]):
-    """A list that detects an unfinished loop. `reached` is how far the longest loop over it got."""
+    """A list that detects an unfinished loop. `reached` is the most elements any loop visited."""
 
     reached = 0
 
@@ -164,12 +164,13 @@ class Inbox:
             duplicate has already committed the effect, or a part of it. The block runs either way.
 
         Raises:
-            TransactionError: The connection is already in a transaction, the item is already
-                settled, or the block settled the item or ended the transaction. A nack, a dead
-                letter or a redelivery after the lease has expired rolls the transaction back.
-                After a commit inside the block the effect may be partial, so the item is
-                dead-lettered on its next delivery. This error is also raised, after a rollback, if
-                the block caught the KeyboardInterrupt of Ctrl-C.
+            TransactionError: One of the following happened:
+
+                - A transaction was already open, or the item was already settled.
+                - During the block, the item was nacked, dead-lettered or redelivered, or Ctrl-C
+                  was caught. The transaction was rolled back.
+                - The block ended the transaction itself. If it committed, the effect may be
+                  partial, so the item is dead-lettered on its next delivery.
             UnsettledItem: The block tried to ack the item, or left a put unfinished, such as one in
                 an uncommitted `Batch`. The transaction was rolled back.
             ValueError: The item belongs to another consumer.

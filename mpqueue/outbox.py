@@ -97,9 +97,9 @@ BEGIN
   RETURN NULL;
 END $$"""
 # The second trigger inserts the row with its owner's privileges. The insert changes lastval(),
-# which the application may rely on. To restore it, the trigger advances a scratch sequence and sets
-# that to the previous value. The final setval() hides the value from other sessions, and does not
-# affect lastval().
+# which the application may rely on. lastval() reports the most recently advanced sequence, so the
+# trigger advances a scratch sequence and sets it to the old lastval(). The final setval() hides
+# that value from other sessions, and does not affect lastval().
 _ADD_CHANGE = """() RETURNS trigger LANGUAGE plpgsql
 SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 DECLARE change text := current_setting('mpqueue.change', true);

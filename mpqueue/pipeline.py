@@ -139,8 +139,8 @@ def put(
         TypeError: The destination is not a `Queue`.
         ValueError: The destination is encrypted and was opened with `raw=True`, or `body` is the
             item's stored body and the destination has a different codec or could not decrypt it.
-            Also raised if this delivery of `item` has already put the same `part` into `queue`,
-            or inside `Inbox.once(item)` unless the output is an exact copy of the item.
+            Also raised if this delivery of `item` has already put the same `part` into `queue`.
+            Inside `Inbox.once(item)`, it is raised for any output but an exact copy of the item.
         MpqueueError: The put or the flush failed.
 
     Example:

@@ -87,8 +87,8 @@ class Database(Protocol):
     def track_insert(self, table: str) -> Callable[[], bool]:
         """Return a function that tells whether the outbox row just inserted awaits its commit.
 
-        The function returns False after a commit or rollback, and if it cannot tell. It does not
-        keep the connection alive, or disturb a later transaction of another user of the connection.
+        The function returns False after a commit or rollback, or if the state is unknown. It does
+        not keep the connection alive, and is safe to call after another thread has borrowed it.
         """
 
     def run(self, sql: str, arguments: Sequence[object] = ()) -> int:

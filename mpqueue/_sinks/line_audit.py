@@ -42,7 +42,7 @@ class Audit:
 
     def adopt(self, fd: int, until: int) -> int:
         """Accept the entries of the current file up to `until`, and return their number."""
-        # Reuse the scan that was checked, so that a later change causes another check.
+        # Reuse the scan of has_gap(). A new scan would accept any later change without checking it.
         scanned, self._scanned = self._scanned, None
         self.mtime, runs = scanned or line_files.read(descriptor_link(fd), self._scan) or (0, [])
         self.first = runs[0][0] if runs else 0

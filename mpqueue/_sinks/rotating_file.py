@@ -16,7 +16,7 @@ I4  F.mark has two checksummed slots, which batches use alternately. A batch wri
     steps 1 and 3. If that write is torn, the other slot still covers every acked item.
 I5  Entries are committed only if F still names the file after they were appended. Otherwise another
     program has rotated the file, and may already have read it to the end in order to compress it.
-    Nothing can rule that out, so the entries are written again to the new F.
+    The compressed copy could then lack the entries, so they are written again to the new F.
 I6  F.mark is verified before each batch, refresh and checkpoint. If it is not the file that this
     writer last wrote, the state in memory is obsolete, and the caller must open F again. A restore
     or a deletion thus has the same result whether or not the writer is running.
@@ -38,10 +38,10 @@ an older copy. P is then moved back, so that those entries can be written again:
 - If entries do not contain their positions, the loss is detected because F has the same first line
   as before but fewer lines. The caller computes P from the number of lost lines.
 
-A file is identified by its whole first line, and is complete if it also has the committed tail at
-S. After another program has rotated F, the rotated file is checked for lost entries in the same
-way. It can be found if it is still open, or if its name is that of F with a number or date added.
-It may be compressed. If none is found, the state of F decides:
+If another program rotates F, the rotated file is checked for lost entries in the same way. That
+file is either still open, or is named like F with a number or date added, and may be compressed. It
+is recognized by its first line, and is complete if its 64 bytes before S (the "tail") match the
+checkpoint. If no rotated file is found, the outcome depends on the state of F:
 
 - F was emptied in place, or rotated while empty. If entries contain their positions, the caller
   decides whether to reset P. Otherwise the lines of F count as lost. Those that were written
@@ -122,14 +122,14 @@ class RotatingFile:
             position_of: Returns the position in a line, or None if the line is not a complete
                 entry. It is needed to detect that the file was replaced by an older copy.
             rewind: Replaces `position_of` if entries do not contain their positions. It receives
-                the last position, a number of lost lines and the last bytes that remain, and
-                returns the new position.
+                the last position, the number of lost lines, the last bytes that remain, and the
+                position up to which lines were already rewritten once. It returns the new position.
             locate: Is used with `rewind` if the file was replaced by one with other data, and no
                 rotated copy is found. It receives the last position and the last bytes of the new
                 file, and returns the new position.
             resume: Receives the UUID and the position in the checkpoint, or "" and (0, 0) if there
                 is none, and returns the position to use. It is called before `rewind`.
-            sent: `Source.sent`, with which a changed file is compared. It requires `on_missing`.
+            sent: Lists the entries that were sent (see `Source.sent`). It requires `on_missing`.
             on_missing: Receives True if the file has a gap, or False if all its entries are gone.
                 It returns whether to treat all entries as lost, or raises to postpone the decision.
                 It is used only with `position_of`.
@@ -533,7 +533,7 @@ class RotatingFile:
         return self._audit.has_gap(self._saved, self._position[1], fd)
 
     def _rewind_emptied(self, rewind: Rewind) -> None:
-        """Move `position` back over the lines of an emptied file that were not repeated before."""
+        """Move `position` back to rewrite an emptied file's lines, but each line at most once."""
         self._warn(
             f"{self.path}: the file was emptied and no readable copy is next to it, so its lines "
             "count as missing; to prevent this, rotate the file by renaming it"

@@ -137,8 +137,8 @@ async def _await(value: Awaitable[object]) -> object:
 
 
 def _finish(sender: type, result: TaskResult, status: TaskResultStatus) -> None:
-    # Roll back before the signal, so that its receivers do not write in the task's transaction. An
-    # exception may also have kept the task from releasing a lock or restoring a session setting.
+    # Roll back before the signal, so that its receivers do not write in the task's transaction. If
+    # the task raised, also close its connections, which may still hold locks or changed settings.
     cleanup.roll_back(close=status != TaskResultStatus.SUCCESSFUL)
     # TaskResult is frozen. Django's own backends update it in the same way.
     object.__setattr__(result, "status", status)

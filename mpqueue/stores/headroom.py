@@ -33,7 +33,7 @@ class Headroom:
         path: The file, which the first put creates if necessary.
         size: The minimum size in bytes. The file is larger after a large put.
         to_open: The free bytes that the database needs to open.
-        for_acks: The bytes that a commit may not use if it moves an item, as a redrive does.
+        for_acks: The bytes that are kept for acks. A commit that moves an item cannot use them.
     """
 
     def __init__(

@@ -54,10 +54,10 @@ class InFlight(Generic[T]):
         # The deliveries whose lease has expired. Each stays valid until its item is redelivered,
         # moved or rewound, as in native/retry/lease.c.
         self._expired: dict[int, Delivery] = {}
-        self._expiries: dict[int, int] = {}  # How many deliveries each item has lost to expiry.
+        self._expiries: dict[int, int] = {}  # How often each item's lease has expired.
         self._unreported_seq = 0  # An item whose expiry has not been logged yet, or 0.
-        # The item that is watched for a release loop, how often it has been released, and the
-        # releases of other items since then. See native/ack/fairness.c.
+        # Detects an item that is released endlessly. The fields are its seq, its release count, and
+        # the releases of other items since its last release. See native/ack/fairness.c.
         self._released = (0, 0, 0)
         self._isolation = Isolation(self._in_flight)
         # The seq of an item that is alone in flight on its last attempt, or 0. A crash is
@@ -141,7 +141,7 @@ class InFlight(Generic[T]):
             self._return(seq)
         self.queue._counters["expired_leases"] += 1
         self._expired[seq] = delivery
-        if delivery.received:  # The application has not given the item up.
+        if delivery.received:  # This is false if extend_lease(0) caused the expiry.
             delivery.expired, self._unreported_seq = True, seq
             self._expiries[seq] = self._expiries.get(seq, 0) + 1
 
@@ -305,7 +305,7 @@ class InFlight(Generic[T]):
             if not self._has(item):  # Unlike settling, this need not wait for a running commit.
                 self._require(item)
             if self.queue.lease_timeout is not None or seconds == 0:
-                if seconds == 0:  # The item is given up, so detach it from its delivery.
+                if seconds == 0:  # Replace the delivery, so that `item` can no longer settle it.
                     self._in_flight[item.seq] = replace(self._in_flight[item.seq], received=False)
                     item._rejected = True
                 self._lease(item.seq, self._in_flight[item.seq], seconds)

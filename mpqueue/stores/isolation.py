@@ -16,9 +16,9 @@ I4  Suspects and unread items take turns. Unread items therefore do not have to 
 I5  A suspect waits up to LIMIT_S for the items in flight, and delivery pauses meanwhile. An item
     that is still in flight after that is a "long job". No suspect can be alone until the long job
     ends, so later suspects do not pause delivery to wait for it.
-I6  All suspects share one period of _EXCLUSION_FACTOR times the limit. After it, they are delivered
-    like other items, until another shared failure starts a new period. An application that collects
-    items before it settles them would otherwise wait once for each suspect.
+I6  After a shared failure, isolation lasts at most _EXCLUSION_FACTOR times the time limit in total.
+    Any remaining suspects are then delivered like other items. Without this rule, an application
+    that collects items before it settles them would wait once for each suspect.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class Isolation:
         return True
 
     def take_suspect(self) -> int:
-        """Return the seq of a suspect to log once for each consumer, or else 0."""
+        """Return the current suspect's seq for a warning. After one suspect, always return 0."""
         seq = 0 if self._reported else self._suspect
         self._reported |= seq != 0
         return seq

@@ -177,7 +177,8 @@ class StoreItem(Generic[T]):
             durable: Return only after the ack is on disk. The "sync" policy always does this.
 
         Raises:
-            StaleItem: The item was already settled. A lost lease is only logged.
+            StaleItem: The item was already nacked, released or moved. If the delivery ended because
+                its lease expired, the call logs a warning instead of raising, and acks nothing.
             Closed: The consumer or the queue is closed.
             FlushFailed: The commit failed, and its outcome is unknown.
         """
@@ -228,8 +229,9 @@ class StoreItem(Generic[T]):
 
         This undoes the reservation. The item keeps its position, so it is delivered again before
         newer items. To let other items go first, pass a delay. After a failure, use `nack()`.
-        After 1,000 releases of one item, other items go first, except in strict order, and each
-        call sleeps for a millisecond so that the loop does not spin.
+
+        After 1,000 releases of one item, each call sleeps for a millisecond to avoid a busy loop.
+        Other items are then delivered first, unless the last `backoff` delay is 0.
 
         Args:
             delay: Seconds before the item can be delivered again.
@@ -268,8 +270,8 @@ class StoreItem(Generic[T]):
         if not self._consumer._holds(self):
             with self._consumer._lock:
                 self._consumer._check()
-            # Do not raise for a lost lease if the item is part of a batch, because that would end
-            # the loop over the batch. item_enter() in native/python/item/item.c does the same.
+            # If an item of a batch was redelivered after its lease expired, do not raise, because
+            # that would end the loop over the batch. See item_enter() in native/python/item/item.c.
             if self._single or not self._lost:
                 self._consumer._raise_stale(self)
         self._start(entering=True)
@@ -341,8 +343,8 @@ class StoreItem(Generic[T]):
             return
         reported = self._on_drop is not None and self._on_drop(self.seq)
         consumer._abandon(self)
-        # Do not warn if an exception may have dropped the item, as with the rest of a batch. A
-        # finalizer cannot see a propagating exception, so check for any since the delivery.
+        # An exception in a loop over a batch drops the remaining items, which needs no warning. A
+        # finalizer cannot see that exception, so warn only if none was counted since the delivery.
         if not reported and self._count_exceptions() == self._exceptions:
             warnings.warn(
                 f"{consumer.queue.path}: an item was dropped without ack or nack and will be "

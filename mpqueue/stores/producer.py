@@ -290,12 +290,12 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         self._dedup.hashes([checked(key)], self.path)
 
     def _is_retry(self, seqs: list[int]) -> bool:
-        """Return whether one of `seqs` is the caller's current item."""
+        """Return whether one of `seqs` is the item that the caller is processing."""
         read_ids = self._read_ids()
         return any(retries.is_current(read_ids.get(seq)) for seq in seqs)
 
     def _read_ids(self) -> dict[int, object]:
-        """Map the seq of each key's original put to the read ID of the item in flight."""
+        """Return `Delivery.read_id` for each keyed item in flight, by the seq of its first put."""
         read_ids, consumer = {}, self._own_consumer()
         for seq, delivery in () if consumer is None else consumer._in_flight.copy().items():
             first = self._dedup.seq_of(hash_of(delivery.key)) if delivery.key else None

@@ -42,7 +42,8 @@ class SettleMixin(InFlight[T], Generic[T]):
             durable: Return only after the ack is on disk. The "sync" policy always does this.
 
         Raises:
-            StaleItem: The item was already settled. A lost lease is only logged.
+            StaleItem: The item was already nacked, released or moved. If the delivery ended because
+                its lease expired, the call logs a warning instead of raising, and acks nothing.
             FlushFailed: The commit failed, and its outcome is unknown.
             Closed: The consumer or the queue is closed.
         """
@@ -83,7 +84,7 @@ class SettleMixin(InFlight[T], Generic[T]):
 
     @contextlib.contextmanager
     def _tolerating_lost_lease(self, item: StoreItem[T]) -> Iterator[None]:
-        """Log StaleItem instead of raising it if the delivery has lost its lease."""
+        """Turn StaleItem into a logged warning if the delivery ended because its lease expired."""
         try:
             yield
         except StaleItem:
@@ -313,7 +314,7 @@ class SettleMixin(InFlight[T], Generic[T]):
 
     @defer_signals()
     def _note_release(self, seq: int) -> bool:
-        """Count a release, and return whether a release loop is in progress."""
+        """Count a release, and return whether some item has been released RELEASE_LOOP times."""
         with self._lock:
             watched, count, others = self._released
             if seq == watched:
