@@ -561,6 +561,8 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             queue._oldest = min([*self._in_flight, *self._returned, *queue._delays, self._read_seq])
             queue._items.notify_all()
             for seq, delivery in self._in_flight.items():
+                if delivery.committing:  # Rewriting the item could undo its deletion.
+                    self._unstored_due.pop(seq, None)
                 if not delivery.attempts or delivery.committing:
                     continue
                 signaled = error is not None and blame.is_shutdown_since(error, delivery.signals)
@@ -571,11 +573,15 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                 elif error is None:
                     self._fail(seq, cause_known=False)
             ops = attempts.writes(queue, self._unstored)
+            self._closing = True
         # Ignore errors in this commit. At worst, an item is charged one attempt too many or is
         # retried without its delay.
-        with suppress(Exception):
-            if ops := ops + self._due_time_writes():
-                self._guard.commit(ops, False)
+        try:
+            with suppress(Exception):
+                if ops := ops + self._due_time_writes():
+                    self._guard.commit(ops, False)
+        finally:
+            self._closing = False
 
     def _due_time_writes(self) -> list[Op]:
         """Return the operations that store the due times that have changed only in memory."""

@@ -46,6 +46,7 @@ class InFlight(Generic[T]):
         """Do not call this directly. Use `StoreQueue.consumer()`."""
         self.queue: stores.StoreQueue[T] = queue
         self.closed = False
+        self._closing = False  # close() is still writing to the store.
         self._pid = os.getpid()
         self._read_seq = queue._oldest  # The lowest sequence number that has not been read yet.
         self._raised_blocks = 0  # The number of `with item:` blocks that ended with an exception.
@@ -274,7 +275,8 @@ class InFlight(Generic[T]):
         self._dropped.append((item.seq, item._delivery))
         if not self._state_lock._is_owned() and self._state_lock.acquire(blocking=False):
             try:
-                self._check()
+                if not self.closed:
+                    self._check()
             finally:
                 self._state_lock.release()
 

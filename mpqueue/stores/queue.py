@@ -249,8 +249,8 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
             return None
         if not previous.closed:
             return deadline - time.monotonic()
-        # A thread may still be settling an item, which the next consumer must not receive.
-        if any(delivery.committing for delivery in previous._in_flight.values()):
+        # A closed consumer may still be deleting or rewriting items in another thread.
+        if previous._closing or any(each.committing for each in previous._in_flight.values()):
             self._guard.check()
             return BUSY_POLL_S
         return None

@@ -175,3 +175,15 @@ def test_rocksdb_does_not_mistake_a_corrupt_block_for_the_end(spool: Path) -> No
     with pytest.raises(Exception, match="Corruption"):
         StoreQueue(store)
     store.close()
+
+
+def test_a_closing_consumer_does_not_restore_an_item_that_the_next_one_acked(start: Start) -> None:
+    calls = []
+    with StoreQueue(store := HookedStore()) as q, q.consumer() as c:
+        q.put(b"job")
+        c.reserve_many(1)[0].nack(1e-6)
+        c.reserve_many(1)[0].release()  # close() now rewrites the item without its due time.
+        store.hooks.append(lambda: calls.append(start(q, lambda: q.consumer().take())))
+        c.close()
+        assert calls[0].result().body == b"job"
+        assert not list(entry.scan(store, entry.ITEMS))
