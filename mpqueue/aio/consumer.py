@@ -318,7 +318,7 @@ class AsyncConsumer(Generic[T]):
             durable: Return only after the ack is on disk.
 
         Raises:
-            StaleItem: The item was already settled. A lost lease is only logged.
+            StaleItem: The item was already settled.
         """
         self._threads.check_process()
         if durable or self._acks_wait:
@@ -361,7 +361,7 @@ class AsyncConsumer(Generic[T]):
             reason: A description of the failure, kept if the item becomes a dead letter.
 
         Raises:
-            StaleItem: The item was already settled. A lost lease is only logged.
+            StaleItem: The item was already settled.
         """
         item._rejected = True
         return self._nack(item, delay, reason)

@@ -175,7 +175,7 @@ def compare(before: Baseline, now: Consumers, stream: Snapshot) -> list[Finding]
         missed = max(0, _count_missed(before, old, new, stream)) if durable else 0
         # Removals cannot explain a count that exceeds their number.
         excess = missed > max(0, stream.removed_after - before.removed)
-        reset = old is not None and (excess or _has_restarted(old, new, stream.version))
+        reset = old is not None and (excess or _has_restarted(old, new))
         acked = old is not None and not (missed or reset) and _had_acked(old, stream)
         findings.append(Finding(new.name, acked, plausible, missed, reset, main))
     return findings
@@ -197,15 +197,14 @@ def _adds_up(old: Progress | None, new: Progress, workqueue: bool) -> bool:
     return ahead <= 0 and balanced and (new.settled or not new.deliveries)
 
 
-def _has_restarted(old: Progress, new: Progress, version: tuple[int, ...]) -> bool:
+def _has_restarted(old: Progress, new: Progress) -> bool:
     """Return whether the count of deliveries seems to have restarted from zero.
 
-    If the count restarts at position 10, `skipped` becomes 10. A reset restarts it at the ack
-    floor, and the loss of a consumer's state restarts it before the oldest message.
+    If the count restarts at position 10, `skipped` becomes 10. If a consumer in memory loses its
+    state, the count restarts before the oldest message.
     """
     erased = new.in_memory and new.skipped == old.start
-    reset = version >= _MODERN and new.deliveries > old.deliveries and 0 < old.floor == new.skipped
-    return new.deliveries < old.deliveries or (new.skipped != old.skipped and (erased or reset))
+    return new.deliveries < old.deliveries or (new.skipped != old.skipped and erased)
 
 
 def _count_missed(before: Baseline, old: Progress | None, new: Progress, stream: Snapshot) -> int:

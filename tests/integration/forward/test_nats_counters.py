@@ -197,7 +197,7 @@ def sequences(events: list[str], min_size: int = 20) -> st.SearchStrategy[list[s
 def test_the_forwarder_stops_exactly_once_for_a_loss(retention: str, error: int, data: Any) -> None:
     stream = Simulation(retention, ">" if error else "mpq.spool.>", error)
     stream.run(*data.draw(sequences(EVENTS)), "send", "check")
-    position, floor = stream.position, stream.floor()
+    position = stream.position
     lost = data.draw(st.sampled_from(stream.unread()))
     stream.stored -= {lost} if retention == "workqueue" else set(range(lost + 1))
     stream.unacked = [n for n in stream.unacked if n in stream.stored]
@@ -206,8 +206,7 @@ def test_the_forwarder_stops_exactly_once_for_a_loss(retention: str, error: int,
         stream.run("redeliver", "redeliver")
     consumed, missed = stream.compare()
     assert not consumed
-    # A reset at the earlier ack floor would have produced exactly the same counters.
-    assert missed or stream.position - stream.deliveries == floor
+    assert missed
     stream.run(*data.draw(sequences([*READS, "redeliver", "check"], 0)), "check")
 
 
