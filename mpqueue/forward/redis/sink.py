@@ -395,6 +395,8 @@ class RedisStream:
         replicated = info.get("connected_slaves") or info.get("repl_backlog_active")
         if replicated or self._primary.topology in ("sentinel", "cluster"):
             self._rollback_risk = "a failover, because replication is asynchronous"
+        elif settings.get("appendonly") == "no":
+            self._rollback_risk = "a crash, because it has no append-only file"
         elif settings.get("appendfsync") == "everysec":
             self._rollback_risk = "a power cut, because appendfsync is everysec"
         policy = settings.get("maxmemory-policy") or info.get("maxmemory_policy", "")
@@ -425,7 +427,7 @@ class RedisStream:
         if not self._warned:
             self._warned = True
             self._options.on_warning(
-                f"{self.name}: {cause}, so a power cut can lose many confirmed entries; run "
+                f"{self.name}: {cause}, so a crash can lose many confirmed entries; run "
                 f"CONFIG SET {remedy}, and set retain for the queue"
             )
 

@@ -239,7 +239,7 @@ def test_an_idle_consumer_beside_a_reader_causes_a_warning_at_an_election(
 
 
 @pytest.mark.parametrize("checked", [True, False])
-def test_a_consumer_reset_causes_only_a_warning(
+def test_a_consumer_reset_causes_only_a_warning_unless_it_looks_like_a_loss(
     nats: Nats, open_queue: OpenQueue, checked: bool
 ) -> None:
     stream = Stream(nats, open_queue(), "limits")
@@ -252,5 +252,9 @@ def test_a_consumer_reset_causes_only_a_warning(
         stream.check()
     stream.read("a")
     stream.limit_briefly(6)
-    stream.check()
-    assert stream.warnings
+    if checked or nats_version() < (2, 15):
+        stream.check()
+        assert stream.warnings
+    else:  # A consumer that had skipped a removed message would have the same counters.
+        with pytest.raises(SinkRefused, match="consumer that was reset"):
+            stream.check()
