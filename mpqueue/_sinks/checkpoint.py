@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from mpqueue._sinks import line_files
 from mpqueue._util import descriptors, sector_record
+from mpqueue._util.linux import inode_generation
 
 SLOT = sector_record.SIZE
 
@@ -31,7 +32,7 @@ class Checkpoint(NamedTuple):
     size: int
     tail: int  # A hash of the 64 bytes before `size`, which detects a reused inode.
     synced: bool
-    boot: str
+    boot: str  # A checksum of the boot ID. Earlier versions stored the whole ID.
     enqueued_at: float = 0.0  # Only earlier versions set this field.
     appending: bool = True  # Whether part of a batch may follow `size`.
     lines: int = 0  # The number of lines or entries before `size`, or 0 if it is unknown.
@@ -46,6 +47,13 @@ class Checkpoint(NamedTuple):
     first: int = 0  # The sequence number of the first entry that the data file must hold.
     mtime: int = 0  # The data file's modification time when it was last written or scanned.
     rotated: int = 0  # The time in the last dated name of a rotated file, in microseconds.
+    stamp: int = 0  # A random number that changes at each sign of a restore. See `line_audit`.
+    owed: int = 0  # How far `seq` is below the highest sequence number known to have been written.
+
+    def is_replaced_by(self, fd: int) -> bool:
+        """Return whether an open file is not the data file of this checkpoint."""
+        reused = self.generation != 0 and inode_generation(fd) not in (0, self.generation)
+        return reused or os.fstat(fd).st_ino != self.inode
 
 
 class CheckpointFile:

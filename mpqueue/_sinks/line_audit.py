@@ -1,18 +1,35 @@
-"""Compare the ids in a changed output file, and in its copies, with the ledger."""
+"""Compare the ids in a changed output file, and in its copies, with the ledger.
+
+A reader may remove rotated files, so normally only the entries of the current file are required.
+After a restore, however, the last entry does not prove that the earlier ones exist, because a
+backup can omit files. The sink's receipt therefore contains an identity of the output, which is
+computed from the inode of the checkpoint file and from a random stamp in the checkpoint. The stamp
+is replaced at each of these signs, none of which results from a rotation:
+
+- The checkpoint is missing, or is older than the last entry that the sink has confirmed.
+- The current file has entries, but has another inode or an earlier last entry.
+- The modification time of the current file has been set back.
+- The operator is asked about missing lines.
+
+If the identity differs from the one in the saved receipt, all entries of the ledger are required.
+The forwarder saves the new receipt only after that check, so a crash cannot erase the evidence.
+"""
 
 from __future__ import annotations
 
 import os
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Sequence
+from itertools import pairwise
 from operator import itemgetter
 from typing import BinaryIO
 
+from mpqueue import _native
 from mpqueue._model.ledger import Kind, Span, offset_of
 from mpqueue._sinks import line_files
 from mpqueue._sinks.checkpoint import Checkpoint
 from mpqueue._util.descriptors import stat_first
-from mpqueue._util.linux import descriptor_link, descriptor_path
+from mpqueue._util.linux import descriptor_link, descriptor_path, inode_generation
 
 Runs = list[tuple[int, int]]  # Disjoint, ascending, inclusive ranges of sequence numbers.
 
@@ -23,6 +40,7 @@ class Audit:
     Attributes:
         first: The sequence number of the first entry that the current file must hold.
         mtime: The modification time of the file when it was last written or scanned.
+        stamp: A random number that `distrust()` replaces, or 0 if it was never called.
     """
 
     def __init__(
@@ -30,10 +48,45 @@ class Audit:
         path: str,
         position_of: Callable[[bytes], line_files.Position | None],
         sent: Callable[[int, int], Sequence[Span]],
+        confirmed: int,
     ) -> None:
+        """`sent` is `Source.sent`, and `confirmed` is the last confirmed sequence number."""
         self._path, self._position_of, self._sent = path, position_of, sent
-        self.first = self.mtime = 0
+        self.first = self.mtime = self.stamp = 0
+        self._highest = confirmed
         self._scanned: tuple[int, Runs] | None = None
+        self._checkpoint_inode = (0, 0)
+
+    def load(self, fd: int, saved: Checkpoint | None) -> None:
+        """Continue from the checkpoint `saved`, which was read from the open file `fd`."""
+        self._checkpoint_inode = os.fstat(fd).st_ino, inode_generation(fd)
+        if saved is not None:
+            self.first, self.mtime, self.stamp = saved.first, saved.mtime, saved.stamp
+        highest = saved.seq + saved.owed if saved else 0
+        if highest < self._highest:
+            self.distrust()
+        self._highest = max(self._highest, highest)
+
+    def distrust(self) -> None:
+        """Change the identity of the output, because it may have been restored."""
+        self.stamp = 1 + int.from_bytes(os.urandom(3))
+
+    @property
+    def identity(self) -> int:
+        """A `checksum` that changes if the output may have been restored."""
+        return checksum((self._checkpoint_inode, self.stamp))
+
+    def absent(self, until: int) -> Runs:
+        """Return the ranges of the ledger's entries up to `until` that may be in no file."""
+        spans = self._sent(0, until)
+        found: Runs = []
+        for name in self._names(None):
+            if not spans:
+                break
+            if scanned := line_files.read(name, self._scan):
+                found = _joined(sorted(found + scanned[1]))
+                spans = [span for span in spans if _count(found, *_seqs(span)) < span.records]
+        return [gap for span in spans for gap in _gaps(found, *_seqs(span))]
 
     def _scan(self, file: BinaryIO) -> tuple[int, Runs]:
         mtime = os.fstat(file.fileno()).st_mtime_ns
@@ -55,20 +108,21 @@ class Audit:
         return saved is not None and state == (saved.inode, saved.size, saved.mtime)
 
     def recorded_in(self, saved: Checkpoint) -> Checkpoint:
-        """Return `saved` with `first` and `mtime` filled in, and forget the last scan."""
+        """Return `saved` with the state of the audit filled in, and forget the last scan."""
         self._scanned = None
-        return saved._replace(first=self.first, mtime=self.mtime)
+        self._highest = max(self._highest, saved.seq)
+        owed = self._highest - saved.seq
+        return saved._replace(first=self.first, mtime=self.mtime, stamp=self.stamp, owed=owed)
 
-    def has_gap(self, saved: Checkpoint | None, until: int, fd: int | None = None) -> bool:
+    def has_gap(self, saved: Checkpoint, until: int, fd: int | None) -> bool:
         """Return whether an entry up to `until` is in no file, although a later one remains.
 
-        `fd` is the open file, which may have been moved anywhere. Without a checkpoint, the first
-        entry of the file is unknown, so all entries of the ledger are required.
+        `fd` is the open file, which may have been moved anywhere.
         """
         deleted = f"{self._path} (deleted)"
         if fd is not None and self.is_unchanged(fd, saved) and descriptor_path(fd) != deleted:
             return False
-        first, last = (saved.first or saved.start_seq + 1, saved.seq) if saved else (1, until)
+        first, last = saved.first or saved.start_seq + 1, saved.seq
         found: Runs = []
         end = 0
         for name in self._names(fd):
@@ -81,7 +135,7 @@ class Audit:
             # The entries of a rotated file that is older than the checkpoint count as found. They
             # do not advance `end`, because that file does not show what happened to the current
             # file.
-            if name == self._path or saved is None or scanned[0] >= saved.mtime:
+            if name == self._path or scanned[0] >= saved.mtime:
                 end = max(end, min(until, runs[-1][1]))
             if not self._lacks(found, first, end or until, saved):
                 return False
@@ -110,20 +164,32 @@ class Audit:
         for _ in range(2):  # A copy can be renamed or compressed during the first search.
             yield from line_files.names_of(self._path)[1:]
 
-    def _lacks(self, found: Runs, first: int, end: int, saved: Checkpoint | None) -> bool:
+    def _lacks(self, found: Runs, first: int, end: int, saved: Checkpoint) -> bool:
         # The ledger can list entries that the operator has skipped, and it summarizes old ones.
         # In those cases, the checkpoint's count of entries shows whether any are missing.
-        if saved is not None:
-            others = saved.lines - _count(found, first, end)
-            if others <= _count(self._expected(end + 1, saved.seq), 0, saved.seq):
-                return False
-            if others > saved.seq - end:
-                return True
+        others = saved.lines - _count(found, first, end)
+        if others <= _count(self._expected(end + 1, saved.seq), 0, saved.seq):
+            return False
+        if others > saved.seq - end:
+            return True
         return any(_count(found, a, b) <= b - a for a, b in self._expected(first, end))
 
     def _expected(self, first: int, last: int) -> Runs:
-        spans = (span for span in self._sent(first - 1, last) if span.kind == Kind.SENT)
-        return [(offset_of(span.first)[1], offset_of(span.last)[1]) for span in spans]
+        return [_seqs(span) for span in self._sent(first - 1, last) if span.kind == Kind.SENT]
+
+
+def checksum(value: object) -> int:
+    """Return a nonzero checksum of 31 bits."""
+    return _native.xxh64(repr(value).encode()) >> 33 or 1
+
+
+def _seqs(span: Span) -> tuple[int, int]:
+    return offset_of(span.first)[1], offset_of(span.last)[1]
+
+
+def _gaps(runs: Runs, first: int, last: int) -> Runs:
+    pairs = pairwise([(0, first - 1), *_clipped(runs, first, last), (last + 1, 0)])
+    return [(end + 1, start - 1) for (_, end), (start, _) in pairs if end + 1 < start]
 
 
 def _joined(runs: Iterable[tuple[int, int]]) -> Runs:

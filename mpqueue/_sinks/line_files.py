@@ -43,6 +43,20 @@ def names_of(current: str) -> list[str]:
     return [current, *(path for _, _, path in sorted(found))]
 
 
+def find_inode(path: str, inode: int) -> str | None:
+    """Return the path of the current or rotated file that has this inode, or None."""
+    for name in names_of(path):
+        with contextlib.suppress(FileNotFoundError):
+            if os.stat(name).st_ino == inode:
+                return name
+    return None
+
+
+def is_backdated(found: os.stat_result, since_ns: int) -> bool:
+    """Return whether a file was put in place after `since_ns`, but has older contents."""
+    return found.st_mtime_ns < since_ns <= found.st_ctime_ns
+
+
 def bytes_before(fd: int, size: int, length: int = TAIL) -> bytes:
     """Return the last `length` of the first `size` bytes of a file."""
     start = max(0, size - length)
@@ -136,7 +150,13 @@ def has_corrupt_successor(path: str) -> bool:
 
 
 def has_empty_successor(path: str, since_ns: int) -> bool:
-    """Return whether the first file that was rotated after the time `since_ns` is empty."""
+    """Return whether an empty file has taken the place of the one that was written at `since_ns`.
+
+    This is either a restored file at `path`, or the first file that was rotated after that time.
+    """
+    current = descriptors.stat_first(path)
+    if current and not current.st_size and is_backdated(current, since_ns):
+        return True
     times = {name: descriptors.stat_first(name) for name in names_of(path)[1:]}
     newer = [name for name, found in times.items() if found and found.st_mtime_ns >= since_ns]
     if not newer or 1 < len(newer) == len(times):  # The first file may have been deleted.

@@ -43,12 +43,12 @@ file is either still open, or is named like F with a number or date added, and m
 is recognized by its first line, and is complete if its 64 bytes before S (the "tail") match the
 checkpoint. If no rotated file is found, the outcome depends on the state of F:
 
-- F was emptied in place, or rotated while empty. If entries contain their positions, the caller
+- F was emptied, or was rotated or restored empty. If entries contain their positions, the caller
   decides whether to reset P. Otherwise the lines of F count as lost. Those that were written
   again after F was last emptied are only reported, so each entry is repeated at most once.
 - F has other data, so it may be a copy from before a rotation. P moves back to its last entry. If
   entries do not contain their positions, the caller finds that entry from the last bytes of F.
-- F is missing or is a new, empty file. It was rotated to an unknown place, and P is kept.
+- F is missing or is a new, empty file. P is kept, with a warning unless a rename was observed.
 """
 
 from __future__ import annotations
@@ -58,25 +58,14 @@ import errno
 import fcntl
 import os
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from typing import BinaryIO, Self
 
 from mpqueue import _native
-from mpqueue._model.ledger import Span
 from mpqueue._sinks import line_files, rotated_names
 from mpqueue._sinks.checkpoint import Checkpoint, CheckpointFile
-from mpqueue._sinks.line_audit import Audit
-from mpqueue._sinks.line_files import (
-    CHUNK,
-    TAIL,
-    Head,
-    Position,
-    bytes_before,
-    head_of,
-    last_position,
-    names_of,
-    read_head,
-)
+from mpqueue._sinks.line_audit import Audit, checksum
+from mpqueue._sinks.line_files import CHUNK, TAIL, Head, Position, bytes_before, head_of, read_head
 from mpqueue._util import descriptors
 from mpqueue._util.linux import boot_id, descriptor_path, inode_generation
 from mpqueue._util.plural import count
@@ -102,7 +91,7 @@ class RotatingFile:
         rewind: Rewind | None = None,
         locate: Callable[[Position, bytes], Position] | None = None,
         resume: Callable[[str, Position], Position] | None = None,
-        sent: Callable[[int, int], Sequence[Span]] | None = None,
+        audit: Audit | None = None,
         on_missing: Callable[[bool], bool] | None = None,
         on_warning: Callable[[str], object] = lambda text: None,
     ) -> None:
@@ -129,7 +118,7 @@ class RotatingFile:
                 file, and returns the new position.
             resume: Receives the UUID and the position in the checkpoint, or "" and (0, 0) if there
                 is none, and returns the position to use. It is called before `rewind`.
-            sent: Lists the entries that were sent (see `Source.sent`). It requires `on_missing`.
+            audit: Compares a changed file with the ledger. It requires `on_missing`.
             on_missing: Receives True if the file has a gap, or False if all its entries are gone.
                 It returns whether to treat all entries as lost, or raises to postpone the decision.
                 It is used only with `position_of`.
@@ -144,12 +133,13 @@ class RotatingFile:
         self._synced = synced
         self._max_bytes = max_bytes
         self._backups, self._dated, self._rotated = backups, dated, 0
-        self._audit = Audit(self.path, position_of, sent) if position_of and sent else None
+        self._audit = audit
+        self.was_restored = False  # Whether the data file has been replaced by a copy.
         self._mode = 0o600 if private else 0o666
         self._position_of = position_of
         self._on_missing = on_missing
         self._warn = on_warning
-        self._boot = boot_id()
+        self._boot = f"{checksum(boot_id()):x}"
         self._position: Position = (0, 0)
         # Where writing resumes if the file loses all its entries. See Checkpoint.start_epoch.
         self._start: Position = (0, 0)
@@ -218,6 +208,12 @@ class RotatingFile:
             return
         if os.path.exists(self.path) or (self._on_missing and self.was_deleted()):
             self._follow()
+
+    def start_over(self) -> None:
+        """Reset `position`, so that all entries can be written again."""
+        self._move_back((0, 0))
+        self._resuming, self._lines = False, 0
+        self._write_both_slots()
 
     @property
     def stale(self) -> bool:
@@ -399,10 +395,8 @@ class RotatingFile:
     def _flush_directory(self) -> None:
         if self._synced:
             fd = os.open(os.path.dirname(self.path), os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-            try:
+            with descriptors.closing(fd):
                 os.fsync(fd)
-            finally:
-                os.close(fd)
 
     def _rotate(self) -> None:
         """Rotate the files. The current file must have no bytes after the committed size."""
@@ -425,10 +419,7 @@ class RotatingFile:
 
         In both cases, a new checkpoint is written.
         """
-        try:
-            named = os.stat(self.path)
-        except FileNotFoundError:
-            named = None
+        named = descriptors.stat_first(self.path)
         if named is None or named.st_ino != self._inode:
             self._open()
         elif named.st_size != self._size or (
@@ -464,7 +455,10 @@ class RotatingFile:
         if self._inode and bytes_before(self._fd, self._size) == self._tail:
             return
         if not self._is_current_file():  # If the file was not rotated, _adopt() checks it.
-            self._check_end(self._fd)
+            size, is_copy = os.fstat(self._fd).st_size, self._head.matches(read_head(self._fd))
+            if self._rewind is not None and is_copy:
+                self._count_lines(self._fd, size, False, self._rewind)
+            self._move_back_to_last_entry(self._fd, size, is_copy)
 
     def _check_changes(self) -> None:
         """Move `position` back over lost entries, or let `on_missing` decide."""
@@ -494,27 +488,38 @@ class RotatingFile:
                 # The current file is a new one, even if it starts with the same line.
                 self._lines, self._head = 0, Head()
                 return
-            if original or any(map(self._check_copy, names_of(self.path))):
+            if original or any(map(self._check_copy, line_files.names_of(self.path))):
                 return
         if self.position is None:
             return
         emptied = undecided or self._was_emptied()
+        found = line_files.read(self.path, lambda f: line_files.summarize(f, self._position_of))
+        before = self._position
         if self._rewind is not None:
             if emptied:
                 self._rewind_emptied(self._rewind)
-            found = line_files.read(self.path, line_files.summarize)
             if found and found.size and self._locate is not None:
                 self._move_back(self._locate(self._position, found.ending))
         elif emptied and not undecided and self._audit and self._audit.was_copied_empty():
             self._position = min(self._position, self._start)
         elif self._on_missing and self._position_of:
-            found = line_files.read(self.path, lambda f: line_files.summarize(f, self._position_of))
             unreadable = line_files.has_corrupt_successor(self.path)
             if emptied or unreadable or (self._lines and found and found.size and not found.last):
                 self._decide(gap=bool(found and found.last))
+                return
+        renamed = self._file and not self._file.closed and not self.was_deleted()
+        if self._lines and self._position == before and not (renamed or (found and found.last)):
+            step = "pass --acked resend" if self._audit else "move the remaining logs away"
+            self._warn(
+                f"{self.path}: the previous file and its {count(self._lines, 'line')} cannot be "
+                "found, so a rotation is assumed. If the lines were not saved, stop this command, "
+                f"delete the .mark file and {step} to write all retained items again"
+            )
 
     def _decide(self, *, gap: bool) -> None:
-        if self._saved is not None:
+        if self._audit and self._saved is not None:
+            self._audit.distrust()
+            self._saved = self._saved._replace(stamp=self._audit.stamp)
             # First record that lines are missing and that no choice has been made, by saving an
             # inode of 0. A later rotation would remove the evidence of the loss.
             self._saved, self._undecided = self._saved._replace(turn=self._turn + 1, inode=0), True
@@ -576,7 +581,8 @@ class RotatingFile:
             start = file.seek(max(0, self._end[0] - TAIL))
             return self._has_tail(file.read(min(TAIL, self._end[0] - start))) and self._keep(file)
 
-        return any(line_files.read(name, is_complete) for name in names_of(self.path)[1:])
+        rotated = line_files.names_of(self.path)[1:]
+        return any(line_files.read(name, is_complete) for name in rotated)
 
     def _keep(self, copy: BinaryIO) -> bool:
         """Flush a copy, because the program that made it may not have done so. Return True."""
@@ -615,13 +621,6 @@ class RotatingFile:
             return False
         return self._head.matches(read_head(file.fileno()))
 
-    def _check_end(self, fd: int) -> None:
-        """Move `position` back if a rotated file lacks the last entries."""
-        size = os.fstat(fd).st_size
-        if self._rewind is not None and self._head.matches(read_head(fd)):
-            self._count_lines(fd, size, False, self._rewind)
-        self._move_back_to_last_entry(fd, size, self._head.matches(read_head(fd)))
-
     def _adopt(self, size: int, same_inode: bool) -> None:
         """Treat the first `size` bytes as committed, and add a final newline if they lack one.
 
@@ -629,7 +628,10 @@ class RotatingFile:
         """
         # Read these first, because the file can be emptied during a slow rewind.
         head, tail = read_head(self._fd) if size else Head(), bytes_before(self._fd, size)
-        is_copy = self._head.matches(head)
+        is_copy, before = self._head.matches(head), self._position
+        replaced = self._saved is None or self._saved.is_replaced_by(self._fd)
+        older = self._saved and line_files.is_backdated(os.fstat(self._fd), self._saved.mtime)
+        self.was_restored |= replaced and is_copy
         if self._rewind is not None:
             self._count_lines(self._fd, size, same_inode, self._rewind)
         self._size, self._head, self._tail = size, head, tail
@@ -645,6 +647,8 @@ class RotatingFile:
         found = self._move_back_to_last_entry(self._fd, self._size, is_copy)
         if self._position_of is not None and not (found and is_copy):
             self._start = (0, 0) if found else self._position
+        if self._audit and (older or (found and (replaced or self._position < before))):
+            self._audit.distrust()
         if self._audit and not self._audit.is_unchanged(self._fd, self._saved):
             self._lines = self._audit.adopt(self._fd, self._position[1])
 
@@ -657,7 +661,7 @@ class RotatingFile:
         """
         if self._position_of is None or self.position is None:
             return False
-        last = last_position(fd, size, self._position_of)
+        last = line_files.last_position(fd, size, self._position_of)
         self._position = min(self._position, last or (self._start if is_copy else self._position))
         return last is not None
 
@@ -681,6 +685,8 @@ class RotatingFile:
 
     def _recover(self) -> None:
         saved = self._checkpoints.read(self._warn)
+        if self._audit:
+            self._audit.load(self._checkpoints.file.fileno(), saved)
         queue, position = (saved.queue, (saved.epoch, saved.seq)) if saved else ("", (0, 0))
         if self._choose_position is not None:
             self._position = self._choose_position(queue, position)
@@ -693,8 +699,6 @@ class RotatingFile:
             self._head, self._end = Head(saved.head, saved.line), (saved.size, saved.tail)
             self._start, self._saved = (saved.start_epoch, saved.start_seq), saved
             self._rotated = saved.rotated
-            if self._audit:
-                self._audit.first, self._audit.mtime = saved.first, saved.mtime
             self._lines = saved.lines if self._rewind or self._audit else 0
             if self._rewind is not None and self._position != position:
                 self._start = (0, 0)
@@ -703,13 +707,12 @@ class RotatingFile:
         if not self._resuming:
             self._open()
         if saved is None and self._position_of is not None:
-            last = last_position(self._fd, self._size, self._position_of)
+            last = line_files.last_position(self._fd, self._size, self._position_of)
             if last is None:
                 self._start = line_files.newest_position(self.path, self._position_of) or (0, 0)
             self._position = last or self._start
             if self._audit and self.position:
-                if self._audit.has_gap(None, self._position[1]):
-                    self._decide(gap=True)
+                self._audit.distrust()
                 self._lines = self._audit.adopt(self._fd, self._position[1])
         # Each slot records whether batches are flushed (`synced`), and the previous run may have
         # used a different setting.
@@ -726,7 +729,7 @@ class RotatingFile:
         Set `_resuming` if the bytes after the saved size may belong to such a batch. Warn if the
         file no longer matches the checkpoint.
         """
-        path = self._find_inode(saved.inode)
+        path = line_files.find_inode(self.path, saved.inode)
         if path is None:
             return
         # A rotated file may be read-only. Its interrupted batch is written again in any case (I5).
@@ -741,7 +744,7 @@ class RotatingFile:
         self._file = descriptors.Descriptor(fd, path)
         self._inode, self._size, self._tail = saved.inode, saved.size, bytes_before(fd, saved.size)
         size = os.fstat(fd).st_size
-        rebooted = saved.boot != self._boot
+        rebooted = saved.boot not in (self._boot, boot_id())
         if size < saved.size or _native.xxh64(self._tail) != saved.tail:
             if not self._has_complete_copy():
                 self._warn(f"{path}: the file was changed by another program or by a power cut")
@@ -753,17 +756,9 @@ class RotatingFile:
                 # After a reboot, resume even if `appending` is false. The write that sets the flag
                 # is not flushed, so a power cut may have undone it.
                 # Later entries also follow if the checkpoint file was replaced by an older copy.
-                last = last_position(fd, size, self._position_of) if self._position_of else None
+                last = self._position_of and line_files.last_position(fd, size, self._position_of)
                 outdated = last is not None and last > self._position
                 self._resuming = writable and (saved.appending or rebooted or outdated)
-
-    def _find_inode(self, inode: int) -> str | None:
-        """Return the path of the current or rotated file that has this inode, or None."""
-        for name in names_of(self.path):
-            with contextlib.suppress(FileNotFoundError):
-                if os.stat(name).st_ino == inode:
-                    return name
-        return None
 
     def _write_checkpoint(self, *, intent: bool = False) -> None:
         """Write the checkpoint to the next slot of the checkpoint file.

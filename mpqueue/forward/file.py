@@ -1,6 +1,10 @@
 """The `file:/PATH?max_bytes=N&backups=N` sink, which appends one JSON line per record.
 
 See `mpqueue._sinks.rotating_file` for crash recovery and rotation.
+
+The receipt has two parts. Its low bits are the identity of the output when it was last known to be
+complete; see `mpqueue._sinks.line_audit`. Its high bits are a checksum of the absent items that the
+operator has chosen to skip, so that the same items do not require another choice.
 """
 
 from __future__ import annotations
@@ -15,15 +19,18 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.checkpoint import source_uuid
+from mpqueue._sinks.line_audit import Audit, checksum
 from mpqueue._sinks.line_files import newest_position
 from mpqueue._sinks.rotating_file import RotatingFile
 from mpqueue._util import linux
+from mpqueue._util.plural import count
 from mpqueue._util.queue_files import refuse_queue_file
 from mpqueue.forward.jsonl import line, offset_in
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import SinkChanged, SinkOptions, SinkRefused, SinkUnavailable
 
 _NOT_LOCAL = "the URL does not name a local file; use file:/PATH"
+_IDENTITIES = 1 << 31
 
 
 class LinesFile:
@@ -56,6 +63,7 @@ class LinesFile:
         self._file: RotatingFile | None = None
         self._queue = self._decrypted_from = ""
         self._acked: Callable[[], str | None]
+        self.receipt = 0
 
     def open(self, source: Source) -> None:
         """Implement `Sink.open`."""
@@ -68,17 +76,18 @@ class LinesFile:
         # Use the original queue's UUID, so that a restored backup can append to the same file.
         self._queue = source.origin_uuid or source.uuid
         self._decrypted_from, self._acked = source.decrypted_from, source.acked
-        self._sent = source.sent
+        self.receipt = max(source.receipt, ~source.receipt)
+        path, position_of = os.path.realpath(self._path), partial(offset_in, self._queue)
+        self._audit = Audit(path, position_of, source.sent, (source.confirmed or (0, 0))[1])
         try:
             has_checkpoint = self._has_checkpoint()
-            kind = linux.filesystem(Path(os.path.realpath(self._path)).parent)
+            kind = linux.filesystem(Path(path).parent)
             if kind in ("tmpfs", "ramfs", "devtmpfs") and not self._allow_weak:
                 raise SinkRefused(
                     f"the file is on {kind}, so a reboot would delete it; choose a path on a disk, "
                     "or pass --allow-weak"
                 )
-            path = os.path.realpath(self._path)
-            if has_checkpoint or newest_position(path, partial(offset_in, self._queue)):
+            if has_checkpoint or newest_position(path, position_of):
                 if source.renamed:
                     raise SinkRefused(
                         "the file was written under a different queue name; forward to another "
@@ -110,7 +119,7 @@ class LinesFile:
             max_bytes=self._max_bytes,
             backups=self._backups,
             dated=True,
-            sent=self._sent,
+            audit=self._audit,
             private=bool(self._decrypted_from),
             position_of=partial(offset_in, self._queue),
             on_missing=self._must_resend,
@@ -130,12 +139,33 @@ class LinesFile:
             )
         return choice == "resend"
 
+    def _verify(self, file: RotatingFile) -> None:
+        """Look for every item up to the sink offset if the output may have been restored."""
+        skipped, identity = divmod(self.receipt, _IDENTITIES)
+        changed = identity != self._audit.identity if identity else self._audit.stamp
+        absent = self._audit.absent(file.position[1]) if changed and file.position else []
+        if absent and checksum(absent) != skipped:
+            if (choice := self._acked()) is None:
+                items = count(sum(last - first + 1 for first, last in absent), "item")
+                raise SinkRefused(
+                    "the file or its .mark file was restored or replaced, and the file and the "
+                    f"rotated files next to it lack up to {items} with sequence numbers from "
+                    f"{absent[0][0]} to {absent[-1][1]}. Restore the missing files, pass --acked "
+                    "resend to send the acked items again, or pass --acked skip if a reader has "
+                    "saved those items"
+                )
+            skipped = checksum(absent) if choice == "skip" else 0
+            if choice == "resend":
+                file.start_over()
+        self.receipt = skipped * _IDENTITIES + self._audit.identity
+
     def last_offset(self) -> Offset | None:
         """Implement `Sink.last_offset`."""
         if self._file is None:
             return None
         try:
             self._file.refresh()
+            self._verify(self._file)
         except OSError as error:
             raise SinkUnavailable(str(error)) from error
         return self._file.position
@@ -145,7 +175,9 @@ class LinesFile:
         try:
             if self._file is None and self._has_checkpoint():
                 raise SinkUnavailable("a copy of this queue has started writing to the file")
-            file = self._file or self._open_file()
+            if (file := self._file) is None:
+                file = self._open_file()
+                self._verify(file)
             file.write(
                 (each.offset, line(self._queue, each, self._decrypted_from)) for each in batch
             )

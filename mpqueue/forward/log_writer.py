@@ -19,6 +19,8 @@ I3  If the checkpoint is gone but the path is the same, or if an unknown file ha
     the end of the log is compared with the records that the queue still stores. The records after
     the one that matches are missing. If none matches, every record is missing, unless the unknown
     file is evidently a new log to which another program has written.
+I4  A restore can omit rotated files. Lines have no ids, and old logs are routinely deleted, so logd
+    only warns if the restored files have fewer lines than the ledger has records.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ from mpqueue._model.forward_file import LOGD_NAME
 from mpqueue._model.ledger import Change, Ledger, Position, offset_of, position_of
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.checkpoint import read_rotated
-from mpqueue._sinks.line_files import CHUNK, endings
+from mpqueue._sinks.line_files import CHUNK, endings, names_of, read, summarize
 from mpqueue._sinks.offsets import Offsets
 from mpqueue._sinks.rotating_file import Rewind, RotatingFile
 from mpqueue._util.plural import count
@@ -87,12 +89,13 @@ class LogFile:
         resume: Callable[[str, Offset], Offset],
         rewind: Rewind,
         locate: Callable[[Offset, bytes], Offset],
-    ) -> None:
+    ) -> RotatingFile:
         """Open and lock the file. The arguments are passed to `RotatingFile`."""
         self.release()
         self._file = RotatingFile(
             self.address, self._uuid, resume=resume, rewind=rewind, locate=locate, **self._options
         )
+        return self._file
 
     def open(self, source: Source) -> None:
         """Implement `Sink.open`. The file was already opened by `attach()`."""
@@ -172,6 +175,7 @@ class LogWriter(Forwarder):
         self._line = line
         self._records = _Lines(queue, self._offsets, line)
         self._start_over = False
+        self._resumed_at: Position = 0
         self._reached = True  # Also retry if the file changes during the first connection.
 
     def run(self, **options: Any) -> None:
@@ -204,13 +208,27 @@ class LogWriter(Forwarder):
 
     def _reconciler(self, file: StateFile) -> Reconciler:
         reconciler = super()._reconciler(file)
-        self._file.attach(self._resume, self._rewind, self._locate)
+        self._attach()
         return reconciler
 
     def _connect(self, reconciler: Reconciler, file: StateFile) -> None:
         if self._file.stale:
-            self._file.attach(self._resume, self._rewind, self._locate)
+            self._attach()
         super()._connect(reconciler, file)
+
+    def _attach(self) -> None:
+        ledger, resending = self._state.ledger, self._state.state.receipt < 0
+        log = self._file.attach(self._resume, self._rewind, self._locate)
+        if not log.was_restored and (resending or self._resumed_at >= ledger.confirmed):
+            return
+        files = filter(None, (read(name, summarize) for name in names_of(log.path)))
+        written = self._count_records(0, position_of(log.position))
+        if (absent := written - sum(each.lines for each in files)) > 0:  # I4
+            self._warn(
+                f"{self._file.name}: the log was restored or rolled back, and its files lack "
+                f"{count(absent, 'earlier record')}, which will not be written again. Unless the "
+                "older logs were removed on purpose, check whether the backup has omitted a file"
+            )
 
     def _resume(self, uuid: str, last: Offset) -> Offset:
         """Return the offset after which to resume writing, or (0, 0) to start over (I1).
@@ -253,7 +271,8 @@ class LogWriter(Forwarder):
         # would otherwise treat the file as a different sink.
         file.save(file.state._replace(sink=address, name=name_of(self._queue.path), origin=origin))
         file.sync()
-        return offset_of(position) if explained else (0, 0)
+        self._resumed_at = position if explained else 0
+        return offset_of(self._resumed_at)
 
     def _rotated_position(self) -> Position:
         """Return the position in a rotated checkpoint file of this queue, or 0 if there is none.

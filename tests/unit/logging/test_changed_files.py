@@ -235,7 +235,8 @@ def test_a_header_in_each_log_is_not_a_loss(
     if how == "deleted":
         rotated.unlink()
     assert (_write(spool, out, "2"), _text(out)) == (exit_codes.OK, "#2")
-    assert not capsys.readouterr().err
+    warnings = capsys.readouterr().err.splitlines()
+    assert ["a rotation is assumed" in each for each in warnings] == [True] * (how == "deleted")
 
 
 @pytest.mark.each_value

@@ -1,0 +1,199 @@
+"""After a restore, the last line of the output does not prove that the earlier ones exist."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from pathlib import Path
+
+import pytest
+
+import mpqueue
+from forward_rig import ForwardOnce, forward_once
+from mpqueue.cli import main
+from test_final_checks import after_the_first_batch
+
+__all__ = ["forward_once"]  # fixtures
+
+
+class Output:
+    """The output file o/F, whose items are single characters."""
+
+    def __init__(self, root: Path, spool: Path, forward_once: ForwardOnce) -> None:
+        self.root, self.spool, self._forward = root, spool, forward_once
+        self.shell("mkdir o")
+
+    def shell(self, command: str) -> None:
+        subprocess.run(["sh", "-ec", command], cwd=self.root, check=True)
+
+    def put(self, bodies: str) -> None:
+        with mpqueue.Queue(self.spool) as q:
+            q.put_many([body.encode() for body in bodies])
+
+    def send(self, bodies: str = "", *options: str, code: int = 0) -> str:
+        self.put(bodies)
+        return self._forward(f"file:{self.root}/o/F", *options, code=code, path=self.spool)
+
+    def log(self, bodies: str = "") -> None:
+        self.put(bodies)
+        options = f"--file={self.root}/o/F", "--raw", "--until-empty"
+        assert main(["logd", str(self.spool), *options]) == 0
+
+    def bodies(self) -> set[str]:
+        texts = (path.read_text() for path in self.root.glob("o/*") if path.suffix != ".mark")
+        return {json.loads(line)["body"] for text in texts for line in text.splitlines()}
+
+
+@pytest.fixture
+def out(tmp_path: Path, spool: Path, forward_once: ForwardOnce) -> Output:
+    return Output(tmp_path, spool, forward_once)
+
+
+RESTORES = {
+    "directory": "mv o old; cp -a b o",
+    "both in place": "cp -a b/F b/F.mark o",
+    "output": "mv b/F o",
+    "output in place": "cp b/F o",
+    "mark": "mv b/F.mark o",
+    "mark in place": "cp b/F.mark o",
+}
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("running", [False, True])
+@pytest.mark.parametrize("restore", RESTORES)
+def test_a_restore_without_a_rotated_file_requires_a_choice(
+    out: Output, restore: str, running: bool
+) -> None:
+    out.send("01")
+    out.shell("mv o/F omitted")
+    out.send("23")
+    out.shell("cp -a o b")
+    if running:
+        with after_the_first_batch(lambda: out.shell(RESTORES[restore])):
+            out.send("4", code=7)
+    else:
+        out.send("4")
+        out.shell(RESTORES[restore])
+    assert main(["forward", str(out.spool), f"file:{out.root}/o/F", "--check"]) == 7
+    assert "lack up to 2 items" in out.send("5", code=7)
+    out.send("", "--acked=resend")
+    assert out.bodies() == set("012345")
+    assert "0 resent" in out.send()
+
+
+@pytest.mark.parametrize("restore", RESTORES)
+def test_a_complete_restore_needs_no_choice(out: Output, restore: str) -> None:
+    out.send("01")
+    out.shell("mv o/F o/F.1")
+    out.send("23")
+    out.shell("cp -a o b")
+    out.send("4")
+    out.shell(RESTORES[restore])
+    out.send()
+    assert out.bodies() == set("01234")
+    out.shell("rm o/F.1")  # A reader can remove rotated files again.
+    assert "0 resent" in out.send("5")
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("last", ["2", ""])
+@pytest.mark.parametrize("queue", ["kept", "restored earlier", "restored too"])
+def test_a_restore_is_checked_even_if_the_sink_offset_is_current(
+    out: Output, queue: str, last: str
+) -> None:
+    def restore_queue() -> None:
+        mpqueue.backup(out.spool, out.root / "copy")
+        out.spool = out.root / "copy"
+
+    out.send("0")
+    out.shell("mv o/F o/F.2")
+    if queue == "restored earlier":
+        restore_queue()
+    out.send("1", "--trust-backup")
+    out.shell("mv o/F o/F.1")
+    out.send(last)
+    if queue == "restored too":
+        restore_queue()
+    out.shell("mv o b; cp -a b o; rm o/F.1")
+    assert "lack up to 1 item " in out.send("", "--trust-backup", code=7)
+    out.send("", "--trust-backup", "--acked=skip")
+    out.send("3")
+    out.shell("mv o c; cp -a c o; rm o/F.2")  # The choice does not cover another loss.
+    out.send(code=7)
+    out.shell("cp b/F.1 b/F.2 o")
+    assert "0 resent" in out.send()
+
+
+def test_an_old_empty_file_is_not_a_rotation(out: Output) -> None:
+    out.send("01")
+    out.shell("touch -d yesterday empty; mv empty o/F")
+    out.send(code=7)
+    assert "2 resent" in out.send("", "--acked=resend")
+
+
+def test_an_old_empty_file_reveals_a_restore_just_after_a_rotation(out: Output) -> None:
+    out.send("01")
+    out.shell("mv o/F o/F.1")
+    out.send()
+    out.shell("rm o/F o/F.1; touch -d yesterday o/F")
+    assert "lack up to 2 items" in out.send(code=7)
+
+
+def test_logd_rewrites_a_log_that_was_restored_empty(out: Output) -> None:
+    out.log("01")
+    out.shell("touch -d yesterday empty; mv empty o/F")
+    out.log()
+    assert (out.root / "o/F").read_text() == "0\n1\n"
+
+
+def test_a_file_that_disappears_between_runs_is_reported(out: Output) -> None:
+    out.send("01")
+    out.shell("rm o/F")
+    assert "its 2 lines" in out.send("2")
+    assert "lines" not in out.send()
+    out.shell("rm o/F.mark")  # This is the remedy that the warning gives.
+    out.send("", "--acked=resend")
+    assert out.bodies() == set("012")
+
+
+@pytest.mark.parametrize("later", ["", "3"])
+def test_logd_reports_lines_that_it_cannot_find(
+    out: Output, capfd: pytest.CaptureFixture[str], later: str
+) -> None:
+    out.log("01")
+    out.shell("rm o/F")
+    out.log("2")
+    assert "its 2 lines" in capfd.readouterr().err
+    out.shell("cp -a o b")
+    out.log(later)
+    out.shell(RESTORES["both in place" if later else "directory"])
+    out.log()
+    assert "lack 2 earlier records" in capfd.readouterr().err
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("running", [False, True])
+@pytest.mark.parametrize(
+    "rotate",
+    [
+        "mv F F.1; touch F; gzip F.1",
+        "mv F ../elsewhere; touch F",
+        "mv F F.1; rm F.1",
+        "head -1 F >F.1; : >F",
+        "head -1 F >F.1; tail -1 F >t; cat t >F",
+    ],
+)
+def test_rotation_does_not_require_the_earlier_files(
+    out: Output, rotate: str, running: bool
+) -> None:
+    out.send("0")
+    out.shell("mv o/F shipped")
+    if running:
+        with after_the_first_batch(lambda: out.shell(f"cd o; {rotate}")):
+            out.send("123")
+    else:
+        out.send("123")
+        out.shell(f"cd o; {rotate}")
+        main(["forward", str(out.spool), f"file:{out.root}/o/F", "--check"])
+    out.send("4")
