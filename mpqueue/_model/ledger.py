@@ -19,6 +19,10 @@ Every decision of the forwarder follows from this invariant:
   lost. Before the sink offset moves past such a record, the record is therefore either resent or
   counted.
 - If the forwarder switches to another destination, the ledger is kept and only `Bases` changes.
+
+Rolling the queue's disk back to a snapshot breaks the invariant, because the ledger regains the
+records that were lost or dead-lettered since then. The queue cannot distinguish this from a power
+cut, so the sink keeps the evidence. See `Omissions`.
 """
 
 from __future__ import annotations
@@ -34,6 +38,9 @@ from mpqueue._model.offset import Offset
 
 Position = int
 """An offset as one integer, so that consecutive items have consecutive positions. 0 means none."""
+
+MAX_OMISSIONS = 64
+"""The number of ranges that `Omissions` keeps apart. Older ones are merged."""
 
 _SEQ_MASK = (1 << 64) - 1
 _FIRST, _LAST = attrgetter("first"), attrgetter("last")
@@ -91,6 +98,34 @@ class Change(NamedTuple):
     """The number of confirmed records that the change counts as permanently lost."""
     exact: bool = True
     """False if `lost` is only an upper bound."""
+
+
+class Omissions(NamedTuple):
+    """The positions that a sink lacks although they are below its offset.
+
+    The sink stores this value before the write that moves its offset past those positions. Any
+    replica or backup that has the write therefore has the value, and readers do not affect it.
+    The value overrides the ledger. A range that is too wide can cause duplicates, but no loss.
+    """
+
+    lost: int = 0
+    """The queue's total of lost records. If the queue has a lower total, it was rolled back."""
+    ranges: Sequence[tuple[Position, Position]] = ()
+    """The ascending ranges (after, until] of the positions."""
+
+    def between(self, after: Position, until: Position) -> list[tuple[Position, Position]]:
+        """Return the parts of the ranges in (after, until]."""
+        clipped = ((max(after, low), min(until, high)) for low, high in self.ranges)
+        return [(low, high) for low, high in clipped if low < high]
+
+    def extended(
+        self, sink: Position, ranges: Sequence[tuple[Position, Position]], lost: int
+    ) -> Omissions:
+        """Replace the ranges above the sink offset, and merge the oldest ones to limit the size."""
+        kept = self.between(0, sink)
+        if len(kept) > MAX_OMISSIONS:
+            kept[:-MAX_OMISSIONS] = [(kept[0][0], kept[-MAX_OMISSIONS - 1][1])]
+        return Omissions(lost, [*kept, *ranges])
 
 
 class Base(NamedTuple):

@@ -223,9 +223,8 @@ class Forwarder:
         self._heartbeat, self._verified = heartbeat, False
         with self._queue.consumer(wait=self._wait) as consumer:
             file = self._open_state()
-            ledger = file.ledger
             sequencer = Sequencer(
-                consumer, self._offsets, self._warn, lambda at: ledger.was_sent(position_of(at))
+                consumer, self._offsets, self._warn, lambda offset: reconciler.is_stored(offset)
             )
             sequencer.rejected_up_to = file.state.rejected
             feed = Feed(consumer, sequencer, self._records, self._batch, self._batch_bytes)
@@ -248,7 +247,8 @@ class Forwarder:
                     )
                 try:
                     with closing(self._sink):
-                        self._forward(feed, file, once, interval)
+                        reconciler: Reconciler = self._reconciler(file)
+                        self._forward(feed, reconciler, file, once, interval)
                         self._report_replication_lag()
                     self._verified = True
                 except self._reported_after:
@@ -374,8 +374,9 @@ class Forwarder:
             self._acked_applied = True
             self._warn(f"{self._sink.name}: --acked {self._acked} applies because {problem}")
 
-    def _forward(self, feed: Feed, file: StateFile, once: bool, interval: float) -> None:
-        reconciler = self._reconciler(file)
+    def _forward(
+        self, feed: Feed, reconciler: Reconciler, file: StateFile, once: bool, interval: float
+    ) -> None:
         impatient = once and self._retry_timeout is None
         while True:
             try:
@@ -486,8 +487,8 @@ class Forwarder:
         """Ack items that the sink offset covers, except those that the sink cannot have stored.
 
         If the queue's disk was rolled back to a snapshot, an item may have been rejected since
-        then. The rollback has erased both its dead letter and its removal from the ledger. The
-        sink is therefore asked for the reason, if any, for which it would reject each record.
+        then. The rollback has erased both its dead letter and its removal from the ledger. A sink
+        that may be unable to store its omissions is therefore asked which records it would reject.
         """
         reasons: Sequence[str | None] = ()
         recovered = batch.records[0].offset[0] < self._queue.stats().epoch
@@ -524,8 +525,8 @@ class Forwarder:
         if self._pacer.is_limiting:  # The whole batch can take much longer than the timeout.
             self._heartbeat()
         offered = reconciler.ledger.end
-        reconciler.offer(records)
         try:
+            reconciler.offer(records)
             accepted = self._pacer.write(records)
             if accepted < 1:
                 raise SinkUnavailable("the sink accepted no items")

@@ -31,6 +31,15 @@ def oldest_queued(queue: Queue[Any]) -> Position:
     return position_of((stats.epoch, stats.next_seq))
 
 
+def queued_until(queue: Queue[Any], until: Position) -> Iterator[Position]:
+    """Yield the positions of the unresolved items up to `until`."""
+    with reader.inspect(queue.path) as view:
+        for found in view.items():
+            if (position := position_of((found.epoch, found.seq))) > until:
+                return
+            yield position
+
+
 def next_to_send(queue: Queue[Any], rejected: int) -> Position:
     """Return the position of the first queued item that will be sent without being moved.
 

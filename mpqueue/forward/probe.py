@@ -16,6 +16,7 @@ a receipt that describes another table or stream.
 
 from __future__ import annotations
 
+import json
 import socket
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
@@ -30,6 +31,7 @@ from mpqueue._model.ledger import (
     NO_EVIDENCE,
     Base,
     Bases,
+    Omissions,
     Position,
     at_new_address,
     check_bases,
@@ -126,6 +128,9 @@ class Prober:
         # loss that the sink reports concerns only this range. It is empty for a new destination.
         self._sent_range = (0, 0)
         self._sink_asked = False  # Whether the sink has asked for a choice since the last probe().
+        self._omissions = Omissions()  # The value that the open sink stores.
+        # The omitted ranges that the last probe() found, including those of the bases.
+        self._omitted: set[tuple[Position, Position]] = set()
         self.limit: Callable[[], AbstractContextManager[object]] = nullcontext
         """Returns a context that limits the time to open the sink and read its offset."""
         self.ledger = file.ledger
@@ -137,7 +142,7 @@ class Prober:
             SinkRefused: The sink has records that this queue did not send, or it is not known
                 whether the sink should have the acked items that it lacks.
         """
-        self._sink_asked = False
+        self._sink_asked, self._omitted = False, set()
         state, saved = self._destination()
         saved, bases, gaps = self._check_bases(state, saved)
         has_sent = position_of(state.offset) > end_of(saved)
@@ -330,6 +335,23 @@ class Prober:
         unrecorded = history.possibly_sent(self._queue, found.position, found.unrecorded)
         return sum(span.records for span in unrecorded) + self.ledger.write_off_ranges(ranges).lost
 
+    def is_stored(self, offset: Offset) -> bool:
+        """Return whether the sink has stored a queued item that is not above the sink offset."""
+        position = position_of(offset)
+        return self.ledger.was_sent(position) and not self._is_omitted(position)
+
+    def _is_omitted(self, position: Position) -> bool:
+        return any(after < position <= until for after, until in self._omitted)
+
+    def _count_forgotten(self) -> int:
+        """Return an upper bound on the acked items whose loss was counted before a rollback."""
+        forgotten = self._omissions.lost - self._file.state.lost
+        if forgotten <= 0 or not (ranges := sorted(self._omitted)):
+            return 0
+        queued = filter(self._is_omitted, history.queued_until(self._queue, ranges[-1][1]))
+        acked = self.ledger.write_off_ranges(ranges).lost - sum(map(self.ledger.was_sent, queued))
+        return min(forgotten, acked)
+
     def _open(
         self, uuid: str, state: State, share: tuple[int, int] = (0, 0), former_name: str = ""
     ) -> Offset | None:
@@ -357,7 +379,11 @@ class Prober:
         with self.limit():
             self._sink.close()
             self._sink.open(source)
-            return self._sink.last_offset()
+            last = self._sink.last_offset()
+            text = getattr(self._sink, "_load_omissions", str)()
+        self._omissions = Omissions(*json.loads(text or "[]"))
+        self._omitted.update(self._omissions.between(share[0], min(share[1], position_of(last))))
+        return last
 
     def _explains(self, last: Offset, state: State) -> bool:
         position = position_of(last)

@@ -9,7 +9,8 @@ forwarder acts on it:
   operator chooses to resend or to skip them. If the sink has raised the doubt, the reconciler saves
   that fact, because later changes of the sink can erase the evidence.
 - Before each write, it adds the batch to the ledger. If the sink has lost earlier records that were
-  not resent, it counts them as lost, because the batch moves the sink offset past them.
+  not resent, it counts them as lost, because the batch moves the sink offset past them. The
+  sink is told which lost or dead-lettered items the batch omits.
 - After each write, it records the confirmation. Only then may the items be acked.
 
 `mpqueue.forward.probe` defines the terms position, receipt and base.
@@ -17,6 +18,7 @@ forwarder acts on it:
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
@@ -27,10 +29,12 @@ from typing import Any
 from mpqueue._core.forward_state import StateFile
 from mpqueue._core.queue import Queue
 from mpqueue._model.ledger import (
+    MAX_OMISSIONS,
     Change,
     Kind,
     Ledger,
     Position,
+    Span,
     check_bases,
     end_of,
     invalidated,
@@ -41,7 +45,7 @@ from mpqueue._model.ledger import (
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.offsets import Offsets
 from mpqueue._util.plural import count
-from mpqueue.exceptions import CodecError, KeyMismatch
+from mpqueue.exceptions import CodecError, KeyMismatch, MpqueueError
 from mpqueue.forward import history
 from mpqueue.forward.probe import NO_END, Probe, Prober, address_of
 from mpqueue.forward.record import Record
@@ -59,6 +63,10 @@ _RETAIN = "increase the queue's retain option to keep acked items for resending"
 _NOT_IN_BACKUP = (
     "this queue was restored from a backup, which omits acked items even if retain is set; the "
     "original queue may still be able to resend them"
+)
+_ROLLED_BACK = (
+    "the loss was found before the queue was rolled back to a snapshot; if the snapshot retains "
+    "the items, pass --acked resend with another --name to send them again"
 )
 _RESTORED = (
     "the queue was restored from a backup, so it does not know whether the original queue later "
@@ -94,6 +102,9 @@ class Reconciler(Prober):
         # The state file on disk already says that items up to this offset may have been sent, so
         # this run can send them without syncing that file again.
         self._permitted: Offset = (0, 0)
+        # The counters of lost, rejected and dead-lettered items as last read on this connection,
+        # and a sequence number above any such item that a snapshot could presume to be sent.
+        self._failures, self._failures_end = (0, 0, 0), 0
         self._exact = True
         self._resends_by_choice = False  # Whether the sink offset results from --acked resend.
         self._advice = _RETAIN  # How to prevent the loss that is reported next.
@@ -129,7 +140,7 @@ class Reconciler(Prober):
         current = saved.sink == address_of(self._sink) and self._name in (None, saved.name)
         with self.saving_evidence() if current else nullcontext():
             found = self.probe()
-        missing = self.count_missing(found)
+        missing = self.count_missing(found) + self._count_forgotten()
         if current:
             behind = found.position < position_of(saved.offset)
             receipt = invalidated(saved.receipt) if behind else saved.receipt
@@ -212,6 +223,9 @@ class Reconciler(Prober):
                     )
                 if choice == "resend":
                     overtaken = overtaken._replace(lost=overtaken.lost + hidden)
+        if forgotten := self._count_forgotten():
+            overtaken = overtaken._replace(lost=overtaken.lost + forgotten, exact=False)
+            self._advice = _ROLLED_BACK
         if overtaken.lost and self._strict:
             overtaken = self._diagnose(overtaken)
             raise SinkLost(self._describe_loss(overtaken.lost, overtaken.exact))
@@ -228,7 +242,11 @@ class Reconciler(Prober):
                 file.apply(Change(after, until, history.possibly_sent(self._queue, after, until)))
                 ledger.confirmed = until
         file.rebase(found.bases)
-        file.state = state._replace(in_doubt=0)
+        if self._omissions.lost > state.lost:  # Adopt the sink's total, to report the loss once.
+            state = state._replace(lost=self._omissions.lost - forgotten)
+            for after, until in self._omitted:
+                self._mark_inexact(after, until)
+        file.state, self._failures = state._replace(in_doubt=0), (0, 0, 0)
         self._copy_notes()
         self._advance(position, getattr(self._sink, "receipt", 0))
         if overtaken.lost:
@@ -361,6 +379,8 @@ class Reconciler(Prober):
         if fills_gap:  # The journal on disk says that one of these records was not sent.
             file.save(file.state)
             file.sync_or_discard_journal()
+        if hasattr(self._sink, "_save_omissions"):
+            self._note_omissions(spans)
         state, (epoch, seq) = file.state, records[-1].offset
         latest = max(map(_ENQUEUED_AT, records))
         if resending or ((epoch, seq) <= self._permitted and latest <= state.offered_time):
@@ -379,6 +399,28 @@ class Reconciler(Prober):
         )
         file.sync()
         self._permitted = epoch, seq
+
+    def _note_omissions(self, spans: Sequence[Span]) -> None:
+        """Store in the sink the positions that a batch omits, if they may be lost or dead-lettered.
+
+        Delayed items and reboots also leave positions out, but must not cost a request per batch.
+        """
+        sink, state, saved = self.ledger.sink, self._file.state, self._omissions.ranges
+        ends = zip([sink, *(span.last for span in spans)], spans, strict=False)
+        if ranges := [(end, span.first - 1) for end, span in ends if end < span.first - 1]:
+            stats = self._queue.stats()
+            if (failures := (state.lost, state.rejected, stats.dead_items)) != self._failures:
+                self._failures = failures
+                self._failures_end = min(stats.next_seq, offset_of(self.ledger.end)[1] + _LOOKAHEAD)
+            ranges = [each for each in ranges if offset_of(each[0])[1] < self._failures_end]
+        if ranges or (saved and saved[-1][1] > sink):
+            # A merged range includes stored items. They would be resent if their acks were undone.
+            # During a resend, however, a checkpoint could reclaim the items that are still needed.
+            if len(saved) > MAX_OMISSIONS and sink >= self.ledger.confirmed:
+                with suppress(MpqueueError):
+                    self._queue.checkpoint()
+            self._omissions = self._omissions.extended(sink, ranges, state.lost)
+            self._sink._save_omissions(json.dumps(self._omissions))  # type: ignore[attr-defined]
 
     def confirm(self, last: Offset) -> None:
         """Record that the sink has stored the offered records up to `last`."""

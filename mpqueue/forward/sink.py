@@ -10,6 +10,9 @@ That is not true if the state predates a *repair*, which is a resend that fills 
 offset, because the gap then returns. A sink that makes repairs must therefore recognize such a
 state, even if its offset is the confirmed one.
 
+A built-in sink can define `_save_omissions(text)` and `_load_omissions()`, which returns the text
+or "". No later write may survive without the text. See `mpqueue._model.ledger.Omissions`.
+
 The `exec:` sink does not follow these rules. It cannot store an offset, and may receive a batch
 twice.
 """

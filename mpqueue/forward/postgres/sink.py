@@ -95,11 +95,13 @@ _TABLES = {
 # created the table and written to it.
 _RESET_OFFSETS = "UPDATE mpq_source SET epoch = 0, next_seq = 0"
 _RESET = f"{_RESET_OFFSETS} WHERE to_regclass('mpq_message') IS NULL"
-_REPAIR = (
-    f"WITH reset AS ({_RESET_OFFSETS} WHERE queue = %s AND %s) "
-    "INSERT INTO mpq_source (queue, name, host) VALUES (%s, '(repair)', %s) "
+# An extra row of mpq_source stores a text in its host column.
+_SET_EXTRA = (
+    "INSERT INTO mpq_source (queue, name, host) VALUES (%s, %s, %s) "
     "ON CONFLICT (queue) DO UPDATE SET host = EXCLUDED.host"
 )
+_REPAIR = f"WITH reset AS ({_RESET_OFFSETS} WHERE queue = %s AND %s) {_SET_EXTRA}"
+_OMITTED = "(omitted)"
 _COLUMNS = "mpq_message (queue, epoch, seq, enqueued_at, headers, payload)"
 _COPY = f"COPY {_COLUMNS} FROM STDIN (FORMAT BINARY); ".encode()
 _IN_RANGE = "FROM mpq_message WHERE queue = %s AND (epoch, seq) BETWEEN (%s, %s) AND (%s, %s)"
@@ -225,7 +227,6 @@ _MIDDLE_OF_ROW = struct.Struct(">qiqii")  # From seq to the length of the payloa
 _NULL = -1  # The field length that represents NULL.
 _EPOCH_S = 946_684_800
 _CHUNK = 256
-_SLOWEST_BYTES_PER_S = 10_000
 _BODY = attrgetter("body")
 _BODY_MAX = (1 << 30) - (1 << 20)
 
@@ -505,8 +506,8 @@ class PostgresTables:
             if resend := bool(epoch and self._must_resend(replaced)):  # This can read the queue.
                 epoch = next_seq = 0
             with self._errors(), self._watchdog.limit():
-                token = uuid.uuid4().hex
-                self._session.execute(_REPAIR, [self._queue, resend, self._repair_key, token])
+                extra = self._repair_key, "(repair)", uuid.uuid4().hex
+                self._session.execute(_REPAIR, [self._queue, resend, *extra])
                 self._table_was_replaced((epoch, next_seq - 1))  # Add the token to the receipt.
         self._offset, self._in_doubt = (epoch, next_seq), False
         return last if epoch else None
@@ -563,56 +564,34 @@ class PostgresTables:
         with self._errors(), self._watchdog.limit(self._options.timeout_s + seconds):
             return await_standbys(self._session, seconds, self._hosts.standbys)
 
-    def _rejections(self, batch: Sequence[Record]) -> list[str | None]:
-        """Return the reason for which the table rejects each record, or None if it does not.
+    def _load_omissions(self) -> str:
+        query = "SELECT host FROM mpq_source WHERE queue = %s"
+        with self._errors(), self._watchdog.limit():
+            row = self._session.execute(query, [uuid.uuid5(self._queue, _OMITTED)]).fetchone()
+        return as_text(row[0]) if row else ""
 
-        A record without a row was either rejected or deleted by a reader. To find out which, this
-        method inserts the row in a transaction that it rolls back.
-        """
-        reasons: dict[Offset, str] = {}
-        # allow_weak accepts a user who cannot read the table.
-        with self._errors(), suppress(errors.InsufficientPrivilege):
-            with self._watchdog.limit():
-                bounds = [self._queue, *batch[0].offset, *batch[-1].offset]
-                stored = set(self._session.execute(f"SELECT epoch, seq {_IN_RANGE}", bounds))
-            if absent := [record for record in batch if record.offset not in stored]:
-                reasons = self._find_rejected(absent)
-        return [reasons.get(record.offset) for record in batch]
-
-    def _find_rejected(self, batch: Sequence[Record]) -> dict[Offset, str]:
-        if error := self._try_insert(batch):
-            if half := len(batch) // 2:
-                return self._find_rejected(batch[:half]) | self._find_rejected(batch[half:])
-            if error.diag.source_function != "ExecFindPartition":  # A reader dropped the partition.
-                self._check_overflow(batch[0], error)
-                return {batch[0].offset: f"{_line(error)} (a reader may already have this item)"}
-        return {}
+    def _save_omissions(self, text: str) -> None:
+        with self._errors(), self._watchdog.limit():
+            self._session.execute(_SET_EXTRA, [uuid.uuid5(self._queue, _OMITTED), _OMITTED, text])
 
     def _check_overflow(self, record: Record, error: psycopg.Error) -> None:
         """Raise SinkUnavailable for an overflow that also occurs without the record's contents."""
-        if error.sqlstate in _OVERFLOWS:
-            control = self._try_insert([record._replace(body=b"", headers={})])
-            if control and control.sqlstate == error.sqlstate:
+        if error.sqlstate not in _OVERFLOWS:
+            return
+        try:
+            with self._watchdog.limit(), self._session.transaction(force_rollback=True):
+                self._session.execute("SET CONSTRAINTS ALL IMMEDIATE")
+                with self._session.cursor().copy(_COPY) as copy:
+                    copy.write(_BEGIN + self._rows([record._replace(body=b"", headers={})]) + _END)
+        except psycopg.Error as control:
+            self._conceal(control)
+            if not control.sqlstate or _NON_ROW_ERRORS.match(control.sqlstate):
+                raise
+            if control.sqlstate == error.sqlstate:
                 raise SinkUnavailable(
                     f"{_line(error)}, even for an empty item; widen the column that overflows, "
                     "which is an extra column of mpq_message or one that a trigger writes"
                 ) from error
-
-    def _try_insert(self, batch: Sequence[Record]) -> psycopg.Error | None:
-        """Insert rows and roll back. Return the error if a row may have caused it."""
-        # Sending the original batch may have needed more than the timeout. See `pacer`.
-        seconds = self.write_timeout + sum(map(len, map(_BODY, batch))) / _SLOWEST_BYTES_PER_S
-        try:
-            with self._watchdog.limit(seconds), self._session.transaction(force_rollback=True):
-                self._session.execute("SET CONSTRAINTS ALL IMMEDIATE")
-                with self._session.cursor().copy(_COPY) as copy:
-                    copy.write(_BEGIN + self._rows(batch) + _END)
-        except psycopg.Error as error:
-            self._conceal(error)
-            if not error.sqlstate or _NON_ROW_ERRORS.match(error.sqlstate):
-                raise
-            return error
-        return None
 
     def _conceal(self, error: psycopg.Error) -> None:
         """Replace the server's message about decrypted rows, because it can quote them."""

@@ -45,6 +45,9 @@ _SIZE_LIMITS = {"proto-max-bulk-len": 512 << 20, "client-query-buffer-limit": 1 
 """The settings that limit the size of a body, with their defaults."""
 _LOWEST_LIMIT = 1 << 20  # The lowest value that Redis accepts for those settings.
 _NO_ID = b"0-0"
+# The omissions are stored in a stream, so that the user needs no other commands. The braces put
+# the key in the same cluster slot as the queue's stream.
+_OMITTED = "mpq:{%s}:omitted"
 _PENDING_MAX = 10_000  # The number of pending entries that are counted for each group.
 _ACK_WAIT_S = 1.0  # The time that a reader may take between XTRIM and XACK.
 _STRING = b"$%d\r\n%b\r\n"  # A bulk string in the Redis protocol.
@@ -214,6 +217,30 @@ class RedisStream:
             raise sink_error(error, reached=True) from None
         behind = expected - current
         return f"{count(behind, 'replica')} did not confirm them" if behind > 0 else ""
+
+    def _load_omissions(self) -> str:
+        try:
+            if self._client.exists(_OMITTED % self._key):
+                entry = self._client.xinfo_stream(_OMITTED % self._key)["last-entry"]
+                return str(entry[1][b"omitted"].decode()) if entry else ""
+        except errors.NoPermissionError:
+            self.unverified.append(
+                f"whether items were omitted, because {_OMITTED % self._key} is not permitted"
+            )
+        except FAILURES as error:
+            raise sink_error(error, reached=True) from None
+        return ""
+
+    def _save_omissions(self, text: str) -> None:
+        try:
+            self._client.xadd(_OMITTED % self._key, {"omitted": text}, maxlen=1, approximate=False)
+        except errors.NoPermissionError:
+            self._options.on_warning(
+                f"{self.name}: lost or dead-lettered items cannot be recorded, so a restored disk "
+                f"snapshot could ack them as sent; permit the key {_OMITTED % self._key}"
+            )
+        except FAILURES as error:
+            raise sink_error(error, reached=True) from None
 
     def _rejections(self, batch: Sequence[Record]) -> list[str | None]:
         return list(map(self._exceeded_limit, batch))

@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 import mpqueue
-from brokers import Broker, Nats, Postgres
+from brokers import Broker, Nats, Postgres, Redis
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, broker, forward_once, run_server
 from mpqueue.forward import Forwarder, SinkRefused, SinkUnavailable, open_sink
@@ -54,6 +54,42 @@ def test_a_disk_snapshot_does_not_ack_a_row_that_was_later_rejected(
     with mpqueue.Queue(snapshot) as restored:
         assert (len(restored), len(restored.dead)) == (0, 1)
     mpqueue.destroy(snapshot)
+
+
+@pytest.mark.parametrize("broker", ["redis", "postgres"], indirect=True)
+def test_a_disk_snapshot_sends_the_items_that_the_sink_later_lost(
+    broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
+) -> None:
+    def take_snapshots() -> None:
+        shutil.copytree(q.path, snapshot)
+        broker.snapshot()
+
+    # Segments must not be reclaimed while they are being copied.
+    q, snapshot = open_queue(segment_size=1 << 16, retain=3600), tmp_path / "snapshot"
+    values = [b"%04d" % number * 200 for number in range(1000)]
+    q.put_many(values, atomic=False)
+    with after_the_first_batch(take_snapshots):
+        forward_once(broker.url, "--create")
+    q.set_options(retain=0)
+    q.checkpoint()
+    broker.roll_back()
+    forward_once(broker.url, code=5)
+    assert bodies(broker, q)[-1] == values[-1]
+    forward_once(broker.url, "--strict", path=snapshot)
+    mpqueue.destroy(snapshot)
+    assert sorted(bodies(broker, q)) == values
+
+
+@pytest.mark.parametrize("broker", ["redis"], indirect=True)
+def test_a_redis_user_who_cannot_record_omissions_is_warned(
+    broker: Redis, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    q = open_queue(segment_size=16 << 20)
+    q.put_many([bytes(broker.too_large), b"x"])
+    with broker.client() as client:
+        client.execute_command(f"ACL SETUSER narrow on >word ~mpq:*:{q.uuid} +@all")
+    assert "permit the key" in forward_once(broker.url.replace("//", "//narrow:word@"), code=9)
+    assert bodies(broker, q) == [b"x"]
 
 
 @pytest.mark.parametrize("broker", ["postgres"], indirect=True)

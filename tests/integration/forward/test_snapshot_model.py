@@ -1,0 +1,161 @@
+"""Rolling the queue's disk back does not hide a later loss or dead letter.
+
+This model extends `test_forward_model` with disk snapshots and a broker that stores omissions.
+"""
+
+from __future__ import annotations
+
+import itertools
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import Phase, example, given, settings
+from hypothesis import strategies as st
+
+import mpqueue
+from mpqueue._model.ledger import MAX_OMISSIONS
+from mpqueue.forward import Forwarder, SinkLost, SinkRefused
+from test_forward_model import (
+    BATCHES,
+    OPTIONS,
+    PUT,
+    RECORDS,
+    ROUND,
+    SMALL,
+    Broker,
+    World,
+    event,
+    simulation,
+)
+
+
+class RecordingBroker(Broker):
+    """A broker whose omissions are rolled back together with its records."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self.texts: dict[int, list[tuple[int, str]]] = {}
+
+    @property
+    def history(self) -> list[tuple[int, str]]:
+        """Each text that was saved for the current stream, with the stream's length at the time."""
+        return self.texts.setdefault(id(self.stream), [])
+
+    def _load_omissions(self) -> str:
+        return self.history[-1][1] if self.history else ""
+
+    def _save_omissions(self, text: str) -> None:
+        self.history.append((len(self.stream), text))
+        self.world.step(may_fail=True)
+
+    def roll_back(self, records: int) -> None:
+        super().roll_back(records)
+        self.history[:] = [each for each in self.history if each[0] <= len(self.stream)]
+
+
+class SnapshotWorld(World):
+    def __init__(self, directory: Path, options: dict[str, Any]) -> None:
+        super().__init__(directory, options)
+        self.broker = RecordingBroker(self)
+
+    def revert_disk(self, step: int, batch: int, dead: int, records: int) -> None:
+        """Take a snapshot during or after a run, lose or dead-letter items, and return to it."""
+        self.forward({step: "kill"}, batch)
+        self.queue.checkpoint()
+        copy = shutil.copytree(self.paths[-1], self.directory / f"snapshot{len(self.paths)}")
+        lost = self.lost, self.exactly_lost
+        self.consume(["dead"] * dead)
+        self.settle()
+        self.roll_back(records)
+        self.forward({}, batch)
+        self.lost, self.exactly_lost = lost  # The snapshot must account for the later losses.
+        self.paths.append(copy)
+        self.synced, self.exact = self.state_file.read_bytes(), False
+        self.reboot()
+
+    def stored(self) -> list[bytes]:
+        return [record.body for record in self.broker.stream]
+
+
+TWELVE = ("put", ["now"] * 12, 20_000)
+REVERT = event("revert_disk", st.integers(0, 12), BATCHES, st.integers(0, 3), st.just(0) | RECORDS)
+
+
+@pytest.mark.parametrize(
+    "examples", [3, pytest.param(100, marks=[pytest.mark.exhaustive, pytest.mark.timeout(900)])]
+)
+def test_every_item_is_accounted_for_after_a_disk_rollback(examples: int) -> None:
+    @settings(max_examples=examples, phases=[Phase.explicit, Phase.generate])
+    @given(st.sampled_from(OPTIONS), st.lists(ROUND, max_size=2), st.tuples(PUT, REVERT))
+    @example(SMALL, [], (TWELVE, ("revert_disk", 12, 3, 0, 11)))
+    def check(options: dict[str, Any], rounds: list[Any], last: tuple[Any, ...]) -> None:
+        with simulation(options, SnapshotWorld) as world:
+            for name, *arguments in filter(None, itertools.chain(*rounds, last)):
+                getattr(world, name)(*arguments)
+            try:
+                world.settle()
+            except SinkRefused as error:  # The sink is ahead of the snapshot.
+                assert "another --name" in str(error)
+                return
+            world.verify()
+
+    check()
+
+
+@pytest.mark.parametrize(("dead", "records"), [(3, 0), (0, 11)], ids=["dead letters", "loss"])
+def test_only_the_omitted_items_are_sent_again(dead: int, records: int) -> None:
+    with simulation(SMALL, SnapshotWorld) as world:
+        world.put(*TWELVE[1:])
+        world.revert_disk(4, 1, dead, records)
+        assert world.stored() != world.accepted
+        world.verify()
+        assert (sorted(world.stored()), world.lost) == (world.accepted, 0)
+
+
+def test_a_forgotten_loss_of_acked_items_is_reported_once() -> None:
+    with simulation(SMALL, SnapshotWorld) as world:
+        world.put(*TWELVE[1:])
+        world.revert_disk(0, 512, 0, 11)
+        strict = Forwarder(world.queue, world.broker, strict=True, on_warning=lambda text: None)
+        strict.check()
+        assert strict.missing == 12 - len(world.stored()) > 0
+        with pytest.raises(SinkLost, match="snapshot"):
+            strict.run(once=True)
+        for _ in range(2):
+            world.verify()
+            assert world.lost == 12 - len(world.stored())
+
+
+def test_merged_omissions_lose_nothing() -> None:
+    with simulation({}, SnapshotWorld) as world:
+        world.put(["now", "bad"] * (MAX_OMISSIONS + 5) + ["now"], 10)
+        world.revert_disk(4, 1, 0, 0)
+        world.verify()
+
+
+@pytest.mark.parametrize("step", range(10, 19, 2))
+def test_a_power_cut_after_a_rejection_causes_no_duplicates(step: int) -> None:
+    with simulation({}, SnapshotWorld) as world:
+        world.put(["now", "bad"] + ["now"] * 5, 10)
+        world.queue.checkpoint()
+        cursor = world.paths[0] / "cursor"
+        before = cursor.read_bytes()
+        assert world.forward({step: "kill"}, 1)
+        world.queue.close()
+        cursor.write_bytes(before)
+        world.state_file.write_bytes(world.durable)
+        (world.paths[0] / "progress").write_bytes(world.durable[:512])
+        world.reboot()
+        Forwarder(world.queue, world.broker, on_warning=lambda text: None).run(once=True)
+        assert world.stored() == [label for label in world.accepted if label[:3] == b"now"]
+
+
+def test_delayed_items_and_reboots_cost_no_requests() -> None:
+    with simulation({}, SnapshotWorld) as world:
+        for _ in range(2):
+            world.put(["now", "far", "due"] * 3, 10)
+            world.forward({}, 1)
+            world.reboot()
+        assert not world.broker.history
