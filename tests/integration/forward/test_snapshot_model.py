@@ -14,7 +14,6 @@ import pytest
 from hypothesis import Phase, example, given, settings
 from hypothesis import strategies as st
 
-import mpqueue
 from mpqueue._model.ledger import MAX_OMISSIONS
 from mpqueue.forward import Forwarder, SinkLost, SinkRefused
 from test_forward_model import (
@@ -97,8 +96,10 @@ def test_every_item_is_accounted_for_after_a_disk_rollback(examples: int) -> Non
             try:
                 world.settle()
             except SinkRefused as error:  # The sink is ahead of the snapshot.
-                assert "another --name" in str(error)
-                return
+                if "another --name" not in str(error):
+                    raise
+                world.name, world.answer = "restarted", "resend"
+                world.used.add((world.broker.server, world.name))
             world.verify()
 
     check()
