@@ -198,7 +198,12 @@ class QueueHandler(logging.handlers.QueueHandler):
             return
         try:
             text = f"{count(drops, 'log record', 'were')} dropped: {self.queue.path} was full"
-            self._put(self.prepare(records.notice(logging.WARNING, text)), timeout)
+            warning = records.notice(logging.WARNING, text)
+            try:
+                body = self.prepare(warning)
+            except Exception:  # The formatter may need a custom attribute, such as a request ID.
+                body = records.encode(warning)
+            self._put(body, timeout)
         except BaseException:
             with self.lock:
                 self._unreported_drops += drops

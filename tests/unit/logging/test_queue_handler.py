@@ -354,3 +354,16 @@ def test_a_child_that_cannot_reattach_reports_the_error_without_raising(
         """,
         spool,
     )
+
+
+def test_logging_resumes_if_the_formatter_cannot_format_the_drop_warning(
+    logger: Logger, open_queue: OpenQueue
+) -> None:
+    log, handler = logger(q := open_queue(capacity=2))
+    handler.setFormatter(logging.Formatter("%(user)s: %(message)s"))
+    adapter = logging.LoggerAdapter(log, {"user": "ann"})
+    for _ in range(3):
+        adapter.info("early")
+    assert _messages(q) == ["ann: early"] * 2
+    adapter.info("late")
+    assert _messages(q) == [f"1 log record was dropped: {q.path} was full", "ann: late"]
