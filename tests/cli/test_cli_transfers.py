@@ -197,3 +197,27 @@ def test_a_background_process_keeps_its_stderr() -> None:
         process.wait()
         Path("go").write_text("")
         assert process.stderr.read().endswith(b"late\n")
+
+
+@pytest.mark.parametrize("writer", ["get a -n all --jsonl", "exec a --jsonl -- cat"])
+@pytest.mark.parametrize("codec", ["bytes", "json"])
+def test_moving_an_item_does_not_use_up_an_attempt(writer: str, codec: str) -> None:
+    fill(b"1", b"2", codec=codec, raw=True)
+    with mpqueue.Queue("a") as queue, queue.consumer() as consumer:
+        consumer.reserve().nack()
+    assert pipe(f"{writer} | import b") == 0
+    with mpqueue.Queue("b") as queue, queue.consumer() as consumer:
+        assert [consumer.take().attempts for _ in range(2)] == [2, 1]
+
+
+@pytest.mark.parametrize(("last", "stored"), [(b"tw", [b"one"]), (b"", [b"one", b"other"])])
+def test_an_item_that_get_did_not_finish_is_not_stored(last: bytes, stored: list[bytes]) -> None:
+    """This process acts as `get`, and then as the next command in `(get; printf other) | put`."""
+    command = [*MPQUEUE, "put", "b", "--print-seq"]
+    with forked.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as put:
+        pipe_format.announce(writing := put.stdin.fileno(), "lines")
+        os.write(writing, b"one\n" + last)
+        put.stdout.readline()
+        os.close(os.dup(writing))  # Closing any descriptor of the pipe releases the announcement.
+        put.communicate(b"other")
+    assert (put.returncode, bodies("b")) == (2 if last else 0, stored)

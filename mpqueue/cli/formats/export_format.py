@@ -129,9 +129,8 @@ def _from_line(line: bytes) -> framing.Entry | None:
             and (headers is None or len(line) < extension.HEADERS_MAX)
         ):
             origin = _pack_origin(_packed_prefix(prefix), item.seq)
-            metadata = _new(
-                framing.Metadata, (origin, _ns(item.enqueued_at), 0, item.attempts, b"")
-            )
+            attempts = item.attempts and _used_attempts(item.attempts, item.codec, item.checksum)
+            metadata = _new(framing.Metadata, (origin, _ns(item.enqueued_at), 0, attempts, b""))
             body = text.encode() if isinstance(text, str) else binary
             checked = None if key is None else framing.checked_key(key.encode())
             return _new(
@@ -232,7 +231,15 @@ def _attempts(value: Mapping[str, Any]) -> int:
     found = value.get("attempts", 0)
     if not isinstance(found, int) or not 0 <= found < 1 << 32:
         raise framing.InvalidEntry("has attempts that are not an unsigned 32-bit integer")
-    return found
+    return _used_attempts(found, value.get("codec"), value.get("checksum"))
+
+
+def _used_attempts(attempts: int, codec: object, checksum: object) -> int:
+    """Exclude the delivery to `get` or `exec`, so that moving an item does not use up an attempt.
+
+    Their lines have a checksum but, unlike the lines of an export, no `codec` field.
+    """
+    return attempts - 1 if attempts and checksum and codec is None else attempts
 
 
 def _history(value: Mapping[str, Any]) -> bytes:

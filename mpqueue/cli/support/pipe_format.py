@@ -175,6 +175,11 @@ def carries_jobs(descriptor: int) -> bool:
     return _announced(descriptor, _FORMATS.index(JOBS), 1)
 
 
+def carries_items(descriptor: int) -> bool:
+    """Return whether `get` writes to the pipe."""
+    return _announced(descriptor, 0, len(_OPTIONS))
+
+
 def announce_rejection(descriptor: int) -> None:
     """Tell `exec` or `work` that the pipe contains invalid output.
 

@@ -58,7 +58,7 @@ def chunks(
 
     Raises:
         UsageError: Another process has read a chunk in the meantime, or `mpqueue get` writes a
-            different format to the pipe, or the output of `exec` or `work` is truncated.
+            different format to the pipe, or the output of `get`, `exec` or `work` is truncated.
     """
     with attribute_errors_to("stdin"), contextlib.ExitStack() as stack:
         mode = os.fstat(descriptor).st_mode
@@ -82,7 +82,7 @@ def chunks(
 
         jobs, ending = pipe_format.carries_jobs(descriptor), pipe_format.ENDINGS.get(form)
         kept = b""  # The bytes that were yielded and are still in the pipe.
-        has_ending = False
+        has_ending = from_get = False
         while True:
             try:
                 if not kept or (data := stream.peek_beyond(len(kept))) is None:
@@ -101,6 +101,8 @@ def chunks(
             if len(data) == len(kept):
                 break
             jobs = jobs or pipe_format.carries_jobs(descriptor)
+            # Track the writer of each item, because another program may write after `get` exits.
+            from_get = (from_get and incomplete() > 0) or pipe_format.carries_items(descriptor)
             pipe_format.check(descriptor, form)
             has_ending = has_ending or bool(ending and ending in data)
             yield data[len(kept) :]
@@ -108,7 +110,7 @@ def chunks(
             end = max(0, len(data) - incomplete()) if stat.S_ISFIFO(mode) else len(data)
             remove(data[:end])
             kept = data[end:]
-        if ending and incomplete() and not jobs:
+        if ending and incomplete() and not (jobs or from_get):
             if has_ending:
                 report(
                     "warning: only the last item has no separator, so it may be truncated; "
@@ -118,7 +120,7 @@ def chunks(
         remove(kept)
         if ending and incomplete():
             raise UsageError(
-                "the input ends inside an item, because `mpqueue exec` or `mpqueue work` stopped "
+                "the input ends inside an item, because `mpqueue get`, `exec` or `work` stopped "
                 "while writing it; the incomplete item was not put. Run the pipeline again"
             )
 
