@@ -54,6 +54,7 @@ Kind = Literal[
     "finished",
     "failed",
     "still_running",  # The job failed only because it left an asyncio task running.
+    "skipped",  # The job did not run, because it must not overtake a failed job.
     "retry",
     "rejected",
     "undecodable",
@@ -115,6 +116,7 @@ class WorkerEnd:
     lifeline: Connection
     stdout: Connection | None = None  # The pipe of a `Capture`, if output is being collected.
     marker: bytes = b""
+    failed: bool = False  # Whether a job of the current batch has failed.
 
     def redirect_stdout(self) -> None:
         """Send stdout to the supervisor, if it collects the output of jobs."""
@@ -158,10 +160,14 @@ class WorkerEnd:
         while (token := receive(1)) in (JOB, END):
             with open(self.batch.fileno(), "rb", closefd=False) as file:
                 file.seek(0)
-                batch = pickle.load(file)
-            position = 0
+                batch, ordered = pickle.load(file)
+            position, self.failed = 0, False
             while token == JOB:
-                yield position, batch[position]
+                if ordered and self.failed:
+                    self.end_output()
+                    self.send(Report("skipped", position))
+                else:
+                    yield position, batch[position]
                 position += 1
                 token = receive(1)
             del batch
@@ -182,6 +188,8 @@ class WorkerEnd:
     def send(self, report: Report) -> None:
         """Send a report to the supervisor."""
         _exit_if_closed(self.tokens.fileno())
+        if report.kind in ("failed", "still_running"):
+            self.failed = True
         self.tokens.sendall(json.dumps(report).encode() + b"\n")
 
 
@@ -206,11 +214,11 @@ class Channel:
         """Return the descriptor that is readable when the worker has reported."""
         return self._socket.fileno()
 
-    def send(self, batch: list[JobTuple]) -> None:
+    def send(self, batch: list[JobTuple], ordered: bool) -> None:
         """Give an idle worker a batch of at most BATCH_MAX jobs."""
         with open(self.worker_end.batch.fileno(), "wb", closefd=False) as file:
             file.seek(0)
-            pickle.dump(batch, file, pickle.HIGHEST_PROTOCOL)
+            pickle.dump((batch, ordered), file, pickle.HIGHEST_PROTOCOL)
             file.truncate()
         self._socket.sendall(JOB * len(batch) + END)
 

@@ -78,7 +78,6 @@ class Scheduler(Supervisor):
         self._batch_size = 1
         self._killed_starts = 0
         self._truncations: dict[str, int] = {}  # How many workers have truncated each file.
-        self._stopped_at = math.inf
 
     def busy(self) -> list[Worker]:
         return [worker for worker in self._workers if worker.working]
@@ -108,14 +107,11 @@ class Scheduler(Supervisor):
         recalls = (each.sent_at + RECALL_SECONDS for each in self.busy() if not each.recalled)
         return min(super().next_deadline(), self._next_exit_check(), *recalls)
 
-    def stop(self, error: Exception | None = None) -> None:
-        self._stopped_at = min(self._stopped_at, time.monotonic())
-        super().stop(error)
-
     # ---- distributing jobs
 
     def dispatch(self) -> bool:
         idle = [worker for worker in self._workers if worker.idle]
+        ordered = self._options.processes == 1 and self.deliveries.strict_order
         while idle and not (self.stopping or self.shutdown.requested):
             # Limit the batch size so that a small backlog is divided among all idle workers.
             share = math.ceil(len(self.queue) / len(idle))
@@ -129,7 +125,7 @@ class Scheduler(Supervisor):
                 # eventually runs out of attempts.
                 if len(items) == 1:
                     self.deliveries.begin(items)
-                idle.pop().send(items)
+                idle.pop().send(items, ordered)
         return False
 
     def release_prefetched(self) -> None:
@@ -232,6 +228,10 @@ class Scheduler(Supervisor):
             self.deliveries.fail(item, report.cause, report.reason, report.details)
         elif report.kind == "retry":
             self.deliveries.postpone([item], report.delay, report.cause or None)
+        elif report.kind == "skipped":
+            self.deliveries.release([item])
+            worker.tasks_left += 1
+            self._batch_size = 1
         elif report.kind == "missing_key":
             self.deliveries.release([item])
             self.stop(KeyMismatch(report.cause))
@@ -307,7 +307,7 @@ class Scheduler(Supervisor):
         The worker and its subprocesses get at least QUIT_SECONDS.
         """
         grace = math.inf if self.policy.grace is None else self.policy.grace
-        used = max(0.0, time.monotonic() - self._stopped_at)
+        used = max(0.0, time.monotonic() - self.stopped_at)
         worker.quit(max(grace - used, QUIT_SECONDS))
 
     def _next_exit_check(self) -> float:

@@ -79,6 +79,7 @@ class Supervisor(ABC):
         self.shutdown = shutdown
         self.summary = Summary()
         self.stopping = False
+        self.stopped_at = math.inf
         self.has_role = False
         self.error: Exception | None = None
         """The first error that stopped the loop. The caller of run() must raise it."""
@@ -207,9 +208,11 @@ class Supervisor(ABC):
         """Ack the jobs whose output was delivered, and return whether to wait for the others."""
         if not self.deliveries.settle_deferred(self.shutdown.requested) or self.shutdown.immediate:
             return False
-        # During a shutdown, wait only while the grace period lasts. When the period ends,
-        # `_grace_ends` is reset to infinity, so that value means that the period is over.
-        return not self.stopping or self.policy.grace is None or now < self._grace_ends < math.inf
+        # The grace period does not apply to a run that ended because the queue was drained.
+        if self.policy.grace is None or not (self.shutdown.requested or self.error):
+            return True
+        self.stopped_at = min(self.stopped_at, now)
+        return now < self.stopped_at + self.policy.grace
 
     def _take_role(self, now: float) -> bool:
         try:
@@ -254,6 +257,7 @@ class Supervisor(ABC):
         The first `error` that is not None is saved in `self.error`. This method does not wait.
         """
         self.error = self.error or error
+        self.stopped_at = min(self.stopped_at, time.monotonic())
         if self.stopping:
             return
         self.stopping = True

@@ -110,10 +110,11 @@ class Worker(Child):
         ending = self.timed_out or self.canceled or self.quitting
         return self.ready and not (self.working or ending)
 
-    def send(self, items: list[Item[Any]]) -> None:
-        """Give an idle process a batch."""
+    def send(self, items: list[Item[Any]], ordered: bool) -> None:
+        """Give an idle process a batch. If `ordered` is true, it skips the jobs after a failure."""
         self.items, self.first, self.blocked_at = items, 0, None
-        self.channel.send([(i.body, i.id, i.attempts, i.headers, i.enqueued_at) for i in items])
+        jobs = [(i.body, i.id, i.attempts, i.headers, i.enqueued_at) for i in items]
+        self.channel.send(jobs, ordered)
         self.working, self.recalled, self.sent_at = True, False, time.monotonic()
 
     def take(self, end: int) -> list[Item[Any]]:

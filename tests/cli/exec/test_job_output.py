@@ -111,3 +111,30 @@ def test_a_backup_is_described_clearly() -> None:
     _fill(b"1")
     text = _shell(f"({MPQUEUE} backup q b; {MPQUEUE} verify b; {MPQUEUE} repair b) >&2")
     assert "normal for a backup" in text and "items and dead letters" in text
+
+
+def test_output_of_an_exiting_worker_is_delivered_completely() -> None:
+    Path("jobs.py").write_text(
+        "import atexit\nrun = print\natexit.register(print, *['x' * 999] * 2000, sep='\\n')"
+    )
+    _fill(b"1")
+    _shell(f"{WORK} | {PUT} b")
+    assert _counts("b") == (2001, 0)
+
+
+@pytest.mark.parametrize("command", ["work q jobs:run -j1", "exec q --batch 8 -- sh job"])
+def test_no_job_overtakes_a_failed_one_in_strict_order(command: str) -> None:
+    Path("jobs.py").write_text(
+        "import mpqueue\n"
+        "def run(value): print(int(value)); assert int(value) % 9 or attempts() > 1\n"
+        "attempts = lambda: mpqueue.current_job().attempts"
+    )
+    # Every batch with item 3 fails until that item has failed on its own.
+    Path("job").write_text(
+        "tee batch; [ -e failed ] || ! grep -qx 3 batch && exit\n"
+        "[ $MPQUEUE_COUNT = 1 ] && touch failed; exit 1"
+    )
+    numbers = [b"%d" % number for number in range(40)]
+    _fill(*numbers, backoff=(0,))
+    _shell(f"{MPQUEUE} {command.replace(' q ', ' --until-empty q ')} >out")
+    assert Path("out").read_bytes().split() == numbers

@@ -372,6 +372,9 @@ class Runner(Supervisor):
         the command's stderr.
         """
         if len(items) == 1:
+            retried = items[0].attempts < self.deliveries.max_attempts
+            if retried and self._args.jobs == 1 and self.deliveries.strict_order:
+                self.release_prefetched()  # The rest of the batch must not overtake the retry.
             self.deliveries.fail(items[0], cause, _failure_reason(cause, tail))
             return
         self.summary.failed += 1
