@@ -219,3 +219,14 @@ def test_items_dead_lettered_by_the_queue_are_reported(rig: Rig) -> None:
     done = forked.run([*EXEC, rig.q.path, "--until-empty", "--", "true"], capture_output=True)
     assert (done.returncode, len(rig.q.dead)) == (9, 1)
     assert b"1 dead letter" in done.stderr
+
+
+def test_a_signal_stops_the_dead_lettering_of_unusable_items(rig: Rig) -> None:
+    rig.q.put_many([b"\x01"] * 1000)
+    process = rig.start("--", "cat")
+    while len(rig.q) == 1000:
+        assert process.poll() is None
+    process.terminate()
+    left = len(rig.q)
+    process.communicate()
+    assert len(rig.q) >= left - 2

@@ -86,7 +86,7 @@ class Command(Child):
         self.items = items
         self._reaper = reaper
         self.job_address = environ[blocked_puts.VARIABLE]
-        self.put_refused = False
+        self.put_refused = self.used_terminal = False
         self.skipped_input = False
         """Whether the command left part of its batch unread. `finish` sets it."""
         self.ignored_input = False
@@ -144,9 +144,15 @@ class Command(Child):
 
         If the output is captured and the command succeeded, return False until the command's
         subprocesses have closed stdout too. The output is incomplete until then.
+
+        Kill a command that the kernel has suspended for using the terminal. It would never resume,
+        because its process group never becomes the foreground group.
         """
-        status = os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-        if status is None:
+        status = os.waitid(os.P_PID, self.pid, os.WEXITED | os.WSTOPPED | os.WNOHANG | os.WNOWAIT)
+        if status is None or status.si_code == os.CLD_STOPPED:
+            if status and status.si_status in (signal.SIGTTIN, signal.SIGTTOU):
+                self.used_terminal = True
+                self.signal(signal.SIGKILL)
             return False
         if self.stdout is None:
             return True

@@ -170,6 +170,8 @@ class Runner(Supervisor):
 
     def dispatch(self) -> bool:
         while not self.stopping and len(self._running) < self._args.jobs and not self._relay.full:
+            if self.shutdown.requested:
+                break
             if self._batches:
                 self._start(self._batches.popleft())
             elif self._search.batch and self._probe is None:
@@ -313,6 +315,8 @@ class Runner(Supervisor):
         outputs = command.stdout.finish() if command.stdout else []
         if code == 0 and command.put_refused:  # A shell script ignores failures by default.
             code, cause = 1, "its put into the full queue was refused"
+        if command.used_terminal:
+            cause = "killed because it waited for the terminal (make the command non-interactive)"
         refusals = self._search.record(items, succeeded=code == 0)
         if code == 0 and not (command.canceled or command.timed_out or command.skipped_input):
             if outputs and isinstance(self.output, StdoutRelay):
