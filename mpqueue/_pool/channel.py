@@ -62,7 +62,7 @@ Kind = Literal[
     "blocked",  # The job waits for space in the queue. `position` is progress_of(stats).
     "compressing",  # `cause` is the path of a compressed file that the worker has open, or "".
     "truncated",  # The starting worker has opened a file with mode "w". `cause` is its path.
-    "exiting",  # The worker has written its output, or `cause` says why it could not.
+    "exiting",  # The worker has run its exit steps. `cause` lists those that failed, or is "".
 ]
 
 
@@ -91,9 +91,9 @@ def _exit_if_closed(descriptor: int) -> None:
 
 
 def _reopen_stdout() -> None:
-    """Make Python's stdout forget that descriptor 1, which is now a pipe, was a seekable file.
+    """Reinitialize Python's stdout, which still treats the new pipe as a seekable file.
 
-    The object is initialized again, not replaced, because a log handler may already refer to it.
+    The object is not replaced, because a log handler may already refer to it.
     """
     text = sys.__stdout__
     with contextlib.suppress(ValueError):  # The application has closed or detached it.

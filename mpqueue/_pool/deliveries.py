@@ -47,7 +47,7 @@ def describe(items: Items) -> str:
 
 
 class Deliveries:
-    """The consumer of a supervisor.
+    """Reserves and settles items on behalf of a supervisor.
 
     A queue or I/O error in a reserve, ack, nack or dead-lettering is passed to `stop` instead of
     being raised. Corruption is only reported, and a sealed and drained queue calls `stop(None)`.
@@ -182,7 +182,10 @@ class Deliveries:
         return self._output.pending
 
     def _fail_suspects(self, items: Items) -> None:
-        """Count an attempt for each item, but dead-letter one only if it is the sole suspect."""
+        """Fail the jobs whose output the reader of stdout may have rejected.
+
+        If there are several, the faulty one is unknown, so none of them is dead-lettered.
+        """
         cause = "the next command in the pipeline rejected the output"
         if len(items) == 1:
             self.fail(items[0], cause, cause)

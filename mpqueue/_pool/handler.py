@@ -181,7 +181,7 @@ def _run_jobs(
 
 
 def _flush_quietly(files: output.OpenFiles) -> None:
-    """Keep buffered text from becoming part of the next job's output."""
+    """Flush and ignore errors, so that buffered text does not join the next job's output."""
     with contextlib.suppress(Exception):
         files.flush()
 

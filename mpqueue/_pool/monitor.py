@@ -41,7 +41,7 @@ class OutputRelay:
         return ()
 
     def submit(self, items: Sequence[Item[Any]], outputs: Sequence[JobOutput]) -> None:
-        """Start to deliver `outputs`. If there are any, take() returns `items` afterward."""
+        """Start to deliver `outputs`. take() returns `items` once the last output is delivered."""
 
     def take(self, signalled: bool) -> Sequence[Item[Any]]:
         """Remove and return the items whose output has been delivered, so they can be acked.

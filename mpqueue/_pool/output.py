@@ -74,7 +74,7 @@ def _find_files(wanted: Callable[[Any], bool]) -> list[Any]:
 
 
 def _is_plain(file: Any) -> bool:
-    """Return whether `file` has only the layers that the built-in open() creates."""
+    """Return whether `file` is a FileIO object, with or without the wrappers that open() adds."""
     binary = file.buffer if type(file) is io.TextIOWrapper else file
     return type(binary.raw if type(binary) in _BUFFERED else binary) is io.FileIO
 
@@ -209,8 +209,8 @@ class OpenFiles:
         self.compressed_path = ""
         unreadable = self._changed_compressed_files() if self._compressed else []
         if unreadable:
-            # Close the files that only garbage refers to. `_files` is pinned meanwhile, because the
-            # collector could otherwise close a file before the archive that writes to it.
+            # Collect garbage to close the archives that the job has discarded. Keep the underlying
+            # files alive meanwhile, or one could be closed before the archive that writes to it.
             pinned = [reference() for reference in self._files]
             gc.collect()
             del pinned

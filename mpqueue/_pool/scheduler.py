@@ -360,7 +360,10 @@ class Scheduler(Supervisor):
 
 
 def _lost_output(worker: Worker, code: int, cause: str, killed: str) -> str:
-    """Return why the output of a reaped worker's acked jobs may be incomplete, or ""."""
+    """Return why the output of a reaped worker's acked jobs may be incomplete, or "".
+
+    `cause` describes the exit status `code`. `killed` is the `failure` argument of `_remove()`.
+    """
     if worker.exit_failure is not None:
         return "; ".join(filter(None, (worker.exit_failure, killed * worker.lingering)))
     if worker.quitting:

@@ -93,7 +93,7 @@ def on_loop_error(loop: Any, context: dict[str, Any]) -> None:
     """Collect an error of the worker's own event loop, even if logging is disabled."""
     count = len(errors)
     loop.default_exception_handler(context)
-    del errors[count:]
+    del errors[count:]  # _on_log_record() may have collected the error while it was logged.
     # Ignore an error that comes from a task. completion.finish() already retrieves the errors of
     # the running job's tasks, so a task that is reported here is not part of that job.
     if not hasattr(context.get("future"), "get_coro"):

@@ -2,7 +2,7 @@
 
 The loop runs in one thread. It sleeps until a child process reports or exits, an item or a signal
 arrives, or a deadline passes. Subclasses decide how a job is passed to a child and how its outcome
-is read. This module owns timeouts, shutdown and the takeover from another consumer.
+is read. This module handles timeouts, shutdown and waiting for the consumer role.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class Child(ABC):
     canceled = False
     """Whether the process is being terminated because the supervisor is shutting down."""
     blocked_at: int | None = None
-    """The value of progress_of() when the running job last reported a blocked put."""
+    """The value of progress_of() when the job last reported that its put waits for space."""
 
     @abstractmethod
     def has_exited(self) -> bool:
@@ -65,8 +65,8 @@ class Child(ABC):
 class Supervisor(ABC):
     """Runs jobs in child processes until it is stopped or the queue is finished."""
 
-    noun = "job"
-    views = False
+    noun = "job"  # The word for a running child in messages.
+    views = False  # Passed to Queue.consumer().
     deliveries: Deliveries  # Set when the consumer role is taken.
 
     def __init__(

@@ -91,8 +91,9 @@ class Worker(Child):
         self.free_retry = tasks > 1
         """Whether the next job that leaves an asyncio task running gets an uncounted retry.
 
-        The task may belong to a network client that each process creates on first use. A process
-        that runs only one job has no free retry, because the job could then be retried forever.
+        The task may belong to a network client that the process creates on first use, in which case
+        the retry reuses the client and succeeds. If each worker runs only one job, every retry
+        would create a new client, so all retries are counted.
         """
         self.items = []
         """The jobs of the batch that are not settled yet, in order."""

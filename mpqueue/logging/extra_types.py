@@ -3,7 +3,8 @@
 A description is None if there is nothing to restore, and a type name for a scalar. For a container,
 it is a list of the type name and the description of each element. The elements of a dict are its
 keys followed by its values. For a dataclass or namespace, it is a list of "object", a dict of
-attributes and the description of that dict.
+attributes and the description of that dict. For example, `(1, Decimal(2))` has the description
+`["tuple", None, "decimal"]`.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ _COLLECTIONS = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset
 
 
 class _Object(str):
-    """The text of an object, with the attributes that the text shows."""
+    """An object's str(), with the attributes it shows: `User(id=7)` has the attribute `id`."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         return str, (str(self),)  # The receiver of a SocketHandler may not have mpqueue.
@@ -63,7 +64,7 @@ def _shown_attributes(value: Any) -> dict[str, Any]:
 
 
 def describe(value: Any) -> Any:
-    """Return the description of `value`, or None if it has none, as with a cycle."""
+    """Return the description of `value`, or None if describing it fails, as for a cycle."""
     try:
         return _describe(value)
     except Exception:

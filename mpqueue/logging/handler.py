@@ -115,7 +115,7 @@ class QueueHandler(logging.handlers.QueueHandler):
             if watch.listeners and (cause := watch.cause(self.queue.uuid)):
                 # A handler of this queue's listener is logging into the same queue. Writing the new
                 # record could log another one, and so on forever. To end that loop, mark the new
-                # record as feedback, and drop it if it was itself caused only by feedback.
+                # record as "feedback". Drop it if `cause`, the record being written, is feedback.
                 if records.is_feedback(cause):
                     self._count_drop(report=False)
                     return
@@ -181,7 +181,7 @@ class QueueHandler(logging.handlers.QueueHandler):
         return found is not None and found.uuid == self.queue.uuid
 
     def _count_drop(self, *, report: bool) -> bool:
-        """Count a dropped record. Return True if it is the first of a series to report."""
+        """Count a dropped record. Return True if `report` is true and a series of drops begins."""
         with self.lock:
             self.dropped += 1
             if not report:
@@ -217,7 +217,8 @@ class QueueHandler(logging.handlers.QueueHandler):
                 return
             self.dropped = self._unreported_drops = 0
             self._dropping = False
-            # Reattach here, so that the put's timeout does not apply. The put reports a failure.
+            # stats() reattaches the handle. The put would too, but its timeout may be too short for
+            # that. Ignore any error here, because the put will report it.
             with contextlib.suppress(mpqueue.MpqueueError, OSError):
                 self.queue.stats()
             self._pid = getpid()

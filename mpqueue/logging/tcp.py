@@ -49,7 +49,8 @@ def confirm(handler: Any) -> None:
     """Raise ConnectionError if the connection ended before the server received the sent data.
 
     The end of the stream is not a failure in itself, because a server can half-close, or close
-    after reading the record. Its host then acknowledges the data, and otherwise sends a reset.
+    after reading the record. In both cases the server's kernel acknowledges the data. If the server
+    closed the connection without reading the record, its kernel sends a reset.
     """
     sock, deadline = _socket(handler), time.monotonic() + _CONFIRM_S
     while (state := linux.tcp_state(sock)) == linux.TCP_CLOSE_WAIT and time.monotonic() < deadline:
