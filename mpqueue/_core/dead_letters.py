@@ -32,7 +32,7 @@ from mpqueue._native import Item
 from mpqueue._util import log, progress
 from mpqueue._util.plural import count
 from mpqueue.codecs.registry import decode_body
-from mpqueue.exceptions import Full, NoSpace, QueueRemoved, TooLarge
+from mpqueue.exceptions import Closed, Full, NoSpace, QueueRemoved, TooLarge
 
 if TYPE_CHECKING:
     from mpqueue.codecs.fields import FieldCipher
@@ -133,7 +133,7 @@ class DeadLetters(Generic[T]):
             owner._dead = None
             if self._exists():
                 try:
-                    opened = type(owner)(self.path, create=False, raw=True)
+                    opened = mpqueue.Queue(self.path, create=False, raw=True)
                 except NoSpace:
                     if self._count_in_files():
                         raise
@@ -152,6 +152,8 @@ class DeadLetters(Generic[T]):
 
     def __len__(self) -> int:
         """Return the number of dead letters. This works on a full disk."""
+        if self._queue.closed and self._exists():
+            return self._count_in_files()
         try:
             queue = self.queue
         except NoSpace:
@@ -324,6 +326,8 @@ class DeadLetters(Generic[T]):
         """
         _check_count(limit=limit)
         queue = self.queue
+        if self._queue.closed:
+            raise Closed(f"{self._queue.path}: this handle was closed; open the queue again")
         if queue is None:
             return 0
         with self._open_consumer(queue) as consumer:
@@ -544,7 +548,8 @@ def _as_container(select: Any) -> Container[int | str]:
         raise TypeError(
             f"select must be a predicate or a collection of seqs or ids, not {select!r:.100}"
         )
-    if hasattr(select, "__contains__") and not isinstance(select, (list, tuple, set, frozenset)):
+    # Prefer iteration, because `in` searches the index of a pandas Series instead of its values.
+    if not hasattr(select, "__iter__"):
         return select  # type: ignore[no-any-return]
     chosen = list(select)
     for one in chosen:

@@ -12,10 +12,12 @@ import subprocess
 import sys
 import threading
 import time
+from collections import UserList
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import numpy
 import pytest
 
 import forked
@@ -501,4 +503,35 @@ def test_a_deleted_dead_letter_queue_is_reported_and_replaced(spool: Path) -> No
         assert [finding.file for finding in verify(spool).findings] == ["dead"]
         with q.consumer() as consumer:
             consumer.reserve().dead_letter()
+        assert q.dead.redrive() == 1
+
+
+def test_a_collection_selects_by_its_elements(open_queue: OpenQueue) -> None:
+    class Column(UserList[int]):
+        def __contains__(self, index: object) -> bool:  # A pandas Series searches its index.
+            return index in range(len(self))
+
+    add_dead_letters(q := open_queue(), b"a", b"b", b"c")
+    with pytest.raises(TypeError, match="by its seq or its id"):
+        q.dead.drop(numpy.array([False, False, True]))
+    assert q.dead.drop(Column([2, 3])) == 2
+    assert bodies(q) == [b"a"]
+    assert q.dead.drop(numpy.array([1])) == 1
+
+
+def test_a_closed_handle_does_not_report_zero_dead_letters(open_queue: OpenQueue) -> None:
+    add_dead_letters(q := open_queue(), b"a")
+    q.close()
+    assert len(q.dead) == 1
+    with pytest.raises(mpqueue.Closed):
+        q.dead.redrive()
+
+
+def test_a_subclass_with_its_own_arguments_can_redrive(spool: Path) -> None:
+    class Jobs(mpqueue.Queue):
+        def __init__(self) -> None:
+            super().__init__(spool)
+
+    with Jobs() as q:
+        add_dead_letters(q, b"a")
         assert q.dead.redrive() == 1
