@@ -75,6 +75,8 @@ class SettleMixin(InFlight[T], Generic[T]):
             self._begin_ack(current)
             others = [item for item in items if not self._has(item)]
         self._settle(current, durable)
+        if durable and not current:  # An earlier ack of these items may not be on disk yet.
+            self.queue.flush()
         for item in items:
             item._settled |= item._consumer is self
         for item in others:

@@ -187,3 +187,12 @@ def test_a_closing_consumer_does_not_restore_an_item_that_the_next_one_acked(sta
         c.close()
         assert calls[0].result().body == b"job"
         assert not list(entry.scan(store, entry.ITEMS))
+
+
+def test_a_durable_ack_flushes_an_earlier_ack() -> None:
+    with StoreQueue(store := MemoryStore()) as q, q.consumer() as consumer:
+        q.put(b"x")
+        (item := consumer.reserve()).ack()
+        with mock.patch.object(store, "commit", wraps=store.commit) as commit:
+            item.ack(durable=True)
+        commit.assert_called_once_with(mock.ANY, True)
