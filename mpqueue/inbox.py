@@ -15,7 +15,8 @@ acks the item without repeating the effect.
 #     - Markers of items with a `once-id` header, and the last markers of a crashed consumer, are
 #       kept for `keep` seconds and until their item is known to be resolved.
 # I4  A marker is inserted as incomplete and completed just before the commit. A committed
-#     incomplete marker means that the block called commit(), so the effect may be partial.
+#     incomplete marker means that the block called commit(), so the effect may be partial. Such a
+#     marker is never pruned, because it has no sequence number to show that its item is resolved.
 
 from __future__ import annotations
 
@@ -284,7 +285,7 @@ class Inbox:
 
     @contextlib.contextmanager
     def _refusing_copies(self, identities: Container[str]) -> Iterator[None]:
-        """Make this thread's puts raise if the inbox would later discard them as duplicates."""
+        """Make the block's puts raise if the inbox would later discard them as duplicates."""
 
         def check(queue: Any, body: Any, headers: Mapping[str, str]) -> None:
             # Refuse a put into this same queue that has the `once-id` of an item being processed. A
@@ -300,11 +301,13 @@ class Inbox:
                     "mpqueue.pipeline.put()"
                 )
 
-        previous, retries.this_thread.check = retries.this_thread.check, check
+        previous = retries.checks.get()
+        retries.checks.set(active := [check])
         try:
             yield
         finally:
-            retries.this_thread.check = previous
+            active.clear()  # Tasks that the block created have inherited this list.
+            retries.checks.set(previous)
 
     def _key(self, item: Item[Any]) -> tuple[str, str]:
         return self._consumer.queue._files_uuid, identity(item)
@@ -431,7 +434,7 @@ class Inbox:
                 f"DELETE FROM {table} WHERE queue = ? AND settled_below <= ?", [queue, now.floor]
             )
             deleted += self._database.run(
-                f"DELETE FROM {table} WHERE queue = ? AND marked_at < ? AND seq < ?",
+                f"DELETE FROM {table} WHERE queue = ? AND marked_at < ? AND seq >= 0 AND seq < ?",
                 [queue, time.time() - self._keep, now.floor],
             )
         self.pruned += deleted

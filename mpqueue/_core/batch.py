@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import operator
 import os
 import warnings
+from functools import partial
 from typing import Any, Generic, Self, overload
 
 from typing_extensions import Buffer, TypeVar
@@ -12,7 +14,7 @@ import mpqueue
 from mpqueue import _native
 from mpqueue._core.stdlib_compat import check_delay
 from mpqueue._util.uncommitted import record_append
-from mpqueue.exceptions import Closed, Full, LockTimeout, NoSpace, Sealed, TooLarge
+from mpqueue.exceptions import Closed, Poisoned, TooLarge
 
 T = TypeVar("T", default=bytes)
 # A pending item: its body, deduplication key and delay.
@@ -86,10 +88,9 @@ class Batch(Generic[T]):
     def commit(self) -> range | list[int]:
         """Put the appended items atomically, and empty the batch so that it can be reused.
 
-        Durability, limits and errors are those of `Queue.put_many()`. The items stay in the batch
-        for another attempt after Full, LockTimeout, NoSpace, Sealed, Closed, TypeError, or a
-        ValueError other than TooLarge. After any other error the batch is empty, and the error
-        states whether the items were put.
+        Durability, limits and errors are those of `Queue.put_many()`. If the call fails or is
+        interrupted before it puts the items, they stay in the batch for another attempt. However,
+        the batch is always empty after TooLarge, Poisoned and FlushFailed.
 
         Returns:
             The sequence numbers as a range, or as a list if any item has a deduplication key. A
@@ -103,21 +104,27 @@ class Batch(Generic[T]):
         """
         self._check_process()
         entries = self._entries[:]
-        del self._entries[: len(entries)]  # Keep items that another thread has just appended.
         items = [body for body, _, _ in entries]
         keys = [key for _, key, _ in entries]
         delays = tuple(delay for _, _, delay in entries)
+        put = partial(
+            self._queue._put_encoded,
+            items,
+            timeout=self._timeout,
+            keys=keys if any(key is not None for key in keys) else None,
+            delay=delays if any(delays) else None,
+        )
+        results: list[range | list[int]] = []
+        del self._entries[: len(entries)]  # Keep items that another thread has just appended.
         try:
-            self.seqs = self._queue._put_encoded(
-                items,
-                timeout=self._timeout,
-                keys=keys if any(key is not None for key in keys) else None,
-                delay=delays if any(delays) else None,
-            )
-        except (Full, LockTimeout, NoSpace, Sealed, TypeError, ValueError) as error:
-            if not isinstance(error, TooLarge) and not getattr(error, "accepted", 0):
+            # Unlike an assignment, extend() saves the result before a pending signal handler runs.
+            results.extend(map(operator.call, [put]))
+        except BaseException as error:
+            accepted = len(items) if results else getattr(error, "accepted", 0)
+            if not accepted and not isinstance(error, TooLarge | Poisoned):
                 self._entries[:0] = entries
             raise
+        self.seqs = results[0]
         return self.seqs
 
     def __len__(self) -> int:

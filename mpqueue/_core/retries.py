@@ -12,7 +12,7 @@ from __future__ import annotations
 import functools
 import os
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextvars import ContextVar
 from typing import Any
 
@@ -23,9 +23,6 @@ ADVICE = "Put it with a different key or, if you have an Item, retry it with ite
 
 
 class _PerThread(threading.local):
-    # The function that check_put() calls for each put with a `once-id` header. An inbox sets it
-    # while it processes an item in this thread.
-    check: Callable[[Any, Any, Mapping[str, str]], None] | None = None
     # The deduplication key that this thread last read from `StoreItem.key`, and the UUID of the
     # queue that the item belongs to.
     key: tuple[bytes | None, str] = (None, "")
@@ -33,6 +30,8 @@ class _PerThread(threading.local):
 
 
 this_thread = _PerThread()
+# The functions that check_put() calls. An inbox sets them while it processes an item.
+checks: ContextVar[Iterable[Callable[..., None]]] = ContextVar("mpqueue_checks", default=())
 # The result of record_read() for the current item, which is the last item with a deduplication key
 # that this context read. New tasks and asyncio.to_thread() inherit the value.
 _current: ContextVar[object] = ContextVar("mpqueue_item", default=False)
@@ -69,9 +68,9 @@ def check_duplicate(path: str, uuid: bytes | str, seq: int, delayed: bool, read_
 
 
 def check_put(queue: Any, body: Any, headers: Mapping[str, str]) -> None:
-    """Raise ValueError if the inbox in this thread would discard the new item as a duplicate."""
-    if this_thread.check is not None:
-        this_thread.check(queue, body, headers)
+    """Raise ValueError if the caller's inbox would discard the new item as a duplicate."""
+    for check in checks.get():
+        check(queue, body, headers)
 
 
 @functools.lru_cache(256)
@@ -85,12 +84,14 @@ def warn_same_key(path: str) -> None:
     )
 
 
-def same_key(path: str, others_put: bool = False) -> ValueError:
+def same_key(path: str, accepted: int = 0) -> ValueError:
     """Return the error for a retry that has the deduplication key of the original item."""
     outcome = "nothing was put"
-    if others_put:
+    if accepted > 1:
         outcome = "the duplicate was not put, but the rest of the batch was"
-    return ValueError(
+    error = ValueError(
         f"{path}: this put has the deduplication key of the item being processed, so it would be "
         f"discarded as a duplicate; {outcome}. {ADVICE}"
     )
+    vars(error)["accepted"] = accepted
+    return error

@@ -16,7 +16,7 @@ from mpqueue._core.queue import Queue
 from mpqueue._core.stdlib_compat import consuming_handles
 from mpqueue._util.uncommitted import current_block
 from mpqueue.aio.executor import ThreadPool
-from mpqueue.exceptions import Full
+from mpqueue.exceptions import Full, LockTimeout
 
 DEADLOCK_SECONDS = 30.0  # Gives an idle task time to reserve and ack another item.
 _OWN_FLUSH = 2**64 - 1
@@ -36,7 +36,7 @@ class PutCoordinator:
         self._expired: set[asyncio.Future[None]] = set()
         # For each waiting put without a timeout, the `with item:` block that started it, if any.
         self._blocks: dict[asyncio.Future[None], object] = {}
-        self._full: Full | None = None
+        self._blocked: Full | LockTimeout | None = None
         self._queue = queue
         self._threads = threads
         self._unflushed: list[tuple[int, asyncio.Future[None]]] = []
@@ -45,9 +45,9 @@ class PutCoordinator:
     def join(self, deadline: float | None) -> asyncio.Future[None]:
         """Add a put to the line of waiting puts, and return a future that completes on its turn.
 
-        The caller must later pass the future to `leave`. The future raises Full if `deadline` has
-        passed and the first put in the line is waiting for free space. If the first put is merely
-        slow, the future keeps waiting, because the queue is not full.
+        The caller must later pass the future to `leave`. If `deadline` has passed and the first put
+        in the line is waiting for free space or a lock, the future raises Full or LockTimeout. If
+        the first put is merely slow, the future keeps waiting.
         """
         turn = self.loop.create_future()
         timer = None
@@ -68,15 +68,15 @@ class PutCoordinator:
         self._expired.discard(turn)
         self._blocks.pop(turn, None)
         if was_first:
-            self._full = None
+            self._blocked = None
             # Wake the next put, unless it was canceled or has timed out. In that case, it will call
             # leave() itself and wake the put after it.
             if self.turns and not (following := next(iter(self.turns))).done():
                 following.set_result(None)
 
-    def report_full(self, error: Full) -> None:
-        """Record that the first put is waiting for free space, and fail the puts that timed out."""
-        self._full = error
+    def report_blocked(self, error: Full | LockTimeout) -> None:
+        """Record that the first put is blocked, and fail the puts that timed out."""
+        self._blocked = error
         while self._expired:
             self._expire(self._expired.pop())
 
@@ -101,10 +101,10 @@ class PutCoordinator:
     def _expire(self, turn: asyncio.Future[None]) -> None:
         if turn.done():
             return
-        if self._full is None:
+        if self._blocked is None:
             self._expired.add(turn)
         else:
-            turn.set_exception(copy.copy(self._full))
+            turn.set_exception(copy.copy(self._blocked))
 
     async def flushed(self, ticket: int) -> None:
         """Wait for the disk work that a put still needs after writing its item.
@@ -143,6 +143,9 @@ class PutCoordinator:
             if self._unflushed:
                 self._flush_next()
 
-        job = self._threads.start(self._queue._await_flush, newest)
+        try:
+            job = self._threads.start(self._queue._await_flush, newest)
+        except RuntimeError as error:  # No thread can be started, or the interpreter is exiting.
+            (job := self.loop.create_future()).set_exception(error)
         self._flushing = True
         job.add_done_callback(done)

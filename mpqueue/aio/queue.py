@@ -17,13 +17,14 @@ from typing import Any, Generic, Self, Unpack, overload
 from typing_extensions import Buffer, TypeVar
 
 from mpqueue import _native
+from mpqueue._core import retries
 from mpqueue._core.queue import Queue, require_queue
 from mpqueue._model.options import PutOptions
 from mpqueue._util import uncommitted
 from mpqueue.aio.consumer import AsyncConsumer
 from mpqueue.aio.executor import CloseJob, ThreadPool, deadline_of, next_wait
 from mpqueue.aio.put_coordinator import PutCoordinator
-from mpqueue.exceptions import Corrupt, Full
+from mpqueue.exceptions import Corrupt, Full, LockTimeout
 
 T = TypeVar("T", default=bytes)
 R = TypeVar("R")
@@ -108,6 +109,10 @@ class AsyncQueue(Generic[T]):
         deadline = deadline_of(timeout)
         encode = self.queue._encode
         body: Any = item if encode is None else encode(item)
+        if headers is not None and hasattr(headers, "items"):  # _claim() rejects other objects.
+            headers = dict(headers.items())  # Another task may change them while this put waits.
+            if "once-id" in headers:
+                retries.check_put(self.queue, body, headers)
         coordinator = self._get_coordinator()
 
         def try_now() -> tuple[int, int | None] | None:
@@ -247,8 +252,8 @@ class AsyncQueue(Generic[T]):
         """Wait for earlier puts, then write to the queue and return the result of the write.
 
         `try_now()` writes without blocking, or returns None. In that case, `claim(seconds)` writes
-        in a thread and waits that long for free space. It is repeated until the deadline, after
-        which its Full exception propagates.
+        in a thread and waits that long for free space or a lock. It is repeated until the deadline,
+        after which its Full or LockTimeout exception propagates.
         """
         coordinator = self._get_coordinator()
         turn = coordinator.join(deadline)
@@ -263,7 +268,7 @@ class AsyncQueue(Generic[T]):
             await turn
             if (claimed := try_now()) is not None:
                 return claimed
-            # Make the first try without waiting, so that report_full() below promptly tells the
+            # Make the first try without waiting, so that report_blocked() below promptly tells the
             # puts behind this one that the queue is full.
             wait = 0.0
             while True:
@@ -271,10 +276,12 @@ class AsyncQueue(Generic[T]):
                 try:
                     await asyncio.wait([job])  # Unlike `await job`, this never cancels the future.
                     return job.result()
-                except Full as error:
+                except (Full, LockTimeout) as error:
                     if (wait := next_wait(deadline)) == 0:
                         raise
-                    coordinator.report_full(error)
+                    coordinator.report_blocked(error)
+                    if isinstance(error, LockTimeout):
+                        continue
                 if deadline is None:
                     self.queue._warn_if_stalled()
                 coordinator.refuse_deadlock(turn)

@@ -230,7 +230,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         wait = timeout if block else 0
         seqs = self._put_encoded(bodies, atomic=atomic, timeout=wait, keys=keys, delay=delay)
         if delay and keys is not None and self._is_retry(cast(list[int], seqs)):
-            raise retries.same_key(self.path, others_put=len(seqs) > 1)
+            raise retries.same_key(self.path, accepted=len(seqs))
         return seqs
 
     def _put_encoded(
@@ -257,7 +257,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
             if names is not None:
                 keyed = self._append_keyed(bodies, names, timeout)
                 if isinstance(delay, tuple) and self._is_retry(list(compress(keyed, delay))):
-                    raise retries.same_key(self.path, others_put=len(keyed) > 1)
+                    raise retries.same_key(self.path, accepted=len(keyed))
                 return keyed
             return self._put(bodies, timeout).span
         limit = min(self.capacity or layout.BATCH_MAX, layout.BATCH_MAX)

@@ -7,6 +7,7 @@ lock directly.
 
 from __future__ import annotations
 
+import asyncio
 import fcntl
 import mmap
 import os
@@ -24,6 +25,7 @@ import forked
 import mpqueue
 from conftest import OpenQueue
 from mpqueue._model import layout
+from mpqueue.aio import AsyncQueue
 
 _OWNER = """
 import signal, sys, mpqueue
@@ -320,3 +322,21 @@ def test_close_ends_a_wait_for_the_stopped_owner(
     thread.join()
     assert isinstance(outcome[0], mpqueue.Closed)
     assert owner.poll() is None
+
+
+@pytest.mark.crash
+def test_an_async_put_waits_for_the_lock_until_its_own_timeout(
+    q: mpqueue.Queue, owner: subprocess.Popen[str]
+) -> None:
+    async def main() -> None:
+        async with AsyncQueue(q) as queue:
+            unlimited = asyncio.create_task(queue.put(b"x"))
+            try:
+                with pytest.raises(mpqueue.LockTimeout) as caught:
+                    await asyncio.create_task(queue.put(b"y", timeout=0))
+                assert caught.value.pid == owner.pid
+            finally:
+                owner.kill()
+            await unlimited
+
+    asyncio.run(main())

@@ -6,6 +6,7 @@ is acked afterward. The tests use real databases and check the results from a se
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 import sqlite3
 import sys
@@ -19,6 +20,7 @@ import mpqueue
 from conftest import OpenQueue, roll_back
 from databases import Backend
 from mpqueue import inbox as module
+from mpqueue.aio import AsyncQueue
 from mpqueue.inbox import Inbox, TransactionError
 
 SQLITE_MODES: list[dict[str, Any]] = [
@@ -479,3 +481,38 @@ def test_dead_letter_after_a_database_error(backend: Backend, q: mpqueue.Queue) 
                 raise
         _drain(connection, c, inbox)
     assert (backend.effects(), len(q), len(q.dead)) == ([2], 0, 1)
+
+
+def test_an_incomplete_marker_outlasts_the_keep_period(
+    backend: Backend, q: mpqueue.Queue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    connection = backend.connect()
+    q.put(b"1")
+    with q.consumer() as c, Inbox(connection, c) as inbox:
+        with pytest.raises(TransactionError), inbox.once(c.reserve()):
+            connection.execute("COMMIT")
+        monkeypatch.setattr(module.time, "time", lambda: 1e10)
+        inbox.prune()
+        assert _drain(connection, c, inbox) == [False]
+    assert len(q.dead) == 1
+
+
+def test_only_the_task_in_the_block_is_refused_a_copy(sqlite: Backend, q: mpqueue.Queue) -> None:
+    headers = {"once-id": "one"}
+
+    async def produce() -> None:
+        q.put(b"1", headers=headers)
+
+    async def main() -> None:
+        async with AsyncQueue(q) as queue, queue.consumer() as c:
+            await produce()
+            item = await c.reserve()
+            unrelated = asyncio.create_task(produce())
+            with Inbox(sqlite.connect(), c.consumer).once(item):
+                with pytest.raises(ValueError, match="would discard the copy"):
+                    await queue.put(item.body, headers=headers, delay=60)
+                await unrelated
+                after_the_block = asyncio.create_task(produce())
+            await after_the_block
+
+    asyncio.run(main())

@@ -412,3 +412,20 @@ def test_a_put_that_times_out_does_not_overtake_a_blocked_put(open_queue: OpenQu
             assert await blocked == range(2, 4)
 
     asyncio.run(main())
+
+
+def test_puts_do_not_hang_if_their_flush_cannot_start(
+    open_blocked: Callable[..., BlockedFlushQueue],
+) -> None:
+    async def main() -> None:
+        q = AsyncQueue(queue := open_blocked())
+        first, second = (asyncio.create_task(q.put(body)) for body in (b"a", b"b"))
+        while not q._get_coordinator()._unflushed:
+            await asyncio.sleep(0)
+        q._threads._pool.shutdown(wait=False)  # The end of the main thread has the same effect.
+        queue.resume.set()
+        await first
+        with pytest.raises(RuntimeError, match="shutdown"):
+            await second
+
+    asyncio.run(main())

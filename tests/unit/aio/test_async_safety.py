@@ -40,3 +40,21 @@ def test_cancelled_rejection_is_not_acked(tmp_path: Path, method: str, timeout: 
                 resume.set()
 
     asyncio.run(main())
+
+
+def test_a_waiting_put_copies_its_headers(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with AsyncQueue(mpqueue.Queue(tmp_path / "q", capacity=1)) as q, q.consumer() as c:
+            headers = {}
+
+            async def send(user: str) -> None:
+                headers["user"] = user
+                await q.put(user.encode(), headers=headers)
+
+            puts = asyncio.gather(*map(send, "abc"))
+            for user in "abc":
+                with await c.reserve() as item:
+                    assert item.headers == {"user": user}
+            await puts
+
+    asyncio.run(main())

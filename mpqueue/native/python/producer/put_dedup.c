@@ -268,7 +268,7 @@ PyObject *batch_put_dedup(struct queue_object *self, struct put_batch *batch, Py
             Py_CLEAR(seqs);
     PyMem_Free(duplicates);
     if (status == MPQ_OK)
-        return seqs;
+        return seqs || done == 0 ? seqs : raise_with_accepted(done);
     const bool failed = seqs != NULL;
     Py_XDECREF(seqs);
     if (!failed || (status == MPQ_INTERRUPTED && done == 0))

@@ -1,0 +1,74 @@
+"""After a failed commit, a batch contains its items only if they were not put."""
+
+import signal
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+
+import mpqueue
+from mpqueue.stores import MemoryStore, StoreQueue
+
+
+@pytest.fixture(params=["file", "store"])
+def q(request: pytest.FixtureRequest, spool: Path) -> Iterator[Any]:
+    kind, where = (mpqueue.Queue, spool) if request.param == "file" else (StoreQueue, MemoryStore())
+    with kind(where, capacity=3, key_window=10) as queue:
+        yield queue
+
+
+def test_a_refused_retry_does_not_keep_the_items_that_were_put(q: Any) -> None:
+    q.put(b"job", key="job")
+    with q.consumer() as consumer, consumer.reserve():
+        batch = q.batch()
+        batch.append(b"new")
+        batch.append(b"job", key="job", delay=60)
+        with pytest.raises(ValueError, match="rest of the batch was") as caught:
+            batch.commit()
+        assert (len(batch), len(q), caught.value.accepted) == (0, 2, 2)
+
+
+def test_ctrl_c_during_the_wait_for_space_keeps_the_items(q: Any) -> None:
+    q.put_many([b"old"] * 3)
+    (batch := q.batch()).append(b"new")
+    q._put_blocked = partial(signal.raise_signal, signal.SIGINT)
+    with pytest.raises(KeyboardInterrupt):
+        batch.commit()
+    with q.consumer() as consumer:
+        consumer.reserve().ack()
+    assert len(batch.commit()) == 1
+
+
+@pytest.mark.parametrize("key", [None, "key"])
+def test_ctrl_c_during_a_store_commit_does_not_keep_the_items(key: str | None) -> None:
+    with StoreQueue(store := MemoryStore(), key_window=10) as q:
+        q.put(b"old")
+        (batch := q.batch()).append(b"new", key=key)
+
+        def commit(*args: Any) -> None:
+            signal.raise_signal(signal.SIGINT)
+            MemoryStore.commit(store, *args)
+
+        with mock.patch.object(store, "commit", commit), pytest.raises(KeyboardInterrupt):
+            batch.commit()
+        assert (len(batch), len(q)) == (0, 2)
+
+
+def test_a_signal_at_any_time_neither_loses_nor_repeats_items(spool: Path) -> None:
+    previous = signal.signal(signal.SIGALRM, signal.default_int_handler)
+    try:
+        with mpqueue.Queue(spool) as q, q.batch() as batch:
+            for number in range(1, 60):
+                batch.append(b"x")
+                with suppress(KeyboardInterrupt):
+                    signal.setitimer(signal.ITIMER_REAL, number * 2e-6)
+                    batch.commit()
+                    while True:
+                        pass
+                assert len(q) + len(batch) == number
+    finally:
+        signal.signal(signal.SIGALRM, previous)
