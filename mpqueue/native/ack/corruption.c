@@ -252,13 +252,15 @@ void mpq_defer_error_locked(struct mpq_consumer *consumer, const struct mpq_erro
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_error *pending = &consumer->pending_error;
-    /* If an earlier loss has not been reported yet, report both losses in one error. */
+    if (consumer->has_pending_error && error->status != MPQ_CORRUPT)
+        return;
+    /* A loss is added to an unreported loss, and replaces any other error. */
     if (consumer->has_pending_error && pending->status == MPQ_CORRUPT) {
         const uint64_t items = pending->lost_items + error->lost_items;
         const uint64_t bytes = pending->lost_bytes + error->lost_bytes;
         *pending = *error;
         format_loss(consumer->queue, error->generation, error->offset, items, bytes, pending);
-    } else if (!consumer->has_pending_error) {
+    } else {
         *pending = *error;
     }
     consumer->has_pending_error = true;

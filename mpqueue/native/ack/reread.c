@@ -126,13 +126,13 @@ mpq_status mpq_entry_read_item(struct mpq_consumer *consumer, struct mpq_entry *
 }
 
 mpq_status mpq_item_reread(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                           struct mpq_item *item, struct mpq_error *error)
+                           bool record_loss, struct mpq_item *item, struct mpq_error *error)
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     if (mpq_token_is_valid(entry, seq, token)) {
         status = mpq_entry_read_item(consumer, entry, item, error);
-        if (status == MPQ_CORRUPT)
+        if (status == MPQ_CORRUPT && record_loss)
             status = mpq_entry_record_loss(consumer, entry, error);
     } else {
         status = mpq_fail_stale(consumer, seq, mpq_entry_is_acked(entry, seq, token), error);

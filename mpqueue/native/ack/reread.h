@@ -47,9 +47,10 @@ mpq_status mpq_entry_record_loss(struct mpq_consumer *consumer, struct mpq_entry
                                  struct mpq_error *error);
 
 /* Reads an in-flight item again. Returns MPQ_STALE if its delivery has ended. If the frame is
- * corrupt, resolves the item as lost and returns MPQ_CORRUPT. The caller holds no lock. */
+ * corrupt, returns MPQ_CORRUPT and, if `record_loss` is true, resolves the item as lost. The caller
+ * holds no lock. */
 mpq_status mpq_item_reread(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                           struct mpq_item *item, struct mpq_error *error);
+                           bool record_loss, struct mpq_item *item, struct mpq_error *error);
 
 /* Fills in `item` from a scanned frame. The extension and body are copied to `buffer` if it is not
  * NULL and they fit. Otherwise `item` points into the segment and holds a reference to it. Copying

@@ -199,13 +199,10 @@ static mpq_status acquire_role(struct mpq_queue *queue, const struct mpq_call *c
             status = mpq_fail(error, MPQ_CLOSED, "%s: this handle was closed", queue->path);
         }
         mpq_mutex_unlock(&queue->mutex);
-        if (status == MPQ_OK)
-            mpq_cursor_writer_start(consumer);
-        /* Loading the state may have started the cursor writer thread. */
-        else
-            mpq_cursor_writer_stop(consumer);
     }
     if (status != MPQ_OK) {
+        if (consumer != NULL && consumer->writer_started) /* Loading the state can start it. */
+            mpq_cursor_writer_stop(consumer);
         mpq_file_lock_release(queue, &lock);
         if (consumer != NULL) {
             free_resources(consumer);
@@ -213,6 +210,7 @@ static mpq_status acquire_role(struct mpq_queue *queue, const struct mpq_call *c
         }
         return status;
     }
+    mpq_cursor_writer_start(consumer);
     *out = consumer;
     return MPQ_OK;
 }

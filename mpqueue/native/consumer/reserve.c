@@ -246,7 +246,7 @@ static inline void take(struct mpq_consumer *consumer, const struct mpq_scan_res
 }
 
 /* Reserves the next item without using the fast path. Returns MPQ_EMPTY if no item can be delivered
- * now, or if the next item's body is larger than `maximum` bytes. */
+ * now, and MPQ_TOO_LARGE if the next item's body is larger than `maximum` bytes. */
 static mpq_status reserve_one(struct mpq_consumer *consumer, struct mpq_range *range,
                               uint32_t wanted, struct mpq_item *item, uint64_t maximum,
                               struct mpq_buffer *buffer, struct mpq_error *error)
@@ -262,7 +262,7 @@ static mpq_status reserve_one(struct mpq_consumer *consumer, struct mpq_range *r
     if (status != MPQ_OK)
         return status;
     if (out.frame.header.length > maximum)
-        return MPQ_EMPTY;
+        return MPQ_TOO_LARGE;
     mpq_item_from_frame(consumer, &out, buffer, item);
     take(consumer, &out, item);
     return MPQ_OK;
@@ -327,7 +327,7 @@ mpq_status mpq_reserve_try(struct mpq_consumer *consumer, struct mpq_item *item,
 
 static mpq_status reserve_many_guarded(struct mpq_consumer *consumer, struct mpq_buffer *buffer,
                                        struct mpq_item *items, uint32_t count, uint64_t max_bytes,
-                                       uint32_t *taken, struct mpq_error *error)
+                                       bool continued, uint32_t *taken, struct mpq_error *error)
 {
     *taken = 0;
     volatile uint64_t bytes = 0;
@@ -336,7 +336,7 @@ static mpq_status reserve_many_guarded(struct mpq_consumer *consumer, struct mpq
     const bool compact = must_compact(consumer, count);
     while (*taken < count) {
         uint64_t maximum = UINT64_MAX;
-        if (max_bytes != 0 && *taken != 0) {
+        if (max_bytes != 0 && (*taken != 0 || continued)) {
             /* The byte limit is reached, so do not add even an empty item. */
             if (bytes >= max_bytes)
                 break;
@@ -364,24 +364,28 @@ static mpq_status reserve_many_guarded(struct mpq_consumer *consumer, struct mpq
         mpq_defer_error_locked(consumer, error);
     if (*taken == 0 && status == MPQ_EMPTY)
         status = empty_or_sealed(consumer, error);
+    if (*taken == 0 && status == MPQ_TOO_LARGE) /* This thread may have had the item's wake-up. */
+        mpq_reserve_wake_another(consumer);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
-    return *taken != 0 ? MPQ_OK : status;
+    return status;
 }
 
 mpq_status mpq_reserve_many_into(struct mpq_consumer *consumer, struct mpq_buffer *buffer,
                                  struct mpq_item *items, uint32_t count, uint64_t max_bytes,
-                                 uint32_t *taken, struct mpq_error *error)
+                                 bool continued, uint32_t *taken, struct mpq_error *error)
 {
     struct mpq_error local;
-    return reserve_many_guarded(consumer, buffer, items, count, max_bytes, taken,
-                                error != NULL ? error : &local);
+    const mpq_status status =
+        reserve_many_guarded(consumer, buffer, items, count, max_bytes, continued, taken,
+                             error != NULL ? error : &local);
+    return *taken != 0 ? MPQ_OK : status; /* Return the reserved items even after a SIGBUS. */
 }
 
 mpq_status mpq_reserve_many_try(struct mpq_consumer *consumer, struct mpq_item *items,
                                 uint32_t count, uint64_t max_bytes, uint32_t *taken,
                                 struct mpq_error *error)
 {
-    return mpq_reserve_many_into(consumer, NULL, items, count, max_bytes, taken, error);
+    return mpq_reserve_many_into(consumer, NULL, items, count, max_bytes, false, taken, error);
 }
 
 /* Reserves the next item and adds it to the run (a series of adjacent items of equal size), then
@@ -433,14 +437,15 @@ static mpq_status run_guarded(struct mpq_consumer *consumer, struct mpq_run *run
     if (run->count == 0 && status == MPQ_EMPTY)
         status = empty_or_sealed(consumer, error);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
-    return run->count != 0 ? MPQ_OK : status;
+    return status;
 }
 
 mpq_status mpq_reserve_run(struct mpq_consumer *consumer, struct mpq_run *run,
                            struct mpq_error *error)
 {
     struct mpq_error local;
-    return run_guarded(consumer, run, error != NULL ? error : &local);
+    const mpq_status status = run_guarded(consumer, run, error != NULL ? error : &local);
+    return run->count != 0 ? MPQ_OK : status; /* Return the reserved items even after a SIGBUS. */
 }
 
 mpq_status mpq_end_seq(struct mpq_consumer *consumer, uint64_t *seq, struct mpq_error *error)

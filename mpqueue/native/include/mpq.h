@@ -443,10 +443,11 @@ MPQ_CHECKED mpq_status mpq_end_seq(struct mpq_consumer *consumer, uint64_t *seq,
 MPQ_CHECKED mpq_status mpq_reserve_many_try(struct mpq_consumer *consumer, struct mpq_item *items,
                                             uint32_t count, uint64_t max_bytes, uint32_t *taken,
                                             struct mpq_error *error);
+/* If `continued` is true, a first item above max_bytes is not reserved: returns MPQ_TOO_LARGE. */
 MPQ_CHECKED mpq_status mpq_reserve_many_into(struct mpq_consumer *consumer,
                                              struct mpq_buffer *buffer, struct mpq_item *items,
-                                             uint32_t count, uint64_t max_bytes, uint32_t *taken,
-                                             struct mpq_error *error);
+                                             uint32_t count, uint64_t max_bytes, bool continued,
+                                             uint32_t *taken, struct mpq_error *error);
 /* A series of equal-length items that are adjacent in one segment. */
 struct mpq_run {
     uint32_t wanted, length; /* inputs: maximum number of items, and bytes per body */

@@ -377,6 +377,17 @@ static bool deliver_instead(struct mpq_consumer *consumer, uint64_t seq)
     return deliver;
 }
 
+/* A failed move may still have resolved its item: the item was corrupt, or a SIGBUS interrupted the
+ * commit of its ack. */
+static bool is_moving(struct mpq_consumer *consumer, uint64_t seq)
+{
+    mpq_mutex_lock(&consumer->mutex);
+    const struct mpq_entry *entry = mpq_entry_of(consumer, seq);
+    const bool moving = entry->seq == seq && entry->state == MPQ_ENTRY_MOVING;
+    mpq_mutex_unlock(&consumer->mutex);
+    return moving;
+}
+
 bool mpq_dead_letter_run(struct mpq_consumer *consumer)
 {
     static const char reason[] = "attempts";
@@ -395,7 +406,7 @@ bool mpq_dead_letter_run(struct mpq_consumer *consumer)
         const mpq_status status = move(consumer, seq, reason, sizeof reason - 1, &error);
         if (status == MPQ_CORRUPT)
             mpq_defer_error(consumer, &error);
-        if (status == MPQ_OK || status == MPQ_CORRUPT) {
+        if (status == MPQ_OK || !is_moving(consumer, seq)) {
             consumer->dead_letters->reported = false;
             moved = true;
         } else if (deliver_instead(consumer, seq)) {

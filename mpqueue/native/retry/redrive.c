@@ -27,7 +27,10 @@ static mpq_status copy(struct mpq_consumer *consumer, uint64_t seq, uint64_t tok
                        struct mpq_item_copy **out, struct mpq_error *error)
 {
     struct mpq_item item;
-    mpq_status status = mpq_item_reread(consumer, seq, token, &item, error);
+    /* Only the first item's error is reported, so leave the loss of a later item to the next call.
+     */
+    const bool first = *bytes == 0;
+    mpq_status status = mpq_item_reread(consumer, seq, token, first, &item, error);
     if (status != MPQ_OK)
         return status;
     *bytes += MPQ_FRAME_EXTENT(item.ext_length, item.length);
@@ -125,6 +128,8 @@ mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t *seqs, cons
      * the same item id as its copy. */
     if (status == MPQ_OK)
         status = mpq_ack_many(consumer, seqs, tokens, *moved, NULL, error);
+    else
+        *moved = 0;
     mpq_exit(from);
     return status == MPQ_STALE && *moved != 0 ? MPQ_OK : status;
 }

@@ -9,6 +9,7 @@ import errno
 from pathlib import Path
 
 import mpqueue
+from conftest import RunPython
 from rig import create_queue, drain, fingerprint, run
 
 LIMITED = """
@@ -247,3 +248,24 @@ q.close()
         assert "ulimit -f" in refused
         q.put(b"3")
     assert drain(path) == [b"2", b"3"]
+
+
+def test_an_item_too_large_to_copy_uses_no_attempts_of_other_items(
+    run_python: RunPython, tmp_path: Path
+) -> None:
+    script = """
+        import resource, sys, mpqueue
+        with mpqueue.Queue(sys.argv[1]) as q, q.consumer() as c:
+            for body in (b"before", bytes(40 << 20), b"after"):
+                q.put(body)
+            with open("/proc/self/statm") as file:
+                used = int(file.read().split()[5]) * resource.getpagesize()
+            limits = resource.getrlimit(resource.RLIMIT_DATA)
+            resource.setrlimit(resource.RLIMIT_DATA, (used + (20 << 20), limits[1]))
+            try:
+                c.reserve_buffer(3)
+            except MemoryError:
+                resource.setrlimit(resource.RLIMIT_DATA, limits)
+                print([item.attempts for item in c.peek_many(3)])
+    """
+    assert run_python(script, tmp_path / "q").strip() == "[0, 1, 0]"

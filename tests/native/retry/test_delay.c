@@ -220,7 +220,7 @@ static void an_item_that_is_already_due_keeps_its_place_in_a_batch(void)
     monotonic += 2 * SECOND;
     struct mpq_item items[3];
     uint32_t taken;
-    CHECK_STATUS(mpq_reserve_many_into(consumer, NULL, items, 3, 0, &taken, &error), MPQ_OK, error);
+    CHECK_STATUS(mpq_reserve_many_try(consumer, items, 3, 0, &taken, &error), MPQ_OK, error);
     CHECK_EQ(taken, 3);
     for (uint32_t id = 1; id <= 3; id++) {
         CHECK(memcmp(items[id - 1].body, &id, sizeof id) == 0);

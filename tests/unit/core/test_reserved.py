@@ -433,3 +433,34 @@ def test_an_ack_with_one_stale_item_records_the_others_as_acked(spool: Path, kin
         ack(0, 2)
         with pytest.raises(mpqueue.StaleItem):
             ack(1)
+
+
+def test_an_item_with_a_released_view_has_a_repr(q: mpqueue.Queue) -> None:
+    q.put(b"body")
+    with q.consumer(views=True) as c, c.reserve() as item:
+        body: Any = item.body
+        body.release()
+        assert f"seq={item.seq}" in repr(item)
+
+
+def test_a_concurrent_put_cannot_make_a_batch_exceed_max_bytes(
+    run_python: RunPython, tmp_path: Path
+) -> None:
+    script = """
+        import os, sys, time, mpqueue
+        producer = os.fork() == 0
+        # These options make most puts arrive just as the consumer runs out of items.
+        with mpqueue.Queue(sys.argv[1], durability="none", capacity=2) as q:
+            end = time.monotonic() + 0.3
+            if producer:
+                while time.monotonic() < end:
+                    q.put(bytes(60), on_full="drop")
+                os._exit(0)
+            with q.consumer() as c:
+                while time.monotonic() < end:
+                    batch = c.reserve_many(9, max_bytes=100, timeout=0)
+                    assert len(batch) <= 1
+                    c.ack_many(batch)
+            assert os.wait()[1] == 0
+    """
+    run_python(script, tmp_path / "q")

@@ -80,21 +80,6 @@ static int collector_add(struct consumer_object *self, struct collector *collect
     return list_extend(&collector->list, wrapped, count) < 0 || failed ? -1 : 0;
 }
 
-/* Returns whether the next item would exceed bytes_max. The core cannot enforce this between
- * chunks, because it exempts the first item of each call from the limit. */
-static bool collector_at_byte_limit(struct consumer_object *self, const struct collector *collector)
-{
-    if (!collector->bytes_max || !collector->got || role_check(self->role, NULL) != MPQ_OK)
-        return false;
-    if (collector->bytes >= collector->bytes_max)
-        return true;
-    struct mpq_item next;
-    if (mpq_consumer_peek(self->role->consumer, &next, NULL) != MPQ_OK)
-        return false;
-    mpq_segment_release(next.segment);
-    return collector->bytes + next.length > collector->bytes_max;
-}
-
 /* Returns true if the call should stop waiting for more items, because it has at least one item and
  * the queue is sealed or shut down with nothing left to deliver. */
 static bool collector_complete(struct consumer_object *self, const struct collector *collector)
@@ -123,8 +108,8 @@ static enum step collector_step(struct consumer_object *self, struct collector *
         buffer = reserved_buffer(collector->batch);
     mpq_status status = role_check(self->role, &error);
     if (status == MPQ_OK)
-        status = mpq_reserve_many_into(self->role->consumer, &buffer, items, ask, max_bytes, &taken,
-                                       &error);
+        status = mpq_reserve_many_into(self->role->consumer, &buffer, items, ask, max_bytes,
+                                       collector->got != 0, &taken, &error);
     switch (status) {
     case MPQ_OK:
         return collector_add(self, collector, items, taken) < 0 ? STEP_ERROR : STEP_CONTINUE;
@@ -135,6 +120,7 @@ static enum step collector_step(struct consumer_object *self, struct collector *
     case MPQ_EMPTY:
         return ready_only || collector_complete(self, collector) ? STEP_STOP : STEP_WAIT;
     case MPQ_AGAIN: return STEP_WORK;
+    case MPQ_TOO_LARGE: return STEP_STOP;
     default:
         /* Unless the consumer is closed, return any items collected so far. The next call gets the
          * same error and raises it. */
@@ -176,7 +162,8 @@ static int collector_run(struct consumer_object *self, struct collector *collect
         linger = 0;
     bool lingering = false, last = false;
     uint64_t worked_at = 0; /* collector->got at the last call of wait_for_items() */
-    while (collector->got < collector->wanted && !collector_at_byte_limit(self, collector)) {
+    while (collector->got < collector->wanted &&
+           (!collector->bytes_max || collector->bytes < collector->bytes_max)) {
         if (collector->got && !lingering) {
             lingering = true;
             uint64_t end = deadline_after(linger);

@@ -359,9 +359,12 @@ static PyObject *item_reduce(PyObject *Py_UNUSED(object), PyObject *Py_UNUSED(ig
 static PyObject *item_repr(PyObject *object)
 {
     struct item_object *self = (struct item_object *)object;
+    const Py_ssize_t size = PyObject_Size(self->body);
+    if (size < 0) /* The body is a memoryview that the application has released. */
+        PyErr_Clear();
     return PyUnicode_FromFormat("<mpqueue.Item seq=%llu attempts=%u bytes=%zd%s>",
                                 (unsigned long long)self->seq, (unsigned)self->attempts,
-                                PyObject_Size(self->body), self->settled ? " settled" : "");
+                                size < 0 ? 0 : size, self->settled ? " settled" : "");
 }
 
 /* ---- attributes ------------------------------------------------------------------------------ */

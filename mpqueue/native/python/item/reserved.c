@@ -117,9 +117,11 @@ int reserved_add(struct reserved_object *self, struct mpq_item *items, uint32_t 
             self->entries[self->count++] = (struct reserved_entry){
                 .seq = items[i].seq, .token = items[i].token, .end = self->used};
         } else if (added < 0) {
-            result = -1;
+            /* Count an attempt only for the item that could not be copied. */
             if (role_check(self->role, NULL) == MPQ_OK)
-                (void)!mpq_nack(self->role->consumer, items[i].seq, items[i].token, NULL);
+                (void)!(result < 0 ? mpq_unreserve : mpq_nack)(self->role->consumer, items[i].seq,
+                                                               items[i].token, NULL);
+            result = -1;
         }
     }
     return result;

@@ -1,0 +1,212 @@
+/* test_error_paths.c - A call that fails partway must leave the consumer's state consistent. */
+#include <errno.h>
+#include <fcntl.h>
+
+#include "log/segment.h"
+#include "ack/corruption.h"
+#include "ack/inflight.h"
+#include "retry/dead_letter.h"
+
+#include "timed.h"
+
+static int no_threads(mpq_io *io, pthread_t *thread, void *(*run)(void *), void *argument)
+{
+    (void)io, (void)thread, (void)run, (void)argument;
+    return EAGAIN;
+}
+
+static void resize_first_segment(uint64_t bytes)
+{
+    char name[MPQ_NAME_MAX];
+    mpq_segment_name(mpq_load(queue->control->oldest_generation), name);
+    const int fd = openat(mpq_dir_fd(queue), name, O_RDWR);
+    CHECK(fd >= 0 && ftruncate(fd, (off_t)bytes) == 0 && close(fd) == 0);
+}
+
+/* Inverts the byte at `offset` in the frame of the item that was delivered last. */
+static void corrupt(struct delivery item, uint64_t offset)
+{
+    offset += MPQ_POSITION_OFF(mpq_window_entry(consumer, item.seq)->position);
+    consumer->segment->base[offset] ^= 0xFF;
+}
+
+static void test_a_dead_letter_is_not_moved_again_after_its_commit_fails(void)
+{
+    static const uint8_t body[32000];
+    struct mpq_item items[3];
+    uint32_t found;
+    start(16, 1);
+    table.spawn = no_threads;
+    for (int i = 0; i < 3; i++)
+        put_ok(queue, body, sizeof body); /* Each item needs its own segment. */
+    (void)take(0);
+    nack(take(0), 0);
+    CHECK_STATUS(mpq_reserve_try(consumer, items, &error), MPQ_AGAIN, error);
+    /* Once the scan is two segments ahead, the next commit writes a mark for the first item. */
+    CHECK_STATUS(mpq_peek_many(consumer, items, 1, &found, &error), MPQ_OK, error);
+    mpq_segment_release(items[0].segment);
+    resize_first_segment(MPQ_SEGMENT_FIRST);
+    (void)mpq_dead_letter_run(consumer);
+    resize_first_segment(args.options.segment_size);
+    checkpoint();
+    CHECK_EQ(mpq_load(queue->control->dead_items), 1);
+    CHECK_EQ(mpq_depth(queue), 2);
+    end();
+}
+
+static void start_with_a_truncated_second_item(void)
+{
+    start(16, 1); /* This limit disables the fast path, which reads a batch before reserving it. */
+    PUT(0, 4000, 0);
+    PUT(1, 4000, 0);
+    resize_first_segment(MPQ_SEGMENT_FIRST + MPQ_PAGE);
+}
+
+static void test_a_batch_returns_the_items_that_it_reserved_before_a_sigbus(void)
+{
+    struct mpq_item items[2];
+    uint32_t taken;
+    start_with_a_truncated_second_item();
+    CHECK_STATUS(mpq_reserve_many_try(consumer, items, 2, 0, &taken, &error), MPQ_OK, error);
+    CHECK_EQ(taken, 1);
+    ack_ok(consumer, items);
+    CHECK_STATUS(mpq_reserve_many_try(consumer, items, 2, 0, &taken, &error), MPQ_SYSTEM, error);
+    resize_first_segment(args.options.segment_size);
+    end();
+}
+
+static void test_a_run_returns_the_items_that_it_reserved_before_a_sigbus(void)
+{
+    struct mpq_run run = {.wanted = 2, .length = 4000};
+    start_with_a_truncated_second_item();
+    CHECK_STATUS(mpq_reserve_run(consumer, &run, &error), MPQ_OK, error);
+    CHECK_EQ(run.count, 1);
+    mpq_segment_release(run.segment);
+    CHECK_STATUS(mpq_reserve_run(consumer, &run, &error), MPQ_SYSTEM, error);
+    resize_first_segment(args.options.segment_size);
+    end();
+}
+
+static mpq_status redrive(const struct delivery *items, uint32_t count, uint32_t *moved)
+{
+    const uint64_t seqs[] = {items[0].seq, items[count - 1].seq};
+    const uint64_t tokens[] = {items[0].token, items[count - 1].token};
+    return mpq_redrive(consumer, seqs, tokens, count, queue, &FOREVER, moved, &error);
+}
+
+static void test_a_redrive_reports_the_corruption_of_a_later_item(void)
+{
+    struct delivery items[2];
+    uint32_t moved;
+    start(16, 0);
+    for (uint32_t i = 0; i < 2; i++) {
+        PUT(i, 4, 0);
+        items[i] = take(i);
+    }
+    corrupt(items[1], MPQ_FRAME_HEADER);
+    CHECK_STATUS(redrive(items, 2, &moved), MPQ_OK, error);
+    CHECK_EQ(moved, 1);
+    CHECK_STATUS(redrive(items + 1, 1, &moved), MPQ_CORRUPT, error);
+    CHECK_EQ(stats().lost_items, 1);
+    end();
+}
+
+static void test_a_failed_redrive_reports_no_item_as_moved(void)
+{
+    uint32_t moved;
+    start(16, 0);
+    PUT(0, 4, 0);
+    const struct delivery item = take(0);
+    CHECK_STATUS(mpq_seal(queue, false, &FOREVER, &error), MPQ_OK, error);
+    CHECK_STATUS(redrive(&item, 1, &moved), MPQ_SEALED, error);
+    CHECK_EQ(moved, 0);
+    end();
+}
+
+static void test_other_deferred_errors_do_not_hide_a_loss(void)
+{
+    const struct mpq_error memory = {.status = MPQ_MEMORY};
+    const struct mpq_error loss = {.status = MPQ_CORRUPT, .generation = 7, .lost_items = 1};
+    start(16, 0);
+    mpq_defer_error(consumer, &memory);
+    mpq_defer_error(consumer, &loss);
+    mpq_defer_error(consumer, &memory);
+    CHECK(mpq_take_pending_loss(consumer, &error));
+    CHECK(error.generation == 7 && error.lost_items == 1);
+    end();
+}
+
+static void *(*writer_main)(void *);
+static _Atomic bool writer_ended;
+
+static void *run_writer(void *argument)
+{
+    (void)writer_main(argument);
+    writer_ended = true;
+    return NULL;
+}
+
+static void *no_memory(mpq_io *io, size_t bytes)
+{
+    (void)io, (void)bytes;
+    return NULL;
+}
+
+static int spawn_and_exhaust_memory(mpq_io *io, pthread_t *thread, void *(*run)(void *),
+                                    void *argument)
+{
+    writer_main = run;
+    table.alloc = no_memory;
+    return mpq_io_system.spawn(io, thread, run_writer, argument);
+}
+
+/* Puts a delayed item that looks like a copy of item `seq` made by compaction. */
+static void put_copy(uint64_t seq)
+{
+    uint8_t ext[56] = {MPQ_EXT_NOT_BEFORE, 0, 8, [16] = MPQ_EXT_ORIGIN, 0, 32};
+    uint64_t due = fake_wall(NULL) + SECOND, epoch = queue->control->epoch, ticket;
+    memcpy(ext + 4, &due, 8);
+    memcpy(ext + 20, mpq_item_uuid(queue, epoch), 16);
+    memcpy(ext + 36, &epoch, 8);
+    memcpy(ext + 44, &seq, 8);
+    const struct mpq_item_in in = {.body = "", .ext = ext, .ext_length = 56, .delayed = true};
+    CHECK_STATUS(mpq_put(queue, &in, &FOREVER, &seq, &ticket, &error), MPQ_OK, error);
+}
+
+/* Counting a held item as lost starts the writer thread. Loading the copies then fails. */
+static void test_a_failed_open_stops_the_cursor_writer(void)
+{
+    struct delivery items[3];
+    start(16, 0);
+    table.spawn = no_threads;
+    for (uint32_t i = 0; i < 3; i++) {
+        PUT(i, 4, 0);
+        items[i] = take(i);
+    }
+    corrupt(items[2], offsetof(struct mpq_frame, seq));
+    for (uint32_t i = 0; i < 3; i++)
+        nack(items[i], SECOND + i * 100 * SECOND);
+    close_consumer(consumer);
+    monotonic += 10 * SECOND;
+    put_copy(items[0].seq);
+    table.spawn = spawn_and_exhaust_memory;
+    CHECK_STATUS(mpq_consumer_open(queue, &FOREVER, &consumer, &error), MPQ_MEMORY, error);
+    CHECK(writer_ended);
+    table.alloc = mpq_io_system.alloc;
+    table.spawn = no_threads;
+    consumer = open_consumer(queue);
+    CHECK_EQ(stats().lost_items, 1);
+    end();
+}
+
+int main(void)
+{
+    RUN(test_a_dead_letter_is_not_moved_again_after_its_commit_fails);
+    RUN(test_a_batch_returns_the_items_that_it_reserved_before_a_sigbus);
+    RUN(test_a_run_returns_the_items_that_it_reserved_before_a_sigbus);
+    RUN(test_a_redrive_reports_the_corruption_of_a_later_item);
+    RUN(test_a_failed_redrive_reports_no_item_as_moved);
+    RUN(test_other_deferred_errors_do_not_hide_a_loss);
+    RUN(test_a_failed_open_stops_the_cursor_writer);
+    return 0;
+}
