@@ -34,6 +34,7 @@ import json
 import os
 import re
 import time
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -61,6 +62,7 @@ MAX_SPANS = 1 << 16
 
 # The journal is rewritten when it grows to twice its size after the last rewrite, plus this margin.
 _REWRITE_BYTES = 1 << 16
+_SYNCED_FIELDS = attrgetter("offered", "offered_time", "lost", "rejected")  # Synced on any change.
 
 
 def name_of(path: str | os.PathLike[str]) -> str:
@@ -88,6 +90,8 @@ class StateFile:
         notes: The text for `Source.notes`. Change it only through `annotate()`.
         corrupt: Whether the file had contents that could not be used.
         incomplete: Whether the ledger that was loaded may lack records up to `state.offered`.
+        synced: The header that matches the journal, if a power cut has left `progress` ahead of it
+            by confirmations alone. The ledger can be reconstructed more precisely from this header.
     """
 
     def __init__(self, queue: Queue[Any], name: str = NAME) -> None:
@@ -117,6 +121,10 @@ class StateFile:
         intact = self._size == state.size and state.running in (0, queue.stats().epoch)
         self.incomplete = not intact
         self.state = state if intact else state._replace(running=0)
+        self.synced: State | None = None
+        if found and self._size == found.size and 0 < found.running < queue.stats().epoch:
+            same = _SYNCED_FIELDS(found) == _SYNCED_FIELDS(state) and state.running != UNSAVED
+            self.synced = found if same and found.sent < state.sent else None
         self._saved: State | None = None
         self._pending: list[bytes] = []
         if self._size != state.size or state.running == UNSAVED:

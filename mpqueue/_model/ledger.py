@@ -28,10 +28,11 @@ cut, so the sink keeps the evidence. See `Omissions`.
 from __future__ import annotations
 
 import enum
+import json
+import operator
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from itertools import pairwise, takewhile
-from operator import attrgetter
 from typing import NamedTuple
 
 from mpqueue._model.offset import Offset
@@ -43,7 +44,7 @@ MAX_OMISSIONS = 64
 """The number of ranges that `Omissions` keeps apart. Older ones are merged."""
 
 _SEQ_MASK = (1 << 64) - 1
-_FIRST, _LAST = attrgetter("first"), attrgetter("last")
+_FIRST, _LAST = operator.attrgetter("first"), operator.attrgetter("last")
 
 
 def position_of(offset: Offset | None) -> Position:
@@ -112,6 +113,15 @@ class Omissions(NamedTuple):
     """The queue's total of lost records. If the queue has a lower total, it was rolled back."""
     ranges: Sequence[tuple[Position, Position]] = ()
     """The ascending ranges (after, until] of the positions."""
+
+    @classmethod
+    def parse(cls, text: str) -> Omissions:
+        """Decode the JSON form of the value. Raise ValueError or TypeError if it is malformed."""
+        lost, ranges = json.loads(text)
+        bounds = [operator.index(each) for after, until in ranges for each in (after, until)]
+        if bounds != sorted(bounds):
+            raise ValueError("the ranges are not in ascending order")
+        return cls(operator.index(lost), ranges)
 
     def between(self, after: Position, until: Position) -> list[tuple[Position, Position]]:
         """Return the parts of the ranges in (after, until]."""

@@ -1,4 +1,8 @@
-"""Read and write F.mark, the checkpoint file of `mpqueue._sinks.rotating_file`."""
+"""Read and write F.mark, the checkpoint file of `mpqueue._sinks.rotating_file`.
+
+The file has two slots. The file sink's omissions may follow them, as checksummed entries of which
+the last valid one is current. See `mpqueue._model.ledger.Omissions`.
+"""
 
 from __future__ import annotations
 
@@ -8,11 +12,13 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple
 
+from mpqueue._model.forward_file import journal_line
 from mpqueue._sinks import line_files
 from mpqueue._util import descriptors, sector_record
 from mpqueue._util.linux import inode_generation
 
 SLOT = sector_record.SIZE
+_SEPARATOR = b"\x1e"  # Precedes each entry after the slots.
 
 # A killed writer may release the lock on the checkpoint file slightly later than it releases the
 # queue's consumer role, so the next writer waits this long for the lock.
@@ -69,6 +75,7 @@ class CheckpointFile:
             raise OSError(error.errno, error.strerror, path) from error
         self.file = descriptors.Descriptor(fd, self._path)
         self._written: tuple[int, bytes] | None = None  # The last slot's offset and contents.
+        self.unsaved_omissions = ""  # The next write() makes this text durable first.
 
     def lock(self) -> None:
         """Lock the file. The kernel releases the lock when the process exits."""
@@ -106,18 +113,39 @@ class CheckpointFile:
         offset, slot = SLOT * (saved.turn % 2), sector_record.pack(values)
         try:
             fd, self._written = self.file.fileno(), None  # A failed write may be torn.
+            if self.unsaved_omissions:
+                self._write_omissions(fd)
             self._written = offset, slot[: os.pwrite(fd, slot, offset)]
             if flush:
                 os.fdatasync(fd)
         except OSError as error:
             raise OSError(error.errno, error.strerror, self._path) from error
 
+    def read_omissions(self) -> str:
+        """Return the text that was last saved from `unsaved_omissions`, or ""."""
+        fd = self.file.fileno()
+        for entry in reversed(os.pread(fd, os.fstat(fd).st_size, 2 * SLOT).split(_SEPARATOR)):
+            if entry.startswith(journal_line(text := entry[17:].partition(b"\n")[0])):
+                return text.decode()
+        return ""
+
+    def _write_omissions(self, fd: int) -> None:
+        """Append an entry. Once it is durable, move it over the obsolete ones if it fits there."""
+        entry = _SEPARATOR + journal_line(self.unsaved_omissions.encode())
+        end = max(2 * SLOT, os.fstat(fd).st_size)
+        for offset in (end, 2 * SLOT) if 2 * SLOT + len(entry) <= end else (end,):
+            if os.pwrite(fd, entry, offset) < len(entry):
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            os.fdatasync(fd)
+        os.ftruncate(fd, offset + len(entry))
+        self.unsaved_omissions = ""
+
 
 def is_corrupt_checkpoint(data: bytes) -> bool:
     """Return whether a file without a valid slot still looks like a checkpoint file."""
     start = b'{"turn"'
     torn = len(data) < 2 * SLOT and start.startswith(data.strip(b"\0")[: len(start)])
-    return torn or len(data) == 2 * SLOT
+    return torn or len(data) == 2 * SLOT or data.startswith(_SEPARATOR, 2 * SLOT)
 
 
 def source_uuid(path: str | os.PathLike[str]) -> str | None:

@@ -37,6 +37,7 @@ class LinesFile:
     """A `Sink` that appends to a rotating file."""
 
     _resends_everything = True  # The choice "resend" resets the sink offset at once.
+    _shared_with_backups = True  # A restored queue appends to the file of the original queue.
 
     def __init__(self, url: str, options: SinkOptions) -> None:
         try:
@@ -61,7 +62,8 @@ class LinesFile:
         self._warn = options.on_warning
         self._allow_weak = options.allow_weak
         self._file: RotatingFile | None = None
-        self._queue = self._decrypted_from = ""
+        self._queue = self._decrypted_from = self._unsaved_omissions = ""
+        self._is_backup = False
         self._acked: Callable[[], str | None]
         self.receipt = 0
 
@@ -75,6 +77,7 @@ class LinesFile:
             )
         # Use the original queue's UUID, so that a restored backup can append to the same file.
         self._queue = source.origin_uuid or source.uuid
+        self._is_backup, self._unsaved_omissions = self._queue != source.uuid, ""
         self._decrypted_from, self._acked = source.decrypted_from, source.acked
         self.receipt = max(source.receipt, ~source.receipt)
         path, position_of = os.path.realpath(self._path), partial(offset_in, self._queue)
@@ -125,6 +128,7 @@ class LinesFile:
             on_missing=self._must_resend,
             on_warning=self._warn,
         )
+        self._identity_at_open = self._audit.identity
         return self._file
 
     def _must_resend(self, gap: bool) -> bool:
@@ -165,6 +169,10 @@ class LinesFile:
             return None
         try:
             self._file.refresh()
+            if self._is_backup and self._audit.identity != self._identity_at_open:
+                # Only a new connection checks the items from before the backup.
+                changed = SinkChanged("the file was restored or replaced")
+                raise changed._with_offset(self._file.position)
             self._verify(self._file)
         except OSError as error:
             raise SinkUnavailable(str(error)) from error
@@ -178,13 +186,24 @@ class LinesFile:
             if (file := self._file) is None:
                 file = self._open_file()
                 self._verify(file)
+            file._checkpoints.unsaved_omissions = self._unsaved_omissions
             file.write(
                 (each.offset, line(self._queue, each, self._decrypted_from)) for each in batch
             )
         except OSError as error:
             kind = SinkChanged if error.errno == errno.ESTALE and self._file else SinkUnavailable
             raise kind(str(error)) from error
+        self._unsaved_omissions = ""
         return len(batch)
+
+    def _load_omissions(self) -> str:
+        try:
+            return self._file._checkpoints.read_omissions() if self._file else ""
+        except OSError as error:
+            raise SinkUnavailable(str(error)) from error
+
+    def _save_omissions(self, text: str) -> None:
+        self._unsaved_omissions = text
 
     def close(self) -> None:
         """Implement `Sink.close`."""

@@ -363,6 +363,7 @@ class Forwarder:
             on_choice=self._report_choice,
             trust_backup=self._trust_backup,
             warn=warn,
+            heartbeat=lambda: self._heartbeat(),
             count_all=lambda records: sum(map(len, self._in_batches(records))),
         )
 
@@ -472,7 +473,8 @@ class Forwarder:
     def _deliver(self, feed: Feed, reconciler: Reconciler, batch: Batch) -> None:
         consumer, (items, records) = feed.consumer, batch
         if done := reconciler.count_stored(records):
-            self._skip(feed, reconciler, Batch(items[:done], records[:done]))
+            self.skipped += done
+            consumer.ack_many(items[:done])
         while done < len(items):
             if accepted := self._write(reconciler, records[done:] if done else records):
                 self.sent += accepted
@@ -482,33 +484,6 @@ class Forwarder:
                 reconciler.withdraw(records[done].offset)
                 self._reject(feed, reconciler, items[done])
                 done += 1
-
-    def _skip(self, feed: Feed, reconciler: Reconciler, batch: Batch) -> None:
-        """Ack items that the sink offset covers, except those that the sink cannot have stored.
-
-        If the queue's disk was rolled back to a snapshot, an item may have been rejected since
-        then. The rollback has erased both its dead letter and its removal from the ledger. A sink
-        that may be unable to store its omissions is therefore asked which records it would reject.
-        """
-        reasons: Sequence[str | None] = ()
-        recovered = batch.records[0].offset[0] < self._queue.stats().epoch
-        if recovered and hasattr(self._sink, "_rejections"):  # A rollback begins a new epoch.
-            reasons = self._sink._rejections(batch.records)
-        done = 0
-        for number, (record, reason) in enumerate(zip(batch.records, reasons, strict=False)):
-            if reason:
-                self.skipped += number - done
-                feed.consumer.ack_many(batch.items[done:number])
-                self._note_refusal(record, reason)
-                reconciler.withdraw(record.offset)
-                self._reject(feed, reconciler, batch.items[number])
-                done = number + 1
-        self.skipped += len(batch.items) - done
-        feed.consumer.ack_many(batch.items[done:])
-
-    def _note_refusal(self, record: Record, reason: str) -> None:
-        self._refusal = reason
-        self._warn(f"{self._sink.name}: item {record.offset[1]}: {reason}")
 
     def _reject(self, feed: Feed, reconciler: Reconciler, item: Item[Any]) -> None:
         if feed.sequencer.reject(item, self._refusal):
@@ -531,7 +506,8 @@ class Forwarder:
             if accepted < 1:
                 raise SinkUnavailable("the sink accepted no items")
         except RecordRefused as error:
-            self._note_refusal(records[0], str(error))
+            self._refusal = str(error)
+            self._warn(f"{self._sink.name}: item {records[0].offset[1]}: {error}")
             return 0
         except SinkUnavailable as error:
             if isinstance(error, WriteConflict):

@@ -40,16 +40,19 @@ def queued_until(queue: Queue[Any], until: Position) -> Iterator[Position]:
             yield position
 
 
-def next_to_send(queue: Queue[Any], rejected: int) -> Position:
+def next_to_send(queue: Queue[Any], rejected: int, until: Position = 0) -> Position:
     """Return the position of the first queued item that will be sent without being moved.
 
     This excludes delayed items, which are never sent in place at or below the sink offset. It
     also excludes items that the sink has rejected, whose sequence numbers are at most `rejected`.
-    If no other item is queued, return the position that the next put will get.
+    If no other item is queued, return the position that the next put will get. If `until` is
+    given, later items are ignored.
     """
     stats = queue.stats()
     with reader.inspect(queue.path) as view:
         for found in view.items():
+            if 0 < until < position_of((found.epoch, found.seq)):
+                break
             if found.seq > rejected and layout.EXT_NOT_BEFORE not in found.extension:
                 return position_of((found.epoch, found.seq))
     return position_of((stats.epoch, stats.next_seq))

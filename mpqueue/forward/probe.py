@@ -16,7 +16,6 @@ a receipt that describes another table or stream.
 
 from __future__ import annotations
 
-import json
 import socket
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
@@ -129,6 +128,7 @@ class Prober:
         self._sent_range = (0, 0)
         self._sink_asked = False  # Whether the sink has asked for a choice since the last probe().
         self._omissions = Omissions()  # The value that the open sink stores.
+        self._stores_omissions = False
         # The omitted ranges that the last probe() found, including those of the bases.
         self._omitted: set[tuple[Position, Position]] = set()
         self.limit: Callable[[], AbstractContextManager[object]] = nullcontext
@@ -217,6 +217,8 @@ class Prober:
 
         def offset_under(base: Base) -> Position:
             epoch, seq = offset_of(base.position)
+            if getattr(self._sink, "_shared_with_backups", False) and not base.name:
+                epoch, seq = state.epoch, state.seq  # Any rollback also puts this base in doubt.
             inherited = _unconfirmed(state)._replace(epoch=epoch, seq=seq, receipt=base.receipt)
             may_abandon = base.name and self._acked() == "skip"
             share = end_of(saved[: saved.index(base)]), base.position
@@ -380,8 +382,15 @@ class Prober:
             self._sink.close()
             self._sink.open(source)
             last = self._sink.last_offset()
-            text = getattr(self._sink, "_load_omissions", str)()
-        self._omissions = Omissions(*json.loads(text or "[]"))
+            text = getattr(self._sink, "_load_omissions", lambda: None)()
+        self._stores_omissions = text is not None
+        try:
+            self._omissions = Omissions.parse(text) if text else Omissions()
+        except (ValueError, TypeError):
+            raise SinkRefused(
+                f"the sink's list of lost and dead-lettered items is malformed ({text!r:.60}), so "
+                f"another program may have changed it. {_START_OVER}"
+            ) from None
         self._omitted.update(self._omissions.between(share[0], min(share[1], position_of(last))))
         return last
 

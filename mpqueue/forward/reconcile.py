@@ -73,6 +73,7 @@ _RESTORED = (
     "found that the sink had lost acked items, or may have lost them"
 )
 
+_NO_FAILURES = (0, 0, 0, 0)
 _OFFSET, _ENQUEUED_AT = itemgetter(0), attrgetter("enqueued_at")
 
 
@@ -92,19 +93,20 @@ class Reconciler(Prober):
         on_choice: Callable[[str], object],
         trust_backup: bool,
         warn: Callable[[str], object],
+        heartbeat: Callable[[], object],
         count_all: Callable[[Iterator[Record]], int],
     ) -> None:
         super().__init__(queue, offsets, sink, file, name, acked, on_choice)
         self._strict = strict
         self._trust_backup = trust_backup
-        self._warn = warn
+        self._warn, self._heartbeat = warn, heartbeat
         self._count_all = count_all  # Counts records, and sends heartbeats meanwhile.
         # The state file on disk already says that items up to this offset may have been sent, so
         # this run can send them without syncing that file again.
         self._permitted: Offset = (0, 0)
-        # The counters of lost, rejected and dead-lettered items as last read on this connection,
+        # The counters of lost, rejected, dead and corrupt items as last read on this connection,
         # and a sequence number above any such item that a snapshot could presume to be sent.
-        self._failures, self._failures_end = (0, 0, 0), 0
+        self._failures, self._failures_end = _NO_FAILURES, 0
         self._exact = True
         self._resends_by_choice = False  # Whether the sink offset results from --acked resend.
         self._advice = _RETAIN  # How to prevent the loss that is reported next.
@@ -120,7 +122,10 @@ class Reconciler(Prober):
                 "lost"
             )
         if file.incomplete:
-            change, confirmed = history.reconstruct(queue, self.ledger, file.state)
+            known, header = copy(self.ledger), file.synced or file.state
+            known.confirmed = position_of(header.offset) if file.synced else known.confirmed
+            change, confirmed = history.reconstruct(queue, known, header)
+            confirmed = max(confirmed, self.ledger.confirmed)
             file.apply(change)
             self._advance(confirmed)  # The receipt may now be older than the confirmed record.
         # Reset the obsolete field `since`, which only earlier versions of mpqueue set. The state
@@ -181,6 +186,28 @@ class Reconciler(Prober):
         ]
         self._file.apply(Change(after, until, spans))
 
+    def _find_omitted(self, found: Probe) -> Iterator[tuple[Position, Position]]:
+        """Yield the ranges of queued items that a sink without stored omissions may lack.
+
+        Only items from before a reboot are in doubt, because a disk rollback begins a new epoch. If
+        a reader may have removed a record, it counts as stored only if the sink had confirmed it.
+        """
+        if self._stores_omissions or not (found.last and hasattr(self._sink, "_read_back")):
+            return
+        until = min(found.position, position_of((self._queue.stats().epoch, 0)))
+        first = history.next_to_send(self._queue, found.state.rejected, until)
+        if (end := max(first - 1, end_of(found.bases))) >= until:
+            return
+        links = {found.position: found.position}
+        for offset, previous in self._sink._read_back(offset_of(end + 1)):
+            links[position_of(offset)] = position_of(previous)
+            self._heartbeat()
+        for position, before in sorted(links.items()):
+            after = max(end, min(before, position_of(found.state.offset)))
+            if after < (last := min(position - 1, until)):
+                yield after, last
+            end = max(end, position)
+
     def connect(self) -> None:
         """Open the sink, and durably record its offset.
 
@@ -189,6 +216,7 @@ class Reconciler(Prober):
         counted as lost, or SinkLost is raised if `strict` is set.
         """
         found = self.probe()
+        omitted = list(self._find_omitted(found))
         if found.restored and not self._trust_backup:
             found = self._distrust_backup(found)
         ledger, file = self.ledger, self._file
@@ -241,12 +269,15 @@ class Reconciler(Prober):
                 after = ledger.confirmed
                 file.apply(Change(after, until, history.possibly_sent(self._queue, after, until)))
                 ledger.confirmed = until
+        for after, until in omitted:  # A queued item in a summary is moved and sent again.
+            if spans := [span._replace(kind=Kind.SUMMARY) for span in ledger.between(after, until)]:
+                file.apply(Change(after, until, spans))
         file.rebase(found.bases)
         if self._omissions.lost > state.lost:  # Adopt the sink's total, to report the loss once.
             state = state._replace(lost=self._omissions.lost - forgotten)
             for after, until in self._omitted:
                 self._mark_inexact(after, until)
-        file.state, self._failures = state._replace(in_doubt=0), (0, 0, 0)
+        file.state, self._failures = state._replace(in_doubt=0), _NO_FAILURES
         self._copy_notes()
         self._advance(position, getattr(self._sink, "receipt", 0))
         if overtaken.lost:
@@ -379,7 +410,7 @@ class Reconciler(Prober):
         if fills_gap:  # The journal on disk says that one of these records was not sent.
             file.save(file.state)
             file.sync_or_discard_journal()
-        if hasattr(self._sink, "_save_omissions"):
+        if self._stores_omissions:
             self._note_omissions(spans)
         state, (epoch, seq) = file.state, records[-1].offset
         latest = max(map(_ENQUEUED_AT, records))
@@ -409,7 +440,8 @@ class Reconciler(Prober):
         ends = zip([sink, *(span.last for span in spans)], spans, strict=False)
         if ranges := [(end, span.first - 1) for end, span in ends if end < span.first - 1]:
             stats = self._queue.stats()
-            if (failures := (state.lost, state.rejected, stats.dead_items)) != self._failures:
+            failures = state.lost, state.rejected, stats.dead_items, stats.loss_events
+            if failures != self._failures:
                 self._failures = failures
                 self._failures_end = min(stats.next_seq, offset_of(self.ledger.end)[1] + _LOOKAHEAD)
             ranges = [each for each in ranges if offset_of(each[0])[1] < self._failures_end]

@@ -12,6 +12,9 @@ state, even if its offset is the confirmed one.
 
 A built-in sink can define `_save_omissions(text)` and `_load_omissions()`, which returns the text
 or "". No later write may survive without the text. See `mpqueue._model.ledger.Omissions`.
+If the sink cannot store the text, it omits these methods or loads None, and defines
+`_read_back(first)`. That method yields a pair for each remaining record from the offset `first` on:
+the record's offset, and an upper bound on the offset of the record that was stored before it.
 
 The `exec:` sink does not follow these rules. It cannot store an offset, and may receive a batch
 twice.

@@ -10,6 +10,7 @@ messages. If the original of a duplicate does not exist, the sink resends it und
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from nats.js import errors as js_errors
@@ -96,6 +97,27 @@ class Messages:
                 break
             seq, until, back = max(1, last.seq - back), seq, back * 4
         return links, numbers, contiguous
+
+    def read_back(
+        self, first: Offset, last: Offset, run: Callable[[Any], Any]
+    ) -> Iterator[tuple[Offset, Offset]]:
+        """Yield the offsets of the newest messages, each with the offset of its predecessor.
+
+        Reading stops when the chain from `last` has passed `first`, or well before `first` if the
+        chain is broken. `run` executes a coroutine in the event loop.
+        """
+        newest = run(self.last())
+        until, older = newest.seq + 1 if newest else 0, 0
+        links: dict[Offset, Offset] = {}
+        while until > 1 and last >= first and older < GAP_SEARCH_LIMIT:
+            at = start = max(1, until - 64 - (newest.seq - until) // 4)
+            while (link := run(self.next_link(at))) and link.seq < until:
+                yield link.offset, link.after
+                links[link.offset], at = link.after, link.seq + 1
+                older += link.offset < first
+            while last in links:
+                last = links.pop(last)
+            until = start
 
     async def is_at(self, record: Record, seq: int | None) -> bool:
         """Return whether the stream stores the record under this sequence number."""

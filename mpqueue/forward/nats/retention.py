@@ -218,7 +218,7 @@ def size_limit(config: api.StreamConfig, max_payload: int) -> tuple[int, str]:
     return min(limit for limit in limits if limit[0] > 0)
 
 
-def find_excess(record: Record, limit: tuple[int, str]) -> str | None:
+def _find_excess(record: Record, limit: tuple[int, str]) -> str | None:
     """Describe why a record is too large, or return None. `limit` comes from `size_limit()`."""
     if (size := message_size(record)) > limit[0]:
         return f"{len(record.body)} bytes and headers exceed {limit[1]}, {limit[0]}"
@@ -230,7 +230,7 @@ def find_excess(record: Record, limit: tuple[int, str]) -> str | None:
 def within_limit(batch: Sequence[Record], limit: tuple[int, str]) -> Sequence[Record]:
     """Return the records before the first oversized one. Raise RecordRefused if there are none."""
     for number, record in enumerate(batch):
-        if reason := find_excess(record, limit):
+        if reason := _find_excess(record, limit):
             if number:
                 return batch[:number]
             raise RecordRefused(reason)

@@ -15,7 +15,7 @@ import asyncio
 import contextlib
 import json
 import threading
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import CancelledError
 from functools import partial
 from time import monotonic
@@ -173,6 +173,9 @@ class NatsSubject:
         self._thread.join()
         self._thread = None
         self._loop.close()
+
+    def _read_back(self, first: Offset) -> Iterator[tuple[Offset, Offset]]:
+        return self._messages.read_back(first, self._last, self._run)
 
     def _run(self, work: Coroutine[Any, Any, T]) -> T:
         future = asyncio.run_coroutine_threadsafe(work, self._loop)
@@ -779,9 +782,6 @@ class NatsSubject:
             await self._client.publish(self._subject, record.body, reply=reply, headers=fields)
         await self._answered.wait()
         return self._acks
-
-    def _rejections(self, batch: Sequence[Record]) -> list[str | None]:
-        return [retention.find_excess(record, self._size_max) for record in batch]
 
     async def _note_ack(self, message: Any) -> None:
         batch_id, number = map(int, message.subject.split(".")[-2:])

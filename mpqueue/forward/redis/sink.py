@@ -46,8 +46,8 @@ _SIZE_LIMITS = {"proto-max-bulk-len": 512 << 20, "client-query-buffer-limit": 1 
 _LOWEST_LIMIT = 1 << 20  # The lowest value that Redis accepts for those settings.
 _NO_ID = b"0-0"
 # The omissions are stored in a stream, so that the user needs no other commands. The braces put
-# the key in the same cluster slot as the queue's stream.
-_OMITTED = "mpq:{%s}:omitted"
+# the key in the same cluster slot as the queue's stream. A scan for mpq:* must not find it.
+_OMITTED = "mpq-omitted:{%s}"
 _PENDING_MAX = 10_000  # The number of pending entries that are counted for each group.
 _ACK_WAIT_S = 1.0  # The time that a reader may take between XTRIM and XACK.
 _STRING = b"$%d\r\n%b\r\n"  # A bulk string in the Redis protocol.
@@ -160,7 +160,10 @@ class RedisStream:
             if len(body) > self._body_max:
                 if entries:
                     break
-                raise RecordRefused(self._exceeded_limit(batch[0]))
+                raise RecordRefused(
+                    f"a body of {len(body)} bytes is too large for Redis; raise "
+                    f"{self._size_setting}"
+                )
             name = b"%d-%d" % (epoch, seq + 1)
             text = json.dumps(dict(headers)).encode() if headers else b""
             entries.append(_ENTRY % (len(name), name, len(body), body, len(text), text))
@@ -218,37 +221,40 @@ class RedisStream:
         behind = expected - current
         return f"{count(behind, 'replica')} did not confirm them" if behind > 0 else ""
 
-    def _load_omissions(self) -> str:
+    def _load_omissions(self) -> str | None:
+        key = _OMITTED % self._key
         try:
-            if self._client.exists(_OMITTED % self._key):
-                entry = self._client.xinfo_stream(_OMITTED % self._key)["last-entry"]
-                return str(entry[1][b"omitted"].decode()) if entry else ""
+            entry = self._client.exists(key) and self._client.xinfo_stream(key)["last-entry"]
         except errors.NoPermissionError:
-            self.unverified.append(
-                f"whether items were omitted, because {_OMITTED % self._key} is not permitted"
-            )
+            return None
         except FAILURES as error:
-            raise sink_error(error, reached=True) from None
-        return ""
+            raise sink_error(error, reached=True, key=key) from None
+        if not entry:
+            return ""
+        return str(entry[1].get(b"omitted", b"").decode(errors="replace") or entry[1])
 
     def _save_omissions(self, text: str) -> None:
+        key = _OMITTED % self._key
         try:
-            self._client.xadd(_OMITTED % self._key, {"omitted": text}, maxlen=1, approximate=False)
+            self._client.xadd(key, {"omitted": text}, maxlen=1, approximate=False)
+        except FAILURES as error:
+            raise sink_error(error, reached=True, key=key) from None
+
+    def _read_back(self, first: Offset) -> Iterator[tuple[Offset, Offset]]:
+        end, start = self._last_id, b"%d-%d" % (first[0], first[1] + 1)
+        try:
+            while entries := self._client.xrevrange(self._key, end, start, count=16):
+                for entry_id, _ in entries:
+                    offset = _offset(entry_id) or (0, 0)
+                    yield offset, offset
+                end = b"%d-%d" % offset
         except errors.NoPermissionError:
             self._options.on_warning(
-                f"{self.name}: lost or dead-lettered items cannot be recorded, so a restored disk "
-                f"snapshot could ack them as sent; permit the key {_OMITTED % self._key}"
+                f"{self.name}: the last items before the reboot cannot be verified, so they may "
+                "be sent twice; permit the keys mpq-omitted:* or the command XREVRANGE"
             )
         except FAILURES as error:
-            raise sink_error(error, reached=True) from None
-
-    def _rejections(self, batch: Sequence[Record]) -> list[str | None]:
-        return list(map(self._exceeded_limit, batch))
-
-    def _exceeded_limit(self, record: Record) -> str | None:
-        if (size := len(record.body)) > self._body_max:
-            return f"a body of {size} bytes is too large for Redis; raise {self._size_setting}"
-        return None
+            raise sink_error(error, reached=True, key=self._key) from None
 
     def _check_writable(self) -> None:
         try:

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 import mpqueue
 from forward_rig import ForwardOnce, forward_once
+from mpqueue._sinks.checkpoint import SLOT, Checkpoint, CheckpointFile
 from mpqueue.cli import main
 from test_final_checks import after_the_first_batch
 
@@ -123,6 +126,73 @@ def test_a_restore_is_checked_even_if_the_sink_offset_is_current(
     out.send(code=7)
     out.shell("cp b/F.1 b/F.2 o")
     assert "0 resent" in out.send()
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("running", [False, True])
+@pytest.mark.parametrize("restore", [*RESTORES, "same lines"])
+def test_a_restored_queue_checks_the_items_from_before_its_backup(
+    out: Output, restore: str, running: bool
+) -> None:
+    command = RESTORES.get(restore, "cp o/F b; mv b/F o")
+    out.send("01")
+    out.shell("mv o/F omitted")
+    out.send("2")
+    mpqueue.backup(out.spool, out.root / "copy")
+    out.spool = out.root / "copy"
+    out.send("3", "--trust-backup")
+    out.shell("cp -a o b")
+    if running:
+        with after_the_first_batch(lambda: out.shell(command)):
+            out.send("4", code=7)
+    else:
+        out.send("4")
+        out.shell(command)
+    assert "lack up to 2 items" in out.send(code=7)
+    out.shell("mv omitted o/F.1")
+    out.send()
+    assert out.bodies() == set("01234")
+
+
+@pytest.mark.parametrize("torn", [False, True])
+@pytest.mark.parametrize("cause", ["dead letter", "corruption"])
+def test_a_disk_snapshot_sends_the_items_that_the_file_omits(
+    out: Output, cause: str, torn: bool
+) -> None:
+    with mpqueue.Queue(out.spool) as q:
+        q.put_many([b"x"] * 512)
+        q.put(b"omitted")
+        q.put(b"y")
+        q.flush()
+        snapshot = f"cp -a {out.spool} snapshot"
+        with after_the_first_batch(lambda: out.shell(snapshot), terminate=True):
+            main(["forward", str(out.spool), f"file:{out.root}/o/F"])
+        if cause == "dead letter":
+            with q.consumer() as consumer:
+                consumer.reserve().dead_letter("test")
+    if cause == "corruption":
+        for path in filter(Path.is_file, out.spool.rglob("*")):
+            with path.open("r+b") as file:
+                if (at := file.read(1 << 20).find(b"omitted")) >= 0:
+                    os.pwrite(file.fileno(), b"?", at)
+    out.send(code=5 if cause == "corruption" else 0)
+    assert out.bodies() == set("xy")
+    out.shell("mv o/F shipped" + torn * "; tail -c +1025 o/F.mark | head -c 30 >>o/F.mark")
+    out.spool = out.root / "snapshot"
+    out.send("", "--strict")
+    assert out.bodies() == {"omitted"}
+
+
+def test_the_checkpoint_file_keeps_only_the_newest_omissions(tmp_path: Path) -> None:
+    marks = CheckpointFile(f"{tmp_path}/F", 0o600)
+    with closing(marks.file):
+        for turn, size in enumerate([5, 100, 1, 200, 200, 3] * 3):
+            marks.unsaved_omissions = text = f"{turn:{size}}"
+            marks.write(Checkpoint(turn, "", 0, 0, 0, 0, 0, True, ""), flush=False)
+            assert marks.read_omissions() == text
+        assert (tmp_path / "F.mark").stat().st_size < 2 * SLOT + 100
+        os.pwrite(marks.file.fileno(), b"?" * 2 * SLOT, 0)
+        assert marks.read(lambda warning: None) is None
 
 
 def test_an_old_empty_file_is_not_a_rotation(out: Output) -> None:

@@ -56,7 +56,6 @@ def test_a_disk_snapshot_does_not_ack_a_row_that_was_later_rejected(
     mpqueue.destroy(snapshot)
 
 
-@pytest.mark.parametrize("broker", ["redis", "postgres"], indirect=True)
 def test_a_disk_snapshot_sends_the_items_that_the_sink_later_lost(
     broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
 ) -> None:
@@ -80,16 +79,58 @@ def test_a_disk_snapshot_sends_the_items_that_the_sink_later_lost(
     assert sorted(bodies(broker, q)) == values
 
 
+@pytest.mark.parametrize("purged", [False, True])
+@pytest.mark.parametrize("broker", ["nats"], indirect=True)
+def test_only_unconfirmed_messages_that_were_removed_are_repeated_after_a_power_cut(
+    broker: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path, purged: bool
+) -> None:
+    q, values, copy = open_queue(), [b"%d" % number for number in range(600)], tmp_path / "copy"
+    q.put_many(values)
+    shutil.copytree(q.path, copy)  # The copy has the first confirmation, but no acks.
+    with after_the_first_batch(lambda: shutil.copy(Path(q.path, "forward"), copy)):
+        forward_once(broker.url, "--create")
+    if purged:
+        broker.call(lambda js: js.purge_stream("mpq", subject=f"mpq.spool.{q.uuid}", keep=80))
+    forward_once(broker.url, "--strict", path=copy)
+    mpqueue.destroy(copy)
+    assert bodies(broker, q) == (values[520:] + values[512:520] if purged else values)
+
+
+@pytest.mark.parametrize(
+    ("rule", "stored"), [("~mpq-omitted:*", 601), ("", 601), ("-xrevrange", 601 + 88)]
+)
 @pytest.mark.parametrize("broker", ["redis"], indirect=True)
-def test_a_redis_user_who_cannot_record_omissions_is_warned(
+def test_a_restricted_redis_user_loses_nothing_to_a_disk_snapshot(
+    broker: Redis, open_queue: OpenQueue, forward_once: ForwardOnce, rule: str, stored: int
+) -> None:
+    q, url = open_queue(segment_size=16 << 20), broker.url.replace("//", "//narrow:word@")
+    q.put_many([b"x"] * 600 + [bytes(broker.too_large), b"x"])
+    snapshot = Path(q.path).with_name("snapshot")
+    with broker.client() as client:
+        client.execute_command(f"ACL SETUSER narrow reset on >word ~mpq:* +@all {rule}")
+        with after_the_first_batch(lambda: shutil.copytree(q.path, snapshot)):
+            forward_once(url, code=9)
+        assert len(client.keys(f"mpq:*{q.uuid}*")) == 1
+    assert ("permit the key" in forward_once(url, path=snapshot, code=9)) == (stored > 601)
+    mpqueue.destroy(snapshot)
+    assert bodies(broker, q) == [b"x"] * stored
+
+
+@pytest.mark.parametrize("broker", ["redis"], indirect=True)
+def test_malformed_omissions_are_refused(
     broker: Redis, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:
-    q = open_queue(segment_size=16 << 20)
-    q.put_many([bytes(broker.too_large), b"x"])
+    q = open_queue()
+    q.put(b"x")
+    key = f"mpq-omitted:{{mpq:spool:{q.uuid}}}"
+    texts = b"\xff", "", "{}", "1", '["1", []]', "[0, [[1]]]", "[0, [[2, 1]]]", "[0, [[1, null]]]"
     with broker.client() as client:
-        client.execute_command(f"ACL SETUSER narrow on >word ~mpq:*:{q.uuid} +@all")
-    assert "permit the key" in forward_once(broker.url.replace("//", "//narrow:word@"), code=9)
-    assert bodies(broker, q) == [b"x"]
+        for fields in {"other": "1"}, *({"omitted": text} for text in texts):
+            client.xadd(key, fields)
+            assert "is malformed" in forward_once(broker.url, code=7)
+        client.set(key, "text")
+        assert key in forward_once(broker.url, code=7)
+    assert "1 sent" in forward_once(broker.url, "--name=other", "--acked=resend")
 
 
 @pytest.mark.parametrize("broker", ["postgres"], indirect=True)

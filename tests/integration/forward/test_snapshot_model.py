@@ -137,7 +137,8 @@ def test_merged_omissions_lose_nothing() -> None:
 
 
 @pytest.mark.parametrize("step", range(10, 19, 2))
-def test_a_power_cut_after_a_rejection_causes_no_duplicates(step: int) -> None:
+@pytest.mark.parametrize("has_progress", [False, True])
+def test_a_power_cut_after_a_rejection_causes_no_duplicates(step: int, has_progress: bool) -> None:
     with simulation({}, SnapshotWorld) as world:
         world.put(["now", "bad"] + ["now"] * 5, 10)
         world.queue.checkpoint()
@@ -147,7 +148,8 @@ def test_a_power_cut_after_a_rejection_causes_no_duplicates(step: int) -> None:
         world.queue.close()
         cursor.write_bytes(before)
         world.state_file.write_bytes(world.durable)
-        (world.paths[0] / "progress").write_bytes(world.durable[:512])
+        if not has_progress:
+            (world.paths[0] / "progress").write_bytes(world.durable[:512])
         world.reboot()
         Forwarder(world.queue, world.broker, on_warning=lambda text: None).run(once=True)
         assert world.stored() == [label for label in world.accepted if label[:3] == b"now"]

@@ -246,10 +246,12 @@ def test_redis_stream_is_followed_to_another_shard(
         q.put(b"1")
         forward_once(url)
         q.put(b"2")
+        source.run("XADD", omitted := f"mpq-omitted:{{{key}}}", "*", "omitted", "[0, []]")
         target.run("CLUSTER SETSLOT", slot, "IMPORTING", source.run("CLUSTER MYID"))
         source.run("CLUSTER SETSLOT", slot, "MIGRATING", target.run("CLUSTER MYID"))
-        source.run("MIGRATE", "127.0.0.1", target.port, key, 0, 60_000, "AUTH", PASSWORD)
-        assert "migrating the stream's slot" in forward_once(url, code=74)
+        for each in (omitted, key):  # A key that has moved must not be treated as absent.
+            source.run("MIGRATE", "127.0.0.1", target.port, each, 0, 60_000, "AUTH", PASSWORD)
+            assert "migrating the stream's slot" in forward_once(url, code=74)
         for node in (target, source):
             node.run("CLUSTER SETSLOT", slot, "NODE", target.run("CLUSTER MYID"))
         target.run("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
