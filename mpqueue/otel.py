@@ -298,11 +298,13 @@ class Traced:
             details: Attributes = {"messaging.batch.message_count": len(items)} if batch else {}
             if items and not batch:
                 details = _item_attributes(items[0])
+            # Reading `item.headers` would count as starting to process the item.
+            contexts = [propagate.extract(item._stored_headers, Context()) for item in items]
             return self._tracer.start_span(
                 f"receive {self.name}",
                 kind=trace.SpanKind.CLIENT,
                 attributes={**attributes, **details},
-                links=[link for item in items for link in _links(extract(item))],
+                links=[link for context in contexts for link in _links(context)],
                 start_time=start_ns,
             )
 

@@ -116,13 +116,14 @@ class StoreItem(Generic[T]):
     def headers(self) -> dict[str, str]:
         """The item's headers. Changes apply to this object, not to the stored item."""
         if self._headers is None:
+            self._start()
             self._headers = self._stored_headers
         return self._headers
 
     @property
     def _stored_headers(self) -> dict[str, str]:
         return extension.unpack_headers(
-            extension.unpack(self._start().extension).get(layout.EXT_HEADERS, b"")
+            extension.unpack(self._extension).get(layout.EXT_HEADERS, b"")
         )
 
     @property

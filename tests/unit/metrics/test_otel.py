@@ -342,3 +342,15 @@ def test_every_public_name_is_documented() -> None:
     page = (Path(__file__).resolve().parents[3] / "docs/howto/metrics.md").read_text()
     calls = [name for name in vars(otel.Traced) if not name.startswith("_") and name != "queue"]
     assert [name for name in [*otel.__all__, *calls] if f"{name}" not in page] == []
+
+
+def test_tracing_a_batch_does_not_start_its_items(q: mpqueue.Queue, traced: otel.Traced) -> None:
+    q.put_many([b"read", b"unread"])
+    with q.consumer() as consumer:
+        items = traced.reserve_many(consumer, 2)
+        assert items[0].headers == {}
+    with q.consumer() as consumer:
+        items = consumer.reserve_many(2)
+        assert {item.body: item.attempts for item in items} == {b"read": 2, b"unread": 1}
+        for item in items:
+            item.ack()

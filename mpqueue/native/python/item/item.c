@@ -449,7 +449,6 @@ static PyObject *item_get_key(PyObject *object, void *Py_UNUSED(closure))
 static PyObject *item_get_stored_headers(PyObject *object, void *Py_UNUSED(closure))
 {
     struct item_object *self = (struct item_object *)object;
-    item_start(self, false);
     if (!self->ext)
         return PyDict_New();
     return headers_decode((const uint8_t *)PyBytes_AsString(self->ext),
@@ -459,8 +458,10 @@ static PyObject *item_get_stored_headers(PyObject *object, void *Py_UNUSED(closu
 static PyObject *item_get_headers(PyObject *object, void *closure)
 {
     struct item_object *self = (struct item_object *)object;
-    if (!self->headers)
+    if (!self->headers) {
+        item_start(self, false);
         field_replace(&self->headers, item_get_stored_headers(object, closure));
+    }
     return Py_XNewRef(self->headers);
 }
 
