@@ -526,6 +526,10 @@ static mpq_status close_status(struct mpq_queue *queue, mpq_status status, bool 
 static void release(struct mpq_queue *queue)
 {
     mpq_io *io = queue->io;
+    /* A forked child does not inherit the mapping that holds the membership lock. Do not unmap its
+     * address, which may now belong to another mapping. */
+    if (mpq_forked(queue))
+        queue->member_lock.map = NULL;
     mpq_file_lock_release(queue, &queue->member_lock);
     if (queue->semaphore != NULL)
         io->sem_close(io, queue->semaphore);
@@ -563,9 +567,6 @@ mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struc
         mpq_stats_get(queue, &queue->last_stats);
     } else { /* In a forked child, the mutex may be held by a thread of the parent. */
         mpq_mutex_init(&queue->mutex);
-        /* A forked child does not inherit the mapping that holds the membership lock. Do not unmap
-         * its address, which may now belong to another mapping. */
-        queue->member_lock.map = NULL;
     }
     mpq_mutex_lock(&queue->mutex);
     const uint32_t closing = atomic_exchange(&queue->closing, 1);

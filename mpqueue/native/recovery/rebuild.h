@@ -49,6 +49,7 @@ struct mpq_rebuild_state {
     bool upgraded; /* This rebuild upgrades an older format, which does not count as a recovery. */
     bool has_old_attempts; /* The attempts table contains counts from format 1. */
     bool keys_unsaved; /* The `keys` file is lost, and the disk has no space for a new one. */
+    struct mpq_error map_error; /* see mpq_rebuild_borrow() */
     struct mpq_loss_bounds bounds; /* from the previous control file */
     uint64_t batch[MPQ_BATCH_MAX]; /* offsets of the frames of a partly scanned batch */
     bool batch_ready[MPQ_BATCH_MAX]; /* whether each frame in `batch` had been published */
@@ -72,6 +73,13 @@ mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, cons
  * failure has a cause other than a missing or corrupt file. */
 struct mpq_segment *mpq_rebuild_map(struct mpq_rebuild_state *r, uint64_t generation,
                                     mpq_status *status, struct mpq_error *error);
+
+/* Returns the mapping of a segment without a new reference, or NULL. If the failure may be
+ * transient, mpq_rebuild_check() reports it. */
+struct mpq_segment *mpq_rebuild_borrow(struct mpq_rebuild_state *r, uint64_t generation);
+
+/* Fails if mpq_rebuild_borrow() has. Call this before acting on the absence of a segment. */
+mpq_status mpq_rebuild_check(const struct mpq_rebuild_state *r, struct mpq_error *error);
 
 /* Turns the byte range [from, to) into padding by writing one frame header at `from`. Does nothing
  * in a dry run, or if the range is too small for a header. */

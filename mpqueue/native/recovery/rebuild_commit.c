@@ -101,7 +101,7 @@ static mpq_status write_cursor(struct mpq_rebuild_state *r, const struct mpq_tai
 
 /* Computes the tail of the rebuilt queue. If items are missing at the end of the log, the tail
  * skips one generation, so that the consumer finds a segment file missing and reports the loss. */
-static struct mpq_tail_snapshot compute_tail(const struct mpq_rebuild_state *r,
+static struct mpq_tail_snapshot compute_tail(struct mpq_rebuild_state *r,
                                              const struct mpq_meta_slot *meta,
                                              const struct mpq_generations *found)
 {
@@ -110,7 +110,7 @@ static struct mpq_tail_snapshot compute_tail(const struct mpq_rebuild_state *r,
     if (r->last != 0 && r->missing_end != 0) {
         tail.position = MPQ_POSITION(r->last + 2, 0);
     } else if (r->last != 0) {
-        struct mpq_segment *segment = mpq_segment_map(r->queue, r->last, NULL);
+        struct mpq_segment *segment = mpq_rebuild_borrow(r, r->last);
         /* The rest of the last segment becomes padding, so the tail is at the segment's end. If
          * there is no room for a padding frame, the tail directly follows the last frame. */
         uint64_t end = r->end;
@@ -198,7 +198,9 @@ static void remove_unused_segments(struct mpq_rebuild_state *r, const struct mpq
             continue;
         char name[MPQ_NAME_MAX];
         mpq_segment_name(generation, name);
-        struct mpq_segment *segment = mpq_segment_map(queue, generation, NULL);
+        struct mpq_segment *segment = mpq_rebuild_borrow(r, generation);
+        if (r->map_error.status != MPQ_OK)
+            break;
         struct stat now;
         bool empty = segment == NULL &&
                      queue->io->stat(queue->io, mpq_dir_fd(queue), name, &now) == 0 &&
@@ -239,7 +241,7 @@ static mpq_status retain_resolved(struct mpq_rebuild_state *r, const struct mpq_
         if (!keep && i >= first && generation < oldest &&
             MPQ_POSITION(generation, MPQ_SEGMENT_FIRST) < r->window_position) {
             struct mpq_roll roll;
-            const struct mpq_segment *segment = mpq_segment_map(r->queue, generation, NULL);
+            const struct mpq_segment *segment = mpq_rebuild_borrow(r, generation);
             keep = segment != NULL && mpq_roll_read(r->queue, segment, &roll);
         }
         if (keep && !mpq_generations_add(&kept, generation)) {
@@ -255,7 +257,7 @@ static mpq_status retain_resolved(struct mpq_rebuild_state *r, const struct mpq_
 static mpq_status detach_held(struct mpq_rebuild_state *r, uint64_t oldest, struct mpq_error *error)
 {
     for (uint32_t i = 0; i < r->held.count && r->held.list[i] < oldest; i++) {
-        struct mpq_segment *segment = mpq_segment_map(r->queue, r->held.list[i], NULL);
+        struct mpq_segment *segment = mpq_rebuild_borrow(r, r->held.list[i]);
         if (mpq_roll_set_detached(r->queue, segment) &&
             r->queue->io->msync(r->queue->io, segment->base, MPQ_SEGMENT_FIRST) != 0)
             return mpq_fail_errno(error, "%s: cannot flush segment %llu", r->queue->path,
@@ -344,7 +346,9 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
     const bool cursor_lost = r->cursor_missing_bytes != 0;
     const bool needs_space =
         cursor_lost || (queue->control_buffer != NULL && !mpq_control_can_overwrite(queue));
-    mpq_status status = needs_space ? check_space(r, found, error) : MPQ_OK;
+    mpq_status status = mpq_rebuild_check(r, error);
+    if (status == MPQ_OK && needs_space)
+        status = check_space(r, found, error);
     if (status == MPQ_OK)
         status = sync_segments(r, found, error);
     if (status != MPQ_OK)
@@ -410,6 +414,8 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
         mpq_segments_evict_all(queue);
     else
         remove_unused_segments(r, found, window_generation);
+    if ((status = mpq_rebuild_check(r, error)) != MPQ_OK)
+        return status;
     fill_ring(r, found, oldest, r->last);
     if (!r->keys_unsaved)
         mpq_sweep_segments(queue, found, &r->held, oldest,

@@ -76,7 +76,7 @@ static mpq_status scan_segment(struct mpq_rebuild_state *r, struct mpq_segment *
 static void quarantine_corrupt(struct mpq_rebuild_state *r)
 {
     for (uint32_t i = 0; i < r->held.count; i++) {
-        struct mpq_segment *segment = mpq_segment_map(r->queue, r->held.list[i], NULL);
+        struct mpq_segment *segment = mpq_rebuild_borrow(r, r->held.list[i]);
         if (segment == NULL)
             continue;
         struct mpq_frame_iter iter = mpq_frames_below(segment, r->window_position);

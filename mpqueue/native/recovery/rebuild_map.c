@@ -4,6 +4,8 @@
  *     may still contain items. */
 #include "recovery/rebuild.h"
 
+#include <errno.h>
+
 #include "log/quarantine.h"
 #include "log/segment.h"
 
@@ -20,6 +22,24 @@ struct mpq_segment *mpq_rebuild_map(struct mpq_rebuild_state *r, uint64_t genera
     if (segment != NULL)
         mpq_segment_retain(segment);
     return segment;
+}
+
+struct mpq_segment *mpq_rebuild_borrow(struct mpq_rebuild_state *r, uint64_t generation)
+{
+    struct mpq_error local;
+    struct mpq_segment *segment = mpq_segment_map(r->queue, generation, &local);
+    /* A link or an inaccessible file is an error only if the scan needs it. */
+    if (segment == NULL && local.status != MPQ_CORRUPT && local.os_errno != ELOOP &&
+        local.os_errno != EACCES && local.os_errno != EPERM)
+        r->map_error = local;
+    return segment;
+}
+
+mpq_status mpq_rebuild_check(const struct mpq_rebuild_state *r, struct mpq_error *error)
+{
+    if (r->map_error.status != MPQ_OK && error != NULL)
+        *error = r->map_error;
+    return r->map_error.status;
 }
 
 void mpq_rebuild_quarantine(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,

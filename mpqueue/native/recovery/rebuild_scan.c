@@ -403,7 +403,7 @@ static mpq_status check_owner(struct mpq_rebuild_state *r, const struct mpq_gene
 {
     uint32_t ours = 0, theirs = 0;
     for (uint32_t i = 0; i < found->count; i++) {
-        struct mpq_segment *segment = mpq_segment_map(r->queue, found->list[i], NULL);
+        struct mpq_segment *segment = mpq_rebuild_borrow(r, found->list[i]);
         if (segment == NULL)
             continue;
         if (is_foreign(r, segment))
@@ -428,7 +428,7 @@ static uint32_t first_in_ring(struct mpq_rebuild_state *r, const struct mpq_gene
 {
     for (uint32_t i = found->count; i > 0; i--) {
         struct mpq_roll roll;
-        const struct mpq_segment *segment = mpq_segment_map(r->queue, found->list[i - 1], NULL);
+        const struct mpq_segment *segment = mpq_rebuild_borrow(r, found->list[i - 1]);
         if (segment != NULL && mpq_roll_read(r->queue, segment, &roll) && roll.detached != 0)
             return i;
     }
@@ -460,7 +460,7 @@ static void init_scan(struct mpq_rebuild_state *r, const struct mpq_generations 
      * cursor. */
     for (uint32_t i = 0; i < found->count; i++) {
         struct mpq_roll roll;
-        struct mpq_segment *segment = mpq_segment_map(r->queue, found->list[i], NULL);
+        struct mpq_segment *segment = mpq_rebuild_borrow(r, found->list[i]);
         if (segment == NULL)
             continue;
         const struct mpq_watermark flushed = mpq_watermark_read(r->queue, segment);
@@ -494,7 +494,7 @@ static bool all_segments_missing(const struct mpq_rebuild_state *r,
 static void quarantine_end(struct mpq_rebuild_state *r)
 {
     const uint64_t generation = MPQ_POSITION_GEN(r->durable);
-    struct mpq_segment *segment = mpq_segment_map(r->queue, generation, NULL);
+    struct mpq_segment *segment = mpq_rebuild_borrow(r, generation);
     if (segment == NULL || (generation != r->last && !r->options->repair))
         /* remove_unused_segments() quarantines the whole file if it has no readable frame. */
         return;
@@ -586,7 +586,8 @@ static mpq_status close_up_to(struct mpq_rebuild_state *r, const struct mpq_gene
                 upto = first_seq;
             mpq_segment_release(after);
         }
-        close_segment(r, segment, upto);
+        if (status == MPQ_OK)
+            close_segment(r, segment, upto);
         r->next = mpq_max64(r->next, upto);
         mpq_segment_release(segment);
     }
@@ -681,6 +682,8 @@ mpq_status mpq_rebuild_scan(struct mpq_rebuild_state *r, const struct mpq_genera
 {
     mpq_status status = check_owner(r, found, error);
     init_scan(r, found);
+    if (r->map_error.status != MPQ_OK)
+        return mpq_rebuild_check(r, error);
     if (status == MPQ_OK)
         status = mpq_rebuild_held(r, found, error);
     uint32_t open = 0; /* index of the first segment that still needs close_segment() */
@@ -704,7 +707,8 @@ mpq_status mpq_rebuild_scan(struct mpq_rebuild_state *r, const struct mpq_genera
             if (mpq_roll_read(r->queue, segment, &roll))
                 r->epoch = roll.epoch;
             skip_to_base(r, segment, info.header.seq);
-            scan_segment(r, segment, offset);
+            if (status == MPQ_OK)
+                scan_segment(r, segment, offset);
         } else if (offset > MPQ_SEGMENT_FIRST) {
             scan_segment(r, segment, offset);
         }

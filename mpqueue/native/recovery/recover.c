@@ -418,7 +418,7 @@ static mpq_status reuse_or_rebuild(struct mpq_queue *queue, struct mpq_meta_slot
     mpq_control_unmap(queue);
     struct mpq_repair_report report;
     status = mpq_rebuild(queue, meta, boot_id, &rebuild_options, &report, error);
-    if (status == MPQ_FLUSH_FAILED && current) {
+    if (status == MPQ_FLUSH_FAILED && current && rebuild_options.poisoned) {
         /* The disk is still failing, so open the queue with its old, poisoned control file. */
         status = open_control(queue, meta, boot_id, &usable, error);
         if (status == MPQ_OK)

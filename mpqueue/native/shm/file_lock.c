@@ -6,11 +6,14 @@
  * keep the lock alive, a descriptor stays open instead. Such a lock is called a weak lock.
  *
  * I1. A lock is reported as acquired only after a test through a second open file description has
- *     confirmed that the lock is held. */
+ *     confirmed that the lock is held.
+ * I2. fork() waits while another thread is in mpq_file_lock_try(). A child that inherited the
+ *     descriptor would keep the lock in place until it exits. */
 #include "shm/file_lock.h"
 
 #include <errno.h>
 #include <fcntl.h>
+#include <pthread.h>
 
 #include "base/descriptor.h"
 #include "base/error.h"
@@ -18,6 +21,28 @@
 #include "shm/handle.h"
 #include "shm/sigbus.h"
 #include "shm/wait.h"
+
+static pthread_rwlock_t fork_lock = PTHREAD_RWLOCK_INITIALIZER;
+
+static void before_fork(void)
+{
+    pthread_rwlock_wrlock(&fork_lock);
+}
+
+static void after_fork_in_parent(void)
+{
+    pthread_rwlock_unlock(&fork_lock);
+}
+
+static void after_fork_in_child(void)
+{
+    fork_lock = (pthread_rwlock_t)PTHREAD_RWLOCK_INITIALIZER;
+}
+
+__attribute__((constructor)) static void register_fork_handlers(void)
+{
+    (void)pthread_atfork(before_fork, after_fork_in_parent, after_fork_in_child);
+}
 
 static int close_and_fail(mpq_io *io, int fd, int os_errno)
 {
@@ -55,8 +80,8 @@ static int record_held(struct mpq_queue *queue, uint64_t offset, struct mpq_file
     return 0;
 }
 
-int mpq_file_lock_try(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,
-                      struct mpq_file_lock *file_lock)
+static int try_lock(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,
+                    struct mpq_file_lock *file_lock)
 {
     mpq_io *io = queue->io;
     *file_lock = MPQ_NO_FILE_LOCK;
@@ -86,8 +111,22 @@ int mpq_file_lock_try(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,
     return record_held(queue, offset, file_lock);
 }
 
+int mpq_file_lock_try(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,
+                      struct mpq_file_lock *file_lock)
+{
+    pthread_rwlock_rdlock(&fork_lock);
+    const int rc = try_lock(queue, offset, bytes, file_lock);
+    pthread_rwlock_unlock(&fork_lock);
+    return rc;
+}
+
 void mpq_file_lock_release(struct mpq_queue *queue, struct mpq_file_lock *file_lock)
 {
+    /* Unlock a weak lock explicitly, because a forked child may share its descriptor. A membership
+     * lock (kind 0) is only closed, since the caller may be such a child. */
+    const int fd = file_lock->kind != 0 ? mpq_descriptor_get(queue->io, &file_lock->file) : -1;
+    if (fd >= 0)
+        (void)queue->io->lock(queue->io, fd, F_UNLCK, 0, 0);
     atomic_fetch_and(&queue->file_locks, ~file_lock->kind);
     file_lock->kind = 0;
     if (file_lock->map != NULL)

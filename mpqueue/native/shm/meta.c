@@ -338,7 +338,9 @@ mpq_status mpq_sync_parent(struct mpq_queue *queue, struct mpq_error *error)
     /* The parent directory may be unreadable because it belongs to another user. In that case,
      * assume that the queue's creator has synced it. */
     if (parent < 0)
-        return MPQ_OK;
+        return errno == EACCES || errno == EPERM
+                   ? MPQ_OK
+                   : mpq_fail_errno(error, "%s: cannot open the parent directory", queue->path);
     if (io->sync(io, parent) != 0)
         status = mpq_fail_errno(error, "%s: cannot sync the parent directory", queue->path);
     io->close(io, parent);

@@ -1,0 +1,123 @@
+/* test_fork_races.c - Fork while another thread opens or closes a queue. */
+#include <fcntl.h>
+#include <pthread.h>
+#include <signal.h>
+#include <sys/mman.h>
+#include <sys/wait.h>
+
+#include "shm/file_lock.h"
+#include "shm/handle.h"
+
+#include "fixture.h"
+
+static struct fixture fixture;
+static struct mpq_io table;
+static struct mpq_queue *queue;
+static pthread_t forker;
+static _Atomic pid_t child;
+
+static void start(void)
+{
+    fixture_make(&fixture);
+    struct mpq_open_args args = fixture_args(&fixture, MPQ_DURABILITY_GROUP);
+    table = mpq_io_system;
+    args.io = &table;
+    queue = open_queue(&args);
+    child = 0;
+}
+
+static void *fork_idle_child(void *unused)
+{
+    const pid_t pid = fork();
+    CHECK(pid >= 0);
+    while (pid == 0)
+        pause();
+    child = pid;
+    return unused;
+}
+
+static void check_that_release_unlocks(struct mpq_file_lock *lock)
+{
+    mpq_file_lock_release(queue, lock);
+    const int locked = table.locked(&table, mpq_meta_fd(queue), MPQ_BYTE_OPEN);
+    CHECK(kill(child, SIGKILL) == 0 && waitpid(child, NULL, 0) == child);
+    CHECK_EQ(locked, 0);
+    close_queue(queue);
+    fixture_remove(&fixture);
+}
+
+static void *map_during_fork(mpq_io *io, int fd, size_t bytes, bool writable)
+{
+    table.map = mpq_io_system.map;
+    CHECK(pthread_create(&forker, NULL, fork_idle_child, NULL) == 0);
+    /* This wait is limited, because the fork should block until the lock has been acquired. */
+    for (int i = 0; i < 100 && child == 0; i++)
+        io->pause(io, 1000000);
+    return table.map(io, fd, bytes, writable);
+}
+
+static void test_a_child_does_not_inherit_a_lock_that_is_being_acquired(void)
+{
+    struct mpq_file_lock lock;
+    start();
+    table.map = map_during_fork;
+    CHECK_EQ(mpq_file_lock_try(queue, MPQ_BYTE_OPEN, 1, &lock), 0);
+    CHECK(pthread_join(forker, NULL) == 0);
+    check_that_release_unlocks(&lock);
+}
+
+/* Like a mapping on overlayfs, this one does not keep the lock alive. */
+static void *map_without_file(mpq_io *io, int fd, size_t bytes, bool writable)
+{
+    (void)io, (void)fd, (void)writable;
+    table.map = mpq_io_system.map;
+    return mmap(NULL, bytes, PROT_READ, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+}
+
+static void test_a_child_does_not_keep_a_released_weak_lock(void)
+{
+    struct mpq_file_lock lock;
+    start();
+    table.map = map_without_file;
+    CHECK_EQ(mpq_file_lock_try(queue, MPQ_BYTE_OPEN, 1, &lock), 0);
+    fork_idle_child(NULL);
+    check_that_release_unlocks(&lock);
+}
+
+static void *not_inherited;
+
+static int checked_unmap(mpq_io *io, void *address, size_t bytes)
+{
+    CHECK(address != not_inherited);
+    return mpq_io_system.unmap(io, address, bytes);
+}
+
+static int msync_during_fork(mpq_io *io, void *address, size_t bytes)
+{
+    if ((child = fork()) == 0) {
+        not_inherited = queue->member_lock.map;
+        table.unmap = checked_unmap;
+        close_queue(queue);
+        _exit(0);
+    }
+    return mpq_io_system.msync(io, address, bytes);
+}
+
+static void test_a_child_of_a_closing_parent_unmaps_only_its_own_memory(void)
+{
+    int status;
+    start();
+    put_ok(queue, "item", 4);
+    table.msync = msync_during_fork;
+    close_queue(queue);
+    CHECK(child > 0 && waitpid(child, &status, 0) == child && status == 0);
+    fixture_remove(&fixture);
+}
+
+int main(void)
+{
+    RUN(test_a_child_does_not_inherit_a_lock_that_is_being_acquired);
+    RUN(test_a_child_does_not_keep_a_released_weak_lock);
+    RUN(test_a_child_of_a_closing_parent_unmaps_only_its_own_memory);
+    return 0;
+}
