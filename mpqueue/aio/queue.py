@@ -109,8 +109,8 @@ class AsyncQueue(Generic[T]):
         deadline = deadline_of(timeout)
         encode = self.queue._encode
         body: Any = item if encode is None else encode(item)
-        if headers is not None and hasattr(headers, "items"):  # _claim() rejects other objects.
-            headers = dict(headers.items())  # Another task may change them while this put waits.
+        if isinstance(headers, Mapping):
+            headers = dict(headers)  # Another task may change them while this put waits.
             if "once-id" in headers:
                 retries.check_put(self.queue, body, headers)
         coordinator = self._get_coordinator()
