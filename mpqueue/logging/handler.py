@@ -124,7 +124,7 @@ class QueueHandler(logging.handlers.QueueHandler):
         except mpqueue.Full:
             if cause:  # An error would make the listener retry, but a retry frees no space.
                 self._count_drop(report=False)
-            elif watch.is_retried() or self._count_drop(report=True):
+            elif watch.current() or self._count_drop(report=True):  # A listener retries the call.
                 self.handleError(record)
         except Exception:
             self.handleError(record)

@@ -123,7 +123,7 @@ class Output:
         self.backlog = deque[Write]()
         self.errors: list[BaseException] = []  # The errors of the latest call of the handler.
         self.running = False
-        self.unrelated = False  # Whether the handler is logging a record for its own purposes.
+        self.nested = False  # Whether the handler has logged to a handler that is already running.
         self.failures, self.retry_at = 0, 0.0  # These refer to the first write in the backlog.
         self._buffered: list[object] = []  # What the unflushed writes added to `handler.buffer`.
         self._filters_first = getattr(handle, "__func__", None) is logging.Handler.handle
@@ -319,16 +319,24 @@ def _adopt(register: Callable[[logging.Handler], None], handler: logging.Handler
 
 
 @functools.cache
-def _watch_new_handlers() -> None:
+def _install_hooks() -> None:
+    """Observe new handlers, and calls of `super().handleError()`, which bypass the wrappers."""
     module: Any = logging
     module._addHandlerRef = functools.partial(_adopt, module._addHandlerRef)
+    standard = logging.Handler.handleError
+
+    @functools.wraps(standard)
+    def handle_error(self: logging.Handler, record: logging.LogRecord) -> None:
+        _handle_error(self, "handleError", functools.partial(standard, self), record)
+
+    module.Handler.handleError = handle_error
 
 
 class Watch:
     """The outputs of one listener, which consumes the queue `uuid`."""
 
     def __init__(self, listener: Any, uuid: str) -> None:
-        _watch_new_handlers()
+        _install_hooks()
         self._listener, self.uuid = listener, uuid
         # The listener is an output too, because its handle() and prepare() can fail.
         self.root = Output(self, listener, listener.handle, "never")
@@ -463,16 +471,16 @@ def watched_handle(handler: Any) -> Callable[[Any], Any]:
         watch, parent, created = caller.watch, caller.write, getattr(record, "created", None)
         output = watch.outputs.get(key)
         same = created == getattr(parent.record, "created", None)  # It may be a copy.
-        related = same or caller is watch.root or _quotes(record, parent.record)
         if output and output.running:  # The handler has called itself.
-            return _handle_unrelated(caller, method, record, related or policy == "batch")
-        if caller.unrelated or not (related or caller.policy == "batch"):
+            return _handle_nested(caller, method, record)
+        if caller.nested:
             if output:
                 output.flush()  # A failure could otherwise discard queued records unnoticed.
-            return _handle_unrelated(caller, method, record, False)
+            return _handle_nested(caller, method, record)
         # A write cannot wait in a backlog if the record may summarize several buffered records, or
         # if the handler is new and therefore possibly temporary.
-        inline = parent.inline or not related or len(caller.unflushed) > 1 or key in watch.adopted
+        summary = len(caller.unflushed) > 1 or (caller.policy == "batch" and not same)
+        inline = parent.inline or summary or key in watch.adopted
         if inline:
             if output:
                 output.flush()
@@ -511,7 +519,7 @@ def watched_handle(handler: Any) -> Callable[[Any], Any]:
 
 def _filter_once(handler: Any, name: str, method: Callable[[Any], Any], record: Any) -> Any:
     """Apply a handler's filters, but never reject a record that they have accepted before."""
-    if (output := current()) is None or output.handler is not handler or output.unrelated:
+    if (output := current()) is None or output.handler is not handler or output.nested:
         return method(record)
     write = output.write
     if write.filtered and record is write.record:
@@ -565,28 +573,13 @@ def _inode_if_filled(path: str) -> int:
         return 0
 
 
-def _quotes(record: logging.LogRecord, queued: logging.LogRecord) -> bool:
-    """Return whether `record` contains the message of `queued`, as when a handler logs it again."""
-    try:
-        return (message := queued.getMessage()) != "" and message in record.getMessage()
-    except Exception:  # The arguments do not match the format.
-        return False
-
-
-def _handle_unrelated(caller: Output, method: Callable[..., Any], record: Any, counts: bool) -> Any:
-    """Write a record that a handler itself logged. A failure is ignored unless it `counts`."""
-    before, outer, caller.unrelated = len(caller.errors), caller.unrelated, True
+def _handle_nested(caller: Output, method: Callable[..., Any], record: Any) -> Any:
+    """Write a record directly, so that a failure counts against the current write of `caller`."""
+    outer, caller.nested = caller.nested, True
     try:
         return method(record)
     finally:
-        caller.unrelated = outer
-        if not counts:
-            del caller.errors[before:]
-
-
-def is_retried() -> bool:
-    """Return whether a listener will repeat the current call of a handler if it fails."""
-    return (output := current()) is not None and not output.unrelated
+        caller.nested = outer
 
 
 def cause(uuid: str) -> logging.LogRecord | None:

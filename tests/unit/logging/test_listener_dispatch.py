@@ -93,13 +93,24 @@ def test_a_handler_that_is_created_on_demand_is_watched(open_queue: OpenQueue, m
     assert listen(open_queue(), router) == (3, 0)
 
 
-@pytest.mark.parametrize(("text", "queued"), [("POST 200", 0), ("tenant: {}", 3)])
-def test_a_failure_to_write_another_record_counts_only_if_it_has_the_message(
-    open_queue: OpenQueue, logger: logging.Logger, text: str, queued: int
+@pytest.mark.parametrize("text", ["POST 200", "tenant: {}"])
+def test_a_failure_to_write_what_a_handler_logs_keeps_the_record(
+    open_queue: OpenQueue, logger: logging.Logger, text: str
 ) -> None:
     logger.addHandler(logging.StreamHandler(Stream()))
     handler = Calls(lambda record: logger.error(text.format(record.getMessage())))
-    assert listen(open_queue(), handler) == (queued, 0)
+    assert listen(open_queue(), handler) == (3, 0)
+
+
+def test_a_failure_that_is_reported_to_the_base_class_counts(open_queue: OpenQueue) -> None:
+    class Failing(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            try:
+                raise ConnectionError("the server is down")
+            except ConnectionError:
+                super().handleError(record)
+
+    assert listen(open_queue(), Failing()) == (3, 0)
 
 
 def test_a_full_destination_queue_is_an_outage(open_queue: OpenQueue, tmp_path: Path) -> None:
