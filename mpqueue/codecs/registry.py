@@ -201,10 +201,17 @@ class Decoder(NamedTuple):
             self.fail(item, error)
 
     def fail(self, item: Item[Any], error: Exception) -> NoReturn:
-        """Raise CodecError for an exception from `decode`."""
-        if isinstance(error, MemoryError):  # This does not mean that the item is invalid.
-            raise error
-        raise _failure(item, self.codec, self.path, error) from error
+        """Raise CodecError for an exception from `decode`, if the item itself has caused it.
+
+        An exception that a second attempt does not reproduce is raised unchanged. For example, it
+        may come from a signal handler.
+        """
+        if not isinstance(error, MemoryError):
+            try:
+                self.decode(item.body)
+            except Exception:
+                raise _failure(item, self.codec, self.path, error) from error
+        raise error
 
 
 def decode_body(queue: Any, body: bytes, id: str, seq: int) -> Any:

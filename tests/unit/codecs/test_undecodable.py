@@ -6,6 +6,7 @@ See test_typed_queue.py for more tests of how a synchronous consumer settles suc
 from __future__ import annotations
 
 import asyncio
+import signal
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -149,3 +150,27 @@ def test_undecodable_item_does_not_affect_the_rest_of_an_async_batch(
             assert len(mixed_queue) == 0
 
     asyncio.run(main())
+
+
+def test_an_exception_from_a_signal_handler_is_not_blamed_on_the_item(
+    open_queue: OpenQueue,
+) -> None:
+    class Interrupting:
+        def __reduce__(self) -> Any:
+            return signal.raise_signal, (signal.SIGUSR1,)
+
+    def stop(*_: object) -> None:
+        signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+        raise TimeoutError
+
+    q: mpqueue.Queue[Any] = open_queue(codec="pickle")
+    q.put(Interrupting())
+    previous = signal.signal(signal.SIGUSR1, stop)
+    try:
+        with pytest.raises(TimeoutError):
+            q.get()
+        assert q.get(timeout=30) is None
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+    q.task_done()
+    assert (len(q), len(q.dead)) == (0, 0)
