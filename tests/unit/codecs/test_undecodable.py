@@ -163,7 +163,7 @@ def test_an_exception_from_a_signal_handler_is_not_blamed_on_the_item(
         signal.signal(signal.SIGUSR1, signal.SIG_IGN)
         raise TimeoutError
 
-    q: mpqueue.Queue[Any] = open_queue(codec="pickle")
+    q: mpqueue.Queue[Any] = open_queue(codec="unsafe-pickle")
     q.put(Interrupting())
     previous = signal.signal(signal.SIGUSR1, stop)
     try:
