@@ -106,6 +106,8 @@ class Probe(NamedTuple):
 class Prober:
     """The part of a `Reconciler` that opens the sink. It never changes the state file."""
 
+    _heartbeat: Callable[[], object]
+
     def __init__(
         self,
         queue: Queue[Any],
@@ -369,6 +371,7 @@ class Prober:
         )._replace(
             acked=partial(self._answer_sink, share[0]),
             in_doubt=bool(self._file.state.in_doubt and state.receipt),
+            heartbeat=self._heartbeat,
             notes=self._file.notes,
             offered=(state.offered_epoch, state.offered_seq),
             sent=partial(self.ledger.between_seqs, *share),

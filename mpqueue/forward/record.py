@@ -73,6 +73,8 @@ class Source(NamedTuple):
     notes: str = ""
     """For the built-in sinks only. The sink's `_notes` attribute as of the last saved check. It
     holds evidence that is too large for the receipt, and can be outdated or from another sink."""
+    heartbeat: Callable[[], object] = lambda: None
+    """For the built-in sinks only. A function to call regularly during a long check."""
 
 
 class Records:

@@ -20,6 +20,7 @@ NO_GREETING = (
     "the server did not respond within --timeout; check that it is running and that the URL's port "
     "is a NATS client port"
 )
+RESTART = "restart the NATS server, and recreate the stream if this error then recurs"
 NO_RESPONDER = "no stream matches the subject, or the stream has no leader"
 
 

@@ -10,7 +10,10 @@ messages. If the original of a duplicate does not exist, the sink resends it und
 
 from __future__ import annotations
 
+import asyncio
+import json
 from collections.abc import Callable, Iterator
+from datetime import datetime, timedelta
 from typing import Any
 
 from nats.js import errors as js_errors
@@ -18,14 +21,20 @@ from nats.js import errors as js_errors
 from mpqueue import _native
 from mpqueue._model.offset import Offset
 from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, Link, last_between
+from mpqueue.forward.nats.errors import WRONG_LAST_SEQUENCE, describe_rejection
 from mpqueue.forward.nats.timeout import unless_stalled
 from mpqueue.forward.record import Record
-from mpqueue.forward.sink import SinkRefused
+from mpqueue.forward.sink import SinkRefused, SinkUnavailable
 
 HEADERS = "Mpq-Headers"
 AFTER = "Mpq-After"
 CONTIGUOUS = "Mpq-Whole"
 NO_OFFSET: Offset = (0, 0)
+
+_UNSYNCED = timedelta(minutes=5)  # NATS syncs every two minutes by default, and Linux more often.
+# The expected and the largest possible size of the messages that are requested at once. The server
+# disconnects a client that has 64 MiB of unread responses, or that receives them too slowly.
+_PIPELINE_BYTES, _PIPELINE_BYTES_MAX = 1 << 18, 1 << 25
 
 
 class Messages:
@@ -118,6 +127,63 @@ class Messages:
             while last in links:
                 last = links.pop(last)
             until = start
+
+    async def find_unreadable(self, first: int) -> list[tuple[int, int]]:
+        """Read the messages that a power cut can have corrupted, and return the missing ranges.
+
+        These are the stream's messages from `first` on that were stored shortly before the
+        subject's last message. Each range of sequence numbers excludes its end.
+        """
+        manager, subject = self._client.jsm(), f"$JS.API.STREAM.MSG.GET.{self._stream}"
+
+        async def request(seq: int) -> Any:
+            body = b'{"seq": %d, "next_by_subj": ">"}' % seq
+            try:
+                return (await manager._api_request(subject, body, timeout=None))["message"]
+            except js_errors.NotFoundError:
+                return None
+
+        async def read(*numbers: int) -> list[Any]:
+            async def work() -> list[Any]:
+                return await asyncio.gather(*map(request, numbers))
+
+            return await unless_stalled(self._client, work(), self._timeout_s)
+
+        async def time_of(seq: int) -> datetime | None:
+            (found,) = await read(seq)
+            return datetime.fromisoformat(found["time"][:19]) if found else None
+
+        if (last := await self.last()) is None:
+            return []
+        seq, high, newest = max(first, 1), last.seq, await time_of(last.seq)
+        while newest and seq < high:
+            middle = (seq + high) // 2
+            if (time := await time_of(middle)) and time < newest - _UNSYNCED:
+                seq = middle + 1
+            else:
+                high = middle
+        missing, count, count_max = [], 1, _PIPELINE_BYTES_MAX // self._client.max_payload
+        while numbers := range(seq, min(seq + count, last.seq + 1)):
+            before = self._client.stats["in_bytes"]
+            for number, found in zip(numbers, await read(*numbers), strict=True):
+                end = found["seq"] if found else number + 1
+                if seq == number < end:
+                    missing.append((number, end))
+                seq = max(seq, end + bool(found))
+            size = self._client.stats["in_bytes"] - before
+            count = max(1, min(2 * count, count_max, count * _PIPELINE_BYTES // size))
+        return missing
+
+    async def await_replication(self, timeout_s: float) -> None:
+        """Wait until the leader has stored or rejected every message that it has received.
+
+        This method publishes a message that expects an impossible sequence number. The leader
+        handles messages in order, so its rejection shows that all earlier ones were handled.
+        """
+        headers = {"Nats-Expected-Last-Sequence": str(1 << 59)}
+        reply = await self._client.request(self._subject, b"", timeout_s, headers=headers)
+        if (ack := json.loads(reply.data)).get("error", {}).get("err_code") != WRONG_LAST_SEQUENCE:
+            raise SinkUnavailable(describe_rejection(ack))
 
     async def is_at(self, record: Record, seq: int | None) -> bool:
         """Return whether the stream stores the record under this sequence number."""

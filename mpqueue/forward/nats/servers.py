@@ -1,4 +1,4 @@
-"""Find out whether the servers of a NATS stream have restarted, and what they can still read."""
+"""Find out whether NATS servers belong to one cluster, and whether they have restarted."""
 
 from __future__ import annotations
 
@@ -8,11 +8,8 @@ import json
 import math
 import re
 import time
-from collections.abc import Awaitable, Callable
-from datetime import datetime, timedelta
 from typing import Any
-
-from nats.js import errors as js_errors
+from urllib.parse import urlsplit
 
 from mpqueue.forward.nats.errors import FORBIDDEN
 from mpqueue.forward.sink import SinkRefused, SinkUnavailable
@@ -22,8 +19,7 @@ _PING = "$SYS.REQ.ACCOUNT.PING.STATZ"  # Every server answers this request from 
 _PING_INTERVAL_S = 1.0
 _CONTACT_NS = 10**9  # A replica answers a heartbeat at this interval.
 _LATE_REPLY_S = 0.25
-_UNSYNCED = timedelta(minutes=5)  # NATS syncs every two minutes by default, and Linux more often.
-_READS_MAX = 1 << 14
+_GREETING_S = 1.0  # A server that is down must not delay a failover for long.
 
 
 def parse_url(url: str) -> tuple[str, list[str], Any]:
@@ -84,6 +80,45 @@ class Servers:
         texts = [self._replies[name][1] for name in self._names & self._replies.keys()]
         texts.append(self._client._server_info["version"])
         return min(tuple(map(int, re.findall(r"\d+", text)[:3])) for text in texts)
+
+    def is_remote(self, cluster: Any) -> bool:
+        """Return whether a connection can reach the stream through a server that does not store it.
+
+        A single server reports itself as the leader. A single leaf node also uses its own name as
+        the name of its cluster.
+        """
+        own = self._client._server_info.get("server_name")
+        return bool(cluster and {cluster.name, cluster.leader} - {None, "", own})
+
+    async def check_topology(self, urls: list[str]) -> None:
+        """Raise if a URL leads to another server that is not in the connected server's cluster."""
+
+        async def greeting(url: Any) -> Any:
+            with contextlib.suppress(OSError, ValueError):
+                async with asyncio.timeout(_GREETING_S):
+                    reader, writer = await asyncio.open_connection(url.hostname, url.port)
+                    with contextlib.closing(writer):
+                        line = await reader.readline()  # It precedes TLS and the login.
+                        return line.startswith(b"INFO {") and json.loads(line[5:])
+
+        def describe(url: Any, info: Any) -> str:
+            name = info.get("cluster")
+            role = f"in the cluster {name}" if name else "a standalone server"
+            return f"{url.netloc.rpartition('@')[2]} is {role}"
+
+        own, connected = self._client._server_info, self._client.connected_url
+        if len(urls) == 1 or connected is None:
+            return
+        others = [url for url in map(urlsplit, urls) if url.netloc != connected.netloc]
+        key = "cluster" if own.get("cluster") else "server_id"
+        for url, info in zip(others, await asyncio.gather(*map(greeting, others)), strict=True):
+            if info and info.get(key) != own[key]:
+                await self._client.flush()  # This fails if the id differs because of a restart.
+                raise SinkRefused(
+                    f"the servers in the URL are not in one cluster ({describe(connected, own)}, "
+                    f"and {describe(url, info)}), so the items could be split between them; list "
+                    "only one server, or the servers of one cluster"
+                )
 
     async def refresh(self, cluster: Any) -> None:
         """Ask the servers for their ids. `cluster` describes the replicas, if there are any.
@@ -154,36 +189,3 @@ class Servers:
         else:  # No server listens for the request.
             self._denied = True
         self._changed.set()
-
-
-async def find_unreadable(
-    request: Callable[..., Awaitable[Any]], first: int, last: int
-) -> set[int]:
-    """Read the messages that a power cut can have corrupted, and return the missing numbers.
-
-    These are the messages from `first` to `last` that were stored shortly before `last`. If there
-    are very many, an evenly spaced sample is read. A sample is useful because reading one message
-    makes the server check the structure of the whole file that contains it.
-    """
-
-    async def read(seq: int) -> tuple[int, datetime] | None:
-        try:
-            found = (await request("STREAM.MSG.GET", seq=seq, next_by_subj=">"))["message"]
-        except js_errors.NotFoundError:
-            return None
-        return found["seq"], datetime.fromisoformat(found["time"][:19])
-
-    low, high, newest = max(first, 1), last, await read(last)
-    while newest and low < high:
-        middle = (low + high) // 2
-        if (found := await read(middle)) and found[1] < newest[1] - _UNSYNCED:
-            low = middle + 1
-        else:
-            high = middle
-    missing, seq, step = set(), low, 1 + (last - low) // _READS_MAX
-    while seq <= last:
-        found = await read(seq)
-        if found is None or found[0] != seq:
-            missing.add(seq)
-        seq = (found[0] if found else seq) + step
-    return missing

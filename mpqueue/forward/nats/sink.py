@@ -36,10 +36,9 @@ from mpqueue.forward.nats.errors import (
     FORBIDDEN,
     NO_GREETING,
     NO_RESPONDER,
-    WRONG_LAST_SEQUENCE,
+    RESTART,
     check_leader,
     count_accepted,
-    describe_rejection,
     sink_error,
 )
 from mpqueue.forward.nats.evidence import Evidence, Verdict, classify, describe_gap
@@ -59,7 +58,7 @@ from mpqueue.forward.nats.receipt import (
     without_survivor,
 )
 from mpqueue.forward.nats.rollout import Rollout
-from mpqueue.forward.nats.servers import Servers, find_unreadable, parse_url
+from mpqueue.forward.nats.servers import Servers, parse_url
 from mpqueue.forward.nats.timeout import unless_stalled
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (
@@ -74,6 +73,7 @@ from mpqueue.forward.url import combine
 
 T = TypeVar("T")
 
+_HEARTBEAT_S = 0.25
 _UNVERIFIED = (
     "when the server syncs to disk, because clients cannot read sync_interval",
     "whether this user may publish, because only a publish would show it",
@@ -102,6 +102,7 @@ class NatsSubject:
         self._failures: list[Exception] = []  # The errors that the client reported by callback.
         self._warned: set[str] = set()
         self._in_doubt = False
+        self._scanning = False  # Whether the recent messages are being read, which can take long.
         self._stream = ""
         self._created = 0  # A hash of the stream's creation time at the last check.
         self._leader = ""  # The id of the stream's leader on this connection.
@@ -133,6 +134,7 @@ class NatsSubject:
         """Implement `Sink.open`."""
         self.close()
         self._uuid, self._confirmed = source.uuid, source.confirmed
+        self._heartbeat, self._has_written = source.heartbeat, False
         self.receipt, self._offset_read = source.receipt, False
         self._acked, self._offered, self._in_doubt = source.acked, source.offered, source.in_doubt
         saved = Receipt.unpack(source.receipt)
@@ -180,12 +182,18 @@ class NatsSubject:
     def _run(self, work: Coroutine[Any, Any, T]) -> T:
         future = asyncio.run_coroutine_threadsafe(work, self._loop)
         try:
+            while not future.done():
+                with contextlib.suppress(TimeoutError):
+                    return future.result(_HEARTBEAT_S)
+                if self._scanning:
+                    self._heartbeat()
             return future.result()
         except CancelledError:
             raise sink_error(OSError("the connection was closed"), self._failures) from None
         except (errors.Error, OSError) as error:
             raise sink_error(error, self._failures) from error
         finally:
+            self._scanning = False
             future.cancel()
 
     # ---- Methods that run in the event loop
@@ -233,6 +241,7 @@ class NatsSubject:
         # messages.
         self._client.options["allow_reconnect"] = False
         self._failures.clear()
+        await self._running.check_topology(self._servers)
         self._inbox = self._client.new_inbox()
         await self._client.subscribe(f"{self._inbox}.*.*", cb=self._note_ack)
         self._js = self._client.jetstream(timeout=self._options.timeout_s)
@@ -264,7 +273,10 @@ class NatsSubject:
         if self.receipt == NO_EVIDENCE:
             self._reordered = 0
         config, self._state = found.config, found.state
-        self._clustered = config.num_replicas > 1 or self._is_remote(found.cluster)
+        if (first := self._state.first_seq) > (last := self._state.last_seq) + 1:
+            text = f"the stream {self._stream} begins at message {first} but ends at {last}"
+            raise SinkRefused(f"{text}, so new messages would be unreadable; {RESTART}")
+        self._clustered = config.num_replicas > 1 or self._running.is_remote(found.cluster)
         cluster, self.unverified = found.cluster if self._clustered else None, _UNVERIFIED
         if cluster:
             digest = hash_settings(self._created, retention.storage_settings(settings))
@@ -314,24 +326,22 @@ class NatsSubject:
         refusal._distrust = partial(without_survivor, None if self.receipt else self._created)
         return refusal
 
-    def _is_remote(self, cluster: Any) -> bool:
-        """Return whether a connection can reach the stream through a server that does not store it.
+    async def _check_nothing_discarded(self, seq: int) -> None:
+        """Raise if the stream may have discarded the messages that it just confirmed from `seq` on.
 
-        A single server reports itself as the leader. A single leaf node also uses its own name as
-        the name of its cluster.
+        After a power cut, NATS 2.9 can restart its numbering at 1 and be unable to read the new
+        messages. Any publish hides this state, so each connection reads back its first message.
         """
-        own = self._client._server_info.get("server_name")
-        return bool(cluster and {cluster.name, cluster.leader} - {None, "", own})
-
-    async def _check_nothing_discarded(self) -> None:
-        """Raise if the stream may have discarded the messages sent since the previous check.
-
-        This is the case if its settings are no longer acceptable, or if it was recreated.
-        """
-        created = self._created
+        created, first = self._created, self._state.first_seq
+        readable = self._has_written or await self._messages.get(seq=seq)
         await self._check_settings()
         if created != self._created:
             raise SinkChanged(f"the stream {self._stream} was recreated during a batch")
+        stored = range(self._state.first_seq, self._state.last_seq + 1)
+        if seq < first or (not readable and seq in stored and len(stored) == self._state.messages):
+            text = f"the stream {self._stream} confirmed message {seq} but cannot read it"
+            raise self._refusal(f"{text}; {RESTART}")
+        self._has_written = True
 
     async def _request(self, operation: str, **arguments: Any) -> Any:
         """Return a raw JetStream response. Older clients omit creation times when they parse it."""
@@ -513,15 +523,15 @@ class NatsSubject:
         A restarted server discovers lost messages only when they are read, so this method reads the
         recent ones. It then refreshes the stream's state, which usually counts those as removed.
         """
-        if (last := await self._messages.last()) is None:
-            unreadable = set()
-        else:
-            unreadable = await find_unreadable(self._request, self._state.first_seq, last.seq)
+        self._scanning = True
+        unreadable = await self._messages.find_unreadable(self._state.first_seq)
         await self._check_settings()
         if not unreadable:
             return False
         first, deleted = await self._removals.deleted(self._state)
-        return deleted is not None and any(seq >= first for seq in unreadable - deleted)
+        return deleted is not None and any(
+            seq not in deleted for start, end in unreadable for seq in range(max(first, start), end)
+        )
 
     async def _follow_chain(
         self, last: Any, saved: Receipt, seen: Evidence
@@ -733,7 +743,7 @@ class NatsSubject:
             if unnumbered and self._clustered and not self._may_be_rejected:
                 # A duplicate has no sequence number if its original was rejected or is still
                 # being replicated. Wait for replication, and then try the same id once more.
-                await self._await_replication()
+                await self._messages.await_replication(self.write_timeout)
                 self._may_be_rejected = True
                 continue
             pending = [
@@ -741,7 +751,7 @@ class NatsSubject:
             ]
             salt += 1  # Send these records again under another id.
         accepted = count_accepted([acks[number] for number in range(len(batch))])
-        await self._check_nothing_discarded()
+        await self._check_nothing_discarded(min(acks[number]["seq"] for number in range(accepted)))
         before = self._baselines[self._subject]
         fresh = sum(not acks[number].get("duplicate") for number in range(accepted))
         self._baselines[self._subject] = before._replace(last_seq=before.last_seq + fresh)
@@ -750,17 +760,6 @@ class NatsSubject:
         earlier.append(Receipt.unpack(self.receipt).seq)
         self.receipt = self._receipt_after(earlier, seq, self._last)
         return accepted
-
-    async def _await_replication(self) -> None:
-        """Wait until the leader has stored or rejected every message that it has received.
-
-        This method publishes a message that expects an impossible sequence number. The leader
-        handles messages in order, so its rejection shows that all earlier ones were handled.
-        """
-        headers = {"Nats-Expected-Last-Sequence": str(1 << 59)}
-        reply = await self._client.request(self._subject, b"", self.write_timeout, headers=headers)
-        if (ack := json.loads(reply.data)).get("error", {}).get("err_code") != WRONG_LAST_SEQUENCE:
-            raise SinkUnavailable(describe_rejection(ack))
 
     async def _exchange(
         self, batch: Sequence[Record], numbers: Sequence[int], salt: int

@@ -1,0 +1,98 @@
+"""The NATS sink detects servers that cannot read their messages or do not form one cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from brokers import Nats
+from clusters import nats_version
+from conftest import OpenQueue
+from forward_rig import ForwardOnce, bodies, forward_once, run_server
+from mpqueue.forward import Forwarder, SinkRefused, open_sink
+from test_nats_removals import FIVE, create_stream, nats, server, stored_bodies
+
+__all__ = ["forward_once", "nats", "server"]  # fixtures
+
+
+@pytest.fixture
+def other() -> Iterator[Nats]:
+    yield from run_server("nats")
+
+
+def shut_down(nats: Nats) -> None:
+    nats.process.terminate()  # The server saves its index.
+    nats.process.wait()
+
+
+@pytest.mark.parametrize("others", [0, 1], ids=["visible", "hidden by another publisher"])
+def test_a_server_that_confirms_unreadable_messages_is_refused(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, others: int
+) -> None:
+    create_stream(nats, 10)
+    nats.call(lambda js: js.purge_stream("mpq"))
+    create_stream(nats, 1)
+    shut_down(nats)
+    for path in nats.directory.glob("data/**/msgs/*.blk"):
+        path.write_bytes(bytes(path.stat().st_size))
+    nats.start()
+    create_stream(nats, others)
+    q = open_queue()
+    q.put_many(FIVE)
+    if nats_version() < (2, 10):
+        assert "restart the NATS server" in forward_once(nats.url, "--allow-weak", code=7)
+        assert len(q) == 5
+        shut_down(nats)
+        nats.start()
+        if others:
+            assert "recreate the stream" in forward_once(nats.url, code=7)
+            nats.call(lambda js: js.delete_stream("mpq"))
+    forward_once(nats.url, "--create")
+    assert stored_bodies(nats) >= set(FIVE)
+
+
+def test_a_sequence_number_before_the_start_of_the_stream_confirms_nothing(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    create_stream(nats, 3)
+    nats.call(lambda js: js.purge_stream("mpq"))
+    q = open_queue()
+    q.put(b"1")
+    with mock.patch("mpqueue.forward.nats.sink.NatsSubject._exchange") as exchange:
+        exchange.return_value = {0: {"seq": 3}}
+        assert "restart the NATS server" in forward_once(nats.url, code=7)
+    assert len(q) == 1
+
+
+@pytest.mark.exhaustive
+def test_every_recent_message_is_read_after_a_restart(nats: Nats, open_queue: OpenQueue) -> None:
+    q, heartbeat = open_queue(), mock.Mock()
+    q.put_many([b"<%d>" % n + bytes(800) for n in range(20_000)], atomic=False)
+    create_stream(nats)
+    Forwarder(q, open_sink(nats.url)).run(once=True)
+    shut_down(nats)
+    for path in nats.directory.glob("data/**/msgs/*.blk"):
+        path.write_bytes(path.read_bytes().replace(b"<12345>", bytes(7)))
+    nats.start()
+    with pytest.raises(SinkRefused, match="--acked resend"):
+        Forwarder(q, open_sink(nats.url)).run(once=True, heartbeat=heartbeat)
+    assert heartbeat.called
+
+
+def test_a_url_must_not_list_independent_servers(
+    nats: Nats, other: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    async def streams(js: Any) -> Any:
+        return await js.streams_info()
+
+    q = open_queue()
+    q.put_many(FIVE)
+    text = forward_once(f"{nats.url},{other.url}", "--create", code=7)
+    assert text.count("is a standalone server") == 2
+    assert nats.call(streams) == other.call(streams) == []
+    alias = nats.url.replace("127.0.0.1", "localhost")
+    forward_once(f"{nats.url},{alias},nats://127.0.0.1:1", "--create")
+    assert bodies(nats, q) == FIVE
