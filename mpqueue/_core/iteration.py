@@ -11,6 +11,7 @@ import sys
 import time
 import weakref
 from collections.abc import Iterator
+from contextlib import suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, Literal, Self
 
@@ -18,12 +19,12 @@ from typing_extensions import TypeVar
 
 from mpqueue._native import Item
 from mpqueue._util.loop_variable import is_loop_variable
-from mpqueue.exceptions import Sealed, StaleItem, UnsettledItem
+from mpqueue.exceptions import CodecError, MpqueueError, Sealed, StaleItem, UnsettledItem
 
 AckMode = Literal["manual", "on_read"]
 T = TypeVar("T", default=bytes)
 
-__all__ = ["IterationMixin", "LoopState", "ack_on_read"]
+__all__ = ["IterationMixin", "LoopState", "ack_on_read", "release_if_interrupted"]
 
 # How often a waiting loop checks the items that the caller has not settled yet.
 _CHECK_INTERVAL_S = 0.1
@@ -211,12 +212,23 @@ class _Drain(_Follow[T]):
             time.sleep(_DRAIN_POLL_S)
 
 
+def release_if_interrupted(item: Item[Any], error: type[BaseException]) -> None:
+    """Return an item to the queue if its decoding raised an error that the item did not cause."""
+    if not issubclass(error, CodecError | MemoryError):
+        with suppress(MpqueueError):
+            item._unreserve()
+
+
 def ack_on_read(item: Item[T]) -> Item[T]:
     """Decode, ack and return an item.
 
     If the ack raises, the item is attached to the exception as its `item` attribute.
     """
-    _ = item.value
+    try:
+        _ = item.value
+    except BaseException as error:
+        release_if_interrupted(item, type(error))
+        raise
     try:
         item.ack()
         if not item._acked:  # Returning the item would deliver it twice.

@@ -34,7 +34,7 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from mpqueue._core import unwinding
-from mpqueue._core.iteration import ack_on_read
+from mpqueue._core.iteration import ack_on_read, release_if_interrupted
 from mpqueue._core.task_flow import TaskFlow, Verdict
 from mpqueue._core.task_matching import Call, Delivery, choose, failed_items, reason_for
 from mpqueue._model.stats import Stats
@@ -234,15 +234,15 @@ class Tasks(FastTasks):
     def get(self, queue: StdlibMixin[Any], timeout: float | None) -> Any:
         """Reserve an item and return its value. Track it for task_done(), or apply `auto_ack`."""
         self._leave_fast_path()
-        thread = get_ident()
+        thread, item = get_ident(), None
         self._workers.pop(thread, None)
         try:
             item = None if self._count or self._interrupted else self.consumer.reserve(0)
             if item is None:
                 item = self._reserve(queue, timeout)
             value = item.value
-        except BaseException:
-            self._get_failed()
+        except BaseException as error:
+            self._get_failed(item, type(error))
             raise
         self._this_thread.failed_get = None
         self._this_thread.interrupts = interrupts()
@@ -336,12 +336,14 @@ class Tasks(FastTasks):
             self._puts_started[thread] = puts
             self._store(item, thread, self.delivered)
 
-    def _get_failed(self) -> None:
+    def _get_failed(self, item: Any, error: type[BaseException]) -> None:
         """Record that this thread's get() is raising an exception, and which functions called it.
 
         A task_done() that follows can then be rejected. fast_tasks.c also calls this method.
         """
         self._leave_fast_path()
+        if item is not None:
+            release_if_interrupted(item, error)
         self._workers.pop(get_ident(), None)
         # Update the count of interrupts, so that a Ctrl-C during get() is not mistaken for an
         # interruption of an item's work.

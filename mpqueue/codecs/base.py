@@ -34,8 +34,8 @@ class Codec(Protocol[T]):
         """Return the value stored in `body`, which must be treated as untrusted data.
 
         With ``consumer(views=True)``, `body` is a read-only memoryview. Raise an exception for
-        invalid input. The caller receives any exception other than MemoryError as a `CodecError`,
-        and the item stays in the queue.
+        invalid input. If a second call fails too, the caller receives a `CodecError`, and the item
+        stays in the queue. MemoryError is never converted.
 
         Args:
             body: The stored bytes of one item.

@@ -211,7 +211,10 @@ class Decoder(NamedTuple):
                 self.decode(item.body)
             except Exception:
                 raise _failure(item, self.codec, self.path, error) from error
-        raise error
+        try:
+            raise error
+        finally:  # A reference cycle through this frame would keep the item in flight.
+            del item, error
 
 
 def decode_body(queue: Any, body: bytes, id: str, seq: int) -> Any:

@@ -152,8 +152,9 @@ def test_undecodable_item_does_not_affect_the_rest_of_an_async_batch(
     asyncio.run(main())
 
 
+@pytest.mark.parametrize("earlier", [0, 5])  # After a few items, get() takes its fast path.
 def test_an_exception_from_a_signal_handler_is_not_blamed_on_the_item(
-    open_queue: OpenQueue,
+    open_queue: OpenQueue, earlier: int
 ) -> None:
     class Interrupting:
         def __reduce__(self) -> Any:
@@ -164,12 +165,14 @@ def test_an_exception_from_a_signal_handler_is_not_blamed_on_the_item(
         raise TimeoutError
 
     q: mpqueue.Queue[Any] = open_queue(codec="unsafe-pickle")
-    q.put(Interrupting())
+    q.put_many([*range(earlier), Interrupting()])
     previous = signal.signal(signal.SIGUSR1, stop)
     try:
         with pytest.raises(TimeoutError):
-            q.get()
-        assert q.get(timeout=30) is None
+            while True:
+                q.get()
+                q.task_done()
+        assert q.get(block=False) is None
     finally:
         signal.signal(signal.SIGUSR1, previous)
     q.task_done()

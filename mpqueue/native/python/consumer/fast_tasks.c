@@ -117,12 +117,13 @@ static PyObject *general_call(PyObject *queue, enum fast_method method, PyObject
     return result;
 }
 
-/* Tells the general path that get() is raising the current exception. */
-static void report_failure(struct tasks_object *tasks)
+/* Tells the general path that get() is raising the current exception. `item` may be NULL. */
+static void report_failure(struct tasks_object *tasks, PyObject *item)
 {
     PyObject *type, *value, *traceback;
     PyErr_Fetch(&type, &value, &traceback);
-    PyObject *result = PyObject_CallMethod((PyObject *)tasks, "_get_failed", NULL);
+    PyObject *result =
+        PyObject_CallMethod((PyObject *)tasks, "_get_failed", "OO", item ? item : Py_None, type);
     if (result) {
         PyErr_Restore(type, value, traceback);
     } else { /* Raise the new exception instead, because it may be a KeyboardInterrupt. */
@@ -151,7 +152,7 @@ static PyObject *value_next(struct tasks_object *tasks, struct consumer_object *
     /* Reserving and decoding can run Python code and other threads, so check again that the fast
      * path is open and has no unfinished item (I1). */
     if (!value) {
-        report_failure(tasks);
+        report_failure(tasks, item);
     } else if (LIKELY(is_open_here(tasks) && !tasks->item)) {
         tasks->item = item;
         tasks->value = Py_NewRef(value);
