@@ -290,6 +290,18 @@ class Ledger:
         """Return whether the unresolved item at `position` was sent, or is presumed sent."""
         return self.kind_at(position) in (Kind.SENT, Kind.PRESUMED)
 
+    def is_foreign(self, position: Position, *, written_off: bool) -> bool:
+        """Return whether `position` is between two spans, in an epoch in which nothing was sent.
+
+        If records were `written_off`, a whole epoch may have left the ledger. The position is then
+        known to be foreign only if its sequence number is not below that of the next sent record.
+        """
+        found = self._overlap(position & ~_SEQ_MASK, position | _SEQ_MASK)
+        if not 0 < found.start == found.stop < len(self.spans):
+            return False
+        first, _, _, kind = self.spans[found.stop]
+        return not written_off or (kind == Kind.SENT and position & _SEQ_MASK >= first & _SEQ_MASK)
+
     def explains(self, position: Position) -> bool:
         """Return whether a sink offset could result from the records that this queue has sent.
 

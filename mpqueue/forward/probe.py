@@ -400,6 +400,9 @@ class Prober:
     def _explains(self, last: Offset, state: State) -> bool:
         position = position_of(last)
         if position <= self.ledger.confirmed:
+            own = end_of(self._file.bases) < position < self.ledger.confirmed
+            if own and self.ledger.is_foreign(position, written_off=state.lost > 0):
+                return False
             return state.offset is not None
         # Do not trust unconfirmed ledger entries that were restored from a backup. The original
         # queue may have dead-lettered those items instead of sending them.
