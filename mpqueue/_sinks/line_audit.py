@@ -34,10 +34,16 @@ from mpqueue._util.linux import descriptor_link, descriptor_path, inode_generati
 Runs = list[tuple[int, int]]  # Disjoint, ascending, inclusive ranges of sequence numbers.
 
 
+class FileVanished(Exception):
+    """A check found neither the output file nor a copy. The argument is the saved position."""
+
+
 class Audit:
     """Detect entries that are missing before the position from which the writer continues.
 
     Attributes:
+        checking: Whether the writer raises `FileVanished` instead of assuming a rotation, which
+            would erase the evidence from the checkpoint.
         first: The sequence number of the first entry that the current file must hold.
         mtime: The modification time of the file when it was last written or scanned.
         stamp: A random number that `distrust()` replaces, or 0 if it was never called.
@@ -53,6 +59,7 @@ class Audit:
         """`sent` is `Source.sent`, and `confirmed` is the last confirmed sequence number."""
         self._path, self._position_of, self._sent = path, position_of, sent
         self.first = self.mtime = self.stamp = 0
+        self.checking = False
         self._highest = confirmed
         self._scanned: tuple[int, Runs] | None = None
         self._checkpoint_inode = (0, 0)

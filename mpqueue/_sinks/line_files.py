@@ -6,6 +6,7 @@ import contextlib
 import os
 import re
 import stat
+import time
 from collections.abc import Callable, Iterator
 from importlib import import_module
 from typing import BinaryIO, NamedTuple, TypeVar
@@ -21,17 +22,23 @@ BLANK = (b"", b"\n")  # The contents of an emptied file. `echo > FILE` leaves a 
 CHUNK = 1 << 16
 DECOMPRESSORS = {".gz": "gzip", ".bz2": "bz2", ".xz": "lzma", ".zst": "compression.zstd"}
 DATED = re.compile(r"\.\d{8}-\d{6}-\d{6}")  # Matches the dated names that `rotated_names` creates.
+_TRUNCATE_WAIT_S = 300  # How long after its last write a copy may be followed by a truncation.
 _MAGIC = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd")
 
 
-def names_of(current: str) -> list[str]:
-    """Return the paths of the current file and the rotated files, newest first."""
+def names_of(current: str, *, dated: bool = True) -> list[str]:
+    """Return the paths of the current file and the rotated files, newest first.
+
+    If `dated` is false, the names that match DATED are left out.
+    """
     directory, base = os.path.split(current)
     stem, extension = map(re.escape, os.path.splitext(base))
     # For example, app.log.1, app.log-20260101.gz, app.1.log or app.log.gz.
     rotated = re.compile(rf"{stem}({extension}[._-]\d[\d._-]*|[._-]\d[\d._-]*{extension})")
     found = []
     for name in os.listdir(directory):
+        if not dated and DATED.fullmatch(name, len(base)):
+            continue
         plain, suffix = os.path.splitext(name)
         plain = plain if suffix in DECOMPRESSORS else name
         if plain == base != name or rotated.fullmatch(plain):
@@ -139,6 +146,25 @@ def endings(path: str) -> Iterator[bytes]:
     for name in names_of(path):
         if (found := read(name, summarize)) and found.size:
             yield found.ending
+
+
+def may_be_truncated(path: str, fd: int) -> bool:
+    """Return whether a recent, incomplete copy of the open file suggests a running copytruncate.
+
+    The file must then keep its name, because nothing would detect its truncation after a rotation.
+    Call this after the last append, so that any copy that starts later is complete.
+    """
+
+    def is_incomplete_copy(file: BinaryIO) -> bool:
+        found = os.fstat(copy := file.fileno())
+        return (
+            abs(time.time() - found.st_mtime) < _TRUNCATE_WAIT_S
+            and found.st_size < os.fstat(fd).st_size
+            and bytes_before(copy, found.st_size, CHUNK) == bytes_before(fd, found.st_size, CHUNK)
+        )
+
+    # The copy and the last rotated file can have the same modification time, so read both.
+    return any(read(name, is_incomplete_copy) for name in names_of(path, dated=False)[1:3])
 
 
 def has_corrupt_successor(path: str) -> bool:

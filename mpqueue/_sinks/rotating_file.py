@@ -64,7 +64,7 @@ from typing import BinaryIO, Self
 from mpqueue import _native
 from mpqueue._sinks import line_files, rotated_names
 from mpqueue._sinks.checkpoint import Checkpoint, CheckpointFile
-from mpqueue._sinks.line_audit import Audit, checksum
+from mpqueue._sinks.line_audit import Audit, FileVanished, checksum
 from mpqueue._sinks.line_files import CHUNK, TAIL, Head, Position, bytes_before, head_of, read_head
 from mpqueue._util import descriptors
 from mpqueue._util.linux import boot_id, descriptor_path, inode_generation
@@ -259,11 +259,14 @@ class RotatingFile:
         self._follow()
         self._require_position(last)
         lines: list[bytes] = []
-        size = self._size
+        size, limit = self._size, self._max_bytes
         for position, data in entries:
-            if self._max_bytes is not None and size and size + len(data) > self._max_bytes:
+            if limit is not None and size and size + len(data) > limit:
                 self._append(lines, last)
-                self._rotate()
+                if line_files.may_be_truncated(self.path, self._fd):
+                    limit = None
+                else:
+                    self._rotate()
                 self._require_position(last)
                 lines, size = [], self._size
             lines.append(data)
@@ -509,6 +512,8 @@ class RotatingFile:
                 return
         renamed = self._file and not self._file.closed and not self.was_deleted()
         if self._lines and self._position == before and not (renamed or (found and found.last)):
+            if self._audit and self._audit.checking:
+                raise FileVanished(self._position)
             step = "pass --acked resend" if self._audit else "move the remaining logs away"
             self._warn(
                 f"{self.path}: the previous file and its {count(self._lines, 'line')} cannot be "

@@ -19,7 +19,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.checkpoint import source_uuid
-from mpqueue._sinks.line_audit import Audit, checksum
+from mpqueue._sinks.line_audit import Audit, FileVanished, checksum
 from mpqueue._sinks.line_files import newest_position
 from mpqueue._sinks.rotating_file import RotatingFile
 from mpqueue._util import linux
@@ -38,6 +38,7 @@ class LinesFile:
 
     _resends_everything = True  # The choice "resend" resets the sink offset at once.
     _shared_with_backups = True  # A restored queue appends to the file of the original queue.
+    _checking = False  # Forwarder.check() sets this for its duration.
 
     def __init__(self, url: str, options: SinkOptions) -> None:
         try:
@@ -66,6 +67,13 @@ class LinesFile:
         self._is_backup = False
         self._acked: Callable[[], str | None]
         self.receipt = 0
+        self._vanished_at: Offset | None = None  # The sink offset, if a check cannot find the file.
+
+    @property
+    def unverified(self) -> list[str]:
+        """What the last check could not determine."""
+        subject = "whether the previous file was rotated or deleted, because it cannot be found"
+        return [subject] if self._vanished_at else []
 
     def open(self, source: Source) -> None:
         """Implement `Sink.open`."""
@@ -82,6 +90,7 @@ class LinesFile:
         self.receipt = max(source.receipt, ~source.receipt)
         path, position_of = os.path.realpath(self._path), partial(offset_in, self._queue)
         self._audit = Audit(path, position_of, source.sent, (source.confirmed or (0, 0))[1])
+        self._audit.checking, self._vanished_at = self._checking, None
         try:
             has_checkpoint = self._has_checkpoint()
             kind = linux.filesystem(Path(path).parent)
@@ -99,6 +108,8 @@ class LinesFile:
                 self._open_file()
             else:  # Create no file yet, because Forwarder.check() must not leave one behind.
                 _check_writable(path)
+        except FileVanished as error:
+            self._vanished_at = error.args[0]
         except OSError as error:
             raise SinkUnavailable(str(error)) from error
 
@@ -128,6 +139,7 @@ class LinesFile:
             on_missing=self._must_resend,
             on_warning=self._warn,
         )
+        self._audit.checking = False  # Only open() handles FileVanished.
         self._identity_at_open = self._audit.identity
         return self._file
 
@@ -143,11 +155,11 @@ class LinesFile:
             )
         return choice == "resend"
 
-    def _verify(self, file: RotatingFile) -> None:
+    def _verify(self, position: Offset | None) -> None:
         """Look for every item up to the sink offset if the output may have been restored."""
         skipped, identity = divmod(self.receipt, _IDENTITIES)
         changed = identity != self._audit.identity if identity else self._audit.stamp
-        absent = self._audit.absent(file.position[1]) if changed and file.position else []
+        absent = self._audit.absent(position[1]) if changed and position else []
         if absent and checksum(absent) != skipped:
             if (choice := self._acked()) is None:
                 items = count(sum(last - first + 1 for first, last in absent), "item")
@@ -159,21 +171,23 @@ class LinesFile:
                     "saved those items"
                 )
             skipped = checksum(absent) if choice == "skip" else 0
-            if choice == "resend":
-                file.start_over()
+            if choice == "resend" and self._file:
+                self._file.start_over()
         self.receipt = skipped * _IDENTITIES + self._audit.identity
 
     def last_offset(self) -> Offset | None:
         """Implement `Sink.last_offset`."""
-        if self._file is None:
-            return None
         try:
+            if self._file is None:
+                if self._vanished_at:
+                    self._verify(self._vanished_at)
+                return self._vanished_at
             self._file.refresh()
             if self._is_backup and self._audit.identity != self._identity_at_open:
                 # Only a new connection checks the items from before the backup.
                 changed = SinkChanged("the file was restored or replaced")
                 raise changed._with_offset(self._file.position)
-            self._verify(self._file)
+            self._verify(self._file.position)
         except OSError as error:
             raise SinkUnavailable(str(error)) from error
         return self._file.position
@@ -185,7 +199,7 @@ class LinesFile:
                 raise SinkUnavailable("a copy of this queue has started writing to the file")
             if (file := self._file) is None:
                 file = self._open_file()
-                self._verify(file)
+                self._verify(file.position)
             file._checkpoints.unsaved_omissions = self._unsaved_omissions
             file.write(
                 (each.offset, line(self._queue, each, self._decrypted_from)) for each in batch

@@ -22,8 +22,8 @@ from __future__ import annotations
 import math
 import re
 import time
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import AbstractContextManager, closing, nullcontext, suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from typing import Any, Literal
 
 from mpqueue._core.consumer import Item
@@ -305,7 +305,7 @@ class Forwarder:
         if self._acked is not None:
             raise ValueError(f"check() cannot apply acked={self._acked!r}; omit it or call run()")
         with self._queue.consumer(wait=self._wait), closing(self._sink):
-            with closing(StateFile(self._queue)) as file:
+            with closing(StateFile(self._queue)) as file, _checking(self._sink):
                 # A receipt made with the checks disabled would hide a loss from later runs.
                 weak = getattr(getattr(self._sink, "_options", None), "allow_weak", False)
                 found, self.missing = self._reconciler(file).check(renew=not weak)
@@ -575,3 +575,15 @@ def _batches(records: Iterable[Record], max_items: int, max_bytes: int) -> Itera
         size += len(record.body)
     if batch:
         yield batch
+
+
+@contextmanager
+def _checking(sink: Any) -> Iterator[None]:
+    """Tell a sink that has the attribute `_checking` that it is opened only for a check."""
+    if supported := hasattr(sink, "_checking"):
+        sink._checking = True
+    try:
+        yield
+    finally:
+        if supported:
+            sink._checking = False

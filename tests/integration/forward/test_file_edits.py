@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import shutil
 import subprocess
 from pathlib import Path
 from unittest import mock
@@ -11,6 +13,7 @@ import pytest
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once
 from mpqueue._sinks.line_audit import Audit
+from mpqueue.cli import main
 from test_final_checks import after_the_first_batch
 
 __all__ = ["forward_once"]  # fixtures
@@ -103,3 +106,50 @@ def test_rotated_names_increase_even_if_the_clock_does_not(
     forward_once(f"{url}&backups=1", "--acked=resend", "--allow-weak")
     (kept,) = tmp_path.glob("F.[0-9]*")
     assert '"body": "2"' in kept.read_text()
+
+
+@pytest.mark.parametrize("copied", [0, 1])
+@pytest.mark.parametrize("command", ["forward", "logd"])
+def test_a_file_is_not_rotated_during_copytruncate(
+    open_queue: OpenQueue, tmp_path: Path, command: str, copied: int
+) -> None:
+    q, out = open_queue(), tmp_path / "F"
+    items = [b"%d" % number * 1000 for number in range(6)]
+    options = [f"file:{out}?max_bytes=3900", "--once"]
+    if command == "logd":
+        options = [f"--file={out}", "--raw", "--max-bytes=3900", "--until-empty"]
+
+    def write(bodies: list[bytes]) -> None:
+        q.put_many(bodies)
+        assert main([command, str(q.path), *options]) == 0
+
+    write(items[:copied])
+    with out.open("ab") as held:
+        shutil.copy(out, tmp_path / "F.1")
+        write(items[copied:])
+        held.truncate(0)
+    os.utime(tmp_path / "F.1", (0, 0))  # An old copy does not postpone the rotation.
+    write([])
+    files = [path.read_bytes() for path in tmp_path.glob("F*")]
+    assert [b"".join(files).count(item) for item in items] == [1] * 6
+    assert out.stat().st_size <= 3900
+
+
+def test_check_leaves_the_warning_about_a_missing_file_to_the_next_run(
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    tmp_path: Path,
+    capfd: pytest.CaptureFixture[str],
+) -> None:
+    q, url = open_queue(), f"file:{tmp_path}/F"
+    q.put(b"1")
+    forward_once(url)
+    (tmp_path / "F").unlink()
+    for _ in range(2):
+        assert main(["forward", str(q.path), url, "--check"]) == 0
+        text = capfd.readouterr().err
+        assert "connected; last item sent" in text
+        assert "unknown: whether the previous file" in text
+    assert "a rotation is assumed" in forward_once(url)
+    assert main(["forward", str(q.path), url, "--check"]) == 0
+    assert "OK" in capfd.readouterr().err
