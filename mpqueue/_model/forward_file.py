@@ -88,8 +88,8 @@ class State(NamedTuple):
         """Return the encoded header.
 
         The header must fit in one disk sector. To save space, a long receipt is written in base64,
-        and some fields are omitted if they are 0. If those fields are needed, related fields are
-        combined into lists to make room.
+        and some fields are omitted if they are 0. When the optional fields are present, the header
+        makes room for them by storing related fields as one list, without their names.
         """
         fields = self._asdict()
         if not self.since:
@@ -160,9 +160,9 @@ def newest(state: State, copy: bytes, lineage: Container[str]) -> State:
     The totals `sent` and `lost` never decrease, so the copy is newer if its totals are higher. In
     that case, the `running` field of the result shows that the journal is incomplete.
 
-    `lineage` has the UUIDs of this queue and of the queues that it was restored from. Any other
-    writer is a queue that a restore has replaced. Its offsets describe other items, so only its
-    unreported losses are kept.
+    `lineage` has the UUIDs of this queue and of the queues that it was restored from. If `progress`
+    was written under any other UUID, it was left by the queue that occupied this directory before a
+    restore. Its offsets then describe other items, so only its count of unreported losses is used.
     """
     progress, writer = unpack_header(copy), copy[sector_record.SIZE :].decode(errors="replace")
     if progress is None or progress.queue != state.queue:

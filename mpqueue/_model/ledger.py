@@ -41,7 +41,7 @@ Position = int
 """An offset as one integer, so that consecutive items have consecutive positions. 0 means none."""
 
 MAX_OMISSIONS = 64
-"""The number of ranges that `Omissions` keeps apart. Older ones are merged."""
+"""The number of recent ranges that `Omissions` stores exactly. Older ranges are merged into one."""
 
 _SEQ_MASK = (1 << 64) - 1
 _FIRST, _LAST = operator.attrgetter("first"), operator.attrgetter("last")
@@ -63,10 +63,10 @@ class Kind(enum.IntEnum):
     SENT = 0
     """Every position was sent."""
     PRESUMED = 1
-    """The unresolved items are presumed to be sent, and a count of lost ones is an upper bound.
+    """The positions were probably sent. If the sink loses them, the count is an upper bound.
 
-    Either a power cut erased this part of the ledger, or a restored queue is resending records that
-    the sink may still have.
+    Either a power cut erased this part of the ledger, or the records are being resent or counted as
+    lost although the sink may still have them, as with `--acked resend`.
     """
     SUMMARY = 2
     """Some of the positions were sent, but it is not known which."""
@@ -106,7 +106,8 @@ class Omissions(NamedTuple):
 
     The sink stores this value before the write that moves its offset past those positions. Any
     replica or backup that has the write therefore has the value, and readers do not affect it.
-    The value overrides the ledger. A range that is too wide can cause duplicates, but no loss.
+    A position in these ranges counts as not stored, even if the ledger lists it as sent. A range
+    that is too wide can cause duplicates, but no loss.
     """
 
     lost: int = 0
@@ -211,7 +212,7 @@ def resume(sent: Bases, uuid: str, name: str, stored: Position) -> tuple[Bases, 
 
 
 def relative_to(bases: Iterable[Base], name: str) -> Bases:
-    """Return the bases for the current name `name`, so that only former names are spelled out."""
+    """Return the bases with empty `name` fields, except those sent under a different name."""
     return tuple(
         base if base.uuid and base.name != name else base._replace(name="") for base in bases
     )

@@ -142,7 +142,7 @@ def smallest_segment(segment_size: int, empty: bool) -> int:
 def free_on_disk(
     path: str | os.PathLike[str], segment_size: int, allocated: int, kept: int, empty: bool
 ) -> int:
-    """Return the frame bytes that a queue can still store before the disk refuses a segment.
+    """Return the frame bytes that a queue can store until no further segment fits on the disk.
 
     Args:
         path: The queue directory. If it cannot be examined, the disk is assumed to be unlimited.

@@ -34,10 +34,11 @@ class Peers(Generic[P, T]):
         """Return the result or exception of each server that answers, in the order of `peers`.
 
         Only probes that this call starts are used, because a server's role can change at any time.
-        While no result satisfies `required`, all servers are waited for until their probes fail.
+        If `required` is given, keep waiting until it accepts a result or every probe has ended.
         """
         limits = {peer: self._wait_limit(peer) for peer in peers}
-        # A server that does not answer has only one probe in flight, unless its answer is required.
+        # Do not start a second probe of a server whose last one is overdue. The loop below does so
+        # only if no other server gives a result that `required` accepts.
         fresh = {
             peer: self._start(peer) for peer in limits if limits[peer] or self._running[peer].done()
         }
@@ -65,7 +66,7 @@ class Peers(Generic[P, T]):
         return max(_ANSWER_WAIT_S, 2 * took)  # A very distant server must also get time to answer.
 
     def _start(self, peer: P) -> Future[tuple[T | Exception, float]]:
-        """Probe a server in a new thread. Unlike an executor's, it does not delay the exit."""
+        """Probe a server in a daemon thread, so that a hung probe cannot delay the exit."""
         future: Future[tuple[T | Exception, float]] = Future()
 
         def run() -> None:

@@ -10,8 +10,9 @@ The command's exit status determines the outcome:
 
 An interrupted command cannot report its progress, so forwarding resumes from the offset stored in
 the queue. A batch may therefore be repeated. A repeated record has the same `id` as before.
-During a resend, the stored offset is beyond the last record that the command has received again, so
-the receipt records how far the resend has progressed.
+
+The stored offset does not move back when acked records are resent. To let an interrupted resend
+continue where it stopped, the sink saves the position of its last write in its receipt.
 """
 
 from __future__ import annotations

@@ -49,7 +49,8 @@ class Feed:
 
         The previous batch must be settled. An error from prefetching is raised here.
         """
-        # Freeing a batch takes time, so leave that to prefetch(), when the server is busy.
+        # Deallocating the previous batch takes time. Keep a reference until prefetch(), which runs
+        # while the forwarder would otherwise be waiting for the server.
         self._settled = self._current if self._prefetched else None
         prefetched, self._prefetched, self._current = self._prefetched, None, None
         if isinstance(prefetched, Exception):

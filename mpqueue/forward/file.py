@@ -184,7 +184,8 @@ class LinesFile:
                 return self._vanished_at
             self._file.refresh()
             if self._is_backup and self._audit.identity != self._identity_at_open:
-                # Only a new connection checks the items from before the backup.
+                # This queue was restored from a backup. Force a reconnection, which checks that the
+                # file still has the items that the original queue sent.
                 changed = SinkChanged("the file was restored or replaced")
                 raise changed._with_offset(self._file.position)
             self._verify(self._file.position)
@@ -222,7 +223,8 @@ class LinesFile:
     def close(self) -> None:
         """Implement `Sink.close`."""
         if self._file is not None:
-            # A deletion is visible only while the file is open. Record it for the next connection.
+            # Only the open descriptor shows whether the file was deleted. Record a deletion now, so
+            # that the next connection knows about it.
             self._acked = lambda: None
             with suppress(OSError, SinkRefused):
                 if self._file.was_deleted():

@@ -13,8 +13,9 @@ I3  Records are sent in offset order, so a sink that has stored a record has als
     queue and gets a new offset. See `mpqueue._sinks.offsets` for the case of a full queue.
 I4  `Sink.last_offset()` runs all of the sink's checks. It is called on every connection, at regular
     intervals, and before a run ends successfully.
-I5  Only a running forwarder can repair a failover. Before a run ends successfully, it therefore
-    waits for the broker's replicas, and warns if one of them may lack records.
+I5  Records that a broker loses in a failover are resent only while a forwarder is running. Before a
+    run ends successfully, the forwarder therefore waits for the broker's replicas, and warns if one
+    of them may lack records.
 """
 
 from __future__ import annotations
@@ -306,7 +307,8 @@ class Forwarder:
             raise ValueError(f"check() cannot apply acked={self._acked!r}; omit it or call run()")
         with self._queue.consumer(wait=self._wait), closing(self._sink):
             with closing(StateFile(self._queue)) as file, _checking(self._sink):
-                # A receipt made with the checks disabled would hide a loss from later runs.
+                # --allow-weak disables some checks. Keep the old receipt in that case, so that a
+                # later run without the option can still detect a loss.
                 weak = getattr(getattr(self._sink, "_options", None), "allow_weak", False)
                 found, self.missing = self._reconciler(file).check(renew=not weak)
                 self.lost = self._reported_lost + file.state.unreported

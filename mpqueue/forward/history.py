@@ -43,7 +43,7 @@ def queued_until(queue: Queue[Any], until: Position) -> Iterator[Position]:
 def next_to_send(queue: Queue[Any], rejected: int, until: Position = 0) -> Position:
     """Return the position of the first queued item that will be sent without being moved.
 
-    This excludes delayed items, which are never sent in place at or below the sink offset. It
+    This excludes delayed items, which are moved if the sink offset has passed them. It
     also excludes items that the sink has rejected, whose sequence numbers are at most `rejected`.
     If no other item is queued, return the position that the next put will get. If `until` is
     given, later items are ignored.
@@ -104,8 +104,9 @@ def is_delayed(queue: Queue[Any], position: Position) -> bool:
 def _resolved_in_place(queue: Queue[Any], first_seq: int, until: Position) -> set[int]:
     """Return the sequence numbers of the resolved delayed items that have no later copy.
 
-    A delayed item is sent in place if there is no space to move it, and the ledger may be
-    unwritable at that time. Only a later copy therefore proves that the item was moved.
+    A delayed item is normally copied to the end of the queue, and only the copy is sent. If there
+    is no space for a copy, the original is sent instead, and a full disk may keep the ledger from
+    recording that. An item without a later copy must therefore count as possibly sent.
     """
     seqs: dict[str, int] = {}
     with reader.inspect(queue.path) as view:
@@ -165,8 +166,9 @@ def reconstruct(queue: Queue[Any], ledger: Ledger, state: State) -> tuple[Change
 
     `state.offered` is the offset of the last item that may have been sent. Up to that offset, items
     were sent and acked in order, so the acks show which of them the sink had confirmed. A delayed
-    item is left out only if it is still queued or has a later copy. Gaps in the recorded part are
-    trusted, because `Reconciler.offer` never fills one without making that durable.
+    item is left out only if it is still queued or has a later copy. A position that the surviving
+    part of the ledger skips was not sent, because `Reconciler.offer` syncs the ledger before it
+    sends such a position.
 
     Returns:
         The change that adds the unrecorded positions, and the last confirmed position.

@@ -7,10 +7,11 @@ stopping the log.
 
 The log file has a checkpoint, which stores the position of the last record that was written.
 
-I1  The ledger lists only records that were written to the current log. It is kept if the position
-    in the checkpoint is in the ledger, or if the log has the same path and queue as before and that
-    position is not above the confirmed one. The records after the position are then missing.
-    Otherwise this is another log, so the ledger is cleared, and every queued item is written.
+I1  The ledger lists only records that were written to the current log. A log counts as the same one
+    if its checkpoint's position is in the ledger. It also counts as the same one if its path and
+    queue are unchanged and that position is not above the confirmed one. For the same log, the
+    ledger's records after the position are missing. For any other log, the ledger is cleared, and
+    every queued item is written.
 I2  If the file has lost its last N lines, the last N records in the ledger are treated as missing.
     The forwarder writes them again, or counts them as lost if it cannot. If these records have
     fewer than N lines in total, the remaining lines are counted as lost. If the file still ends
@@ -277,7 +278,8 @@ class LogWriter(Forwarder):
     def _rotated_position(self) -> Position:
         """Return the position in a rotated checkpoint file of this queue, or 0 if there is none.
 
-        Also return 0 if the queue still stores a record that can be compared with the log.
+        This position is a last resort. Return 0 if the queue still stores any confirmed record,
+        because comparing those records with the log takes precedence.
         """
         saved, confirmed = read_rotated(self._file.address), self._state.ledger.confirmed
         if saved is None or saved.queue != self._queue.uuid or any(self._stored(0, confirmed)):

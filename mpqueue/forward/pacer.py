@@ -21,9 +21,9 @@ from mpqueue.forward.record import Record
 from mpqueue.forward.sink import Sink, SinkUnavailable
 
 _SLOW_S = 1.0  # A write that fails after this long may have reached another program's timeout.
-_ASSUMED_TIMEOUT_S = 10.0  # This limits regrowth after failures that were not timeouts.
+_ASSUMED_TIMEOUT_S = 10.0  # Used in place of the duration of a write that failed quickly.
 _STEP = 4  # The factor by which a timeout reduces the size or extends the time.
-_MIN_GROWTH = 1.01  # Writes must also regrow if their duration does not depend on their size.
+_MIN_GROWTH = 1.01  # Each successful write raises the size limit by at least this factor.
 _MIN_BYTES_PER_S = 1000  # This bounds the extended timeout, so that a stall is still detected.
 _RECORD_OVERHEAD = 100
 

@@ -9,9 +9,9 @@ under its own UUID. If the name was changed with `--acked skip`, they were sent 
 name. Both kinds are checked on every connection. If the operator skipped records that this sink
 does not have at all, there is nothing to check.
 
-Evidence about one storage never applies to another. The prober passes a receipt only with the
-UUID and name for which it was issued. An address does not identify storage, so the sink must ignore
-a receipt that describes another table or stream.
+A receipt describes one particular table, stream or file. The prober passes it only with the UUID
+and name for which it was issued. The same address can later lead to another table or stream, so the
+sink must also check that the receipt describes the one that it finds.
 """
 
 from __future__ import annotations
@@ -194,9 +194,10 @@ class Prober:
         return Probe(state, bases, last, gaps, unrecorded, restored)
 
     def _refuse_loss_under_former_name(self, saved: Bases, damaged: set[Position]) -> None:
-        """Require a choice if a base that ends at a position in `damaged` has a former name.
+        """Require --acked if the sink has lost records that were sent under a former name.
 
-        The current name has later records, so the lost ones can be resent only under another name.
+        `damaged` has the end positions of the bases that lost records. The sink already has later
+        records under the current name, so the lost ones can be resent only under another name.
         """
         for base in saved:
             problem = f"items that were sent under the former name {base.name} are gone"
@@ -212,7 +213,7 @@ class Prober:
     ) -> tuple[Bases, Bases, list[tuple[Position, Position]]]:
         """Return the bases that apply, the parts of them that the sink has, and the lost ranges.
 
-        If a former name has no records or cannot be read, `--acked skip` ends the checks of it.
+        With `--acked skip`, stop checking a former name whose records are all gone or unreadable.
         """
         verified: dict[Base, Base] = {}  # The intact bases, with their current receipts.
         abandoned: list[Base] = []
@@ -228,7 +229,8 @@ class Prober:
                 position = position_of(self._open(base.uuid, inherited, share, base.name))
             except SinkError as error:
                 if base.name:
-                    # An outage is not specific to the former name, and must not end its checks.
+                    # Try the current name too. If that also fails, the whole sink is down, and the
+                    # error propagates so that the former name is not abandoned by mistake.
                     self._open(self._queue.uuid, _unconfirmed(state))
                     error.args = (f"{error} ({_FORMER_NAME.format(base.name)})",)
                 if not may_abandon:
@@ -348,7 +350,10 @@ class Prober:
         return any(after < position <= until for after, until in self._omitted)
 
     def _count_forgotten(self) -> int:
-        """Return an upper bound on the acked items whose loss was counted before a rollback."""
+        """Return an upper bound on the lost items that the queue's own count no longer includes.
+
+        Rolling the queue back to a snapshot lowers its count, but the sink stores a copy.
+        """
         forgotten = self._omissions.lost - self._file.state.lost
         if forgotten <= 0 or not (ranges := sorted(self._omitted)):
             return 0

@@ -6,8 +6,8 @@ forwarder acts on it:
 - On every connection, it reads the sink offset. It refuses the sink if the offset cannot have come
   from this queue and would cause queued items to be skipped.
 - If it cannot tell whether the sink should have items that are already acked, it stops until the
-  operator chooses to resend or to skip them. If the sink has raised the doubt, the reconciler saves
-  that fact, because later changes of the sink can erase the evidence.
+  operator chooses to resend or to skip them. If the sink itself reported a possible loss, the
+  reconciler saves that report, because the sink may be unable to detect the loss again later.
 - Before each write, it adds the batch to the ledger. If the sink has lost earlier records that were
   not resent, it counts them as lost, because the batch moves the sink offset past them. The
   sink is told which lost or dead-lettered items the batch omits.
@@ -104,8 +104,9 @@ class Reconciler(Prober):
         # The state file on disk already says that items up to this offset may have been sent, so
         # this run can send them without syncing that file again.
         self._permitted: Offset = (0, 0)
-        # The counters of lost, rejected, dead and corrupt items as last read on this connection,
-        # and a sequence number above any such item that a snapshot could presume to be sent.
+        # `_failures` has the counters of lost, rejected, dead and corrupt items as last read on
+        # this connection. `_note_omissions()` ignores ranges that start after `_failures_end`, a
+        # sequence number that it advances whenever those counters change.
         self._failures, self._failures_end = _NO_FAILURES, 0
         self._exact = True
         self._resends_by_choice = False  # Whether the sink offset results from --acked resend.
@@ -162,9 +163,9 @@ class Reconciler(Prober):
         After the backup, the original queue may have counted records as lost and sent later ones.
         The sink offset does not show this, even if it equals the one in the backup.
         """
-        # "skip" is a statement about the sink, so it is not accepted in place of --trust-backup. If
-        # it were, an operator who had only read the original forwarder's log would also dismiss any
-        # possible loss that the sink itself reports.
+        # Do not accept --acked skip in place of --trust-backup. --trust-backup says only that the
+        # original forwarder reported no loss, whereas --acked skip would also dismiss a loss that
+        # the sink reports now.
         if self._acked() != "resend":
             raise SinkRefused(
                 f"{self._queue.path}: {_RESTORED}. If the original's "
@@ -179,7 +180,7 @@ class Reconciler(Prober):
         return found._replace(bases=bases, gaps=[(after, until)])
 
     def _mark_inexact(self, after: Position, until: Position) -> None:
-        """Make any run report a loss in this range as an upper bound, because it is not certain."""
+        """Mark a range as only presumed sent, so that a loss in it is reported as "at most N"."""
         spans = [
             span._replace(kind=Kind.PRESUMED) if span.kind == Kind.SENT else span
             for span in self.ledger.between(after, until)
@@ -187,10 +188,12 @@ class Reconciler(Prober):
         self._file.apply(Change(after, until, spans))
 
     def _find_omitted(self, found: Probe) -> Iterator[tuple[Position, Position]]:
-        """Yield the ranges of queued items that a sink without stored omissions may lack.
+        """Yield the ranges of queued items that are below the sink offset but may not be stored.
 
-        Only items from before a reboot are in doubt, because a disk rollback begins a new epoch. If
-        a reader may have removed a record, it counts as stored only if the sink had confirmed it.
+        Such items result from a rollback of the queue's disk, which begins a new epoch, so only
+        earlier epochs are checked. A sink that stores `Omissions` needs no check. For other sinks,
+        the records are read back. A record that is not found may have been removed by a reader.
+        That explanation is accepted only if the sink had confirmed the record.
         """
         if self._stores_omissions or not (found.last and hasattr(self._sink, "_read_back")):
             return
@@ -434,7 +437,8 @@ class Reconciler(Prober):
     def _note_omissions(self, spans: Sequence[Span]) -> None:
         """Store in the sink the positions that a batch omits, if they may be lost or dead-lettered.
 
-        Delayed items and reboots also leave positions out, but must not cost a request per batch.
+        A batch also skips positions after a reboot or a delayed item. Storing those could cost an
+        extra request per batch, so ranges are stored only near a loss or a rejection.
         """
         sink, state, saved = self.ledger.sink, self._file.state, self._omissions.ranges
         ends = zip([sink, *(span.last for span in spans)], spans, strict=False)
@@ -446,8 +450,9 @@ class Reconciler(Prober):
                 self._failures_end = min(stats.next_seq, offset_of(self.ledger.end)[1] + _LOOKAHEAD)
             ranges = [each for each in ranges if offset_of(each[0])[1] < self._failures_end]
         if ranges or (saved and saved[-1][1] > sink):
-            # A merged range includes stored items. They would be resent if their acks were undone.
-            # During a resend, however, a checkpoint could reclaim the items that are still needed.
+            # extended() merges the oldest ranges, and then the stored items between them appear to
+            # be omitted. Make their acks durable first, or a power cut would cause them to be
+            # resent. Skip this during a resend, when a checkpoint could reclaim needed items.
             if len(saved) > MAX_OMISSIONS and sink >= self.ledger.confirmed:
                 with suppress(MpqueueError):
                     self._queue.checkpoint()
@@ -460,7 +465,10 @@ class Reconciler(Prober):
         self._file.save(self._file.state)
 
     def confirm_interrupted(self, found: Probe) -> None:
-        """Record the outcome of an interrupted write, which a restored backup could not infer."""
+        """Confirm the records that the sink stored during an interrupted write.
+
+        The next run would confirm them too, but a backup made before that run could not.
+        """
         unconfirmed = found.position > self.ledger.confirmed and not found.gaps
         if found.last and unconfirmed and self.ledger.was_sent(found.position):
             self._copy_notes()

@@ -6,14 +6,19 @@ itself. A failed write may store the first records of the batch, but must not sk
 fail if the sink's offset is no longer the one that it last reported.
 
 A sink that is rolled back to an earlier state normally still has every record up to its offset.
-That is not true if the state predates a *repair*, which is a resend that fills a gap below the
-offset, because the gap then returns. A sink that makes repairs must therefore recognize such a
-state, even if its offset is the confirmed one.
+The exception is a rollback that undoes a *repair*, which is a resend of records below the offset.
+For example, a sink with offset 10 loses records 1 to 5 and receives them again. It then fails over
+to a replica that missed the resend. The offset is still 10, but the records are gone again. A sink
+that makes repairs must detect this case.
 
-A built-in sink can define `_save_omissions(text)` and `_load_omissions()`, which returns the text
-or "". No later write may survive without the text. See `mpqueue._model.ledger.Omissions`.
-If the sink cannot store the text, it omits these methods or loads None, and defines
-`_read_back(first)`. That method yields a pair for each remaining record from the offset `first` on:
+A built-in sink can store a text that lists the items that it lacks below its offset. To do so, it
+defines `_save_omissions(text)`, and `_load_omissions()`, which returns the text or "". If a later
+write survives a crash or failover, the text must survive too. See
+`mpqueue._model.ledger.Omissions`.
+
+A sink that cannot store the text omits these methods or returns None from the second one, and
+defines `_read_back(first)`. That method yields a pair for each remaining record from the offset
+`first` on:
 the record's offset, and an upper bound on the offset of the record that was stored before it.
 
 The `exec:` sink does not follow these rules. It cannot store an offset, and may receive a batch
@@ -69,7 +74,7 @@ class SinkError(MpqueueError):
     # A function that adds the error's reason to the saved `Source.notes`, for the next run.
     _annotate: Callable[[str], str] | None = None
     # The sink offset, if it is known despite the error, or (0, 0) if the sink has no records. For
-    # SinkChanged, it is the offset on the server's successor.
+    # SinkChanged, it is the offset on the new primary.
     _kept: Offset | None = None
 
     def _with_offset(self, offset: Offset | None) -> Self:

@@ -250,7 +250,7 @@ class QueueListener(logging.handlers.QueueListener):
                 break
             deadline, wait = deadline or time.monotonic() + BATCH_S, 0
             self._dispatch(item)
-            if not self._acks_wait:  # Batching would save no time, and a crash would repeat more.
+            if not self._acks_wait:  # Acks are cheap, so ack now to limit repeats after a crash.
                 self._settle()
             if time.monotonic() >= deadline:
                 break
@@ -316,7 +316,7 @@ class QueueListener(logging.handlers.QueueListener):
         deadline = time.monotonic() + BATCH_S
         while output.backlog or not output.flush():
             write = output.backlog[0]
-            alone = write.repeated  # This identifies the record that made a batch fail.
+            alone = write.repeated  # Flush retries one by one, to find the record that fails.
             if (alone or len(output.unflushed) >= BATCH_RECORDS) and not output.flush():
                 continue
             if output is self._watch.root and write.delivery.item is not None:
@@ -328,7 +328,7 @@ class QueueListener(logging.handlers.QueueListener):
                     raise error
                 output.failures += 1
                 exhausted = stopping or output.failures + 1 >= self._max_attempts
-                if write.delivery.item is None:  # A report is printed instead.
+                if write.delivery.item is None:  # Print the listener's own report to stderr.
                     output.finish(output.backlog.popleft(), error)
                 elif _is_caused_by_record(error, output, write.record):
                     if not exhausted:
@@ -439,8 +439,9 @@ def _is_connection_error(error: BaseException) -> bool:
 def _resolve(output: watch.Output, error: BaseException) -> bool:
     """Write or give up the first record of a backlog. Return False if the handler is unavailable.
 
-    An intermittent connection can accept a test message and fail on the record by chance, so that
-    result must recur.
+    The record is given up if the handler accepts another message but still fails on this one. An
+    intermittent connection can do that by chance, so the test is run three times after a connection
+    error.
     """
     rounds = 3 if _is_connection_error(error) else 1
     for _ in range(rounds):
@@ -455,8 +456,9 @@ def _resolve(output: watch.Output, error: BaseException) -> bool:
 def _is_available(output: watch.Output, error: BaseException) -> bool:
     """Return whether a handler that failed on the first record of its backlog can write another.
 
-    Try a test message with the same attributes. The handler may reject those attributes or that
-    message, so also try later records, unless the error indicates a failed connection.
+    Try a test message with the same attributes. A working handler may reject that message too, for
+    example because an attribute caused the failure. Later records are therefore tried as well,
+    unless the error indicates a failed connection.
     """
     if isinstance(error, Full) or (isinstance(error, OSError) and error.errno in _DISK_FULL):
         return False
@@ -473,7 +475,8 @@ def _is_available(output: watch.Output, error: BaseException) -> bool:
         return False
     later = list(backlog)[1:]
     if not isinstance(error, LookupError | TypeError | ValueError | OSError):
-        # An emit() that ignores lower levels would succeed even during an outage.
+        # Do not test with a record of a lower level. The handler's emit() may ignore it, and so
+        # appear to succeed during an outage.
         later = [x for x in later if x.delivery.record.levelno >= first.delivery.record.levelno]
     for write in later[:1] + random.sample(later[1:], len(later) > 1):
         del backlog[index := backlog.index(write)]

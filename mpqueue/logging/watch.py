@@ -95,7 +95,7 @@ class Write:
 
     @classmethod
     def load(cls, saved: list[Any], repeat: bool = False) -> Write:
-        """Return a write that has the saved progress. If `repeat` is true, nothing is done yet."""
+        """Rebuild a write from the result of `dump()`. `repeat` marks all of it as unfinished."""
         name, accepted, done, calls = saved
         write = cls(name)
         write.accepted = accepted
@@ -156,7 +156,8 @@ class Output:
                 self.finish(self.unflushed.pop())
                 return True
             return (self.policy == "batch" and not alone) or self.flush()
-        # The handler may have discarded its buffer. A QueueHandler has none to discard.
+        # A failed handler may have discarded its buffer, so all unflushed writes are retried. A
+        # QueueHandler has no buffer, so only its last write is retried.
         if isinstance(self.handler, logging.handlers.QueueHandler) and self.unflushed[:-1]:
             self._fail([self.unflushed.pop()])
             self.flush()
@@ -166,7 +167,8 @@ class Output:
         """Flush the handler and finish its unflushed writes. Handle a failure like `attempt()`."""
         writes = self.unflushed
         if writes:
-            # What the flush logs counts as a loop only if the whole batch is feedback.
+            # The flush may itself log a message. Attribute that message to an ordinary record if
+            # the batch has one, so that it is not mistaken for part of a logging loop.
             cause = min(writes, key=lambda write: is_feedback(write.delivery.record))
             if not self._run(self._flush, cause):
                 return self._fail(writes)
@@ -186,7 +188,7 @@ class Output:
                 self.watch.finished.append(delivery)
 
     def _fail(self, writes: list[Write]) -> bool:
-        if self._buffered:  # These would be repeated, and an unwritable one would fail every flush.
+        if self._buffered:  # Remove these writes from the buffer, because a retry adds them again.
             ours = set(map(id, self._buffered))
             with getattr(self.handler, "lock", None) or contextlib.nullcontext():
                 self.handler.buffer[:] = [x for x in self.handler.buffer if id(x) not in ours]
@@ -398,7 +400,7 @@ class Watch:
         return False
 
     def reset(self) -> None:
-        """Discard the backlogs, and forget the removals so that each is reported only once."""
+        """Discard the backlogs, and stop `is_rerouted()` from reporting past removals again."""
         for output in self.root, *self.outputs.values():
             output.backlog.clear()
             output.failures = 0
@@ -477,8 +479,9 @@ def watched_handle(handler: Any) -> Callable[[Any], Any]:
             if output:
                 output.flush()  # A failure could otherwise discard queued records unnoticed.
             return _handle_nested(caller, method, record)
-        # A write cannot wait in a backlog if the record may summarize several buffered records, or
-        # if the handler is new and therefore possibly temporary.
+        # In two cases, write immediately and let a failure count against the calling handler. The
+        # record may combine several buffered records, and so belong to no single item. Or the
+        # handler was created during this write, and may be closed before a retry.
         summary = len(caller.unflushed) > 1 or (caller.policy == "batch" and not same)
         inline = parent.inline or summary or key in watch.adopted
         if inline:

@@ -1,14 +1,18 @@
 """Distinguish a partition that was replaced from partitions that were added or dropped.
 
 Only two changes are known to be safe: adding new tables as partitions, and dropping one partition.
-Any other change counts as a replacement, unless the table is drained and so has no rows to lose.
-After a drop that may have removed rows, either of these signs that the rows are being restored also
-counts as a replacement:
+Any other change counts as a replacement, unless readers had already deleted all of the queue's rows
+(the table was *drained*).
 
-- A partition that can receive them, which is a new or a default one, has more rows of the queue
-  than the sink can have written to it. The sink writes only to partitions that it has checked.
-- A new partition has the bounds of the last dropped one, or its range precedes that of an older
-  one. This detects a restore that has not loaded its rows yet. Only the start of a range counts.
+Restoring a partition from an old dump looks like those two safe changes: the partition is dropped,
+and another one receives its rows. After a drop that may have removed rows, either of these signs
+therefore also counts as a replacement:
+
+- A new or default partition has more of the queue's rows than the sink can have written to it. The
+  sink checks a new partition before writing to it, so any rows that it finds there are copies.
+- A new partition has the bounds of the last dropped one, or its range starts before that of an
+  older partition. This detects a restore that has not loaded its rows yet. For a range, only the
+  lower bound is compared.
 
 A partition is identified by the OID of its file, which changes if the partition is truncated or
 rewritten. An unpartitioned table counts as its own only partition.
@@ -16,8 +20,8 @@ rewritten. An unpartitioned table counts as its own only partition.
 The receipt has no room for a list of partitions, so it holds the highest OID and three sums: of the
 OIDs, of the hashes of the bounds, and of a checksum of both. If one partition is dropped, the sums
 decrease by its three values, and the checksum confirms that nothing else has changed. The summary
-keeps the dropped bounds until the next drop, because a check can take place between the two steps
-of a restore.
+keeps the dropped bounds until the next drop, because a check can take place after a restore has
+dropped a partition and before it has recreated that partition.
 """
 
 from __future__ import annotations

@@ -503,7 +503,8 @@ class PostgresTables:
             last = epoch, next_seq - 1
             replaced = self._table_was_replaced(last)
         if self._in_doubt or (replaced and (epoch or self._has_sent)):
-            if resend := bool(epoch and self._must_resend(replaced)):  # This can read the queue.
+            # _must_resend() may scan the whole queue, so call it outside the watchdog's time limit.
+            if resend := bool(epoch and self._must_resend(replaced)):
                 epoch = next_seq = 0
             with self._errors(), self._watchdog.limit():
                 extra = self._repair_key, "(repair)", uuid.uuid4().hex
@@ -575,7 +576,7 @@ class PostgresTables:
             self._session.execute(_SET_EXTRA, [uuid.uuid5(self._queue, _OMITTED), _OMITTED, text])
 
     def _check_overflow(self, record: Record, error: psycopg.Error) -> None:
-        """Raise SinkUnavailable for an overflow that also occurs without the record's contents."""
+        """Raise SinkUnavailable if an empty record causes the same overflow as `record` did."""
         if error.sqlstate not in _OVERFLOWS:
             return
         try:

@@ -160,7 +160,8 @@ class Primary:
             masters = sentinel.sentinel_masters()
             if name not in masters:
                 return _View(list(masters))
-            # Until a failover ends, its leader names the new primary only in this reply.
+            # The sentinel that leads a failover keeps listing the old primary in SENTINEL MASTERS
+            # until the failover ends. This command already returns the new one.
             host, port = sentinel.execute_command("SENTINEL GET-MASTER-ADDR-BY-NAME", name)
         state, primary = masters[name], (os.fsdecode(host), int(port))
         is_up = group.check_master_state(state, name)

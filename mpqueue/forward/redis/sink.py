@@ -290,13 +290,14 @@ class RedisStream:
         trimmed, deleted = _removed_until(stream)
         now = Receipt(seq, stream.get("entries-added", 0), trimmed, deleted % DELETED_MODULUS)
         omitted = before.count_omitted(now, self._sent) if "entries-added" in stream else 0
-        # "resend" cannot apply, because Redis accepts no id below the last one.
+        # --acked resend cannot fill the gap, because Redis accepts no id below the last one.
         if omitted and self._acked() != "skip":
             raise SinkRefused(
                 f"{self._key} has been replaced by a copy or another stream, to which at least "
                 f"{count(omitted, 'acked item', 'were')} never added. {_RECOVERY}"
             )
-        # A rollback may have restored a stream that was renamed in order to repair it.
+        # If the stream has moved backward, check all of its removals again. The rollback may have
+        # brought back a damaged stream that the operator had renamed to force a resend.
         known = Receipt() if now.seq < before.seq or trimmed < before.trimmed else before
         intact = stream.get("entries-added") == stream["length"]
         changed = (known.trimmed, known.deleted) != (trimmed, now.deleted)
@@ -319,8 +320,8 @@ class RedisStream:
     def _count_removed_unread(self, stream: dict[str, Any], known: Receipt) -> int:
         """Return a lower bound on the removed entries after `known` that no group has processed.
 
-        The groups are read after `stream`, so a race only lowers the count. A stream without groups
-        gives no evidence, because readers that use XREAD leave no trace.
+        The groups are read after `stream`, so a concurrent reader cannot cause a false alarm. A
+        stream without groups gives no evidence, because readers that use XREAD leave no trace.
         """
         if not stream["groups"]:
             return 0
@@ -360,8 +361,9 @@ class RedisStream:
     ) -> int:
         """Count the trimmed entries after `known` that the group has read but not acknowledged.
 
-        If the newest deleted entry is still pending, the group calls XDEL before XACK, so entries
-        that XDEL may have removed do not count. Before Redis 7, that applies to every entry.
+        Some readers call XDEL before XACK, which leaves a processed entry both deleted and pending.
+        If the newest deleted entry is pending, assume such a reader and count only later entries.
+        Servers before Redis 7 do not report the newest deleted entry, so the result for them is 0.
         """
         if not (group["pending"] and "max-deleted-entry-id" in stream):
             return 0
