@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import math
 import os
+import threading
 import time
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from typing import Any, NamedTuple
 
 import psycopg
@@ -20,6 +21,10 @@ from mpqueue._util.plural import count
 from mpqueue.forward.background import Peers
 from mpqueue.forward.sink import SinkChanged
 from mpqueue.forward.watchdog import Watchdog
+
+# A login costs more than a batch, so checks reuse their session to a standby. The session expires
+# after this time, because the host name may have come to refer to another server.
+_KEEP_SESSION_S = 4.0
 
 
 class Server(NamedTuple):
@@ -130,11 +135,14 @@ class Hosts:
         ]
         self.standbys = listed - 1 if valid else 0
         self._peers = Peers(self._probe, timeout_s)
+        self._kept: dict[int, tuple[Any, float]] = {}  # A session and its expiry time, by host.
+        self._closed = False
+        self._lock = threading.Lock()  # An overdue probe can finish at any time.
         self.unverified: list[str] = []  # Describes the hosts that the last check did not reach.
 
     def primary_first(self) -> dict[str, str]:
         """Return connection settings with which a dead host is not tried before the primary."""
-        numbers = range(len(self._hosts))
+        numbers, self._closed = range(len(self._hosts)), False
         found = self._peers.ask(numbers)
         order = sorted(numbers, key=lambda number: not isinstance(found.get(number), Server))
         keys = self._hosts[0] if self._hosts else ()
@@ -148,7 +156,7 @@ class Hosts:
         for number in others:
             other = found.get(number)
             if not isinstance(other, Server):
-                if "read-only" not in str(other):  # A standby rejects the probe with these words.
+                if number not in found or isinstance(other, Exception):
                     self.unverified.append(
                         f"whether {_address(self._hosts[number])} also accepts writes, because it "
                         "did not answer"
@@ -160,11 +168,39 @@ class Hosts:
                     "to the former primary and lost; stop that server, or remove it from the URL"
                 )
 
-    def _probe(self, number: int) -> Server:
-        settings = {**self._hosts[number], "target_session_attrs": "read-write"}
-        with (
-            closing(connect(self._url, self._timeout_s, **settings)) as session,
-            closing(Watchdog(session.fileno(), self._timeout_s)) as watchdog,
-            watchdog.limit(),
-        ):
-            return identify(session)
+    def close(self) -> None:
+        """Close the sessions that are kept for the next check."""
+        with self._lock:
+            kept, self._kept, self._closed = self._kept, {}, True
+        for session, _ in kept.values():
+            session.close()
+
+    def _probe(self, number: int) -> Server | None:
+        """Return the identity of a server, or None if it is read-only."""
+        with self._lock:
+            session, expires = self._kept.pop(number, (None, 0.0))
+        if session is not None:
+            if time.monotonic() < expires:
+                with suppress(psycopg.Error):  # The server may have restarted.
+                    return self._examine(number, session, expires)
+            session.close()
+        session = connect(
+            self._url, self._timeout_s, **self._hosts[number], target_session_attrs="any"
+        )
+        return self._examine(number, session, time.monotonic() + _KEEP_SESSION_S)
+
+    def _examine(self, number: int, session: Any, expires: float) -> Server | None:
+        """Probe a server through `session`. Then close the session, unless it is to a standby."""
+        with ExitStack() as cleanup:
+            cleanup.callback(session.close)
+            with closing(Watchdog(session.fileno(), self._timeout_s)) as watchdog, watchdog.limit():
+                read_only, standby = session.execute(
+                    "SELECT current_setting('transaction_read_only')::bool, pg_is_in_recovery()"
+                ).fetchone()
+                if not read_only:
+                    return identify(session)
+            with self._lock:
+                if standby and not self._closed and number not in self._kept:
+                    self._kept[number] = session, expires
+                    cleanup.pop_all()
+        return None

@@ -554,6 +554,7 @@ class PostgresTables:
 
     def close(self) -> None:
         """Implement `Sink.close`."""
+        self._hosts.close()
         if self._session is not None:
             self._watchdog.close()
             self._session.close()
