@@ -433,7 +433,7 @@ class SegmentScan:
         return result
 
     def _find_inner_frame(self, offset: int, extent: int) -> int:
-        """Return the offset of a valid frame within the `extent` bytes at `offset`, or 0.
+        """Return the offset of a valid frame after `offset` and before `offset + extent`, or 0.
 
         In data that may not have been flushed, the frame at `offset` may belong to an unfinished
         put and have a wrong length, which hides later frames. Flushed data is not searched.

@@ -530,9 +530,9 @@ void mpq_segment_release(struct mpq_segment *segment);
 void mpq_segment_retain(struct mpq_segment *segment);
 /* Copies from a mapped item. Returns false if its segment file has been truncated. */
 MPQ_CHECKED bool mpq_copy_out(void *to, const void *from, size_t bytes);
-/* Checks that the item's segment has not been reclaimed. Call this after copying or mapping the
- * item's data. If the result is false, the file may have been reused, so the data must be
- * discarded. The consumer must be open. */
+/* Returns true if the item's segment is still in the ring, or if the item is held. Call this after
+ * copying or mapping the item's data. If the result is false, the segment may have been trimmed or
+ * reused, so the caller must discard the data. The consumer must be open. */
 bool mpq_item_intact(struct mpq_consumer *consumer, const struct mpq_item *item);
 /* Determines why mpq_item_intact returned false. MPQ_OK means that the item was resolved normally,
  * so the caller can go on to read another item. MPQ_INTERNAL means that the control file was
