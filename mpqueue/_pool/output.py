@@ -22,7 +22,6 @@ import select
 import stat
 import sys
 import threading
-import time
 import traceback
 import weakref
 from collections.abc import Callable, Iterable
@@ -32,9 +31,6 @@ from typing import Any
 from mpqueue._pool import compressed, stray_errors
 from mpqueue._util import linux
 from mpqueue.exceptions import Reject
-
-# How long a finished job waits for another thread to close a compressed file.
-THREAD_WAIT_SECONDS = 60.0
 
 _BUFFERED = (io.BufferedWriter, io.BufferedRandom)
 _WRAPPERS = (*_BUFFERED, io.TextIOWrapper)
@@ -205,7 +201,6 @@ class OpenFiles:
                     search |= type(reference()) in _BUFFERED
         if search:
             self._compressed = _compressed_files()
-            self._wait_for_threads()
         self.compressed_path = ""
         unreadable = self._changed_compressed_files() if self._compressed else []
         if unreadable:
@@ -236,21 +231,6 @@ class OpenFiles:
                     f"an uncompressed file: {linux.descriptor_path(descriptor)}"
                 )
 
-    def _wait_for_threads(self) -> None:
-        """Give other threads time to close the compressed files that they have opened.
-
-        A thread may be doing work that is unrelated to the job, such as compressing a rotated log.
-        """
-        deadline = time.monotonic() + THREAD_WAIT_SECONDS
-        for reference in self._compressed:
-            thread = self._openers.pop(compressed.descriptor_of(reference()) or -1, None)
-            if thread is None or thread is threading.current_thread():
-                continue
-            while thread in threading.enumerate() and time.monotonic() < deadline:
-                if not compressed.descriptor_of(reference()):
-                    break
-                time.sleep(0.01)
-
     def _changed_compressed_files(self) -> Files:
         """Return the open compressed files that were written to since the last call."""
         changed = []
@@ -260,6 +240,10 @@ class OpenFiles:
                 if not (descriptor := compressed.descriptor_of(_layers(file)[-1])):
                     continue
                 self.compressed_path = linux.descriptor_path(descriptor)
+                # A running thread may be doing unrelated work, such as compressing a rotated log.
+                opener = self._openers.get(descriptor)
+                if opener is not threading.main_thread() and opener in threading.enumerate():
+                    continue
                 if type(file) in _WRAPPERS:
                     file.flush()
                 elif (position := compressed.position(file)) != self._positions.get(file, 0):

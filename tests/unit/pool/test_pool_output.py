@@ -522,8 +522,8 @@ def test_archives_that_hold_no_output_of_a_job_are_allowed(
 
 @FORK
 @pytest.mark.parametrize("thread_ends", [True, False])
-def test_a_compressed_file_that_a_thread_leaves_open_is_not_exempt(
-    open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, thread_ends: bool
+def test_a_compressed_file_is_exempt_only_while_its_thread_runs(
+    open_queue: OpenQueue, tmp_path: Path, thread_ends: bool
 ) -> None:
     def handle(value: bytes) -> None:
         if value == b"2":
@@ -533,34 +533,8 @@ def test_a_compressed_file_that_a_thread_leaves_open_is_not_exempt(
             if thread_ends:
                 executor.shutdown()
 
-    monkeypatch.setattr("mpqueue._pool.output.THREAD_WAIT_SECONDS", 1e9 if thread_ends else 0.01)
-    assert work(q := open_queue(), handle, 4).done == 3
-    assert [letter.body for letter in q.dead] == [b"2"]
-
-
-@FORK
-def test_a_job_waits_for_a_thread_to_close_a_compressed_file(
-    open_queue: OpenQueue, tmp_path: Path
-) -> None:
-    written, waiting = threading.Event(), threading.Event()
-
-    def compress() -> None:
-        with gzip.open(tmp_path / "log.gz", "wb") as file:
-            file.write(b"log")
-            written.set()
-            waiting.wait()
-
-    thread = threading.Thread(target=compress, daemon=True)
-
-    def handle(value: bytes) -> None:
-        if value == b"0":
-            vars(time)["sleep"] = lambda _: (waiting.set(), thread.join())
-            thread.start()
-            written.wait()
-        else:
-            assert gzip.decompress((tmp_path / "log.gz").read_bytes()) == b"log"
-
-    assert work(open_queue(), handle, 2).done == 2
+    assert work(q := open_queue(), handle, 4).done == 4 - thread_ends
+    assert [letter.body for letter in q.dead] == [b"2"] * thread_ends
 
 
 FULL_LOG = """
