@@ -38,7 +38,7 @@ from mpqueue._core.iteration import ack_on_read, release_if_interrupted
 from mpqueue._core.task_flow import TaskFlow, Verdict
 from mpqueue._core.task_matching import Call, Delivery, choose, failed_items, reason_for
 from mpqueue._model.stats import Stats
-from mpqueue._native import FastTasks, interrupts, is_exiting_after_signal
+from mpqueue._native import FastTasks, interrupts, is_exiting_after_ctrl_c
 from mpqueue._util import blame, call_stack, log, task_groups, uncommitted
 from mpqueue._util.call_stack import is_application
 from mpqueue._util.plural import count
@@ -425,7 +425,7 @@ class Tasks(FastTasks):
         verdict = Verdict.FINISHED if found else self._flow.check_done(stack.frames)
         caught_ctrl_c = not found and self._this_thread.interrupts not in (None, interrupts())
         # During the exit, every job that needs an executor fails, and a worker may catch the error.
-        if caught_ctrl_c or verdict is Verdict.INTERRUPTED or is_exiting_after_signal():
+        if caught_ctrl_c or verdict is Verdict.INTERRUPTED or is_exiting_after_ctrl_c():
             found = unwinding.interruption()
         if self._task_items and found is None:
             items_of_task = self._unsettled_items(stack.task or call_stack.calling_task())
@@ -570,7 +570,7 @@ class Tasks(FastTasks):
         self._interrupted.update((item.seq, item) for item in items if not item.settled)
 
     def _retry_interrupted(self) -> None:
-        if is_exiting_after_signal():  # A retry could not be acked, and would use up an attempt.
+        if is_exiting_after_ctrl_c():  # A retry could not be acked, and would use up an attempt.
             return
         with self._lock:
             items, self._interrupted = self._interrupted, {}

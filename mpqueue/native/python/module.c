@@ -128,8 +128,8 @@ static PyMethodDef functions[] = {
      "For None, return whether asyncio.run() is stopping in an orderly way."},
     {"signals_handled", module_signals_handled, METH_NOARGS,
      "Return how often the program has handled SIGINT or SIGTERM without an exception."},
-    {"is_exiting_after_signal", module_is_exiting_after_signal, METH_NOARGS,
-     "Return whether this thread has outlived the main program after SIGINT or SIGTERM."},
+    {"is_exiting_after_ctrl_c", module_is_exiting_after_ctrl_c, METH_NOARGS,
+     "Return whether this thread has outlived a main program that Ctrl-C has ended."},
     {"count_put", module_count_put, METH_NOARGS,
      "Count a put that has started but will finish later, as in a batch or an AsyncQueue.\n"
      "Return the number of such puts so far."},

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import math
+import signal
+import subprocess
+import sys
+import textwrap
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 
 import pytest
 
 import mpqueue
-from conftest import OpenQueue, RunPython
+from conftest import OpenQueue
 from mpqueue._core import tasks
 
 
@@ -45,10 +49,8 @@ def test_workers_that_all_wait_for_space_raise(
         assert isinstance(next(as_completed(puts, 30)).exception(), mpqueue.UnfinishedTasks)
 
 
-@pytest.mark.parametrize("end", ["signal", "signal, then join", "return"])
-def test_jobs_that_fail_during_the_exit_after_a_signal_stay_queued(
-    run_python: RunPython, spool: Path, end: str
-) -> None:
+@pytest.mark.parametrize("end", ["signal", "handled signal", "signal, then join", "return"])
+def test_jobs_that_fail_during_the_exit_after_ctrl_c_stay_queued(spool: Path, end: str) -> None:
     script = """
         import contextlib, signal, sys, threading, warnings, mpqueue
         from concurrent.futures import ThreadPoolExecutor
@@ -68,18 +70,22 @@ def test_jobs_that_fail_during_the_exit_after_a_signal_stay_queued(
                     q.task_done()
 
         warnings.simplefilter("ignore")
+        signal.signal(signal.SIGINT, signal.default_int_handler)
         q, end, pool = mpqueue.Queue(sys.argv[1]), sys.argv[2], ThreadPoolExecutor()
         q.put_many([b"early"] * 3 + [b"late"] * 7)
         started, signaled = threading.Event(), threading.Event()
         (worker := threading.Thread(target=work)).start()
         started.wait()
-        if "signal" in end:
+        if end == "signal":
+            signal.raise_signal(signal.SIGINT)
+        elif "signal" in end:
             with contextlib.suppress(KeyboardInterrupt):
                 signal.raise_signal(signal.SIGINT)
         if "join" in end:
             signaled.set()
             worker.join()
     """
-    run_python(script, spool, end)
+    code = subprocess.call([sys.executable, "-c", textwrap.dedent(script), spool, end])
+    assert code == (-signal.SIGINT if end == "signal" else 0)
     with mpqueue.Queue(spool) as q:
         assert (len(q), len(q.dead)) == (7 if end == "signal" else 0, 0)

@@ -24,11 +24,11 @@ unsigned interrupts_count(void);
 bool is_shutdown_since(PyObject *error, unsigned signals);
 /* Performs only the check that is_shutdown_since() adds. It runs no Python code. */
 bool is_canceled_by_signal(PyObject *error, unsigned signals);
-/* Returns whether the process has received SIGINT or SIGTERM and the main program has ended. The
- * result is always false in the main thread. This may run Python code, but it never raises. */
-bool is_exiting_after_signal(void);
+/* Returns whether an uncaught KeyboardInterrupt has ended the main program. The result is always
+ * false in the main thread. */
+bool is_exiting_after_ctrl_c(void);
 
-PyObject *module_is_exiting_after_signal(PyObject *module, PyObject *ignored);
+PyObject *module_is_exiting_after_ctrl_c(PyObject *module, PyObject *ignored);
 PyObject *module_signals_handled(PyObject *module, PyObject *ignored);
 PyObject *module_note_signal(PyObject *module, PyObject *interrupted);
 PyObject *module_interrupts(PyObject *module, PyObject *ignored);
