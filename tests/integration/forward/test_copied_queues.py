@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
@@ -45,6 +46,14 @@ def test_an_offset_from_the_epoch_of_a_copy_requires_a_choice(tmp_path: Path) ->
     forward("original", "first", 2)
     with mock.patch.dict("os.environ", MPQ_BOOT_ID="first"), mpqueue.Queue(tmp_path / "copy") as q:
         q.put_many([b"other"] * 3)
+        epoch = q.stats().epoch
+    for boot in map(str, itertools.count()):  # Each reboot increases the epoch by a random amount.
+        with (
+            mock.patch.dict("os.environ", MPQ_BOOT_ID=boot),
+            mpqueue.Queue(tmp_path / "original") as q,
+        ):
+            if q.stats().epoch > epoch:
+                break
     forward("original", "second", 1)
     del sink[1:]
     forward("copy", "first")

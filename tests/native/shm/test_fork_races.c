@@ -98,7 +98,8 @@ static int msync_during_fork(mpq_io *io, void *address, size_t bytes)
         not_inherited = queue->member_lock.map;
         table.unmap = checked_unmap;
         close_queue(queue);
-        _exit(0);
+        /* The inherited close never finishes here, so Valgrind would report leaks at an exit. */
+        CHECK(execl("/bin/true", "true", (char *)NULL) == 0);
     }
     return mpq_io_system.msync(io, address, bytes);
 }
