@@ -115,9 +115,22 @@ static void test_a_child_of_a_closing_parent_unmaps_only_its_own_memory(void)
     fixture_remove(&fixture);
 }
 
+/* qemu-user accepts MADV_DONTFORK and ignores it, so there a child inherits every lock. */
+static bool can_exclude_from_fork(void)
+{
+    void *page = mmap(NULL, MPQ_PAGE, PROT_READ, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    CHECK(page != MAP_FAILED && madvise(page, MPQ_PAGE, MADV_DONTFORK) == 0);
+    if ((child = fork()) == 0)
+        _exit(msync(page, MPQ_PAGE, MS_ASYNC) == 0);
+    int status;
+    CHECK(waitpid(child, &status, 0) == child && munmap(page, MPQ_PAGE) == 0);
+    return status == 0;
+}
+
 int main(void)
 {
-    RUN(test_a_child_does_not_inherit_a_lock_that_is_being_acquired);
+    if (can_exclude_from_fork())
+        RUN(test_a_child_does_not_inherit_a_lock_that_is_being_acquired);
     RUN(test_a_child_does_not_keep_a_released_weak_lock);
     RUN(test_a_child_of_a_closing_parent_unmaps_only_its_own_memory);
     return 0;
