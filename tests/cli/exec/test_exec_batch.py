@@ -158,10 +158,10 @@ def test_an_outage_does_not_multiply_the_commands(rig: Rig) -> None:
 
 def test_a_split_after_status_75_keeps_strict_order(rig: Rig) -> None:
     _put(rig, 20)
-    process = rig.start("--backoff", "0s", *_refuse("7", 12))
+    process = rig.start("--backoff", "0s", *_refuse("7", 10**6))
     assert process.stderr is not None
-    for line in process.stderr:
-        if b"7 to 20" in line or len(rig.lines("runs")) >= 12:
+    for _ in process.stderr:  # Each line reports postponed items.
+        if len(rig.lines("ran")) >= 6:
             break
     process.terminate()
     process.wait()

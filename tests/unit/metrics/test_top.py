@@ -10,6 +10,7 @@ import json
 import os
 import pty
 import re
+import select
 import signal
 import struct
 import subprocess
@@ -290,6 +291,10 @@ class Terminal:
     def until(self, pattern: bytes) -> bytes:
         """Consume and return the output up to the end of the first match."""
         while (found := re.search(pattern, self.seen, re.DOTALL)) is None:
+            # The test keeps the terminal open, so only stderr shows that the process has exited.
+            ready, _, _ = select.select([self.master, self.process.stderr], [], [])
+            if self.master not in ready and not select.select([self.master], [], [], 0)[0]:
+                pytest.fail(f"top exited with {self.process.wait()}: {self.process.stderr.read()}")
             self.seen += os.read(self.master, 4096)
         before, self.seen = self.seen[: found.end()], self.seen[found.end() :]
         return before
