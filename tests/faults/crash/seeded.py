@@ -330,7 +330,7 @@ BUGS = (
         "recovery/rebuild_commit.c",
         "        int rc = queue->io->msync(queue->io, segment->base, segment->bytes);",
         "        int rc = 0;",
-        POWER,
+        power_from(207),
     ),
     Bug(
         "the generation is absent from the hash seed",
@@ -454,7 +454,7 @@ BUGS = (
         "ack/held.c",
         "unflushed ? mpq_flush_now(queue, error) : MPQ_OK",
         "MPQ_OK",
-        power_from(2055),
+        power_from(2300),
     ),
     Bug(
         "a new consumer does not sync the marks of its predecessor",
@@ -468,7 +468,7 @@ BUGS = (
         "ack/held_load.c",
         "    sync_window_delays(consumer);\n",
         "",
-        POWER,
+        power_from(499),
     ),
     Bug(
         "a resolved mark takes effect before its number is committed",
