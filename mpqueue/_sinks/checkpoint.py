@@ -52,7 +52,7 @@ class Checkpoint(NamedTuple):
     line: int = 0  # A hash of the whole first line, or 0 if it is unknown.
     first: int = 0  # The sequence number of the first entry that the data file must hold.
     mtime: int = 0  # The data file's modification time when it was last written or scanned.
-    rotated: int = 0  # The time in the last dated name of a rotated file, in microseconds.
+    rotated: int = 0  # When a rotation last became due, or the time in its name, in microseconds.
     stamp: int = 0  # A random number that changes at each sign of a restore. See `line_audit`.
     owed: int = 0  # How far `seq` is below the highest sequence number known to have been written.
 
@@ -154,10 +154,8 @@ def source_uuid(path: str | os.PathLike[str]) -> str | None:
         fd = os.open(os.path.realpath(path) + ".mark", os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
         return None
-    try:
+    with descriptors.closing(fd):
         saved = read_newest(fd)
-    finally:
-        os.close(fd)
     return None if saved is None else saved.queue
 
 

@@ -12,7 +12,7 @@ from importlib import import_module
 from typing import BinaryIO, NamedTuple, TypeVar
 
 from mpqueue import _native
-from mpqueue._util import descriptors
+from mpqueue._util import descriptors, linux
 
 Position = tuple[int, int]
 T = TypeVar("T")
@@ -22,7 +22,7 @@ BLANK = (b"", b"\n")  # The contents of an emptied file. `echo > FILE` leaves a 
 CHUNK = 1 << 16
 DECOMPRESSORS = {".gz": "gzip", ".bz2": "bz2", ".xz": "lzma", ".zst": "compression.zstd"}
 DATED = re.compile(r"\.\d{8}-\d{6}-\d{6}")  # Matches the dated names that `rotated_names` creates.
-_TRUNCATE_WAIT_S = 300  # How long after its last write a copy may be followed by a truncation.
+_TRUNCATE_WAIT_S = 300  # How long a rotation waits for a suspected copytruncate.
 _MAGIC = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd")
 
 
@@ -148,11 +148,12 @@ def endings(path: str) -> Iterator[bytes]:
             yield found.ending
 
 
-def may_be_truncated(path: str, fd: int) -> bool:
-    """Return whether a recent, incomplete copy of the open file suggests a running copytruncate.
+def may_be_truncated(path: str, fd: int, due_us: int) -> bool:
+    """Return whether another writer or a recent, incomplete copy suggests a running copytruncate.
 
     The file must then keep its name, because nothing would detect its truncation after a rotation.
-    Call this after the last append, so that any copy that starts later is complete.
+    Call this after the last append, so that any copy that starts later is complete. A writer may
+    never close the file, so it counts only for a while after `due_us`, when rotation became due.
     """
 
     def is_incomplete_copy(file: BinaryIO) -> bool:
@@ -163,6 +164,8 @@ def may_be_truncated(path: str, fd: int) -> bool:
             and bytes_before(copy, found.st_size, CHUNK) == bytes_before(fd, found.st_size, CHUNK)
         )
 
+    if abs(time.time_ns() / 1e9 - due_us / 1e6) < _TRUNCATE_WAIT_S and linux.has_other_writer(fd):
+        return True
     # The copy and the last rotated file can have the same modification time, so read both.
     return any(read(name, is_incomplete_copy) for name in names_of(path, dated=False)[1:3])
 

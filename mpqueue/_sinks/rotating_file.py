@@ -21,8 +21,7 @@ I6  F.mark is verified before each batch, refresh and checkpoint. If it is not t
     writer last wrote, the state in memory is obsolete, and the caller must open F again. A restore
     or a deletion thus has the same result whether or not the writer is running.
 
-See `rotated_names` for rotation. A new F gets the mode, owner and group of the previous one, and a
-new F.mark gets those of F.
+See `rotated_names` for rotation. A new F or F.mark gets the mode, owner and group of the last F.
 
 In synced mode, F is flushed after step 2, the checkpoint after step 3, and the directory after each
 rename. Otherwise a power cut may lose or duplicate entries.
@@ -57,6 +56,7 @@ import contextlib
 import errno
 import fcntl
 import os
+import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from typing import BinaryIO, Self
@@ -149,9 +149,7 @@ class RotatingFile:
         self._lines, self._head = 0, Head()
         self._saved: Checkpoint | None = None  # The last checkpoint.
         self._end = (0, 0)  # The size and the hash of the tail in the last checkpoint.
-        # Whether the bytes after `_size` may come from an interrupted batch. If so, the next write
-        # compares them with its entries to avoid duplicates.
-        self._resuming = False
+        self._resuming = False  # Whether an interrupted batch may follow `_size` (I1).
         self._turn = 0
         self._undecided = False  # Whether lines are missing and await the operator's choice.
         self._file: descriptors.Descriptor | None = None
@@ -263,9 +261,14 @@ class RotatingFile:
         for position, data in entries:
             if limit is not None and size and size + len(data) > limit:
                 self._append(lines, last)
-                if line_files.may_be_truncated(self.path, self._fd):
+                if self._size <= limit:  # Otherwise, the rotation has already been postponed.
+                    self._rotated = max(self._rotated, time.time_ns() // 1000)
+                postponed = line_files.may_be_truncated(self.path, self._fd, self._rotated)
+                self._follow()  # A rotation would hide a change that was made during this batch.
+                self._require_position(last)
+                if postponed:
                     limit = None
-                else:
+                elif self._size and self._size + len(data) > limit:
                     self._rotate()
                 self._require_position(last)
                 lines, size = [], self._size
@@ -418,10 +421,7 @@ class RotatingFile:
             rotated_names.prune_dated(self.path, self._backups)
 
     def _follow(self) -> None:
-        """Reopen the file if another program moved or replaced it, or adopt its changed size.
-
-        In both cases, a new checkpoint is written.
-        """
+        """If another program has moved or changed the file, adopt it and write a checkpoint."""
         named = descriptors.stat_first(self.path)
         if named is None or named.st_ino != self._inode:
             self._open()
@@ -484,9 +484,7 @@ class RotatingFile:
             return
         if self._on_missing and self.was_deleted():  # No reader can open the original any more.
             undecided, original, intact = True, False, False
-        # Search twice, because the first search can miss a copy that is being renamed or
-        # compressed.
-        for _ in range(2):
+        for _ in range(2):  # A copy can be renamed or compressed during the first search.
             if intact or self._has_complete_copy():
                 # The current file is a new one, even if it starts with the same line.
                 self._lines, self._head = 0, Head()

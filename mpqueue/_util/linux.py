@@ -8,6 +8,7 @@ from __future__ import annotations
 import fcntl
 import functools
 import os
+import signal
 import struct
 import termios
 from collections.abc import Iterator
@@ -16,6 +17,7 @@ from typing import Any, BinaryIO, NamedTuple
 
 _FLOCK = struct.Struct("hhqqi4x")  # struct flock: type, whence, start, length and pid.
 _SYS_CLOSE_RANGE, _CLOSE_RANGE_UNSHARE = 436, 2  # The same on every architecture.
+_NETWORKED = ("nfs", "cifs", "smb")
 TCP_ESTABLISHED, TCP_CLOSED, TCP_CLOSE_WAIT = 1, 7, 8
 
 
@@ -112,6 +114,35 @@ def reopen(descriptor: int) -> int:
     """Open a descriptor's file again. The new descriptor shares no locks with the old one."""
     mode = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE
     return os.open(f"/proc/self/fd/{descriptor}", mode)
+
+
+def has_other_writer(descriptor: int) -> bool:
+    """Return whether a file is known to be open for writing apart from `descriptor`.
+
+    The kernel refuses a read lease on a file that has any writer, so `descriptor` is read-only
+    during the test. It loses its offset and locks. Only the file's owner or root gets an answer.
+    """
+    link = descriptor_link(descriptor)
+    flags, tag = fcntl.fcntl(descriptor, fcntl.F_GETFL), fcntl.fcntl(descriptor, fcntl.F_GETSIG)
+
+    def replace(flags: int, signal_number: int) -> None:
+        with open(os.open(link, flags), "rb", buffering=0) as new:
+            fcntl.fcntl(new, fcntl.F_SETSIG, signal_number)
+            os.dup2(new.fileno(), descriptor, inheritable=False)
+
+    if not os.access(link, os.R_OK | os.W_OK, effective_ids=True):
+        return False
+    try:
+        replace(os.O_RDONLY, signal.SIGURG)  # By default, a new writer would cause a fatal SIGIO.
+        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+    except BlockingIOError:  # Network filesystems also refuse leases for other reasons.
+        return not filesystem(Path(descriptor_path(descriptor)).parent).startswith(_NETWORKED)
+    except OSError:
+        pass
+    finally:
+        replace(flags, tag)
+    return False
 
 
 def set_lock(descriptor: int, kind: int, start: int, length: int) -> None:

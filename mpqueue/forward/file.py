@@ -45,7 +45,7 @@ class LinesFile:
             parts = urlsplit(url)
         except ValueError:  # The message would quote the host and any password.
             raise ValueError(_NOT_LOCAL) from None
-        self._path = unquote(parts.path)
+        self._path = unquote(parts.path, errors="surrogateescape")
         if parts.netloc or not self._path or "\0" in self._path:
             raise ValueError(_NOT_LOCAL)
         if "#" in url:
@@ -59,6 +59,8 @@ class LinesFile:
             raise ValueError("max_bytes and backups must be at least 1, or be omitted")
         if self._backups and not self._max_bytes:
             raise ValueError("backups requires max_bytes, which enables rotation")
+        if not os.path.isabs(self._path):  # The application may change its directory later.
+            self._path = os.path.join(os.getcwd(), self._path)
         self.name = f"file {os.path.abspath(self._path)}"
         self._warn = options.on_warning
         self._allow_weak = options.allow_weak

@@ -14,6 +14,9 @@ from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once
 from mpqueue._sinks.line_audit import Audit
 from mpqueue.cli import main
+from mpqueue.forward import Forwarder
+from mpqueue.forward.file import LinesFile
+from mpqueue.forward.sink import SinkOptions
 from test_final_checks import after_the_first_batch
 
 __all__ = ["forward_once"]  # fixtures
@@ -133,6 +136,32 @@ def test_a_file_is_not_rotated_during_copytruncate(
     files = [path.read_bytes() for path in tmp_path.glob("F*")]
     assert [b"".join(files).count(item) for item in items] == [1] * 6
     assert out.stat().st_size <= 3900
+
+
+@pytest.mark.parametrize("name", ["F", "%FF"])
+def test_the_path_is_exact_and_survives_a_change_of_directory(
+    open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    (q := open_queue()).put(b"1")
+    (tmp_path / "other").mkdir()
+    monkeypatch.chdir(tmp_path)
+    forwarder = Forwarder(q, LinesFile(f"file:{name}", SinkOptions()))
+    if name == "F":
+        monkeypatch.chdir("other")
+    forwarder.run(once=True)
+    assert (tmp_path / name.replace("%FF", os.fsdecode(b"\xff"))).stat().st_size
+
+
+def test_copytruncate_into_another_directory_is_reported(
+    open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
+) -> None:
+    url = f"file:{tmp_path}/F?max_bytes=3900"
+    open_queue().put_many([b"x" * 1000] * 6)
+    with (tmp_path / "F").open("ab") as held:
+        forward_once(url)
+        held.truncate(0)
+    forward_once(url, code=7)
+    assert "6 resent, 0 lost" in forward_once(url, "--acked=resend")
 
 
 def test_check_leaves_the_warning_about_a_missing_file_to_the_next_run(

@@ -11,8 +11,9 @@ import gzip
 import lzma
 import os
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -434,3 +435,42 @@ def test_a_batch_is_repeated_only_if_a_rotation_may_have_missed_it(
     file.close()
     assert file.position == (1, 2)
     assert compressed + path.read_bytes() == b"1\n2\n"
+
+
+@pytest.mark.parametrize(("mode", "rotated"), [("rb", b"1\n"), ("ab", b"1\n2\n3\n")])
+def test_only_a_writer_postpones_rotation_and_only_for_five_minutes(
+    tmp_path: Path, mode: str, rotated: bytes
+) -> None:
+    (out := tmp_path / "out").touch()
+    with out.open(mode):
+        for seq, now in enumerate([0, 1000, 1299, 1301], 1):
+            clock = mock.patch("time.time_ns", return_value=now * 10**9)
+            with clock, RotatingFile(out, "queue", synced=False, max_bytes=2) as file:
+                file.write([((1, seq), b"%d\n" % seq)])
+    assert max(tmp_path.glob("out.[0-9]")).read_bytes() == rotated
+    assert out.read_bytes() == b"4\n"
+
+
+def test_a_reader_can_take_the_file_just_before_its_rotation(tmp_path: Path) -> None:
+    def entries() -> Iterator[tuple[tuple[int, int], bytes]]:
+        out.rename(tmp_path / "taken")
+        yield (1, 2), b"2\n"
+
+    with RotatingFile(out := tmp_path / "out", "queue", synced=False, max_bytes=2) as file:
+        file.write([((1, 1), b"1\n")])
+        file.write(entries())
+    assert out.read_bytes() == b"2\n"
+    assert not (tmp_path / "out.1").exists()
+
+
+def test_rotation_does_not_hide_a_truncation_during_the_batch(tmp_path: Path) -> None:
+    def entries() -> Iterator[tuple[tuple[int, int], bytes]]:
+        os.truncate(out, 0)
+        yield from [((1, 2), b"2\n"), ((1, 3), b"3\n")]
+
+    out, rewind = tmp_path / "out", mock.Mock(return_value=(0, 0))
+    with RotatingFile(out, "queue", synced=False, max_bytes=4, rewind=rewind) as file:
+        file.write([((1, 1), b"1\n")])
+        with pytest.raises(OSError, match="lost its last entries"):
+            file.write(entries())
+        assert file.position is None
