@@ -563,11 +563,13 @@ def _as_container(select: Any) -> Container[int | str]:
 
 def letters_of(view: Inspection, cipher: FieldCipher | None = None) -> Iterator[DeadLetter]:
     """Yield the intact dead letters in an inspection of `dead/`, and log any corrupt ones."""
-    for record in view.items():
-        yield to_dead_letter(record, record.extension, cipher)
-    if view.unreadable:
-        skipped = count(view.unreadable, "dead letter", "are")
-        log.warn("%s: %s corrupt and left out; run `mpqueue verify --deep`", view.path, skipped)
+    try:
+        for record in view.items():
+            yield to_dead_letter(record, record.extension, cipher)
+    finally:  # The caller may stop early.
+        if view.unreadable:
+            text = "%s: %s corrupt and left out; run `mpqueue verify --deep`"
+            log.warn(text, view.path, count(view.unreadable, "dead letter", "are"))
 
 
 def to_dead_letter(

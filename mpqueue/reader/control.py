@@ -34,7 +34,7 @@ class Member(NamedTuple):
         pid: The process ID, in the process's own PID namespace.
         start_time: The start time of the process in clock ticks since boot.
         command: The command name of the process.
-        role: "consumer" if the member holds or last held the consumer role, or else "producer".
+        role: "consumer" if the member holds or died with the consumer role, or else "producer".
         weak: Whether the member's file lock is held through a descriptor, not a memory mapping.
         alive: Whether the member still holds that lock, which the kernel releases on exit.
         joined_at: The time at which the member opened the queue, as Unix time in nanoseconds.
@@ -78,6 +78,11 @@ class Control(NamedTuple):
     consumer: Mapping[str, int]
     totals: Mapping[str, int]
     raw: bytes
+
+    @property
+    def depth(self) -> int:
+        """The number of unresolved items. It is available only if the file is current."""
+        return max(0, self.tail["items"] - self.totals["resolved_items"])
 
 
 def read_control(directory: Path, meta: Meta) -> Control | None:

@@ -10,6 +10,7 @@ from mpqueue.reader.acks import Acks
 from mpqueue.reader.control import Control, Liveness
 from mpqueue.reader.files import Cursor, Meta
 from mpqueue.reader.loss_bounds import LossBounds
+from mpqueue.reader.segment import open_segments
 
 ITEM = "item"
 GAP = "gap"
@@ -68,15 +69,20 @@ class Frame(NamedTuple):
             return 0 if acks.resolved(self.seq, self.state) else 1
         return acks.unresolved(self.seq, self.span)
 
-    def still_unresolved(self, before: Acks, after: Acks) -> int:
+    def still_unresolved(self, source: Source, after: Acks) -> int:
         """Return how many of the unreadable items in this range are still unresolved in `after`.
 
-        `before` and `after` are the ack states before and after the scan. For held items, they show
-        how many were resolved during the scan, but not which ones. This method assumes that all of
-        those were in this range, so the result can be too low.
+        `source` is the state before the scan. The ack states show how many held items were resolved
+        during the scan, but not which ones. If the frames of held items are missing, this method
+        assumes that those are the resolved ones, so the result can be too low.
         """
+        before = source.acks
+        if self.kind in (ITEM, CORRUPT) and self.seq < after.window_start:
+            for segment in open_segments(source.directory, [self.generation], source.meta):
+                state = int.from_bytes(segment.read(self.offset, 8), "little")
+                return self._replace(state=state).unresolved(after)
         if self.kind == LOST_HELD or self.seq + self.span <= before.window_start:
-            committed = after.committed_mark_number - before.committed_mark_number
+            committed = max(0, after.committed_mark_number - before.committed_mark_number)
             return max(0, self.unresolved(before) - committed)
         return after.unresolved(self.seq, self.span)
 

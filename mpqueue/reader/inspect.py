@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import struct
 from array import array
@@ -10,8 +11,9 @@ from pathlib import Path
 from typing import Any, NamedTuple, Self
 
 from mpqueue._model import extension, layout, mark
+from mpqueue.exceptions import QueueInUse
 from mpqueue.reader.acks import Acks
-from mpqueue.reader.control import Control, Liveness, Member, members, read_control
+from mpqueue.reader.control import Liveness, Member, members, read_control
 from mpqueue.reader.files import read_cursor, read_meta, xxh64
 from mpqueue.reader.frame import (
     CLAIMED,
@@ -27,7 +29,6 @@ from mpqueue.reader.frame import (
 )
 from mpqueue.reader.loss_bounds import read_loss_bounds
 from mpqueue.reader.scan import Scan, start_after_detached
-from mpqueue.reader.segment import open_segment
 
 # After its scan, `items` scans again for the items that a consumer moved to the end of the queue in
 # the meantime. The number of such passes is limited, because the consumer may keep moving items.
@@ -113,8 +114,6 @@ class Inspection:
 
     `meta`, `control`, `cursor`, `acks` and `options` are a snapshot taken at construction. Items
     are read on demand, so items that a running consumer has resolved since then may be omitted.
-    After `items` is exhausted, `unreadable` is the number of unresolved items that were corrupt or
-    missing.
     """
 
     def __init__(self, path: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> None:
@@ -131,7 +130,8 @@ class Inspection:
         self.findings += findings
         trusted = self.control if self.control is not None and self.control.current else None
         self.acks = Acks(trusted, self.cursor)
-        self.unreadable = 0
+        self._unreadable = 0
+        self._omitted: list[Frame] = []  # Unreadable frames that `_unreadable` does not count yet.
         self.source = Source(
             directory=self.path,
             meta=self.meta,
@@ -190,6 +190,12 @@ class Inspection:
         names = (*layout.CONSUMER_COUNTERS, "full_items", "dropped_items")
         return {**self.cursor.totals, **{name: getattr(self.cursor, name) for name in names}}
 
+    @property
+    def unreadable(self) -> int:
+        """The number of corrupt or missing unresolved items that `items` has skipped so far."""
+        self._count_omitted()
+        return self._unreadable
+
     def scan(self, *, deep: bool = False, resolved: bool = False) -> Scan:
         """Return an iterable over the frames of the segments that may have unresolved items.
 
@@ -230,91 +236,96 @@ class Inspection:
 
         Raises:
             OSError: A segment cannot be read.
+            QueueInUse: The consumer keeps moving items to the end of the queue before they can be
+                read, so some of them may not have been yielded.
         """
         seen = array("q")  # Hashes of the IDs take far less memory than the IDs.
         for record in self._records(
             self.scan(resolved=not unacked_only), from_seq or 0, unacked_only
         ):
-            seen.append(hash(record.id))
+            if record.state == "ready":
+                seen.append(hash(record.id))
             yield record
-        if unacked_only and self.source.control is not None:
-            yield from self._moved_items(self.source.control, from_seq or 0, seen)
+        self._count_omitted()
+        yield from self._moved_items(from_seq or 0, seen)
 
-    def _moved_items(
-        self, before: Control, from_seq: int, seen: array[int]
-    ) -> Iterator[QueueRecord]:
+    def _moved_items(self, from_seq: int, seen: array[int]) -> Iterator[QueueRecord]:
         """Yield the items that a running consumer moved to the end of the queue during the scan.
 
-        `before` is the snapshot that the scan used. `seen` has the hashes of the IDs that were
-        already yielded, and those items are left out.
+        `seen` has the hashes of the IDs that were already yielded, and those items are left out.
         """
         known: set[int] = set()
+        before, generation = self, 0
         for _ in range(_MOVE_PASSES):
             with Inspection(self.path) as later:
-                after = later.source.control
-                if after is None or after.values["moved_items"] == before.values["moved_items"]:
+                # The previous pass began at `generation`. It can have missed a moved item only if
+                # the ack window has left that segment, which allows the consumer to free it.
+                if (
+                    later.counters.get("moved_items", 0) == before.counters.get("moved_items", 0)
+                    or layout.position_parts(later.acks.window_position)[0] <= generation
+                ):
                     return
+                if (control := before.source.control) is not None:
+                    generation = layout.position_parts(control.tail["position"])[0]
+                    from_seq = max(from_seq, control.tail["next_seq"])
                 known = known or set(seen)
                 scan = later.scan()
-                scan.skip_to(layout.position_parts(before.tail["position"])[0])
-                for record in later._records(scan, max(from_seq, before.tail["next_seq"]), True):
+                scan.skip_to(generation)
+                for record in later._records(scan, from_seq, True):
                     if layout.EXT_ORIGIN in record.extension and hash(record.id) not in known:
                         known.add(hash(record.id))
                         yield record
-                before = after
+                before = later
+        if self.source.control is None or len(seen) < self.source.control.depth:
+            raise QueueInUse(
+                errno.EAGAIN,
+                f"{self.path}: some items may not have been read, because the consumer keeps "
+                "moving items to the end of the queue; stop the consumer, or use `mpqueue backup`",
+            )
 
     def _records(self, scan: Scan, from_seq: int, unacked_only: bool) -> Iterator[QueueRecord]:
-        """Yield the intact items that `scan` finds, and set `unreadable`."""
+        """Yield the intact items that `scan` finds, and collect the others in `_omitted`."""
         # This loop runs for every item of an export, so it avoids calls in the common case.
-        segment = None
-        unreadable: list[Frame] = []
+        self._unreadable, self._omitted = 0, []
         acks, new, mask = self.acks, tuple.__new__, layout.MASK64
         unread, counted = acks.unread_from, acks.unmarked_attempts()
         data, base, stop, seed, prefix, prefix_epoch = b"", 0, 0, 0, "", -1
         all_resolved = acks.window_start if unacked_only and acks.held_items == 0 else 0
         scan.skip_below(max(from_seq, all_resolved))
-        try:
-            for frame in scan:
-                kind, seq, _, generation, offset, _, length, ext, _, put_at, state, epoch = frame
-                if 0 <= seq < from_seq:
+        for frame in scan:
+            kind, seq, span, generation, offset, _, length, ext, _, put_at, state, epoch = frame
+            if 0 <= seq < from_seq:
+                if seq + span <= from_seq:
                     continue
-                if kind != ITEM:
-                    if kind in (CORRUPT, LOST, LOST_HELD) and frame.unresolved(acks):
-                        unreadable.append(frame)
-                    continue
-                resolved = seq < unread and acks.resolved(seq, state)
-                if resolved and unacked_only:
-                    continue
-                if segment is None or segment.generation != generation:
-                    if segment is not None:
-                        segment.close()
-                    segment = open_segment(self.path, generation, self.meta)
-                    if segment is None:
-                        continue
-                    stop, seed = 0, layout.header_seed(self.meta.hash_seed, generation, 0)
-                size = layout.FRAME_HEADER + ext + length
-                if offset + size > stop or offset < base:
-                    data, base = segment.window(offset, size)
-                    stop = base + len(data)
-                at = offset - base
-                body = data[at + layout.FRAME_HEADER : at + size]
-                body_seed = (seed + offset * layout.SEED_OFFSET + seq * layout.SEED_SEQ) & mask
-                if offset + size > stop or xxh64(body, body_seed) != _BODY_HASH(data, at)[0]:
-                    if not resolved:
-                        unreadable.append(frame)
-                    continue
-                if epoch != prefix_epoch:
-                    prefix, prefix_epoch = f"{self.meta.uuid_in(epoch)}:{epoch}:", epoch
-                record = new(QueueRecord, (
-                    seq, epoch, f"{prefix}{seq}", put_at / 1e9, None, counted.get(seq, 0), {}, body,
-                    "resolved" if resolved else "ready", generation, offset, {},
-                ))  # fmt: skip
-                plain = not ext and state & 0xFF == layout.READY
-                yield record if plain else self._with_metadata(record, frame)
-        finally:
-            if segment is not None:
-                segment.close()
-        self.unreadable = self._still_unresolved(unreadable)
+                frame = frame._replace(seq=from_seq, span=seq + span - from_seq)
+            if kind != ITEM:
+                if kind in (CORRUPT, LOST, LOST_HELD) and frame.unresolved(acks):
+                    self._omitted.append(frame)
+                continue
+            resolved = seq < unread and acks.resolved(seq, state)
+            if resolved and unacked_only:
+                continue
+            size = layout.FRAME_HEADER + ext + length
+            # Use the scan's latest buffer. An older one may have been read during the item's put.
+            if data is not scan.segment.buffer or offset + size > stop or offset < base:
+                data, base = scan.segment.window(offset, size)
+                stop = base + len(data)
+                seed = layout.header_seed(self.meta.hash_seed, generation, 0)
+            at = offset - base
+            body = data[at + layout.FRAME_HEADER : at + size]
+            body_seed = (seed + offset * layout.SEED_OFFSET + seq * layout.SEED_SEQ) & mask
+            if offset + size > stop or xxh64(body, body_seed) != _BODY_HASH(data, at)[0]:
+                if not resolved:
+                    self._omitted.append(frame)
+                continue
+            if epoch != prefix_epoch:
+                prefix, prefix_epoch = f"{self.meta.uuid_in(epoch)}:{epoch}:", epoch
+            record = new(QueueRecord, (
+                seq, epoch, f"{prefix}{seq}", put_at / 1e9, None, counted.get(seq, 0), {}, body,
+                "resolved" if resolved else "ready", generation, offset, {},
+            ))  # fmt: skip
+            plain = not ext and state & 0xFF == layout.READY
+            yield record if plain else self._with_metadata(record, frame)
 
     def _with_metadata(self, plain: QueueRecord, frame: Frame) -> QueueRecord:
         """Return a copy of `plain` with its original ID, due time, attempts and headers.
@@ -352,12 +363,13 @@ class Inspection:
             return stored + inherited  # A cursor of format 1 lists only the item's own attempts.
         return stored or inherited
 
-    def _still_unresolved(self, frames: list[Frame]) -> int:
-        """Count the items in `frames` that are still unresolved, using a new snapshot."""
-        if not frames or not self.trusted:
-            return sum(frame.unresolved(self.acks) for frame in frames)
-        with Inspection(self.path) as later:
-            return sum(frame.still_unresolved(self.acks, later.acks) for frame in frames)
+    def _count_omitted(self) -> None:
+        """Count the items in `_omitted` that are still unresolved in a new snapshot."""
+        if self._omitted:
+            with Inspection(self.path) as later:
+                for frame in self._omitted:
+                    self._unreadable += frame.still_unresolved(self.source, later.acks)
+            self._omitted = []
 
 
 def inspect(path: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> Inspection:
@@ -411,7 +423,7 @@ class Tally:
         before = frame.unresolved(self._acks)
         self._pending[frame.kind] -= before - pending
         if not pending:
-            self.backlog_bytes -= frame.extent
+            self.backlog_bytes -= frame.extent if frame.kind != TORN else 0
             self.resolved += frame.span
 
     def include(self, other: Tally) -> None:

@@ -63,6 +63,8 @@ class Scan:
     Resolved frames in the scanned segments are included.
     """
 
+    segment: SegmentFile  # The open file that contains the item that was just yielded.
+
     def __init__(self, source: Source, deep: bool, resolved: bool) -> None:
         """List the segments. See `Inspection.scan` for the arguments."""
         names = _own_segments(source)
@@ -115,6 +117,7 @@ class Scan:
             self._current.skip_below = seq
 
     def _scan(self, segment: SegmentFile, last_seq: int, window_at: int, limit: int) -> SegmentScan:
+        self.segment = segment
         self._current = SegmentScan(self._source, segment, last_seq, window_at, limit, self._deep)
         self._current.skip_below = self._skip_below
         done, total = len(self.segments), len(self._detached) + len(self.generations)

@@ -68,7 +68,7 @@ class SegmentFile:
         os.posix_fadvise(self._file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
         self.size = os.fstat(self._file.fileno()).st_size
         self._start = 0
-        self._data = b""
+        self.buffer = b""
         head = self._pread(0, layout.SEGMENT_FIRST)
         self.findings: list[Finding] = []
         self.intact = False  # The file is at least as long as its header states.
@@ -87,10 +87,10 @@ class SegmentFile:
 
         The buffer ends early if the range extends past the end of the file.
         """
-        if offset < self._start or offset + length > self._start + len(self._data):
-            self._data = self._pread(offset, max(length, self.CHUNK))
+        if offset < self._start or offset + length > self._start + len(self.buffer):
+            self.buffer = self._pread(offset, max(length, self.CHUNK))
             self._start = offset
-        return self._data, self._start
+        return self.buffer, self._start
 
     def read(self, offset: int, length: int) -> bytes:
         """Return `length` bytes starting at `offset`, or fewer at the end of the file."""
@@ -117,7 +117,7 @@ class SegmentFile:
 
     def discard_buffer(self) -> None:
         """Discard the buffer, so that the next read returns the current file contents."""
-        self._data = b""
+        self.buffer = b""
 
     def _pread(self, offset: int, length: int) -> bytes:
         parts = []

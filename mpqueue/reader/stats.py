@@ -67,7 +67,7 @@ def read_stats(view: Inspection) -> stats.Stats | None:
     if control is None:
         return None
     values, tail, consumer = control.values, control.tail, control.consumer
-    depth = max(0, tail["items"] - control.totals["resolved_items"])
+    depth = control.depth
     backlog = max(0, tail["bytes"] - control.totals["resolved_bytes"])
     member_stats = _member_stats(view, control)
     # Values that the consumer maintains, such as reserved_items, are stale once it has died. Treat

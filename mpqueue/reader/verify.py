@@ -200,7 +200,7 @@ def _check(
         findings = [finding for finding in findings if not _is_resolved(finding, later, needed)]
         absent = _missing_segments(scan)
         for frame, pending in bad:
-            still = frame.still_unresolved(inspection.acks, later) if pending and moved else pending
+            still = pending and frame.still_unresolved(inspection.source, later)
             if still != pending:
                 tallies[frame.generation].correct(frame, still)
             if still or not pending:
@@ -381,21 +381,13 @@ def _per_segment(scan: Scan, tallies: Mapping[int, Tally], acks: Acks) -> tuple[
 
 
 def _reread_acks(inspection: Inspection) -> tuple[Acks, bool]:
-    """Return the current acks, and whether the queue changed during the scan.
-
-    If the control file was not current, return the acks of the original snapshot and False.
-    """
-    if inspection.source.control is None:
-        return inspection.acks, False
+    """Return the current acks, and whether the queue changed during the scan."""
     with Inspection(inspection.path) as later:
-        before, after = inspection.source.control, later.source.control
-        moved = (
-            after is None
-            or before.tail != after.tail
-            or before.consumer != after.consumer
-            or before.totals != after.totals
+        before, after = (
+            control and (control.tail, control.consumer, control.totals)
+            for control in (inspection.source.control, later.source.control)
         )
-        return later.acks, moved
+        return later.acks, before != after
 
 
 def _is_resolved(finding: Finding, later: Acks, needed: Container[int]) -> bool:
@@ -416,7 +408,7 @@ def _control_counters(inspection: Inspection) -> dict[str, int]:
     if control is None:
         return {}
     return {
-        "depth": max(0, control.tail["items"] - control.totals["resolved_items"]),
+        "depth": control.depth,
         "backlog_bytes": max(0, control.tail["bytes"] - control.totals["resolved_bytes"]),
     }
 

@@ -183,12 +183,21 @@ def test_a_process_that_others_wait_for(
 ) -> None:
     monkeypatch.setattr(blockage, "_STALL_S", 0.03)
     with mpqueue.Queue(spool) as q, open(spool / "control", "r+b", buffering=0) as control:
+        consumer = q.consumer()
         word = q.members()[0].incarnation << (field == "owner")
         os.pwrite(control.fileno(), struct.pack("<Q", word), layout.CONTROL.offset(field))
         try:
             assert _blocked(spool).startswith(f"process {os.getpid()} ")
         finally:
             os.pwrite(control.fileno(), bytes(8), layout.CONTROL.offset(field))
+            consumer.close()
+
+
+def test_a_put_that_a_dead_consumer_waited_for_blocks_nothing(spool: Path) -> None:
+    with mpqueue.Queue(spool) as q, open(spool / "control", "r+b", buffering=0) as control:
+        word = struct.pack("<Q", q.members()[0].incarnation)
+        os.pwrite(control.fileno(), word, layout.CONTROL.offset("blocked_on_claim"))
+        assert main(["doctor", str(spool)]) == 0
 
 
 def test_delivery_that_is_paused_for_a_suspect(spool: Path) -> None:

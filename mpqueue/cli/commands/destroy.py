@@ -32,12 +32,10 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Delete the queue without prompting. A queue with items or dead letters requires --yes."""
     if not args.yes:
-        contents = []
-        if depth := _depth(args.path):
-            contents.append(count(depth, "item"))
         dead = os.path.join(args.path, DIRECTORY)
-        if has_queue(dead) and (letters := _depth(dead)):
-            contents.append(count(letters, "dead letter"))
+        letters = _depth(dead) if has_queue(dead) else 0
+        numbers = {"item": _depth(args.path), "dead letter": letters}
+        contents = [count(number, noun) for noun, number in numbers.items() if number]
         if contents:
             summary = " and ".join(contents)
             raise exit_codes.UsageError(
@@ -49,4 +47,9 @@ def run(args: argparse.Namespace) -> int:
 
 def _depth(path: str) -> int:
     with inspect(path) as view:
-        return view.counts().depth
+        if view.source.control is not None:
+            return view.source.control.depth
+        depth = view.counts().depth
+    # The scan can take seconds, during which another process may open the queue and put an item.
+    with inspect(path) as view:
+        return depth if view.source.control is None else view.source.control.depth

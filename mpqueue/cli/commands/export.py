@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import argparse
 import sys
-from pathlib import Path
 
 from mpqueue._util.plural import count
 from mpqueue.cli.formats import export_format, framing
+from mpqueue.cli.monitor.sampling import count_dead_letters
 from mpqueue.cli.support import (
     arguments,
     exit_codes,
@@ -20,7 +20,7 @@ from mpqueue.cli.support import (
     progress_bar,
     stdout_pipe,
 )
-from mpqueue.exceptions import CodecError, MpqueueError
+from mpqueue.exceptions import CodecError
 from mpqueue.reader import inspect
 
 EXAMPLES = """
@@ -40,14 +40,6 @@ def configure(parser: argparse.ArgumentParser) -> None:
     framing.add_format(parser, "jsonl", export=True)
     key_file.add_allow_plaintext(parser)
     key_file.add_key_file(parser)
-
-
-def _has_dead_letters(path: Path) -> bool:
-    try:
-        with inspect(path / "dead") as view:
-            return any(view.items())
-    except (MpqueueError, OSError):
-        return False
 
 
 def run(args: argparse.Namespace) -> int:
@@ -89,7 +81,7 @@ def run(args: argparse.Namespace) -> int:
         # releases the lock, so wait until the output has been read.
         if pipe.is_pipe:
             pipe.wait("the reader cannot detect the format after export has exited")
-        if _has_dead_letters(view.path):
+        if count_dead_letters(args.path) != 0:  # Also warn if the number is unknown.
             output.report(
                 f"{args.path}: dead letters are not exported; `mpqueue backup` copies them"
             )

@@ -120,7 +120,7 @@ def _format_member(member: Mapping[str, Any]) -> str:
         "alive" if member["alive"] else "dead",
         f"put {count(member['items_enqueued'], 'item')}",
     ]
-    fields += [f"{text} {member[key]}" for key, text in _MEMBER_COUNTERS.items() if member.get(key)]
+    fields += [f"{text} {member[key]}" for key, text in _MEMBER_COUNTERS.items() if member[key]]
     return ", ".join(fields)
 
 
@@ -158,14 +158,5 @@ def _read_files(path: str, open_error: OSError) -> tuple[mpqueue.Stats | None, d
             **view.counts()._asdict(),
             "floor": read_floor(view),
             "options": dict(view.options),
-            "attached": [
-                {
-                    "pid": member.pid,
-                    "command": member.command,
-                    "consumer": member.role == "consumer",
-                    "alive": member.alive,
-                    "items_enqueued": member.enqueued_items,
-                }
-                for member in view.members
-            ],
+            "attached": [],
         }

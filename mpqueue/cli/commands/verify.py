@@ -35,7 +35,7 @@ def run(args: argparse.Namespace) -> int:
         output.print_json(report.as_dict())
         return code
     for finding in report.findings[:_MAX_FINDINGS]:
-        location = finding.file
+        location = output.printable(finding.file)
         if finding.offset >= 0:
             location += f" at offset {finding.offset}"
         severity = render.colored(finding.severity, _COLORS[finding.severity])

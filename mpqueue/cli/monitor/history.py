@@ -9,7 +9,11 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 from typing import NamedTuple
+
+from mpqueue._util.queue_files import read_file
+from mpqueue.exceptions import FormatError
 
 SAMPLES_MAX = 1440
 """The number of samples to keep, which covers one day at one sample per minute."""
@@ -28,8 +32,9 @@ class Sample(NamedTuple):
 
 def read(file: str, uuid: str) -> list[Sample]:
     """Return the samples stored in `file`, or [] if it is unreadable or not this queue's report."""
-    with contextlib.suppress(OSError), open(file, "rb") as old:
-        match = re.search(rb'data-past="%b ([0-9 -]*)"' % uuid.encode(), old.read(_PAGE_MAX))
+    with contextlib.suppress(OSError, FormatError):
+        page = read_file(Path(file), _PAGE_MAX)
+        match = re.search(rb'data-past="%b ([0-9 -]*)"' % uuid.encode(), page)
         if match is not None:
             found = [word.split(b"-") for word in match[1].split()]
             return [Sample(*map(int, parts)) for parts in found if len(parts) == 3 and all(parts)]

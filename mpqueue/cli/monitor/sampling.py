@@ -110,8 +110,8 @@ def count_dead_letters(path: str) -> int | None:
         if not has_queue(directory):
             return 0
         with reader.inspect(directory) as view:
-            stats = read_stats(view)
-            return view.counts().ready if stats is None else stats.depth
+            control = view.source.control
+            return view.counts().ready if control is None else control.depth
     except _READ_ERRORS:
         return None
 

@@ -8,7 +8,7 @@ import resource
 import shlex
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from itertools import islice
 from typing import NamedTuple
 
@@ -22,6 +22,7 @@ from mpqueue._util.linux import filesystem
 from mpqueue._util.plural import count
 from mpqueue.cli.commands.doctor import blockage, space
 from mpqueue.cli.support import arguments, exit_codes, output, render
+from mpqueue.exceptions import FormatError, NotAQueue
 from mpqueue.reader import Inspection, QueueRecord, Report, inspect
 from mpqueue.reader.segment import SegmentFile, allocated_bytes, list_segments
 from mpqueue.reader.stats import allocated_free_bytes, read_stats
@@ -126,7 +127,10 @@ def _dead_letters(view: Inspection) -> Iterator[Advice]:
         if waiting is not None:
             yield _stuck_item(view, waiting, room=0, backlog=0)
         return
-    counts = verify_sample(path)[0].counts
+    try:
+        counts = verify_sample(path)[0].counts
+    except (FormatError, NotAQueue):  # _files() reports the error.
+        return
     with inspect(path) as letters:
         problems = [
             *blockage.limits(letters, counts, read_stats(letters)),
@@ -386,7 +390,10 @@ def _fitting_limits(view: Inspection, report: Report, available: int) -> list[st
 
 def _disk_space(view: Inspection, report: Report) -> Iterator[Advice]:
     options = view.options
-    used = sum(allocated_bytes(file.stat()) for file in view.path.glob("segment-*"))
+    used = 0
+    for name in list_segments(view.path).values():
+        with suppress(FileNotFoundError):  # The consumer may have reclaimed the segment.
+            used += allocated_bytes((view.path / name).stat())
     limit = options["segment_size"] * options["max_segments"]
     # The files can exceed max_bytes by three segments: the oldest and the newest are only partly
     # used, and one more is empty. Detached segments are only partly used too.

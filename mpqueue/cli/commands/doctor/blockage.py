@@ -369,6 +369,8 @@ def _holders(view: Inspection) -> set[tuple[str, int, int]]:
     if (control := view.source.control) is None:
         return set()
     values = {**control.values, "owner": control.values["owner"] >> 1}
+    if not view.source.liveness.alive(values["consumer"]):
+        values["blocked_on_claim"] = 0  # A consumer that dies while it waits leaves this field set.
     return {
         (field, values[field], values[progress])
         for field, (progress, _) in _HOLDERS.items()
