@@ -32,7 +32,10 @@ from mpqueue.reader.scan import Scan, start_after_detached
 
 # After its scan, `items` scans again for the items that a consumer moved to the end of the queue in
 # the meantime. The number of such passes is limited, because the consumer may keep moving items.
-_MOVE_PASSES = 8
+# The first _TAIL_PASSES read only the new frames. The others read the whole queue, which takes
+# longer but lets the number of items prove that none was missed.
+_MOVE_PASSES = 12
+_TAIL_PASSES = 4
 _BODY_HASH = struct.Struct("<40xQ").unpack_from
 
 
@@ -240,14 +243,27 @@ class Inspection:
                 read, so some of them may not have been yielded.
         """
         seen = array("q")  # Hashes of the IDs take far less memory than the IDs.
+        earlier: set[int] = set()
+        unbounded = not self.trusted
         for record in self._records(
             self.scan(resolved=not unacked_only), from_seq or 0, unacked_only
         ):
             if record.state == "ready":
+                # Without a tail position, the scan can reach copies of items that it has yielded.
+                if unbounded and record.epoch > self.meta.epoch:
+                    earlier = earlier or set(seen)
+                    if hash(record.id) in earlier:
+                        continue
                 seen.append(hash(record.id))
             yield record
-        self._count_omitted()
-        yield from self._moved_items(from_seq or 0, seen)
+        if not self._found_all(len(seen)):
+            self._count_omitted()
+            yield from self._moved_items(from_seq or 0, seen)
+
+    def _found_all(self, found: int) -> bool:
+        """Return whether a scan that found this many unresolved items is known to be complete."""
+        control = self.source.control
+        return control is not None and found == control.depth and not self._omitted
 
     def _moved_items(self, from_seq: int, seen: array[int]) -> Iterator[QueueRecord]:
         """Yield the items that a running consumer moved to the end of the queue during the scan.
@@ -256,7 +272,7 @@ class Inspection:
         """
         known: set[int] = set()
         before, generation = self, 0
-        for _ in range(_MOVE_PASSES):
+        for number in range(_MOVE_PASSES):
             with Inspection(self.path) as later:
                 # The previous pass began at `generation`. It can have missed a moved item only if
                 # the ack window has left that segment, which allows the consumer to free it.
@@ -265,23 +281,27 @@ class Inspection:
                     or layout.position_parts(later.acks.window_position)[0] <= generation
                 ):
                     return
-                if (control := before.source.control) is not None:
+                generation, first, found = 0, from_seq, 0
+                if number < _TAIL_PASSES and (control := before.source.control) is not None:
                     generation = layout.position_parts(control.tail["position"])[0]
-                    from_seq = max(from_seq, control.tail["next_seq"])
+                    first = max(from_seq, control.tail["next_seq"])
                 known = known or set(seen)
                 scan = later.scan()
                 scan.skip_to(generation)
-                for record in later._records(scan, from_seq, True):
-                    if layout.EXT_ORIGIN in record.extension and hash(record.id) not in known:
+                for record in later._records(scan, first if generation else 0, True):
+                    found += 1
+                    moved = record.seq >= first and layout.EXT_ORIGIN in record.extension
+                    if moved and hash(record.id) not in known:
                         known.add(hash(record.id))
                         yield record
+                if later._found_all(found):
+                    return
                 before = later
-        if self.source.control is None or len(seen) < self.source.control.depth:
-            raise QueueInUse(
-                errno.EAGAIN,
-                f"{self.path}: some items may not have been read, because the consumer keeps "
-                "moving items to the end of the queue; stop the consumer, or use `mpqueue backup`",
-            )
+        raise QueueInUse(
+            errno.EAGAIN,
+            f"{self.path}: some items may not have been read, because the consumer keeps moving "
+            "items to the end of the queue; stop the consumer, or use `mpqueue backup`",
+        )
 
     def _records(self, scan: Scan, from_seq: int, unacked_only: bool) -> Iterator[QueueRecord]:
         """Yield the intact items that `scan` finds, and collect the others in `_omitted`."""
