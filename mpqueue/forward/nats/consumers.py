@@ -59,6 +59,9 @@ class Baseline(NamedTuple):
     size: int = 0  # Its size in bytes.
     size_seq: int = 0  # Its last sequence number when it had that size.
     reason: str = ""  # Why the forwarder has stopped since this check, if it has.
+    first_seq: int = 0  # The stream's first sequence number.
+    lost: int = 0  # A hash of the leader's id and its list of lost messages.
+    limits: Mapping[str, int] = {}  # The result of `retention.evicting_limits()`.
 
 
 class Snapshot(NamedTuple):

@@ -59,8 +59,7 @@ class Evidence:
     receipt: int  # The saved receipt, 0 if there is none, or NO_EVIDENCE for another stream.
     confirmed: Offset
     running: list[str]  # The ids of the stream's servers.
-    trusted: list[str]  # The saved ids that would show that a server has not restarted.
-    limits: str  # The result of `Limits.describe()`.
+    lowered: str  # The limits that were added or lowered since the previous check.
     weak: bool  # Whether the operator accepts that every missing message counts as consumed.
     corrupt: bool = False  # Whether the server cannot read a message that it has not removed.
     lost: bool = False  # Whether the server reports a new loss.
@@ -140,16 +139,12 @@ def _find_fault(seen: Evidence) -> str:
     if saved.servers == DISTRUSTED:
         refused = "an earlier check found that the stream had an unsafe setting or was missing"
         return seen.earlier_reason or refused
-    if saved.has_survivor(seen.trusted):
-        return ""
+    if seen.lowered:
+        return f"the stream was limited to {seen.lowered} after the last check"
     if saved.has_survivor(seen.running):
-        return f"the stream was limited to {seen.limits} after the last check"
-    # The receipt has one hash for a server's id and the limits, so either may have changed.
+        return ""
     who = "replicas have" if len(seen.running) > 1 else "server has"
-    return (
-        f"the {who} restarted since the last check, or the stream's limits "
-        f"(now {seen.limits or 'none'}) have changed"
-    )
+    return f"the {who} restarted since the last check"
 
 
 def _describe_doubt(unproven: Sequence[Finding], elected: bool) -> str:

@@ -2,8 +2,6 @@
 
 A server that finds a missing or corrupt file lists the file's messages as lost. The list stays
 until the server restarts. After a crash, it can also include messages that readers had removed.
-The sink appends the list to the leader's id before it hashes that id for the receipt. The receipt
-thus shows whether the list has changed, and an accepted loss is not reported again.
 """
 
 from __future__ import annotations
@@ -13,7 +11,6 @@ from typing import Any
 
 from mpqueue import _native
 from mpqueue.forward.nats.errors import check_leader
-from mpqueue.forward.nats.receipt import REMOVED_MODULUS
 
 _DELETED_MAX = 1 << 20  # The sink does not request a list of removed messages longer than this.
 
@@ -23,20 +20,8 @@ class Removals:
 
     def __init__(self, request: Callable[..., Awaitable[Any]]) -> None:
         self._request = request
-        self.checked = 0
-        """The number of removed messages at the last `find_loss()`, for `Receipt.removed`."""
-        self._created = self._first_seq = 0
         self._lost: list[int] = []
-        self._label = ""
         self._listed: set[int] | None = None
-
-    def label(self, ids: list[str]) -> list[str]:
-        """Return the server ids with a hash of the lost messages appended to the leader's."""
-        return [leader + self._label for leader in ids[:1]] + ids[1:]
-
-    def changed(self, state: Any, saved: int) -> bool:
-        """Return whether the number of removed messages differs from a `Receipt.removed`."""
-        return bool((state.last_seq - state.messages - saved) % REMOVED_MODULUS)
 
     async def read_lost(self, state: Any) -> bool:
         """Read the list of lost messages, and return whether it has changed."""
@@ -45,24 +30,15 @@ class Removals:
         if not details or (lost := sorted(_lost(details))) == self._lost:
             return False
         self._lost = lost
-        self._label = f" {_native.xxh64(str(lost).encode())}" if lost else ""
         return True
 
-    def find_loss(self, state: Any, created: int, saved: int, same_leader: bool) -> bool:
-        """Return whether a message that is listed as lost may have existed at the previous check.
+    def hash_lost(self, leader: list[str]) -> int:
+        """Return a value for `Baseline.lost`, so that an accepted loss is not reported again."""
+        return _native.xxh64(f"{leader} {self._lost}".encode())
 
-        `saved` is the `Receipt.removed` of that check. `same_leader` is true if this server was the
-        leader at that check and listed no lost messages. The call also updates `checked`.
-        """
-        removed = state.last_seq - state.messages
-        added = (removed - saved) % REMOVED_MODULUS
-        first = self._first_seq
-        if (self._created, self.checked) != (created, saved):
-            # A receipt has no space for the first sequence number, so estimate it.
-            first = 0 if same_leader else removed - added - (state.num_deleted or 0) + 1
-        self.checked, self._created = removed % REMOVED_MODULUS, created
-        self._first_seq = state.first_seq
-        return bool(added and self._lost) and self._lost[-1] >= first
+    def has_lost(self, first: int) -> bool:
+        """Return whether a message at or after this sequence number is listed as lost."""
+        return bool(self._lost) and self._lost[-1] >= first
 
     async def deleted(self, state: Any) -> tuple[int, set[int] | None]:
         """Return the stream's first sequence number and the set of removed numbers after it.

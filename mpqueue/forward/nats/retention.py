@@ -22,6 +22,7 @@ from mpqueue.forward.sink import RecordRefused
 _OVERHEAD = 512
 _HEADERS_MAX = 65_535
 _CLOCK_SKEW_S = 60  # The assumed maximum difference between the clocks of two servers.
+_KEEPS_EXCESS = (2, 15)  # The oldest version that was tested to keep messages over a new limit.
 _SAFE_CLUSTER = (2, 15)
 """The oldest version that was tested to keep its replicas identical.
 
@@ -87,6 +88,17 @@ def without_unreached(
     peaks = {"max_age": age, "max_msgs": messages, "max_msgs_per_subject": messages}
     peaks["max_bytes"] = size
     return {**config, **{name: 0 for name, peak in peaks.items() if config.get(name, 0) > peak}}
+
+
+def evicting_limits(config: Mapping[str, Any], version: tuple[int, ...]) -> dict[str, int]:
+    """Return the limits that remove the oldest messages when lowered, despite `discard=new`."""
+    evicts = config["discard"] == "new" and version < _KEEPS_EXCESS
+    return {name: config[name] for name in ("max_msgs", "max_bytes") if evicts and config[name] > 0}
+
+
+def find_lowered(old: Mapping[str, int], new: Mapping[str, int]) -> str:
+    """Describe the limits that were added or lowered, or return ""."""
+    return " and ".join(f"{name}={n}" for name, n in new.items() if n < old.get(name, math.inf))
 
 
 def forbids_removal(config: Mapping[str, Any], version: tuple[int, ...]) -> bool:

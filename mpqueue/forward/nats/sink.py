@@ -42,7 +42,6 @@ from mpqueue.forward.nats.errors import (
     sink_error,
 )
 from mpqueue.forward.nats.evidence import Evidence, Verdict, classify, describe_gap
-from mpqueue.forward.nats.limits import Limits
 from mpqueue.forward.nats.losses import Removals
 from mpqueue.forward.nats.messages import AFTER, CONTIGUOUS, HEADERS, NO_OFFSET, Messages
 from mpqueue.forward.nats.optional import OptionalChecks
@@ -107,7 +106,8 @@ class NatsSubject:
         self._created = 0  # A hash of the stream's creation time at the last check.
         self._leader = ""  # The id of the stream's leader on this connection.
         self._running: Servers
-        self._limits = Limits()
+        self._limits: dict[str, int] = {}
+        self._removed = 0  # The value of `Receipt.removed` at the last check.
         self._rollout = Rollout(0 if options.allow_weak else options.timeout_s / 2)
         self._removals = Removals(self._request)
         self._baselines: dict[str, Baseline] = {}  # The keys are subjects.
@@ -289,7 +289,9 @@ class NatsSubject:
             raise SinkUnavailable(f"the stream {self._stream} has a new leader")
         checked_before, self._leader = bool(self._leader), leader
         await self._running.refresh(cluster)
-        if self._limits.update(settings, self._running.version) and checked_before:
+        version, limits = self._running.version, self._limits
+        self._limits = retention.evicting_limits(settings, version)
+        if checked_before and retention.find_lowered(limits, self._limits):
             raise SinkChanged(f"a limit of the stream {self._stream} was lowered")
         if self._clustered and config.num_replicas == 1:
             self._warn_once(
@@ -301,7 +303,6 @@ class NatsSubject:
         if obstacle := retention.find_obstacle(settings, self._subject, self._size_max):
             raise self._refusal(obstacle)
         if not self._options.allow_weak:
-            version = self._running.version
             if risk := retention.find_weakness(settings, self._subject, version, self._clustered):
                 raise self._refusal(f"{risk}, or pass --allow-weak")
             self._running.check_answered()
@@ -364,21 +365,18 @@ class NatsSubject:
         return api.StreamInfo.from_response(response), created, leader, settings
 
     def _receipt_for(self, seq: int, offset: Offset) -> int:
-        removed = self._removals.checked
         repairing = offset < self._repair_until
         reordered = 0 < seq == self._reordered
-        ids = self._removals.label(self._running.ids)
-        running = hash_servers(self._limits.to_save(ids), self._rollout.completed)
+        running = hash_servers(self._running.ids, self._rollout.completed)
         repaired = repairing or reordered or Receipt.unpack(self.receipt).repaired
-        fields = repaired, reordered, self._created, running, repairing, removed
+        fields = repaired, reordered, self._created, running, repairing, self._removed
         return Receipt(seq, True, *fields, hash_offset(offset)).pack()
 
     def _evidence(self) -> Evidence:
         """Return the evidence that is available without a request."""
         ids, end = self._running.ids, self._confirmed or NO_OFFSET
-        trusted = self._limits.to_trust(ids + self._removals.label(ids[:1]))
-        limits = self._limits.describe()
-        return Evidence(self.receipt, end, ids, trusted, limits, self._trusts_removals)
+        lowered = retention.find_lowered(self._baselines[self._subject].limits, self._limits)
+        return Evidence(self.receipt, end, ids, lowered, self._trusts_removals)
 
     def _receipt_after(self, earlier: Sequence[int], seq: int, offset: Offset) -> int:
         """Return the receipt that confirms the message with this offset and stream sequence number.
@@ -462,22 +460,18 @@ class NatsSubject:
 
     async def _examine_removals(self, saved: Receipt, seen: Evidence) -> Baseline:
         """Add the evidence about new removals to `seen`, and return the next baseline."""
-        removals, version = self._removals, self._running.version
-        if changed := removals.changed(self._state, saved.removed):
+        before, leader = self._baselines[self._subject], self._running.ids[:1]
+        if (self._state.last_seq - self._state.messages) % REMOVED_MODULUS != saved.removed:
             await self._read_lost()
-        leader = self._running.ids[:1]
-        same_leader = saved.has_leader(self._limits.to_trust(leader))
-        same_list = saved.has_leader(self._limits.to_trust(removals.label(leader)))
-        lost = removals.find_loss(self._state, self._created, saved.removed, same_leader)
-        seen.lost = lost and not same_list
+        self._removed = (self._state.last_seq - self._state.messages) % REMOVED_MODULUS
+        changed, lost = self._removed != saved.removed, self._removals.hash_lost(leader)
+        seen.lost = changed and lost != before.lost and self._removals.has_lost(before.first_seq)
         if changed := bool(changed and self._confirmed and saved.created):
-            seen.forbidden = retention.forbids_removal(self._settings, version)
-        same_leader |= same_list or not self._clustered
-        return await self._examine_consumers(saved, seen, changed, same_leader)
+            seen.forbidden = retention.forbids_removal(self._settings, self._running.version)
+        baseline = await self._examine_consumers(saved, seen, changed)
+        return baseline._replace(first_seq=self._state.first_seq, lost=lost, limits=self._limits)
 
-    async def _examine_consumers(
-        self, saved: Receipt, seen: Evidence, changed: bool, same_leader: bool
-    ) -> Baseline:
+    async def _examine_consumers(self, saved: Receipt, seen: Evidence, changed: bool) -> Baseline:
         """Add the consumers' findings to `seen`. `changed` means that there are new removals."""
         state, before, (oldest, time) = self._state, self._baselines[self._subject], self._times
         version, removed = self._running.version, state.last_seq - state.messages
@@ -487,6 +481,7 @@ class NatsSubject:
         peaks = time - before.oldest, state.last_seq - before.removed, size
         settings = retention.without_unreached(self._settings, *peaks)
         weak = retention.find_weakness(settings, self._subject, version, clustered=False)
+        same_leader = not self._clustered or saved.has_leader(self._running.ids[:1])
         seen.elected = changed and not (same_leader or weak or seen.suspect)
         listed = await self._optional.list_consumers(seen.elected) if state.consumer_count else ()
         if state.consumer_count and not listed:
@@ -592,7 +587,7 @@ class NatsSubject:
                 gaps.append((NO_OFFSET, 0))
         # Assume a restart on each new connection to a cluster. The leader may have restarted even
         # though another replica has kept running.
-        restarted = not saved.has_survivor(seen.trusted)
+        restarted = bool(seen.lowered) or not saved.has_survivor(seen.running)
         restarted |= self._clustered and not self._offset_read
         if restarted and not gaps and end < self._messages.offset(last) <= self._offered:
             # Look for a gap among the messages that were sent but not confirmed. Their items are
@@ -610,7 +605,7 @@ class NatsSubject:
             read_all = (
                 undone or self.receipt == NO_EVIDENCE or bool(seen.suspect and seen.displaced)
             )
-            if read_all or (doubt and (seen.deferred or self._removals.checked != saved.removed)):
+            if read_all or (doubt and (seen.deferred or self._removed != saved.removed)):
                 # During and after a repair, adjacent messages need not be adjacent in the chain.
                 read_all |= seen.suspect and bool(saved.repaired or self.receipt < 0)
                 until = end if saved.reordered and last.seq >= saved.seq else NO_OFFSET
@@ -703,6 +698,9 @@ class NatsSubject:
         await self._rollout.wait(self._check_settings)
         if not self._options.allow_weak:
             self._rollout.check(self._stream, self._created)
+        if self._offset_read and self._limits != self._baselines[self._subject].limits:
+            # A check must save the higher limit, or lowering it again could go unnoticed.
+            raise SinkChanged(f"a limit of the stream {self._stream} was raised")
         batch = retention.within_limit(batch, self._size_max)
         if batch[0].offset < self._resend_until:
             # Lost records are being resent. _find_last() cannot detect a gap just before the

@@ -258,3 +258,14 @@ def test_a_consumer_reset_causes_only_a_warning_unless_it_looks_like_a_loss(
     else:  # A consumer that had skipped a removed message would have the same counters.
         with pytest.raises(SinkRefused, match="consumer that was reset"):
             stream.check()
+
+
+def test_raising_a_limit_between_runs_is_not_a_loss(nats: Nats, open_queue: OpenQueue) -> None:
+    stream = Stream(nats, open_queue(), "limits")
+    config = {"name": "mpq", "subjects": [stream.subject], "discard": "new"}
+    nats.call(lambda js: js.update_stream(**config, max_msgs=100))
+    stream.check()
+    nats.call(lambda js: js.update_stream(**config, max_msgs=200))
+    nats.call(lambda js: js.purge_stream("mpq", seq=2))
+    stream.sink = open_sink(nats.url)
+    stream.check()

@@ -170,7 +170,7 @@ class Simulation:
         before = consumers.load_baselines(json.dumps({SUBJECT: self.baseline}))[SUBJECT]
         self.baseline = consumers.Baseline(now, last, last - state.messages)
         receipt = Receipt(self.own_last, True, False, False, 1, hash_servers(["a"])).pack()
-        seen = Evidence(receipt, (1, self.own_last), ["a"], ["a"], "", weak=False)
+        seen = Evidence(receipt, (1, self.own_last), ["a"], "", weak=False)
         seen.removed = self.baseline.removed != before.removed
         seen.consumers = consumers.compare(before, now, stream)
         return seen
@@ -298,7 +298,7 @@ def test_no_unprocessed_message_disappears_silently(
         if lost - reported:
             assert classify(seen)[0] is not Verdict.CONSUMED
             assert classify(replace(seen, elected=True))[0] is not Verdict.CONSUMED
-        assert classify(replace(seen, trusted=["restarted"]))[0] is Verdict.POSSIBLY_LOST
+        assert classify(replace(seen, running=["restarted"]))[0] is Verdict.POSSIBLY_LOST
         reported = lost
 
 
