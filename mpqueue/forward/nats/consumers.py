@@ -62,6 +62,7 @@ class Baseline(NamedTuple):
     first_seq: int = 0  # The stream's first sequence number.
     lost: int = 0  # A hash of the leader's id and its list of lost messages.
     limits: Mapping[str, int] = {}  # The result of `retention.evicting_limits()`.
+    replicas: Mapping[str, Any] = {}  # See `Servers.track_restarts()`.
 
 
 class Snapshot(NamedTuple):
@@ -74,6 +75,18 @@ class Snapshot(NamedTuple):
     version: tuple[int, ...]
     subject: str
     end: int  # An upper bound for the sequence numbers of the subject's messages.
+    matching: Mapping[str, Any] = {}  # For each filter, a later state that lists its subjects.
+
+    def count_excluded(self, filters: Sequence[str], position: int) -> int:
+        """Return a lower bound for the stored messages after `position` that no filter matches."""
+        state, count = self.state, 0
+        if filters == [self.subject]:
+            count = state.last_seq - max(self.end, position, state.first_seq - 1)
+        if len(filters) == 1 and (later := self.matching.get(filters[0])):
+            outside = max(0, position + 1 - later["first_seq"]) + later["last_seq"] - state.last_seq
+            others = later["messages"] - sum(later.get("subjects", {}).values())
+            count = max(count, others - outside)
+        return max(0, count)
 
     def removed_above(self, seq: int) -> int:
         """Return the number of messages after `seq` that are known to have been removed."""
@@ -90,6 +103,7 @@ class Finding(NamedTuple):
     missed: int  # A lower bound for the number of messages that the consumer never received.
     reset: bool  # Whether the consumer may have been reset, which makes `missed` meaningless.
     main: bool  # Whether the application is assumed to rely on this consumer.
+    worked: bool  # Whether it reads a workqueue, and had one delivery for each message it passed.
 
 
 def load_baselines(text: str) -> dict[str, Baseline]:
@@ -110,6 +124,13 @@ def with_reason(subject: str, reason: str, text: str) -> str:
     return json.dumps(baselines)
 
 
+def filters_for(consumer: Any, subject: str) -> list[str]:
+    """Return a listed consumer's filters, or [] if it does not receive the subject."""
+    config = consumer["config"]
+    filters = config.get("filter_subjects") or [config.get("filter_subject") or ">"]
+    return filters if stores_subject({"subjects": filters}, subject) else []
+
+
 def read_progress(listed: Any, stream: Snapshot) -> Consumers:
     """Summarize the listed consumers that receive the queue's subject."""
     state, settings, subject = stream.state, stream.settings, stream.subject
@@ -117,8 +138,7 @@ def read_progress(listed: Any, stream: Snapshot) -> Consumers:
     exclusive, found = settings["subjects"] == [subject], {}
     for each in listed:
         config, delivered = each["config"], each["delivered"]
-        filters = config.get("filter_subjects") or [config.get("filter_subject") or ">"]
-        if not stores_subject({"subjects": filters}, subject):
+        if not (filters := filters_for(each, subject)):
             continue
         filtered = not exclusive and filters not in ([">"], settings["subjects"])
         deliveries, position = delivered["consumer_seq"], delivered["stream_seq"]
@@ -126,7 +146,6 @@ def read_progress(listed: Any, stream: Snapshot) -> Consumers:
         may_skip = ahead = stream.removed_above(position)
         if filtered or stream.deleted is None:  # `num_pending` can be stale, so it is a fallback.
             may_skip = max(ahead, state.last_seq - position - each["num_pending"])
-        tail = max(0, state.last_seq - max(stream.end, position, start))
         done = floor if settings["retention"] == "limits" else position - each["num_ack_pending"]
         reads_all = config["deliver_policy"] == "all"
         covers_all = reads_all or 0 < config.get("opt_start_seq", 0) <= state.first_seq
@@ -143,7 +162,7 @@ def read_progress(listed: Any, stream: Snapshot) -> Consumers:
             filtered=filtered,
             durable="durable_name" in config,
             from_start=reads_all or position - deliveries <= removed,
-            excluded=tail if filtered and filters == [subject] else 0,
+            excluded=stream.count_excluded(filters, position) if filtered else 0,
             # A removal during the check may have advanced the ack floor.
             floor=floor if covers_all and removed == stream.removed_after else 0,
             above_floor=stream.removed_above(floor),
@@ -180,7 +199,8 @@ def compare(before: Baseline, now: Consumers, stream: Snapshot) -> list[Finding]
         excess = missed > max(0, stream.removed_after - before.removed)
         reset = old is not None and (excess or _has_restarted(old, new))
         acked = old is not None and not (missed or reset) and _had_acked(old, stream)
-        findings.append(Finding(new.name, acked, plausible, missed, reset, main))
+        worked = workqueue and plausible and _adds_up(old, new, False) and not (missed or reset)
+        findings.append(Finding(new.name, acked, plausible, missed, reset, main, worked))
     return findings
 
 
@@ -190,13 +210,13 @@ def _had_acked(old: Progress, stream: Snapshot) -> bool:
     return old.floor > 0 and (unchanged or old.floor >= stream.end)
 
 
-def _adds_up(old: Progress | None, new: Progress, workqueue: bool) -> bool:
+def _adds_up(old: Progress | None, new: Progress, lenient: bool) -> bool:
     """Return whether the consumer's deliveries and acks can explain the new removals."""
     ahead = new.ahead - (old.ahead if old else 0)
     total = ahead + new.skipped - (old.skipped if old else 0)
     # A negative total shows redeliveries, which can hide skipped messages. A workqueue must
     # tolerate them, because it removes messages continuously and most elections cause redeliveries.
-    balanced = total <= 0 if workqueue else total == 0
+    balanced = total <= 0 if lenient else total == 0
     return ahead <= 0 and balanced and (new.settled or not new.deliveries)
 
 

@@ -47,6 +47,15 @@ class Removals:
         """
         return _deleted(await self._details(state), state)
 
+    async def matching(self, filters: set[str]) -> dict[str, Any]:
+        """Return a value for `Snapshot.matching`. Incomplete lists of subjects are omitted."""
+        states = {}
+        for each in filters:
+            check_leader(info := await self._request("STREAM.INFO", subjects_filter=each))
+            if info.get("total") == len(info["state"].get("subjects", ())):
+                states[each] = info["state"]
+        return states
+
     def gaps(self) -> list[int] | None:
         """Return the sorted removed numbers that `read_lost()` last saw, or None if unknown."""
         return None if self._listed is None else sorted(self._listed)

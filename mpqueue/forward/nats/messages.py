@@ -128,11 +128,11 @@ class Messages:
                 last = links.pop(last)
             until = start
 
-    async def find_unreadable(self, first: int) -> list[tuple[int, int]]:
+    async def find_unreadable(self, first: int, last: int) -> list[tuple[int, int]]:
         """Read the messages that a power cut can have corrupted, and return the missing ranges.
 
-        These are the stream's messages from `first` on that were stored shortly before the
-        subject's last message. Each range of sequence numbers excludes its end.
+        These are the stream's messages from `first` to `last` that were stored shortly before
+        `last`. Each range of sequence numbers excludes its end.
         """
         manager, subject = self._client.jsm(), f"$JS.API.STREAM.MSG.GET.{self._stream}"
 
@@ -153,9 +153,7 @@ class Messages:
             (found,) = await read(seq)
             return datetime.fromisoformat(found["time"][:19]) if found else None
 
-        if (last := await self.last()) is None:
-            return []
-        seq, high, newest = max(first, 1), last.seq, await time_of(last.seq)
+        seq, high, newest = max(first, 1), last, await time_of(last)
         while newest and seq < high:
             middle = (seq + high) // 2
             if (time := await time_of(middle)) and time < newest - _UNSYNCED:
@@ -163,7 +161,7 @@ class Messages:
             else:
                 high = middle
         missing, count, count_max = [], 1, _PIPELINE_BYTES_MAX // self._client.max_payload
-        while numbers := range(seq, min(seq + count, last.seq + 1)):
+        while numbers := range(seq, min(seq + count, last + 1)):
             before = self._client.stats["in_bytes"]
             for number, found in zip(numbers, await read(*numbers), strict=True):
                 end = found["seq"] if found else number + 1

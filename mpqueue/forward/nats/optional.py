@@ -44,7 +44,7 @@ class OptionalChecks:
         """
         if version >= _REWINDS_CONSUMERS:
             return
-        found = await self._unless_denied(_CONSUMERS, lambda: self._request(_CONSUMERS))
+        found = await self._unless_denied(_CONSUMERS, self._list_all)
         if not (found or allow_weak):
             raise SinkRefused(
                 "cannot check whether a consumer would skip new messages after a power cut; "
@@ -68,7 +68,7 @@ class OptionalChecks:
             with contextlib.suppress(TimeoutError, SinkUnavailable, APIError):
                 return await asyncio.wait_for(self.list_consumers(True), _CONSUMER_WAIT_S)
             return None
-        found = await self._unless_denied(_CONSUMERS, lambda: self._request(_CONSUMERS))
+        found = await self._unless_denied(_CONSUMERS, self._list_all)
         if found.get("missing"):
             raise SinkUnavailable(
                 f"the NATS consumer {found['missing'][0]} does not respond, so it is not known "
@@ -87,6 +87,15 @@ class OptionalChecks:
         limit = found.get("limits", {}).get("max_storage", -1)
         self._unlimited = limit <= 0
         return math.inf if self._unlimited else (limit - found["storage"]) / replicas
+
+    async def _list_all(self) -> Any:
+        """List the consumers. The server describes at most 256 in each response."""
+        found = await self._request(_CONSUMERS)
+        for offset in range(found["limit"], found["total"], found["limit"] or 1):
+            page = await self._request(_CONSUMERS, offset=offset)
+            for key in "consumers", "missing":
+                found[key] = (found.get(key) or []) + (page.get(key) or [])
+        return found
 
     async def _unless_denied(self, name: str, send: Callable[[], Awaitable[Any]]) -> Any:
         """Return the response to a request, or {} if it is denied and so gets no response."""

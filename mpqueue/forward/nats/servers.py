@@ -8,6 +8,7 @@ import json
 import math
 import re
 import time
+from collections.abc import Mapping
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -80,6 +81,23 @@ class Servers:
         texts = [self._replies[name][1] for name in self._names & self._replies.keys()]
         texts.append(self._client._server_info["version"])
         return min(tuple(map(int, re.findall(r"\d+", text)[:3])) for text in texts)
+
+    def track_restarts(self, before: Mapping[str, Any], seq: int) -> tuple[list[int], Any]:
+        """Return the leader's restarts since it last led, and the next `Baseline.replicas`.
+
+        A restart is identified by the last confirmed message, `seq`, at the time when the replica
+        went down. It is remembered until that replica leads, because only the leader can be read.
+        """
+        due, after = [], {}
+        for name in sorted(self._names):
+            known, down_at, restarts = before.get(name, ("", 0, []))
+            current = self._replies.get(name, (known,))[0]
+            if known not in ("", current):
+                restarts = sorted({*restarts, down_at or seq})
+            if name == self._leader:
+                due, restarts = restarts, []
+            after[name] = current, 0 if current in self.ids else down_at or seq, restarts
+        return due, after
 
     def is_remote(self, cluster: Any) -> bool:
         """Return whether a connection can reach the stream through a server that does not store it.

@@ -76,6 +76,7 @@ _HEARTBEAT_S = 0.25
 _UNVERIFIED = (
     "when the server syncs to disk, because clients cannot read sync_interval",
     "whether this user may publish, because only a publish would show it",
+    "whether delivered messages were acked or discarded, because NATS counts both as acked",
 )
 _UNVERIFIED_IN_CLUSTER = (
     "whether every replica has sync_interval: always; without it, a power cut on even one replica "
@@ -414,9 +415,11 @@ class NatsSubject:
             await self._running.await_all()  # The server that kept running may answer last.
         if self._state.consumer_count and not self._offset_read:
             await self._optional.check_consumers(self._running.version, self._options.allow_weak)
-        seen = self._evidence()
-        seen.earlier_reason = self._baselines[self._subject].reason
-        seen.corrupt = seen.suspect and await self._find_corruption()
+        seen, before = self._evidence(), self._baselines[self._subject]
+        seen.earlier_reason = before.reason
+        ends, replicas = self._running.track_restarts(before.replicas, saved.seq)
+        if seen.suspect or (ends and not seen.weak):
+            seen.corrupt = await self._find_corruption(ends, seen.suspect)
         baseline = await self._examine_removals(saved, seen)
         end, last = seen.confirmed, await self._messages.last()
         # Check that the confirmed message has kept its sequence number. A single server whose
@@ -434,9 +437,7 @@ class NatsSubject:
             receipt = Receipt.unpack(receipt)._replace(repaired=True).pack()
         # A removed message leaves no trace of its offset. The subject's last message shows where a
         # loss begins only if the stream removes its oldest messages first.
-        at_end = (
-            last is not None and found == self._messages.offset(last) and not self._readers_remove
-        )
+        at_end = last and found == self._messages.offset(last) and not self._readers_remove
         self._offset_is_exact = at_end or self._state.messages == self._state.last_seq
         gaps = last and await self._find_older_gaps(last, saved, seen)
         verdict, reason = classify(seen)
@@ -446,7 +447,8 @@ class NatsSubject:
                 f"processed, because {reason}; they will not be resent"
             )
         leader = "" if gaps or self._leader.endswith(" None") else self._leader
-        self._baselines[self._subject] = baseline._replace(leader=leader, reason="")
+        baseline = baseline._replace(leader=leader, reason="", replicas=replicas)
+        self._baselines[self._subject] = baseline
         if not gaps:
             return found, receipt
         self._offset_is_exact = False
@@ -497,6 +499,10 @@ class NatsSubject:
         after = (await self._stream_info())[0].state if listed else state
         removals = self._removals.gaps(), after.last_seq - after.messages
         stream = consumers.Snapshot(state, *removals, settings, version, self._subject, end)
+        if listed and removed != before.removed:
+            filters = {f for each in listed for f in consumers.filters_for(each, self._subject)}
+            filters -= {">", *settings["subjects"]}
+            stream = stream._replace(matching=await self._removals.matching(filters))
         now = consumers.read_progress(listed, stream)
         if self._confirmed and saved.created and not weak:
             seen.removed = changed or removed != before.removed
@@ -512,15 +518,18 @@ class NatsSubject:
                 )
         return Baseline(now, state.last_seq, removed, oldest, "", state.bytes, state.last_seq)
 
-    async def _find_corruption(self) -> bool:
+    async def _find_corruption(self, ends: list[int], newest: bool) -> bool:
         """Return whether the server has lost messages that it does not list as removed.
 
-        A restarted server discovers lost messages only when they are read, so this method reads the
-        recent ones. It then refreshes the stream's state, which usually counts those as removed.
+        A restarted server discovers lost messages only when they are read. Read those just before
+        each sequence number in `ends`, and also the subject's newest ones if `newest` is true.
         """
-        self._scanning = True
-        unreadable = await self._messages.find_unreadable(self._state.first_seq)
-        await self._check_settings()
+        self._scanning, first, unreadable = True, self._state.first_seq, []
+        if last := await self._messages.last():
+            for end in sorted({min(end, last.seq) for end in ends + [last.seq] * newest}):
+                unreadable += await self._messages.find_unreadable(first, end)
+                first = max(first, end + 1)
+        await self._check_settings()  # The new state usually counts those messages as removed.
         if not unreadable:
             return False
         first, deleted = await self._removals.deleted(self._state)
@@ -539,22 +548,16 @@ class NatsSubject:
         if intact and last is None and seen.suspect:
             intact = not self._must_resend(seen, None)
         links, numbers, contiguous = await self._messages.recent_links(last, self._confirmed)
-        if intact:
-            contiguous = max(contiguous, end)
         # The oldest message in `links` names a predecessor, which may never have been
         # stored. Assume that the predecessor was stored only if the server confirmed it, or if it
         # is too old to belong to the last batch.
-        if end in links.values():
+        if (linked := end in links.values()) or intact:
             contiguous = max(contiguous, end)
-        elif links and (min(links) < end or len(links) >= GAP_SEARCH_LIMIT):
+        if not linked and links and (min(links) < end or len(links) >= GAP_SEARCH_LIMIT):
             contiguous = max(contiguous, min(links))
         while contiguous in links:
             contiguous = links[contiguous]
-        if (
-            last is not None
-            and self._messages.offset(last) > contiguous
-            and not self._readers_remove
-        ):
+        if last and self._messages.offset(last) > contiguous and not self._readers_remove:
             self._warn_once(
                 f"the stream has a gap {describe_gap(contiguous)}; the missing items will be sent "
                 "again and arrive out of order"

@@ -269,3 +269,79 @@ def test_raising_a_limit_between_runs_is_not_a_loss(nats: Nats, open_queue: Open
     nats.call(lambda js: js.purge_stream("mpq", seq=2))
     stream.sink = open_sink(nats.url)
     stream.check()
+
+
+@pytest.mark.parametrize(("actions", "warnings"), [("aha", 0), ("na", 1)])
+def test_a_workqueue_is_quiet_unless_redeliveries_can_hide_a_loss(
+    nats: Nats, open_queue: OpenQueue, actions: str, warnings: int
+) -> None:
+    async def await_removal(js: Any) -> None:
+        while (await js.stream_info("mpq")).state.messages > 9 - actions.count("a"):
+            pass
+
+    stream = Stream(nats, open_queue(), "workqueue")
+    stream.read(actions)
+    nats.call(await_removal, timeout=60)
+    stream.check()
+    assert len(stream.warnings) == warnings
+
+
+@pytest.mark.parametrize("unrelated", [0, pytest.param(256, marks=pytest.mark.exhaustive)])
+def test_other_subjects_and_consumers_do_not_hide_a_temporary_limit(
+    nats: Nats, open_queue: OpenQueue, unrelated: int
+) -> None:
+    async def share(js: Any) -> None:
+        await js.delete_consumer("mpq", "reader")
+        await js.add_consumer("mpq", durable_name="reader", filter_subject="mpq.spool.>")
+        for n in range(unrelated):
+            await js.add_consumer(
+                "mpq", durable_name=f"a{n}", filter_subject="mpq.a", mem_storage=True
+            )
+        for _ in range(20):
+            await js.publish("mpq.other", b"")
+
+    stream = Stream(nats, open_queue(), "limits", "mpq.>")
+    nats.call(share, timeout=60)
+    with mock.patch("mpqueue.forward.nats.optional._CONSUMER_WAIT_S", 60):
+        stream.check()
+        stream.limit_briefly(26)
+        stream.check("the consumer reader missed at least 4")
+
+
+@pytest.mark.usefixtures("clustered")
+def test_a_restarted_follower_is_read_back_when_it_becomes_the_leader(
+    nats: Nats, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def refresh(servers: Any, cluster: Any) -> None:
+        servers._names, servers._leader = set("abc"), running[0].lower()
+        servers._replies = {each.lower(): (each, "") for each in running}
+
+    running = "abc"  # The leader is first, and a capital letter is a restarted server.
+    read = mock.AsyncMock(return_value=[(5, 6)])
+    monkeypatch.setattr("mpqueue.forward.nats.servers.Servers.refresh", refresh)
+    monkeypatch.setattr("mpqueue.forward.nats.messages.Messages.find_unreadable", read)
+    stream = Stream(nats, open_queue(), "limits")
+    for each in "ab", "abC", "baC":
+        running, stream.sink = each, open_sink(nats.url)
+        stream.q.put(b"x")
+        stream.check()
+    running = "Cab"
+    stream.check("cannot read some messages")
+    read.assert_called_once_with(1, 10)  # The follower went down after message 10.
+    stream.check("cannot read some messages")
+    stream.check(acked="skip")
+    stream.check()
+
+
+def test_a_limit_that_is_raised_for_one_batch_does_not_hide_its_loss(
+    nats: Nats, open_queue: OpenQueue
+) -> None:
+    def edit() -> None:
+        nats.call(lambda js: js.update_stream(**config, max_msgs=100 if len(q) else 2))
+
+    q, config = open_queue(), {"name": "mpq", "subjects": ["mpq.>"], "discard": "new"}
+    create_stream(nats, discard="new", max_msgs=2)
+    q.put_many([b"x"] * 5)
+    refusal = pytest.raises(SinkRefused, match="limited to max_msgs=2")
+    with refusal if nats_version() < (2, 15) else contextlib.nullcontext():  # 2.15 evicts nothing.
+        Forwarder(q, open_sink(nats.url)).run(once=True, heartbeat=edit)
