@@ -300,6 +300,8 @@ class Sqlite:
             try:
                 self.run(f"RELEASE {_SAVEPOINT}")
             except sqlite3.OperationalError as error:
+                if "no such savepoint" not in str(error):
+                    raise
                 raise _ended_inside() from error
             before_commit()
             self._require_same_file()

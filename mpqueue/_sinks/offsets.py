@@ -132,20 +132,15 @@ class Sequencer:
             # Move a delayed item to the tail, even if no later item has been sent yet. Suppose that
             # it stayed in place, the sink offset moved beyond it, and the consumer crashed. The
             # next consumer could not tell whether the item had been sent or skipped.
-            if error := self._move(item):
-                # There is no space for the move. If a later item has been sent, this one must wait.
-                # Otherwise send it from its current position. A crash could then make it arrive
-                # twice, but waiting could keep a full queue from ever draining.
-                if offset <= self._last:
-                    self._postpone(
-                        item,
-                        error,
-                        "delayed items are due, but are waiting for space so that they can be "
-                        "moved to the end of the queue",
-                    )
-                    return False
-            else:
+            if (error := self._move(item)) is None:
                 self._progress = True
+                return False
+            # There is no space for the move. If a later item has been sent, this one must wait.
+            # Otherwise send it from its current position. A crash could then make it arrive twice,
+            # but waiting could keep a full queue from ever draining.
+            if offset <= self._last:
+                problem = "delayed items are due, but are waiting for space so that they can be"
+                self._postpone(item, error, f"{problem} moved to the end of the queue")
                 return False
         self._last = max(self._last, offset)
         return True
@@ -171,11 +166,8 @@ class Sequencer:
             item.dead_letter(reason)
         except (Full, NoSpace) as error:
             self._reasons[item.seq] = reason
-            self._postpone(
-                item,
-                error,
-                "rejected items are waiting for space so that they can be dead-lettered",
-            )
+            problem = "rejected items are waiting for space so that they can be dead-lettered"
+            self._postpone(item, error, problem)
             return False
         self._reasons.pop(item.seq, None)
         self._progress = True

@@ -139,6 +139,18 @@ def test_existing_transaction_is_rejected_and_left_open(backend: Backend, q: mpq
     assert backend.effects() == [1, 7]
 
 
+def test_an_unfinished_statement_is_not_reported_as_a_commit(q: mpqueue.Queue) -> None:
+    q.put(b"1")
+    connection = sqlite3.connect(":memory:")
+    connection.execute("CREATE TABLE effects (n)")
+    with q.consumer() as c, Inbox(connection, c, allow_weak=True) as inbox:
+        with pytest.raises(sqlite3.OperationalError, match="in progress"), inbox.once(c.reserve(0)):
+            cursor = connection.execute("INSERT INTO effects VALUES (1) RETURNING n")
+        cursor.close()
+    assert (len(q), connection.execute("SELECT * FROM effects").fetchall()) == (1, [])
+    connection.close()
+
+
 @pytest.mark.parametrize("end", ["commit", "rollback", "ROLLBACK", "again"])
 def test_ending_the_transaction_inside_the_block_is_detected(
     backend: Backend, q: mpqueue.Queue, end: str
