@@ -33,6 +33,7 @@ class Server(NamedTuple):
     address: str
     cluster: str  # The system identifier, or "" if this user cannot read it.
     started: object
+    hostaddr: str  # Distinguishes servers that the URL lists under one name and port.
 
 
 def find_rollback_risk(session: Any, several_hosts: bool) -> str:
@@ -93,7 +94,8 @@ def identify(session: Any) -> Server:
         query = "SELECT system_identifier FROM pg_control_system()"
         cluster = str(session.execute(query).fetchone()[0])
     started = session.execute("SELECT extract(epoch FROM pg_postmaster_start_time())").fetchone()
-    return Server(f"{session.info.host}:{session.info.port}", cluster, started)
+    info = session.info
+    return Server(f"{info.host}:{info.port}", cluster, started, info.hostaddr)
 
 
 def connect(url: str, timeout_s: float, **settings: Any) -> Any:
@@ -150,19 +152,21 @@ class Hosts:
 
     def check_only_primary(self, own: Server) -> None:
         """Raise SinkChanged if another server of the same cluster accepts writes."""
-        others = [n for n, host in enumerate(self._hosts) if _address(host) != own.address]
+        others = [
+            number
+            for number, host in enumerate(self._hosts)
+            if _address(host) != own.address or host.get("hostaddr", "") not in ("", own.hostaddr)
+        ]
         found = self._peers.ask(others)
         self.unverified = []
         for number in others:
             other = found.get(number)
-            if not isinstance(other, Server):
-                if number not in found or isinstance(other, Exception):
-                    self.unverified.append(
-                        f"whether {_address(self._hosts[number])} also accepts writes, because it "
-                        "did not answer"
-                    )
-                continue
-            if other.cluster == own.cluster and other.started != own.started:
+            if number not in found or isinstance(other, Exception):
+                self.unverified.append(
+                    f"whether {_address(self._hosts[number])} also accepts writes, because it "
+                    "did not answer"
+                )
+            elif other and other.cluster == own.cluster and other.started != own.started:
                 raise SinkChanged(
                     f"both {own.address} and {other.address} accept writes, so rows may be written "
                     "to the former primary and lost; stop that server, or remove it from the URL"

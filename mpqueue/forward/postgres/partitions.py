@@ -2,7 +2,8 @@
 
 Only two changes are known to be safe: adding new tables as partitions, and dropping one partition.
 Any other change counts as a replacement, unless readers had already deleted all of the queue's rows
-(the table was *drained*).
+(the table was *drained*). Removing a default partition is safe only if it had none of those rows.
+It receives rows of any age, so its removal does not suggest that readers have finished with them.
 
 Restoring a partition from an old dump looks like those two safe changes: the partition is dropped,
 and another one receives its rows. After a drop that may have removed rows, either of these signs
@@ -37,19 +38,24 @@ _MODULUS = 1 << 16
 
 
 def compare_partitions(
-    summary: int, listing: bytes, drained: bool, has_copies: Callable[[list[int], bool], bool]
+    summary: int,
+    listing: bytes,
+    drained: bool,
+    default_used: bool,
+    has_copies: Callable[[list[int], bool], bool],
 ) -> tuple[int, bool]:
     """Return a new 96-bit summary, and whether a replaced partition may have lost unread rows.
 
     `listing` has a line for each partition, with the OIDs of the table, its file and its parent,
     and the bounds. `drained` is true if the table has had no rows of the queue since `summary` was
-    made. `has_copies` returns whether another program may have inserted rows of the queue. It
-    receives the OIDs of the new partitions, and whether the drop happened after `summary` was made.
+    made, and `default_used` is true if a default partition may have had any in that time.
+    `has_copies` returns whether another program may have inserted rows of the queue. It receives
+    the OIDs of the new partitions, and whether the drop happened after `summary` was made.
     """
     highest, dropped, *before = _SUMMARY.unpack(summary.to_bytes(_SUMMARY.size))
     fields = (line.partition(b") TO (")[0].split(maxsplit=3) for line in listing.splitlines())
     lines = [(int(table), int(file), parent, bounds) for table, file, parent, bounds in fields]
-    hashes = {file: _native.xxh64(bounds) % (_MODULUS - 1) + 1 for _, file, _, bounds in lines}
+    hashes = {file: _hash(bounds) for _, file, _, bounds in lines}
     kept = {oid: bounds for oid, bounds in hashes.items() if oid <= highest}
     # A partition of a drained table can get a new file without counting as a new partition.
     added = {file: table for table, file, _, _ in lines if (table if drained else file) > highest}
@@ -59,6 +65,7 @@ def compare_partitions(
         oid, dropped, _ = gone
         rewritten = any(table <= highest for table in added.values())
         replaced |= rewritten or gone != _sums({oid: dropped}) or dropped in map(hashes.get, added)
+        replaced |= default_used and dropped == _hash(b'"DEFAULT"')
     if dropped and not replaced:
         starts = sorted((parent, _start(bounds), file) for _, file, parent, bounds in lines)
         last = {parent: start for parent, start, file in starts if file not in added}
@@ -74,6 +81,10 @@ def compare_partitions(
     # created before that partition is not mistaken for a new one.
     packed = _SUMMARY.pack(max([highest, *hashes]), dropped, *_sums(hashes))
     return int.from_bytes(packed), replaced
+
+
+def _hash(bounds: bytes) -> int:
+    return _native.xxh64(bounds) % (_MODULUS - 1) + 1
 
 
 def _start(bounds: bytes) -> tuple[float, ...]:

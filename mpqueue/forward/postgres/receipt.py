@@ -80,7 +80,8 @@ def renew(
 
     # Rows that reappear in a drained table come from a restore.
     drained = previous > 0 and empty and not (saved.occupied or advance)
-    partitions, replaced = compare_partitions(saved.partitions, listing, drained, has_copies)
+    used = bool(saved.default_rows or advance)
+    partitions, replaced = compare_partitions(saved.partitions, listing, drained, used, has_copies)
     counts = seq % _SEQ_MODULUS, min(rows, ROWS_LIMIT - 1), not empty
     receipt = Receipt(table, *counts, min(timeline, 0xFFFF), partitions)
     return receipt.pack(), bool(previous) and (foreign or replaced)

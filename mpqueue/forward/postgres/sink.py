@@ -172,21 +172,21 @@ _VERIFY = (
     f"DO $$ BEGIN SET CONSTRAINTS ALL IMMEDIATE; IF EXISTS ({_UNSAFE}) THEN "
     f"RAISE 'a table was altered' USING ERRCODE = '{_FOUND_UNSAFE}'; END IF; "
     "IF (SELECT count(*) FROM mpq_message WHERE queue = '%b' "
-    "AND epoch = %d AND seq BETWEEN %d AND %d) < %d THEN "
+    "AND epoch = %d AND seq BETWEEN %d AND %d AND seq <> ALL ('{%b}')) < %d THEN "
     f"RAISE 'rows are missing' USING ERRCODE = '{_FOUND_DISCARDED}'; END IF; END $$"
 ).encode()
 _NO_STANDBY = "no synchronous standby has confirmed the last commit; check pg_stat_replication"
 _TRIGGERS = (
-    "SELECT 1 FROM pg_trigger WHERE NOT tgisinternal AND tgenabled <> 'D' AND (tgrelid = "
-    "'mpq_message'::regclass OR tgrelid IN (SELECT relid FROM pg_partition_tree('mpq_message')))"
+    f"SELECT FROM pg_trigger WHERE NOT tgisinternal AND tgenabled <> 'D' AND tgrelid = ANY({_TREE})"
 )
 _MOVED = "another session has changed this queue's row in mpq_source, or altered a table"
-# An unpartitioned table is listed as its own only partition.
+# Lists the tables that store rows, and any default partition that is itself partitioned.
 _PARTITIONS = (
     "(SELECT coalesce(string_agg(concat_ws(' ', oid, coalesce(pg_relation_filenode(oid), oid), "
     "coalesce((SELECT min(inhparent) FROM pg_inherits WHERE inhrelid = oid), 0), "
     "to_json(coalesce(pg_get_expr(relpartbound, oid), ''))), chr(10)), '') FROM pg_class "
-    f"WHERE relkind <> 'p' AND oid = ANY ({_TREE}))"
+    "WHERE (relkind <> 'p' OR oid IN (SELECT partdefid FROM pg_partitioned_table)) "
+    f"AND oid = ANY ({_TREE}))"
 )
 # Lists the constraints of the given partitions, or for NULL, of the default partitions and their
 # subpartitions.
@@ -467,7 +467,7 @@ class PostgresTables:
         if (choice := self._acked()) is None:
             problem = (
                 "mpq_message may have been replaced, truncated or rewritten, as a whole or in some "
-                "partitions, so unread rows may have been lost"
+                "partitions, or a default partition was removed, so unread rows may have been lost"
             )
             raise SinkRefused(
                 f"{problem if replaced else IN_DOUBT}. Pass --acked resend to send the acked "
@@ -520,7 +520,7 @@ class PostgresTables:
             if not batch:
                 raise RecordRefused(f"the body exceeds the PostgreSQL limit of {_BODY_MAX} bytes")
         epoch = batch[0].offset[0]
-        if batch[-1].offset[0] != epoch:  # _VERIFY counts the rows of one epoch.
+        if batch[-1].offset[0] != epoch:  # _rows() and _VERIFY handle only one epoch.
             batch = [record for record in batch if record.offset[0] == epoch]
         self.receipt = after_write(self.receipt)
         stored: set[Offset] | None = None
@@ -612,8 +612,9 @@ class PostgresTables:
             first, last = batch[0].offset, batch[-1].offset
             offset = last[0], last[1] + 1
             if not self._plain and not self._options.allow_weak:
-                rows = len(new) + sum(first <= each <= last for each in stored)
-                verify = _VERIFY % (self._queue.hex.encode(), *first, last[1], rows)
+                # Do not count the rows that already exist, because a reader can delete them.
+                old = b",".join(b"%d" % seq for _, seq in stored)
+                verify = _VERIFY % (self._queue.hex.encode(), *first, last[1], old, len(new))
         try:
             absent = len(new) - self._send(offset, new, verify)
         except psycopg.Error as error:
@@ -661,12 +662,11 @@ class PostgresTables:
         return copy.wait_committed()
 
     def _rows(self, batch: Sequence[Record]) -> bytes:
-        pack = _MIDDLE_OF_ROW.pack
+        """Encode records of one epoch for binary COPY."""
+        pack, epoch = _MIDDLE_OF_ROW.pack, batch[0].offset[0] if batch else 0
         parts: list[bytes] = []
-        newest, begin = -1, b""
-        for (epoch, seq), body, headers, enqueued_at in batch:
-            if epoch != newest:
-                newest, begin = epoch, _BEGIN_OF_ROW.pack(6, 16, self._queue.bytes, 8, epoch, 8)
+        begin = _BEGIN_OF_ROW.pack(6, 16, self._queue.bytes, 8, epoch, 8)
+        for (_, seq), body, headers, enqueued_at in batch:
             when = int((enqueued_at - _EPOCH_S) * 1e6)
             if headers:
                 text = json.dumps(dict(headers)).encode()
@@ -690,6 +690,8 @@ class PostgresTables:
         found = {(epoch, seq): (payload, when) for epoch, seq, payload, when in rows}
         for offset, body, _, enqueued_at in batch:
             payload, when = found.get(offset, (body, enqueued_at))
+            if isinstance(payload, str):  # allow_weak accepts a text column.
+                payload = payload.encode(self._session.info.encoding)
             if payload != body or abs(when - enqueued_at) > 1e-3:
                 raise SinkRefused(
                     f"mpq_message has another item at {offset[0]}:{offset[1]} for queue "

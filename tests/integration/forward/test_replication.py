@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from typing import Any
 from unittest import mock
 
@@ -16,6 +16,7 @@ from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, forward_once, run_server
 from mpqueue.forward import forwarder
 from mpqueue.forward.nats.receipt import Receipt, hash_servers
+from mpqueue.forward.sink import SinkChanged
 from test_final_checks import RedisPair, after_the_first_batch
 
 __all__ = ["forward_once"]  # a fixture
@@ -68,6 +69,46 @@ def test_a_run_waits_for_a_standby_or_warns(
         assert "1 standby did not confirm" in forward_once(postgres.url)
         assert WARNING in forward_once(postgres.url)
         leader.kill()
+
+
+def test_a_second_primary_is_found_whatever_happens_to_the_standby_session(postgres: Any) -> None:
+    from mpqueue.forward.postgres import hosts as module
+
+    def check() -> Any:
+        listed.check_only_primary(own)
+        assert not listed.unverified
+        return listed._kept[0][0]
+
+    standby, leader = postgres.nodes
+    with module.connect(postgres.url, 600, target_session_attrs="primary") as session:
+        own = module.identify(session)
+    with (
+        mock.patch.object(module, "time", monotonic=lambda: now),
+        mock.patch("mpqueue.forward.background._ANSWER_WAIT_S", 600),
+        closing(module.Hosts(postgres.url, 600)) as listed,
+    ):
+        now = 0.0
+        first = check()
+        now = module._KEEP_SESSION_S / 2
+        assert check() is first
+        now = module._KEEP_SESSION_S
+        second = check()
+        assert (first.closed, second.closed) == (True, False)
+        standby.kill()
+        standby.start()
+        third = check()
+        assert (second.closed, third.closed) == (True, False)
+        postgres.fail_over(leader)
+        with pytest.raises(SinkChanged, match="accept writes"):
+            check()
+        assert third.closed
+
+        # Servers that share a TLS certificate can have one name and port, and differ in hostaddr.
+        url = f"postgresql://tester:{PASSWORD}@/postgres?host=db,db&port={standby.port}"
+        namesakes = module.Hosts(f"{url}&hostaddr=127.0.0.1,127.0.0.2", 600)
+        own = own._replace(address=f"db:{standby.port}", hostaddr="127.0.0.2")
+        with pytest.raises(SinkChanged, match="accept writes"):
+            namesakes.check_only_primary(own)
 
 
 def test_a_canceled_wait_for_a_synchronous_standby_is_not_a_confirmation(

@@ -171,6 +171,76 @@ def test_a_dump_of_rows_that_no_check_has_seen_requires_a_choice(
     assert "may have been replaced" in forward_once(url, code=7)
 
 
+@pytest.mark.parametrize(
+    ("default", "removal", "checked"),
+    [
+        (DEFAULT, "ALTER TABLE mpq_message DETACH PARTITION rest", True),
+        (DEFAULT, "DROP TABLE rest", False),
+        (NESTED, "DROP TABLE rest", True),
+    ],
+    ids=["detached", "before a check", "nested"],
+)
+def test_removing_a_default_partition_with_rows_requires_a_choice(
+    schema: Schema, forward_once: ForwardOnce, default: str, removal: str, checked: bool
+) -> None:
+    q, url, client = schema
+    partition(client, "seq", add("a", 0, 2) + default)
+    q.put_many([b"x"] * 3)
+    with mock.patch.object(Reconciler, "verify", side_effect=SinkRefused("stopped")):
+        forward_once(url, code=7)
+    if checked:
+        forward_once(url)
+    client.execute(removal)
+    assert "default partition" in forward_once(url, code=7)
+    client.execute(add("b", 2, 9))
+    forward_once(url, "--acked=resend")
+    assert client.execute("SELECT DISTINCT seq FROM mpq_message").rowcount == 3
+
+
+def test_an_empty_default_partition_can_be_dropped(
+    schema: Schema, forward_once: ForwardOnce
+) -> None:
+    q, url, client = schema
+    partition(client, "seq", add("a", 0, 5) + DEFAULT)
+    q.put(b"x")
+    forward_once(url)
+    client.execute("DROP TABLE rest")
+    forward_once(url)
+
+
+def test_a_resend_recognizes_rows_with_a_text_payload(
+    schema: Schema, forward_once: ForwardOnce
+) -> None:
+    q, url, client = schema
+    client.execute("ALTER TABLE mpq_message ALTER payload TYPE text")
+    url += "&client_encoding=LATIN1"
+    q.put(b"caf\xe9")
+    forward_once(url, "--allow-weak")
+    client.execute("VACUUM FULL mpq_message")
+    forward_once(url, "--allow-weak", "--acked=resend")
+    assert client.execute("TABLE mpq_message").rowcount == 1
+
+
+def test_a_reader_can_delete_rows_during_a_resend(
+    schema: Schema, forward_once: ForwardOnce
+) -> None:
+    from mpqueue.forward.postgres.sink import PostgresTables
+
+    def find_and_delete(*arguments: Any) -> object:
+        stored = find(*arguments)
+        assert client.execute("DELETE FROM mpq_message").rowcount == 1
+        return stored
+
+    (q, url, client), find = schema, PostgresTables._stored_offsets
+    partition(client, "seq", add("a", 0, 2) + add("b", 2, 9) + "CREATE UNIQUE INDEX ON a (seq)")
+    q.put_many([b"1", b"2"])
+    forward_once(url)
+    client.execute("TRUNCATE b")
+    with mock.patch.object(PostgresTables, "_stored_offsets", find_and_delete):
+        forward_once(url, "--acked=resend")
+    assert client.execute("SELECT payload FROM mpq_message").fetchall() == [(b"2",)]
+
+
 def test_a_table_can_be_drained_after_a_drop(schema: Schema, forward_once: ForwardOnce) -> None:
     q, url, client = schema
     partition(client, "seq", add("a", 0, 5) + add("b", 5, 10) + add("c", 10, 20))
