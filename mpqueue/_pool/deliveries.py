@@ -43,7 +43,7 @@ def describe(items: Items) -> str:
     first = item_name(items[0].id)
     if len(items) == 1:
         return f"item {first}"
-    return f"{count(len(items), 'item')}, {first} to {item_name(items[-1].id)}"
+    return f"{count(len(items), 'item')} ({first} to {item_name(items[-1].id)})"
 
 
 class Deliveries:

@@ -11,6 +11,7 @@ import argparse
 import contextlib
 import io
 import math
+import select
 import sys
 import time
 from typing import BinaryIO
@@ -25,6 +26,7 @@ from mpqueue.cli.support import (
     key_file,
     output,
     pipe_format,
+    pipe_sharing,
     progress_bar,
     queues,
     stdout_pipe,
@@ -143,6 +145,7 @@ class _ItemWriter:
 
     def __init__(self, consumer: mpqueue.Consumer, form: str, policy: str, single: bool) -> None:
         self._separator = framing.SEPARATORS.get(form)
+        self._ending = pipe_format.ENDINGS.get(form)
         self._single = single
         self._omits_headers = form != "jsonl"
         self._consumer = consumer
@@ -152,6 +155,7 @@ class _ItemWriter:
         locate = framing.locator(queues.meta(consumer.queue.path))
         self._encode = framing.encoder(form, locate, **fields)
         self._reader = stdout_pipe.Reader()
+        self._lock = pipe_sharing.WriteLock(self._reader.descriptor, output.report)
         if self._reader.is_pipe:
             pipe_format.announce(self._reader.descriptor, form)
             pipe_format.announce_source(self._reader.descriptor, consumer.queue.uuid)
@@ -251,10 +255,13 @@ class _ItemWriter:
             data = self._encode(item, body)
             if piped:
                 self._reader.make_room(len(data))
+                self._lock.acquire(self._ending, wait=True)
+                self._lock.set_incomplete(len(data) > select.PIPE_BUF)
             out.write(data)  # One write, so that an item and its separator stay together.
             if piped:
                 out.flush()
                 try:
+                    self._lock.release()
                     self._reader.wait()
                 except BaseException:
                     # A signal ended the wait, but the reader has already read the whole item.

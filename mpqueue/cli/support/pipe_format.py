@@ -59,6 +59,7 @@ _READ_FORMATS = (*_OPTIONS, "full", "file")
 _FIRST = 0x6D7071 << 32
 _PIDS = 1 << 22
 _READERS = _FIRST - 16
+WRITE_LOCK = 1 << 56  # See `pipe_sharing`.
 _REJECTED = 1 << 57
 _REJECTION_SEEN = _REJECTED + 1
 _REJECTION_TIMEOUT_S = 5.0

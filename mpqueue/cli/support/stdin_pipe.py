@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 
 from mpqueue._util import linux, progress
 from mpqueue._util.plural import count
-from mpqueue.cli.support import pipe_format
+from mpqueue.cli.support import pipe_format, pipe_sharing
 from mpqueue.cli.support.exit_codes import Terminated, UsageError
 from mpqueue.cli.support.output import attribute_errors_to, report
 
@@ -110,7 +110,8 @@ def chunks(
             end = max(0, len(data) - incomplete()) if stat.S_ISFIFO(mode) else len(data)
             remove(data[:end])
             kept = data[end:]
-        if ending and incomplete() and not (jobs or from_get):
+        truncated = jobs or from_get or pipe_sharing.ends_inside_item(descriptor)
+        if ending and incomplete() and not truncated:
             if has_ending:
                 report(
                     "warning: only the last item has no separator, so it may be truncated; "

@@ -28,7 +28,7 @@ from mpqueue._core.consumer import Item
 from mpqueue._pool.capture import JobOutput
 from mpqueue._pool.deliveries import Items
 from mpqueue._pool.monitor import OutputRelay
-from mpqueue.cli.support import pipe_format, stdout_pipe
+from mpqueue.cli.support import pipe_format, pipe_sharing, stdout_pipe
 from mpqueue.cli.support.exit_codes import UsageError
 from mpqueue.cli.support.watchdog import watchdog
 
@@ -48,6 +48,7 @@ class StdoutRelay(OutputRelay):
     def __init__(self, reader: stdout_pipe.Reader, report: Callable[[str], None]) -> None:
         self._reader = reader
         self._report = report
+        self._lock = pipe_sharing.WriteLock(reader.descriptor, report)
         self._form: str | None = None  # The reader's format, _ORDINARY, or None if unknown.
         # The outputs that remain to be written, each with the items to ack afterward. If submit()
         # receives several outputs, it attaches all of their items to the last one.
@@ -66,6 +67,7 @@ class StdoutRelay(OutputRelay):
     def announce(self, form: str) -> None:
         """Tell the reader the format of the output."""
         pipe_format.announce(self._reader.descriptor, form)
+        self._separator = {pipe_format.BINARY: None, "job null": b"\0"}.get(form, b"\n")
 
     @property
     def pending(self) -> bool:
@@ -142,6 +144,7 @@ class StdoutRelay(OutputRelay):
         self._blocked = False
         try:
             while self._pending and self._error is None and self._send(self._pending[0][0]):
+                self._lock.release()
                 output, items = self._pending.popleft()
                 self._pending_bytes -= output.size
                 self._offset = 0
@@ -162,14 +165,21 @@ class StdoutRelay(OutputRelay):
                 return False
         if self._form in ("u32", "full") and self._offset in (0, self._written):
             _check_frames(output)
+        ending = pipe_format.ENDINGS.get(self._form or "")
+        separator = self._separator if self._form in (None, _ORDINARY) else ending
         while self._offset < output.size:
-            if not self._write(data := output.read(self._offset, select.PIPE_BUF)):
+            data = output.read(self._offset, select.PIPE_BUF)
+            if separator and self._offset + len(data) < output.size:
+                # Write whole lines if possible, because other programs do not take the lock.
+                data = data[: data.rfind(separator) + 1] or data
+            if not self._write(data, separator):
                 return False
             self._offset += len(data)
         if self._form is None:
             return False
-        ending = pipe_format.ENDINGS.get(self._form)
-        return ending is None or output.read(output.size - 1, 1) == ending or self._write(ending)
+        if ending is None or output.read(output.size - 1, 1) == ending:
+            return True
+        return self._write(ending, ending)
 
     def _identify(self, first: JobOutput) -> None:
         if not self._written:
@@ -183,12 +193,21 @@ class StdoutRelay(OutputRelay):
         if self._form is None and has_read and not stdout_pipe.reader_gone():
             self._form = _ORDINARY
 
-    def _write(self, data: bytes) -> bool:
+    def _write(self, data: bytes, separator: bytes | None) -> bool:
+        if not (self._writable() and self._lock.acquire(separator, wait=False)):
+            return False
+        if not self._writable():  # The previous holder of the lock may have filled the pipe.
+            return False
+        if incomplete := data[-1:] != separator:
+            self._lock.set_incomplete(True)
+        self._written += os.write(self._reader.descriptor, data)
+        self._lock.set_incomplete(incomplete)
+        self._stop_by = math.inf
+        return True
+
+    def _writable(self) -> bool:
         # A writable pipe accepts PIPE_BUF bytes without blocking.
         self._blocked = not select.select([], [self._reader.descriptor], [], 0)[1]
-        if not self._blocked:
-            self._written += os.write(self._reader.descriptor, data)
-            self._stop_by = math.inf
         return not self._blocked
 
 

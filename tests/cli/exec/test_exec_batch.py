@@ -51,7 +51,7 @@ def test_status_75_retries_the_batch_without_counting_an_attempt(rig: Rig) -> No
     command = "cat >>ran; [ -e mark ] || { touch mark; exit 75; }"
     args = ["--batch", 10, "--backoff", "1ms", "--max-attempts", 1]
     stderr = rig.run(*args, "--jsonl", "--", "sh", "-c", command)
-    assert "4 items, 1 to 4: exit status 75; retrying in 1.0 ms\n" in stderr
+    assert "4 items (1 to 4): exit status 75; retrying in 1.0 ms\n" in stderr
     ran = [json.loads(line) for line in rig.lines("ran")]
     assert [(int(line["id"].rpartition(":")[2]), line["attempts"]) for line in ran] == [
         (seq, 1) for seq in (1, 2, 3, 4) * 2

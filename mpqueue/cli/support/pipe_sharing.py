@@ -1,0 +1,85 @@
+"""Keep the items of several commands that write to one pipe from being mixed together.
+
+The kernel can interleave writes of more than PIPE_BUF bytes, so a command holds a POSIX record lock
+on the pipe while it writes an item.
+
+A command can also be killed in the middle of an item, which releases the lock. To let the next
+writer and the reader detect this, the pipe's sticky bit is set while an item is incomplete. The
+kernel ignores that bit on pipes. It is not used on a named pipe, where it would outlast the data.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import stat
+from collections.abc import Callable
+
+from mpqueue._util import linux
+from mpqueue.cli.support import pipe_format
+from mpqueue.cli.support.exit_codes import UsageError
+
+
+def ends_inside_item(descriptor: int) -> bool:
+    """Return whether the last item that a command wrote to the pipe may be incomplete."""
+    return bool(os.fstat(descriptor).st_mode & stat.S_ISVTX) and _is_anonymous(descriptor)
+
+
+def _is_anonymous(descriptor: int) -> bool:
+    return linux.descriptor_path(descriptor).startswith("pipe:")
+
+
+class WriteLock:
+    """The exclusive right to write an item to a pipe."""
+
+    def __init__(self, descriptor: int, report: Callable[[str], None]) -> None:
+        self._descriptor = descriptor
+        self._report = report
+        self._held = self._incomplete = False
+
+    def acquire(self, separator: bytes | None, *, wait: bool) -> bool:
+        """Take the lock, or return False if `wait` is false and another command holds it.
+
+        If an earlier writer left an incomplete item, end it with `separator`. Raise UsageError
+        instead if the format has no separator, or if the reader would store the incomplete item.
+        """
+        if self._held:
+            return True
+        if not (self._lock(fcntl.LOCK_EX | fcntl.LOCK_NB) or (wait and self._lock(fcntl.LOCK_EX))):
+            return False
+        self._held = True
+        if ends_inside_item(self._descriptor):
+            problem = "another command stopped while it was writing an item to the pipe on stdout"
+            if separator is None or pipe_format.reader_format(self._descriptor):
+                raise UsageError(f"{problem}; the unread items stay queued. Run the pipeline again")
+            self._report(f"warning: {problem}; the reader receives a truncated copy of that item")
+            os.write(self._descriptor, separator)
+            self._incomplete = True
+            self.set_incomplete(False)
+        return True
+
+    def set_incomplete(self, incomplete: bool) -> None:
+        """Record whether the pipe would end inside an item if this process were killed."""
+        if incomplete != self._incomplete and _is_anonymous(self._descriptor):
+            self._incomplete = incomplete
+            mode = os.fstat(self._descriptor).st_mode & 0o777
+            with contextlib.suppress(OSError):  # Only the user who created the pipe may change it.
+                os.fchmod(self._descriptor, mode | (stat.S_ISVTX if incomplete else 0))
+
+    def release(self) -> None:
+        """Release the lock after an item has been written completely."""
+        self.set_incomplete(False)
+        self._lock(fcntl.LOCK_UN)
+        self._held = False
+
+    def _lock(self, operation: int) -> bool:
+        try:
+            fcntl.lockf(self._descriptor, operation, 1, pipe_format.WRITE_LOCK)
+        except BlockingIOError:
+            # A lock on the whole pipe belongs to another program, such as a parent process that
+            # waits for this one. That lock already excludes other writers.
+            return linux.find_lock(self._descriptor, pipe_format.WRITE_LOCK, 1) == 0
+        except OSError:  # Some sandboxes do not support locks on pipes.
+            pass
+        return True

@@ -1,0 +1,75 @@
+"""Commands that write to the same pipe do not mix their items, even if one of them is killed."""
+
+from __future__ import annotations
+
+import os
+import select
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import forked
+import mpqueue
+from mpqueue.cli.support import pipe_format
+
+MPQUEUE = [sys.executable, "-P", "-m", "mpqueue"]
+OPTIONS = {"get": ["-n", "all"], "exec": ["--until-empty", "--", "cat"]}
+LARGE = 3 << 20
+
+
+def start(command: str, path: Path, body: bytes, pipe: int) -> subprocess.Popen[bytes]:
+    with mpqueue.Queue(path) as queue:
+        queue.put(body)
+    return forked.Popen([*MPQUEUE, command, path, *OPTIONS[command]], stdout=pipe)
+
+
+def pipe_of_killed_writer(path: Path, body: bytes) -> tuple[int, int]:
+    """Return a pipe that holds the start of `body`, which `exec` wrote before it was killed."""
+    reading, writing = os.pipe()
+    with start("exec", path, body, writing) as writer:
+        select.select([reading], [], [])
+        writer.kill()
+    return reading, writing
+
+
+@pytest.mark.parametrize("commands", [("get", "exec"), ("exec", "exec")])
+def test_concurrent_writers_keep_items_whole(tmp_path: Path, commands: tuple[str, str]) -> None:
+    reading, writing = os.pipe()
+    first = start(commands[0], tmp_path / "a", b"a" * LARGE, writing)
+    second = start(commands[1], tmp_path / "b", b"b" * LARGE, writing)
+    os.close(writing)
+    with first, second, open(reading, "rb", buffering=0) as pipe:
+        data = b"".join(iter(lambda: pipe.read(64), b""))  # Small reads keep both writers waiting.
+    lines = sorted((bytes(set(line)), len(line)) for line in data.splitlines())
+    assert lines == [(b"a", LARGE), (b"b", LARGE)]
+    assert (first.returncode, second.returncode) == (0, 0)
+
+
+@pytest.mark.parametrize("command", OPTIONS)
+def test_an_item_does_not_continue_a_truncated_one(tmp_path: Path, command: str) -> None:
+    reading, writing = pipe_of_killed_writer(tmp_path / "a", b"a" * LARGE)
+    with start(command, tmp_path / "b", b"whole", writing), open(reading, "rb") as pipe:
+        os.close(writing)
+        assert pipe.read().splitlines()[1:] == [b"whole"]
+
+
+def test_a_truncated_item_is_never_stored(tmp_path: Path) -> None:
+    reading, writing = pipe_of_killed_writer(tmp_path / "a", b"a" * LARGE)
+    pipe_format.announce_reader(reading, "lines")
+    assert start("get", tmp_path / "b", b"whole", writing).wait() == 2
+    os.close(writing)
+    put = forked.run([*MPQUEUE, "put", tmp_path / "c"], stdin=reading, capture_output=True)
+    os.close(reading)
+    assert b"ends inside an item" in put.stderr
+    for name, depth in {"a": 1, "b": 1, "c": 0}.items():
+        with mpqueue.Queue(tmp_path / name) as queue:
+            assert len(queue) == depth
+
+
+def test_short_lines_are_written_atomically(tmp_path: Path) -> None:
+    reading, writing = pipe_of_killed_writer(tmp_path / "a", (b"a" * 1000 + b"\n") * 3000)
+    os.close(writing)
+    with open(reading, "rb") as pipe:
+        assert set(map(len, pipe)) == {1001}
