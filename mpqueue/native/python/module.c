@@ -55,7 +55,7 @@ static PyObject *module_repair(PyObject *module, PyObject *args)
     struct mpq_repair_report report = {0};
     struct mpq_error error = {0};
     struct waiter waiter;
-    waiter_begin(&waiter, NULL, NULL, FOREVER);
+    waiter_begin(&waiter, NULL, FOREVER);
     mpq_status status = mpq_repair_queue(path, NULL, dry_run != 0, &waiter.call, &report, &error);
     status = waiter_end(&waiter, status);
     if (status != MPQ_OK)

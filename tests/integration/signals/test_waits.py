@@ -18,7 +18,7 @@ import pytest
 
 import forked
 import mpqueue
-from conftest import OpenQueue
+from conftest import OpenQueue, RunPython
 
 # Each entry has the signal, the code that installs its handler, and the expected exception.
 HANDLERS = {
@@ -371,3 +371,33 @@ def test_handler_may_call_get_while_its_thread_acquires_the_consumer_role(tmp_pa
         for _ in got:
             q.task_done()
         assert len(q) == 0
+
+
+def test_handler_closes_the_queue_although_closing_the_consumer_fails(
+    spool: Path, run_python: RunPython
+) -> None:
+    script = """
+        import contextlib, os, resource, signal, struct, sys, mpqueue
+        from mpqueue._model.layout import CONTROL
+
+        def close(*_):
+            resource.setrlimit(resource.RLIMIT_FSIZE, (0, 0))  # The cursor cannot be written.
+            with contextlib.suppress(OSError), q:
+                consumer.close()
+
+        other = mpqueue.Queue(sys.argv[1])
+        stalled = {"flush_owner": other.members()[0].incarnation, "flush_contention": 9}
+        (q := mpqueue.Queue(sys.argv[1])).put(b"x")
+        (consumer := q.consumer()).reserve().ack()
+        control = os.open(q.path + "/control", os.O_RDWR)
+        for field, value in stalled.items():
+            os.pwrite(control, struct.pack("<Q", value), CONTROL.offset(field))
+        signal.signal(signal.SIGALRM, close)
+        with contextlib.suppress(mpqueue.Closed):
+            signal.setitimer(signal.ITIMER_REAL, 0.005)
+            while True:
+                consumer.checkpoint()
+        assert other.stats().members_alive == 1
+        other.close()
+    """
+    run_python(script, spool)

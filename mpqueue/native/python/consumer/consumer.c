@@ -157,10 +157,7 @@ static int role_close(struct consumer_object *self)
     if (!role->closing) { /* on_loss or another thread may have started the close */
         items_refund(role->handle);
         role->closing = true;
-        role->close_deferred = waiter_is_active(role->handle, role);
     }
-    if (role->close_deferred)
-        return 0;
     struct mpq_error error;
     PyThreadState *thread = PyEval_SaveThread();
     mpq_status status = mpq_consumer_close(role->consumer, &error);
@@ -173,7 +170,7 @@ static int role_close(struct consumer_object *self)
 static PyObject *consumer_close(PyObject *object, PyObject *ignored)
 {
     struct consumer_object *self = (struct consumer_object *)object;
-    if (!self->role || self->role->close_deferred)
+    if (!self->role)
         Py_RETURN_NONE;
     /* Continue even if another thread is already closing the consumer. role_close() waits for that
      * thread, so the acks are durable when this call returns. */
@@ -268,7 +265,7 @@ static int consumer_adopt(struct consumer_object *self, struct queue_object *que
     }
     struct mpq_error error;
     struct waiter waiter;
-    waiter_begin(&waiter, handle, NULL, deadline_after(timeout));
+    waiter_begin(&waiter, handle, deadline_after(timeout));
     mpq_status status = mpq_consumer_open(handle->queue, &waiter.call, &role->consumer, &error);
     (void)waiter_end(&waiter, status); /* an interrupted open leaves nothing to clean up */
     if (status != MPQ_OK) {

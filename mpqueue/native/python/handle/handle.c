@@ -76,7 +76,7 @@ int handle_join(struct handle *handle)
     if (LIKELY(handle->closing || mpq_is_joined(handle->queue)))
         return 0;
     struct waiter waiter;
-    waiter_begin(&waiter, handle, NULL, FOREVER);
+    waiter_begin(&waiter, handle, FOREVER);
     const mpq_status status = mpq_ensure_joined(handle->queue, &waiter.call, NULL);
     /* Ignore errors other than an interruption. The caller's next core call reports them. */
     return waiter_end(&waiter, status) == MPQ_INTERRUPTED ? -1 : 0;

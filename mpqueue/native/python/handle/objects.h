@@ -43,7 +43,6 @@ struct role {
     /* Set when the consumer starts to close. Closing the queue sets only handle->closing, so use
      * role_check(), which tests both flags. */
     bool closing;
-    bool close_deferred; /* A signal handler called close(), and waiter_end() will perform it. */
     uint64_t loop_seq; /* the last item reported for being released over and over, or 0 */
 };
 

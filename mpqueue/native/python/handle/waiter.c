@@ -1,7 +1,7 @@
 /* waiter.c - Blocking core calls, which release the GIL and run Python's signal handlers.
  *
  * I1. The waiters of a thread form a stack, because a signal handler can start another call.
- * I2. If a signal handler closes the queue or consumer that an interrupted call is using, the close
+ * I2. If a signal handler closes the queue that an interrupted call is using, the close
  *     runs only after this thread's interrupted calls on that handle have ended.
  * I3. Under gevent, a wait for an item or for space switches greenlets only while the thread has no
  *     core call in progress. At a switch, the thread therefore holds no core lock and has no SIGBUS
@@ -15,8 +15,7 @@ static _Thread_local struct waiter *innermost;
 
 static bool close_is_deferred(const struct waiter *waiter)
 {
-    return (waiter->handle && waiter->handle->close_deferred) ||
-           (waiter->role && waiter->role->close_deferred);
+    return waiter->handle && waiter->handle->close_deferred;
 }
 
 int waiter_report_blocked(PyObject *producer, const struct handle *handle)
@@ -37,54 +36,45 @@ static int check_signals(void *arg)
         interrupted = waiter_report_blocked(waiter->producer, waiter->handle);
     if (!interrupted && close_is_deferred(waiter)) {
         error_format(waiter->handle->state, MPQ_CLOSED,
-                     "the queue or consumer was closed by a signal handler during this call");
+                     "the queue was closed by a signal handler during this call");
         interrupted = -1;
     }
     waiter->thread = PyEval_SaveThread();
     return interrupted;
 }
 
-void waiter_begin(struct waiter *waiter, struct handle *handle, struct role *role,
-                  uint64_t deadline_ns)
+void waiter_begin(struct waiter *waiter, struct handle *handle, uint64_t deadline_ns)
 {
     waiter->call.deadline_ns = deadline_ns;
     waiter->call.check = check_signals;
     waiter->call.arg = waiter;
     waiter->handle = handle;
-    waiter->role = role;
     waiter->producer = NULL;
     waiter->outer = innermost;
     innermost = waiter;
     waiter->thread = PyEval_SaveThread();
 }
 
-bool waiter_is_active(const struct handle *handle, const struct role *role)
+bool waiter_is_active(const struct handle *handle)
 {
     for (const struct waiter *at = innermost; at; at = at->outer)
-        if (at->handle == handle && (!role || at->role == role))
+        if (at->handle == handle)
             return true;
     return false;
 }
 
 /* Performs a close that a signal handler requested. The handler has already returned, so a
  * failure is reported as an unraisable exception. */
-static void close_now(struct handle *handle, struct role *role)
+static void close_now(struct handle *handle)
 {
     PyObject *type, *value, *traceback;
     PyErr_Fetch(&type, &value, &traceback);
     struct mpq_error error;
-    mpq_status status = MPQ_OK;
+    const struct mpq_call call = {.deadline_ns = FOREVER};
     PyThreadState *thread = PyEval_SaveThread();
-    if (role && role->close_deferred)
-        status = mpq_consumer_close(role->consumer, &error);
-    if (status == MPQ_OK && handle->close_deferred) {
-        const struct mpq_call call = {.deadline_ns = FOREVER};
-        status = mpq_close(handle->queue, &call, &error);
-    }
+    const mpq_status status = mpq_close(handle->queue, &call, &error);
     PyEval_RestoreThread(thread);
     handle->close_deferred = false;
-    if (role)
-        role->close_deferred = false;
     if (status != MPQ_OK) {
         error_raise(handle->state, status, &error);
         PyErr_WriteUnraisable(NULL);
@@ -96,8 +86,8 @@ mpq_status waiter_end(struct waiter *waiter, mpq_status status)
 {
     PyEval_RestoreThread(waiter->thread);
     innermost = waiter->outer;
-    if (close_is_deferred(waiter) && !waiter_is_active(waiter->handle, NULL))
-        close_now(waiter->handle, waiter->role);
+    if (close_is_deferred(waiter) && !waiter_is_active(waiter->handle))
+        close_now(waiter->handle);
     return PyErr_Occurred() ? MPQ_INTERRUPTED : status;
 }
 

@@ -6,14 +6,13 @@
 #include "python/handle/objects.h"
 
 /* The state of a blocking core call, which releases the GIL and periodically runs Python's signal
- * handlers. A signal handler that closed the queue or consumer would deadlock, because closing
+ * handlers. A signal handler that closed the queue would deadlock, because closing
  * waits for the interrupted call. Such a close is therefore deferred: the interrupted call fails
  * with Closed, and waiter_end performs the close. */
 struct waiter {
     PyThreadState *thread;
     struct mpq_call call;
     struct handle *handle; /* NULL if the call does not use an open queue */
-    struct role *role; /* NULL if the call does not use a consumer */
     /* For a put without a timeout, the Queue whose _put_blocked() method is called while the put
      * waits for space. NULL for any other call. */
     PyObject *producer;
@@ -21,8 +20,7 @@ struct waiter {
     struct waiter *outer;
 };
 
-void waiter_begin(struct waiter *waiter, struct handle *handle, struct role *role,
-                  uint64_t deadline_ns);
+void waiter_begin(struct waiter *waiter, struct handle *handle, uint64_t deadline_ns);
 /* Sets *sleep to a new reference to gevent's sleep function if a wait should use it instead of
  * sleeping in the core, and otherwise to NULL. Returns -1 on error. */
 int greenlet_sleeper(struct state *state, uint64_t deadline_ns, PyObject **sleep);
@@ -33,8 +31,8 @@ int greenlet_sleep(PyObject *sleep, unsigned round, uint64_t deadline_ns);
  * the handle. Returns MPQ_INTERRUPTED if a Python exception is set, for example because a signal
  * handler raised one, and otherwise `status`. */
 mpq_status waiter_end(struct waiter *waiter, mpq_status status);
-/* Returns whether this thread is inside a blocking call on the handle, and on `role` if given. */
-bool waiter_is_active(const struct handle *handle, const struct role *role);
+/* Returns whether this thread is inside a blocking call on the handle. */
+bool waiter_is_active(const struct handle *handle);
 /* Calls Queue._put_blocked() if the put is waiting for space. Returns -1 if that raises. */
 int waiter_report_blocked(PyObject *producer, const struct handle *handle);
 

@@ -20,7 +20,7 @@ mpq_status put_wait(struct queue_object *self, const struct mpq_item_in *in, uin
     mpq_status status;
     for (unsigned round = 0;; round++) {
         struct waiter waiter;
-        waiter_begin(&waiter, handle, NULL, !sleep ? deadline_ns : round ? MPQ_DEADLINE_REPEAT : 0);
+        waiter_begin(&waiter, handle, !sleep ? deadline_ns : round ? MPQ_DEADLINE_REPEAT : 0);
         waiter.producer = producer;
         status = keyed
                      ? mpq_put_dedup(handle->queue, keyed, &waiter.call, ticket, error)
@@ -48,8 +48,8 @@ mpq_status flush_wait(struct queue_object *self, uint64_t ticket, struct mpq_err
     /* If a signal handler made this put while another call on the handle was in progress, use a
      * deadline of 0. Otherwise the flush could wait for another thread's close(), which itself
      * waits for the interrupted call, and the two threads would deadlock. */
-    const bool nested = waiter_is_active(self->handle, NULL);
-    waiter_begin(&waiter, self->handle, NULL, nested ? 0 : FOREVER);
+    const bool nested = waiter_is_active(self->handle);
+    waiter_begin(&waiter, self->handle, nested ? 0 : FOREVER);
     const mpq_status status = mpq_put_flush(self->handle->queue, ticket, &waiter.call, error);
     return waiter_end(&waiter, status);
 }

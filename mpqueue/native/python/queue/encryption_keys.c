@@ -61,7 +61,7 @@ PyObject *queue_encryption_keys(PyObject *object, PyObject *Py_UNUSED(ignored))
     if (!handle)
         return NULL;
     struct waiter waiter;
-    waiter_begin(&waiter, handle, NULL, FOREVER);
+    waiter_begin(&waiter, handle, FOREVER);
     mpq_status status = mpq_meta_info_get(handle->queue, &info, &waiter.call, &error);
     status = waiter_end(&waiter, status);
     return status == MPQ_OK ? meta_info_tuple(&info) : error_raise(self->state, status, &error);
@@ -100,7 +100,7 @@ PyObject *queue_add_encryption_key(PyObject *object, PyObject *args)
                               key_set(&seen, newest_id, newest_check) < 0))
         return NULL;
     struct waiter waiter;
-    waiter_begin(&waiter, handle, NULL, FOREVER);
+    waiter_begin(&waiter, handle, FOREVER);
     mpq_status status = mpq_encryption_key_add(handle->queue, newest != Py_None ? &seen : NULL,
                                                &key, (const uint8_t *)mask, &waiter.call, &error);
     status = waiter_end(&waiter, status);

@@ -47,7 +47,7 @@ static PyObject *queue_set_options(PyObject *object, PyObject *dict)
     if (options_set(dict, &options, &given) < 0)
         return NULL;
     struct waiter waiter;
-    waiter_begin(&waiter, handle, NULL, FOREVER);
+    waiter_begin(&waiter, handle, FOREVER);
     mpq_status status = mpq_options_set(handle->queue, given, &options, &waiter.call, &error);
     status = waiter_end(&waiter, status);
     return none_or_raise(self->state, status, &error);
@@ -74,7 +74,7 @@ static PyObject *queue_flush(PyObject *object, PyObject *Py_UNUSED(ignored))
         return NULL;
     struct mpq_error error;
     struct waiter waiter;
-    waiter_begin(&waiter, handle, NULL, FOREVER);
+    waiter_begin(&waiter, handle, FOREVER);
     mpq_status status = mpq_flush(handle->queue, &waiter.call, &error);
     status = waiter_end(&waiter, status);
     events_report(self);
@@ -89,7 +89,7 @@ static PyObject *queue_set_sealed(PyObject *object, bool sealed)
         return NULL;
     struct mpq_error error;
     struct waiter waiter;
-    waiter_begin(&waiter, handle, NULL, FOREVER);
+    waiter_begin(&waiter, handle, FOREVER);
     mpq_status status = mpq_seal(handle->queue, !sealed, &waiter.call, &error);
     status = waiter_end(&waiter, status);
     return none_or_raise(self->state, status, &error);
@@ -114,7 +114,7 @@ static PyObject *queue_shutdown(PyObject *object, PyObject *at_once)
         return NULL;
     struct mpq_error error;
     struct waiter waiter;
-    waiter_begin(&waiter, handle, NULL, FOREVER);
+    waiter_begin(&waiter, handle, FOREVER);
     mpq_status status = mpq_shutdown(handle->queue, now, &waiter.call, &error);
     status = waiter_end(&waiter, status);
     return none_or_raise(self->state, status, &error);
@@ -171,7 +171,7 @@ static PyObject *queue_close(PyObject *object, PyObject *Py_UNUSED(ignored))
     events_report(self);
     /* mpq_stats_get() must not be the call that joins the queue in a forked child. It would wait
      * with the GIL held, possibly for a join that this thread's signal handler has interrupted. */
-    if (!waiter_is_active(handle, NULL) && handle_join(handle) < 0)
+    if (!waiter_is_active(handle) && handle_join(handle) < 0)
         return NULL;
     if (!handle->closing)
         items_refund(handle); /* This can run Python code that closes the handle. */
@@ -181,14 +181,14 @@ static PyObject *queue_close(PyObject *object, PyObject *Py_UNUSED(ignored))
         mpq_options_get(handle->queue, &handle->last_options);
         handle->closing = true;
     }
-    if (waiter_is_active(handle, NULL)) {
+    if (waiter_is_active(handle)) {
         handle->close_deferred = !handle->close_in_progress;
         Py_RETURN_NONE;
     }
     handle->close_in_progress = true;
     struct mpq_error error;
     struct waiter waiter;
-    waiter_begin(&waiter, handle, NULL, FOREVER);
+    waiter_begin(&waiter, handle, FOREVER);
     mpq_status status = mpq_close(handle->queue, &waiter.call, &error);
     status = waiter_end(&waiter, status);
     handle->close_in_progress = false;
@@ -340,7 +340,7 @@ static int queue_init(PyObject *object, PyObject *args, PyObject *kwargs)
         return FAIL_NO_MEMORY();
     struct mpq_error error;
     struct waiter waiter;
-    waiter_begin(&waiter, NULL, NULL, FOREVER);
+    waiter_begin(&waiter, NULL, FOREVER);
     mpq_status status = mpq_open(&open, &waiter.call, &handle->queue, &error);
     (void)waiter_end(&waiter, status); /* an interrupted open leaves nothing to clean up */
     if (status != MPQ_OK) {
