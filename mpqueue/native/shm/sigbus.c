@@ -159,11 +159,9 @@ static bool chain_has_cycle(void)
 static void chain_to(const struct sigaction *outer, int signal_number, siginfo_t *info,
                      void *context, bool fault)
 {
-    const bool wants_siginfo = (outer->sa_flags & SA_SIGINFO) != 0;
-    if (!wants_siginfo && outer->sa_handler == SIG_IGN && !fault)
+    if (outer->sa_handler == SIG_IGN && !fault)
         return;
-    if ((!wants_siginfo && (outer->sa_handler == SIG_DFL || outer->sa_handler == SIG_IGN)) ||
-        chain_has_cycle()) {
+    if (outer->sa_handler == SIG_DFL || outer->sa_handler == SIG_IGN || chain_has_cycle()) {
         take_default_action(signal_number, fault); /* a fault cannot be ignored */
         return;
     }
@@ -173,7 +171,7 @@ static void chain_to(const struct sigaction *outer, int signal_number, siginfo_t
     if ((outer->sa_flags & SA_NODEFER) == 0)
         sigaddset(&blocked, signal_number);
     (void)pthread_sigmask(SIG_BLOCK, &blocked, &before);
-    if (wants_siginfo)
+    if ((outer->sa_flags & SA_SIGINFO) != 0)
         outer->sa_sigaction(signal_number, info, context);
     else
         outer->sa_handler(signal_number);
@@ -229,10 +227,8 @@ static bool is_ours(const struct sigaction *action)
 
 static bool same_action(const struct sigaction *one, const struct sigaction *other)
 {
-    if (one->sa_flags != other->sa_flags)
-        return false;
-    return (one->sa_flags & SA_SIGINFO) != 0 ? one->sa_sigaction == other->sa_sigaction
-                                             : one->sa_handler == other->sa_handler;
+    /* On Linux, sa_handler and sa_sigaction are members of one union. */
+    return one->sa_flags == other->sa_flags && one->sa_handler == other->sa_handler;
 }
 
 /* Finds or allocates the element of `entries` that forwards signals to the handler `outer`. Returns
