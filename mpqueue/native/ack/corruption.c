@@ -154,15 +154,16 @@ static mpq_status record_loss(struct mpq_consumer *consumer, uint64_t first, uin
 }
 
 /* Returns the sequence number that follows the last item of segment `generation`. That segment may
- * be corrupt, so the sequence number is read from a later segment or from the tail. */
+ * be corrupt, so the sequence number is read from a later segment or from the tail. Returns
+ * UINT64_MAX and sets `error` if a later segment cannot be mapped but may be intact. */
 static uint64_t seq_at_end(struct mpq_consumer *consumer, uint64_t generation,
-                           const struct mpq_tail_snapshot *tail)
+                           const struct mpq_tail_snapshot *tail, struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
     for (uint64_t next = generation + 1; next <= MPQ_POSITION_GEN(tail->position); next++) {
         struct mpq_roll roll;
         mpq_guarded_lock(queue);
-        struct mpq_segment *segment = mpq_segment_map(queue, next, NULL);
+        struct mpq_segment *segment = mpq_segment_map(queue, next, error);
         bool found = segment != NULL && mpq_roll_read(queue, segment, &roll);
         struct mpq_frame_info info;
         if (!found && segment != NULL &&
@@ -174,6 +175,8 @@ static uint64_t seq_at_end(struct mpq_consumer *consumer, uint64_t generation,
         mpq_guarded_unlock(queue);
         if (found)
             return roll.previous_seq;
+        if (segment == NULL && error->status != MPQ_CORRUPT)
+            return UINT64_MAX;
     }
     return mpq_issued_seq_end(queue->control, tail->next_seq);
 }
@@ -183,9 +186,10 @@ bool mpq_segment_is_truncated(struct mpq_consumer *consumer, const struct mpq_se
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     const struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
+    struct mpq_error ignored; /* mpq_skip_corruption() repeats the call and reports the error. */
     return mpq_segment_header_check(queue, segment->base, segment->bytes, segment->generation) !=
                MPQ_OK &&
-           seq_at_end(consumer, segment->generation, &tail) > consumer->read_seq;
+           seq_at_end(consumer, segment->generation, &tail, &ignored) > consumer->read_seq;
 }
 
 /* Counts the consecutive missing or unusable segment files from `generation` up to the tail. The
@@ -236,7 +240,9 @@ mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment
         to = MPQ_POSITION(generation, found);
     } else {
         to = last ? tail.position : MPQ_POSITION(generation + 1, 0);
-        next_seq = seq_at_end(consumer, generation, &tail);
+        next_seq = seq_at_end(consumer, generation, &tail, error);
+        if (next_seq == UINT64_MAX)
+            return error->status;
     }
     if (segment != NULL)
         mpq_quarantine(queue, segment, offset,

@@ -13,7 +13,7 @@ mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment
                                struct mpq_error *error);
 
 /* Returns true if the segment's header does not match its file, as after truncation, and the
- * segment had items that the scan has not reached. */
+ * segment may have had items that the scan has not reached. */
 bool mpq_segment_is_truncated(struct mpq_consumer *consumer, const struct mpq_segment *segment);
 
 /* Records a loss in the statistics and in the handle's pending events, describes it in `error`, and

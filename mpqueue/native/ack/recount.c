@@ -29,12 +29,17 @@ static void recount(struct mpq_consumer *consumer, bool bytes_only)
     const uint64_t last = MPQ_POSITION_GEN(tail.position);
     for (uint64_t generation = mpq_max64(first, mpq_load(queue->control->oldest_generation));
          generation <= last; generation++) {
-        struct mpq_segment *segment = mpq_segment_acquire(queue, generation, NULL);
-        struct mpq_frame_iter iter = {
-            .segment = segment,
-            .next = generation == first ? MPQ_POSITION_OFF(record->window_position) : 0,
-            .limit = generation == last ? MPQ_POSITION_OFF(tail.position) : UINT64_MAX};
-        while (segment != NULL && mpq_frame_next(queue, &iter)) {
+        struct mpq_error error;
+        struct mpq_segment *segment = mpq_segment_acquire(queue, generation, &error);
+        /* The items of an unreadable segment are not resolved, so keep the previous item total.
+         * Its bytes are omitted, because a backlog that is too large could block puts forever. */
+        if (segment == NULL) {
+            bytes_only |= error.status != MPQ_CORRUPT;
+            continue;
+        }
+        struct mpq_frame_iter iter = mpq_frames_below(segment, tail.position);
+        iter.next = generation == first ? MPQ_POSITION_OFF(record->window_position) : 0;
+        while (mpq_frame_next(queue, &iter)) {
             const uint64_t seq = iter.frame.header.seq;
             if (seq >= record->window_start && !mpq_is_acked(queue, seq)) {
                 items++;

@@ -148,3 +148,9 @@ mpq_status mpq_fail_alloc(struct mpq_error *error, const char *path)
 {
     return mpq_fail(error, MPQ_MEMORY, "%s: out of memory%s", path, remedy_for(ENOMEM));
 }
+
+bool mpq_errno_is_inconclusive(int code)
+{
+    return code != ENOENT && code != EACCES && code != EPERM && code != ELOOP && code != EISDIR &&
+           code != ENXIO;
+}

@@ -45,9 +45,10 @@ bool mpq_segment_quarantine(struct mpq_queue *queue, uint64_t generation)
     char name[MPQ_NAME_MAX], target[96];
     struct stat now;
     mpq_segment_name(generation, name);
-    if (io->stat(io, mpq_dir_fd(queue), name, &now) != 0)
-        return errno == ENOENT;
-    if (S_ISREG(now.st_mode) && now.st_size == 0)
+    const bool known = io->stat(io, mpq_dir_fd(queue), name, &now) == 0;
+    if (!known && errno == ENOENT)
+        return true;
+    if (known && S_ISREG(now.st_mode) && now.st_size == 0)
         return io->unlink(io, mpq_dir_fd(queue), name) == 0;
     snprintf(target, sizeof target, MPQ_QUARANTINE_DIR "/%020llu-%s",
              (unsigned long long)io->wall_ns(io), name);

@@ -255,7 +255,8 @@ static bool dead_path(struct mpq_queue *queue, char name[PATH_MAX])
     struct stat now;
     const int length = snprintf(name, PATH_MAX, "%s/" MPQ_DEAD_LETTER_DIR, queue->path);
     return length > 0 && length < PATH_MAX &&
-           queue->io->stat(queue->io, mpq_dir_fd(queue), MPQ_DEAD_LETTER_DIR, &now) == 0;
+           (queue->io->stat(queue->io, mpq_dir_fd(queue), MPQ_DEAD_LETTER_DIR, &now) == 0 ||
+            errno != ENOENT);
 }
 
 /* Fails if the dead-letter queue is in use or cannot be checked. Ignores an entry named `dead` that

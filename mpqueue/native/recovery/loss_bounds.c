@@ -11,6 +11,7 @@
 
 #include <string.h>
 
+#include "base/error.h"
 #include "shm/control.h"
 #include "shm/handle.h"
 #include "shm/meta.h"
@@ -151,7 +152,14 @@ mpq_status mpq_quarantine_abandoned(struct mpq_queue *queue, const struct mpq_me
         if (MPQ_POSITION(generation, 0) < tail.position)
             continue;
         struct mpq_roll roll;
-        struct mpq_segment *segment = mpq_segment_map(queue, generation, NULL);
+        struct mpq_error local;
+        struct mpq_segment *segment = mpq_segment_map(queue, generation, &local);
+        if (segment == NULL && local.status != MPQ_CORRUPT &&
+            mpq_errno_is_inconclusive(local.os_errno)) {
+            if (error != NULL)
+                *error = local;
+            return local.status;
+        }
         if (segment != NULL && mpq_roll_read(queue, segment, &roll) &&
             (backup || roll.epoch != meta->epoch)) {
             mpq_segment_evict(queue, generation);

@@ -4,8 +4,7 @@
  *     may still contain items. */
 #include "recovery/rebuild.h"
 
-#include <errno.h>
-
+#include "base/error.h"
 #include "log/quarantine.h"
 #include "log/segment.h"
 
@@ -29,8 +28,7 @@ struct mpq_segment *mpq_rebuild_borrow(struct mpq_rebuild_state *r, uint64_t gen
     struct mpq_error local;
     struct mpq_segment *segment = mpq_segment_map(r->queue, generation, &local);
     /* A link or an inaccessible file is an error only if the scan needs it. */
-    if (segment == NULL && local.status != MPQ_CORRUPT && local.os_errno != ELOOP &&
-        local.os_errno != EACCES && local.os_errno != EPERM)
+    if (segment == NULL && local.status != MPQ_CORRUPT && mpq_errno_is_inconclusive(local.os_errno))
         r->map_error = local;
     return segment;
 }

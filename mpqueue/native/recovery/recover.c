@@ -82,13 +82,14 @@ static uint64_t data_end(struct mpq_queue *queue, uint64_t generation, uint64_t 
     return end;
 }
 
-static bool has_item(struct mpq_queue *queue, uint64_t generation, uint64_t offset,
-                     uint64_t min_seq)
+static bool may_have_item(struct mpq_queue *queue, uint64_t generation, uint64_t offset,
+                          uint64_t min_seq)
 {
     struct mpq_frame_info info;
-    struct mpq_segment *segment = mpq_segment_map(queue, generation, NULL);
+    struct mpq_error error;
+    struct mpq_segment *segment = mpq_segment_map(queue, generation, &error);
     if (segment == NULL)
-        return false;
+        return error.status != MPQ_CORRUPT && mpq_errno_is_inconclusive(error.os_errno);
     const uint64_t end = data_end(queue, generation, offset);
     /* Look for frames that start before `end`, but let them extend past it. In a sparse copy of the
      * file, a body that consists of zeros may be stored as a hole. */
@@ -101,19 +102,21 @@ static bool has_item(struct mpq_queue *queue, uint64_t generation, uint64_t offs
     return false;
 }
 
-/* Returns true if the cursor file records sequence numbers that the control file has not issued.
+/* Returns true if the cursor file may record sequence numbers that the control file has not issued.
  * New items would reuse those numbers, and the next rebuild would discard them as already acked. */
 static bool cursor_is_ahead(struct mpq_queue *queue, uint64_t next_seq)
 {
     mpq_io *io = queue->io;
     const int fd = io->open(io, mpq_dir_fd(queue), "cursor", O_RDWR, 0);
     if (fd < 0)
-        return false; /* oldest_needed() reports any error. */
+        return mpq_errno_is_inconclusive(errno); /* oldest_needed() reports the other errors. */
     void *slot = io->alloc(io, MPQ_CURSOR_SLOT_BYTES(queue->initial_options.window_items));
     const struct mpq_cursor_slot *head = slot;
-    bool ahead = false;
-    for (int i = 0; i < 2 && slot != NULL; i++)
-        ahead |= mpq_cursor_read(queue, fd, i, slot) == 0 && head->next_seq > next_seq;
+    bool ahead = slot == NULL;
+    for (int i = 0; i < 2 && !ahead; i++) {
+        const int rc = mpq_cursor_read(queue, fd, i, slot);
+        ahead = rc < 0 || (rc == 0 && head->next_seq > next_seq);
+    }
     io->free(io, slot);
     io->close(io, fd);
     return ahead;
@@ -148,12 +151,12 @@ static bool control_is_current(struct mpq_queue *queue, const struct mpq_generat
             present |= segment != NULL && segment->bytes >= MPQ_POSITION_OFF(tail.position);
         }
         if (found->list[i] > active &&
-            has_item(queue, found->list[i], MPQ_SEGMENT_FIRST, tail.next_seq))
+            may_have_item(queue, found->list[i], MPQ_SEGMENT_FIRST, tail.next_seq))
             return false;
     }
     *active_gone = !present;
     return !present || MPQ_POSITION_OFF(tail.position) < MPQ_SEGMENT_FIRST ||
-           !has_item(queue, active, MPQ_POSITION_OFF(tail.position), tail.next_seq);
+           !may_have_item(queue, active, MPQ_POSITION_OFF(tail.position), tail.next_seq);
 }
 
 /* ---- reusing the control file */

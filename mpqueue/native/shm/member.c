@@ -10,7 +10,7 @@
  * I3. A member never acquires another member's lock, but only tests whether it is held. A process
  *     that needs exclusive access locks the bytes of all members at once, which succeeds only if no
  *     member holds its lock.
- * I4. If testing a member's lock fails with an error, the member is assumed to be alive.
+ * I4. If testing a member's lock or process fails, the member is assumed to be alive.
  * I5. A member adds to its enqueued_bytes counter only after it has published the frames. */
 #include "shm/member.h"
 
@@ -42,7 +42,7 @@ int64_t mpq_member_pid(struct mpq_queue *queue, uint64_t incarnation)
     return member == NULL ? -1 : (int64_t)mpq_load(member->pid);
 }
 
-/* Returns true if the member has a weak lock and /proc shows that its process is still running. A
+/* Returns true if the member has a weak lock and, according to /proc, may still be running. A
  * stray close() can release a weak lock (see file_lock.c), so the missing lock alone does not prove
  * that the member has died. */
 static bool weak_but_alive(struct mpq_queue *queue, uint64_t incarnation)
@@ -50,11 +50,15 @@ static bool weak_but_alive(struct mpq_queue *queue, uint64_t incarnation)
     struct mpq_member *member = member_find(queue, incarnation);
     if (member == NULL || mpq_load(member->weak) == 0)
         return false;
-    if (mpq_load(member->pid_namespace) != mpq_process_pid_namespace(queue->io))
-        return false;
+    const uint64_t pid_namespace = mpq_process_pid_namespace(queue->io);
+    if (mpq_load(member->pid_namespace) != pid_namespace)
+        return pid_namespace == 0 && mpq_errno_is_inconclusive(errno); /* I4 */
     char state = 'X';
+    errno = ENOENT; /* A start time of 0 without a failed call counts as a missing process. */
     uint64_t started = mpq_process_start_time(queue->io, mpq_load(member->pid), &state);
-    return started != 0 && started == mpq_load(member->start_time) && state != 'Z' && state != 'X';
+    if (started == 0)
+        return mpq_errno_is_inconclusive(errno);
+    return started == mpq_load(member->start_time) && state != 'Z' && state != 'X';
 }
 
 bool mpq_member_is_dead(struct mpq_queue *queue, uint64_t incarnation)

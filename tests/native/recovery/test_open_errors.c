@@ -1,9 +1,10 @@
-/* test_open_errors.c - Check that a system call that fails during recovery loses nothing. */
+/* test_open_errors.c - Check that a system call that fails is not taken for a missing file. */
 #include <errno.h>
 #include <fcntl.h>
 
 #include "shm/control.h"
 #include "shm/handle.h"
+#include "shm/member.h"
 #include "log/segment.h"
 
 #include "fixture.h"
@@ -13,13 +14,22 @@ static struct mpq_error error;
 static struct mpq_io table;
 static struct mpq_open_args args;
 static char failing_name[MPQ_NAME_MAX];
-static int opens_left;
+static int calls_left;
+static const char body[40000]; /* A segment has room for one such item. */
 
 static int failing_open(mpq_io *io, int dirfd, const char *name, int flags, mode_t mode)
 {
-    if (strcmp(name, failing_name) != 0 || --opens_left != 0)
+    if (strcmp(name, failing_name) != 0 || --calls_left != 0)
         return mpq_io_system.open(io, dirfd, name, flags, mode);
     errno = EMFILE;
+    return -1;
+}
+
+static int failing_stat(mpq_io *io, int dirfd, const char *name, struct stat *out)
+{
+    if (strcmp(name, failing_name) != 0 || --calls_left != 0)
+        return mpq_io_system.stat(io, dirfd, name, out);
+    errno = EIO;
     return -1;
 }
 
@@ -49,12 +59,11 @@ static void start(void)
     table.open = failing_open;
     args = fixture_args(&fixture, MPQ_DURABILITY_GROUP);
     args.io = &table;
-    opens_left = 0;
+    calls_left = 0;
 }
 
 static void test_a_rebuild_keeps_a_segment_that_it_cannot_open(void)
 {
-    static const char body[40000];
     start();
     /* The backlog exceeds the table of mappings, so every step opens the first segment again. */
     args.options.max_segments = 2 * MPQ_MAX_MAPPINGS;
@@ -68,10 +77,10 @@ static void test_a_rebuild_keeps_a_segment_that_it_cannot_open(void)
     for (int failing = 1, reached = 1; reached; failing++) {
         mpq_store(queue->control->fault, 1); /* This makes the next open rebuild. */
         close_queue(queue);
-        opens_left = failing;
+        calls_left = failing;
         const mpq_status status = mpq_open(&args, &FOREVER, &queue, &error);
-        reached = opens_left <= 0;
-        opens_left = 0;
+        reached = calls_left <= 0;
+        calls_left = 0;
         if (status != MPQ_OK) {
             CHECK_EQ(error.os_errno, EMFILE);
             queue = open_queue(&args);
@@ -101,9 +110,197 @@ static void test_a_parent_directory_that_was_not_synced_is_reported(void)
     start();
     CHECK(mkdir(fixture.path, 0700) == 0);
     strcpy(failing_name, "..");
-    opens_left = 1;
+    calls_left = 1;
     CHECK_STATUS(mpq_open(&args, &FOREVER, &queue, &error), MPQ_SYSTEM, error);
     close_queue(open_queue(&args));
+    fixture_remove(&fixture);
+}
+
+/* Runs `scenario` on a queue with one item, once for each open or stat of failing_name. The
+ * scenario sets calls_left to `failing` when that call may fail, and closes the queue. */
+static void fail_each_call(void (*scenario)(struct mpq_queue *queue, int failing))
+{
+    int failing = 0;
+    do {
+        start();
+        table.stat = failing_stat;
+        table.msync = skip_msync;
+        table.sync = table.datasync = skip_sync;
+        struct mpq_queue *queue = open_queue(&args);
+        put_ok(queue, body, sizeof body);
+        scenario(queue, ++failing);
+        fixture_remove(&fixture);
+    } while (calls_left <= 0);
+    CHECK(failing > 1);
+}
+
+static void name_tail_segment(struct mpq_queue *queue, char name[MPQ_NAME_MAX])
+{
+    mpq_segment_name(MPQ_POSITION_GEN(mpq_tail_position(queue->control)), name);
+}
+
+static void overwrite(const char *name, off_t offset, const void *data, size_t bytes)
+{
+    char path[256];
+    snprintf(path, sizeof path, "%s/%s", fixture.path, name);
+    const int fd = open(path, O_WRONLY);
+    CHECK(pwrite(fd, data, bytes, offset) == (ssize_t)bytes && close(fd) == 0);
+}
+
+static struct mpq_queue *open_with_retry(int failing)
+{
+    struct mpq_queue *queue;
+    calls_left = failing;
+    return mpq_open(&args, &FOREVER, &queue, &error) == MPQ_OK ? queue : open_queue(&args);
+}
+
+/* Acks all items and returns their number. */
+static uint64_t drain(struct mpq_queue *queue)
+{
+    struct mpq_consumer *consumer = open_consumer(queue);
+    struct mpq_item item;
+    uint64_t count = 0;
+    for (mpq_status status; (status = mpq_reserve_try(consumer, &item, &error)) != MPQ_EMPTY;)
+        if (status == MPQ_AGAIN) {
+            status = mpq_reserve_wait(consumer, &(struct mpq_call){0}, &error);
+        } else if (status == MPQ_OK) {
+            CHECK(mpq_depth(queue) != 0);
+            ack_ok(consumer, &item);
+            count++;
+        }
+    close_consumer(consumer);
+    return count;
+}
+
+static void lose_first_segment(struct mpq_queue *queue, int failing, unsigned later)
+{
+    char first[MPQ_NAME_MAX];
+    name_tail_segment(queue, first);
+    for (unsigned i = 0; i < later; i++) {
+        name_tail_segment(queue, failing_name);
+        put_ok(queue, body, sizeof body);
+    }
+    CHECK(unlinkat(mpq_dir_fd(queue), first, 0) == 0);
+    close_queue(queue);
+    queue = open_with_retry(failing);
+    CHECK_EQ(drain(queue), later);
+    close_queue(queue);
+}
+
+static void next_segment_after_loss(struct mpq_queue *queue, int failing)
+{
+    lose_first_segment(queue, failing, 2);
+}
+
+static void later_segment_after_loss(struct mpq_queue *queue, int failing)
+{
+    lose_first_segment(queue, failing, 3);
+}
+
+/* Closes the queue and restores an earlier header of its control file. */
+static void close_with_control(struct mpq_queue *queue, struct mpq_control *earlier)
+{
+    close_queue(queue);
+    mpq_store(earlier->files_stamp, 0);
+    overwrite("control", 0, earlier, sizeof *earlier);
+}
+
+static void segment_after_stale_tail(struct mpq_queue *queue, int failing)
+{
+    struct mpq_control earlier = *queue->control;
+    put_ok(queue, body, sizeof body);
+    name_tail_segment(queue, failing_name);
+    close_with_control(queue, &earlier);
+    queue = open_with_retry(failing);
+    CHECK_EQ(drain(queue), 2);
+    close_queue(queue);
+}
+
+static void cursor_after_stale_tail(struct mpq_queue *queue, int failing)
+{
+    struct mpq_control earlier = *queue->control;
+    const uint64_t acked = put_ok(queue, body, sizeof body);
+    name_tail_segment(queue, failing_name);
+    CHECK_EQ(drain(queue), 2);
+    CHECK(unlinkat(mpq_dir_fd(queue), failing_name, 0) == 0);
+    close_with_control(queue, &earlier);
+    strcpy(failing_name, "cursor");
+    queue = open_with_retry(failing);
+    CHECK(put_ok(queue, "item", 4) > acked);
+    close_queue(queue);
+}
+
+static void segment_of_later_epoch(struct mpq_queue *queue, int failing)
+{
+    static char meta[2 * MPQ_PAGE];
+    struct mpq_control earlier = *queue->control;
+    CHECK(pread(mpq_meta_fd(queue), meta, sizeof meta, 0) == sizeof meta);
+    mpq_store(queue->control->fault, 1);
+    close_queue(queue);
+    queue = open_queue(&args);
+    put_ok(queue, body, sizeof body);
+    name_tail_segment(queue, failing_name);
+    close_with_control(queue, &earlier);
+    overwrite("meta", 0, meta, sizeof meta);
+    queue = open_with_retry(failing);
+    CHECK_EQ(drain(queue), 1);
+    close_queue(queue);
+}
+
+static void segment_of_newer_format(struct mpq_queue *queue, int failing)
+{
+    const uint32_t version = MPQ_FORMAT_VERSION + 1;
+    const off_t offset = offsetof(struct mpq_segment_header, version);
+    name_tail_segment(queue, failing_name);
+    close_queue(queue);
+    overwrite(failing_name, offset, &version, sizeof version);
+    overwrite(failing_name, MPQ_SEGMENT_HEADER_B + offset, &version, sizeof version);
+    calls_left = failing;
+    CHECK(mpq_open(&args, &FOREVER, &queue, &error) != MPQ_OK);
+}
+
+static void dead_letters_in_destroy(struct mpq_queue *queue, int failing)
+{
+    char semaphore[48], path[128];
+    strcpy(failing_name, "dead");
+    snprintf(path, sizeof path, "%s/dead", fixture.path);
+    args.path = path;
+    args.nested = true;
+    args.parent_fd = mpq_dir_fd(queue);
+    close_queue(open_queue(&args));
+    close_queue(queue);
+    calls_left = failing;
+    if (mpq_destroy(fixture.path, &table, semaphore, &error) != MPQ_OK)
+        CHECK_STATUS(mpq_destroy(fixture.path, &table, semaphore, &error), MPQ_OK, error);
+    CHECK(access(fixture.path, F_OK) != 0);
+}
+
+static void test_a_failed_open_or_stat_does_not_change_the_outcome(void)
+{
+    fail_each_call(next_segment_after_loss);
+    fail_each_call(later_segment_after_loss);
+    fail_each_call(segment_after_stale_tail);
+    fail_each_call(cursor_after_stale_tail);
+    fail_each_call(segment_of_later_epoch);
+    fail_each_call(segment_of_newer_format);
+    fail_each_call(dead_letters_in_destroy);
+}
+
+static void test_a_weak_member_is_alive_if_proc_cannot_be_read(void)
+{
+    start();
+    struct mpq_queue *queue = open_queue(&args), *weak = open_queue(&args);
+    mpq_store(weak->member->weak, 1);
+    mpq_file_lock_release(weak, &weak->member_lock);
+    for (int i = 0; i < 2; i++) {
+        snprintf(failing_name, MPQ_NAME_MAX, i ? "/proc/%d/stat" : "/proc/self/ns/pid", getpid());
+        calls_left = 1;
+        CHECK(!mpq_member_is_dead(queue, weak->incarnation));
+    }
+    mpq_store(weak->member->pid, INT32_MAX);
+    CHECK(mpq_member_is_dead(queue, weak->incarnation));
+    close_queue(weak);
+    close_queue(queue);
     fixture_remove(&fixture);
 }
 
@@ -112,5 +309,7 @@ int main(void)
     RUN(test_a_rebuild_keeps_a_segment_that_it_cannot_open);
     RUN(test_a_failed_flush_of_a_restored_queue_is_reported);
     RUN(test_a_parent_directory_that_was_not_synced_is_reported);
+    RUN(test_a_failed_open_or_stat_does_not_change_the_outcome);
+    RUN(test_a_weak_member_is_alive_if_proc_cannot_be_read);
     return 0;
 }
