@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import operator
 import os
+import threading
 import warnings
 from functools import partial
 from typing import Any, Generic, Self, overload
@@ -44,6 +45,7 @@ class Batch(Generic[T]):
         self._timeout = timeout
         self._entries: list[_Entry] = []
         self._pid = os.getpid()
+        self._committing = threading.RLock()
         self.seqs: range | list[int] | None = None
 
     @overload
@@ -90,7 +92,8 @@ class Batch(Generic[T]):
 
         Durability, limits and errors are those of `Queue.put_many()`. If the call fails or is
         interrupted before it puts the items, they stay in the batch for another attempt. However,
-        the batch is always empty after TooLarge, Poisoned and FlushFailed.
+        the batch is always empty after TooLarge, Poisoned and FlushFailed. If another thread is
+        committing the batch, this call first waits for that commit to end.
 
         Returns:
             The sequence numbers as a range, or as a list if any item has a deduplication key. A
@@ -103,29 +106,30 @@ class Batch(Generic[T]):
             Closed: The handle is closed, or the batch belongs to the parent process.
         """
         self._check_process()
-        entries = self._entries[:]
-        items = [body for body, _, _ in entries]
-        keys = [key for _, key, _ in entries]
-        delays = tuple(delay for _, _, delay in entries)
-        put = partial(
-            self._queue._put_encoded,
-            items,
-            timeout=self._timeout,
-            keys=keys if any(key is not None for key in keys) else None,
-            delay=delays if any(delays) else None,
-        )
         results: list[range | list[int]] = []
-        del self._entries[: len(entries)]  # Keep items that another thread has just appended.
-        try:
-            # Unlike an assignment, extend() saves the result before a pending signal handler runs.
-            results.extend(map(operator.call, [put]))
-        except BaseException as error:
-            accepted = len(items) if results else getattr(error, "accepted", 0)
-            if not accepted and not isinstance(error, TooLarge | Poisoned):
-                self._entries[:0] = entries
-            raise
-        self.seqs = results[0]
-        return self.seqs
+        with self._committing:  # Another thread's commit may contain this thread's items.
+            count = len(self._entries)
+            # This statement makes no call, so a signal handler cannot run in the middle of it.
+            entries, self._entries[:count] = self._entries[:count], []
+            try:
+                keys = [key for _, key, _ in entries]
+                delays = tuple(delay for _, _, delay in entries)
+                put = partial(
+                    self._queue._put_encoded,
+                    [body for body, _, _ in entries],
+                    timeout=self._timeout,
+                    keys=keys if any(key is not None for key in keys) else None,
+                    delay=delays if any(delays) else None,
+                )
+                # Unlike an assignment, extend() saves the result before a signal handler runs.
+                results.extend(map(operator.call, [put]))
+            except BaseException as error:
+                accepted = count if results else getattr(error, "accepted", 0)
+                if not accepted and not isinstance(error, TooLarge | Poisoned):
+                    self._entries[:0] = entries
+                raise
+            self.seqs = results[0]
+        return results[0]
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -134,14 +138,18 @@ class Batch(Generic[T]):
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: object, *_: object) -> None:
+        discard = True
         try:
-            if kind is None and (self._entries or self.seqs is None):
-                self.commit()
+            if kind is None:
+                if self._entries or self.seqs is None:
+                    self.commit()
+                discard = False  # Another thread may have appended during the commit.
             elif kind is GeneratorExit or (isinstance(error, SystemExit) and not error.code):
                 # These exceptions leave no traceback and no failing exit status.
                 self._warn_discarded(len(self), f"call commit() before {error!r} ends the block")
         finally:
-            self._entries.clear()
+            if discard:
+                self._entries.clear()
 
     def __del__(self) -> None:
         if lost := len(self._entries):

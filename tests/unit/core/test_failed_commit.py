@@ -3,8 +3,9 @@
 import signal
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
+from threading import Thread
 from typing import Any
 from unittest import mock
 
@@ -72,3 +73,47 @@ def test_a_signal_at_any_time_neither_loses_nor_repeats_items(spool: Path) -> No
                 assert len(q) + len(batch) == number
     finally:
         signal.signal(signal.SIGALRM, previous)
+
+
+def test_a_commit_does_not_return_while_another_thread_is_putting_its_items(q: Any) -> None:
+    (batch := q.batch()).append(b"x")
+    depths, put = [], q._put_encoded
+    other = Thread(target=lambda: (batch.commit(), depths.append(len(q))))
+
+    def slow_put(*args: Any, **options: Any) -> Any:
+        del q._put_encoded
+        other.start()
+        other.join(0.05)  # This must time out, because the other commit waits for this one.
+        return put(*args, **options)
+
+    q._put_encoded = slow_put
+    batch.commit()
+    other.join()
+    assert depths == [1]
+
+
+def test_overlapping_commits_neither_lose_nor_repeat_items(q: Any) -> None:
+    (batch := q.batch()).append(b"a")
+    put = q._put_encoded
+
+    def interrupt(_: object) -> Any:
+        q._put_encoded = put
+        batch.commit()
+        batch.append(b"b")
+        return put
+
+    with mock.patch.object(type(q), "_put_encoded", cached := cached_property(interrupt)):
+        cached.__set_name__(type(q), "_put_encoded")
+        batch.commit()
+    batch.commit()
+    with q.consumer() as consumer:
+        assert [item.body for item in consumer.drain(ack="on_read")] == [b"a", b"b"]
+
+
+def test_an_append_during_the_final_commit_is_not_discarded(q: Any) -> None:
+    put = q._put_encoded
+    q._put_encoded = lambda *args, **options: batch.append(b"b") or put(*args, **options)
+    with q.batch() as batch:
+        batch.append(b"a")
+    del q._put_encoded
+    assert len(batch.commit()) == 1
