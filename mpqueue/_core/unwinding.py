@@ -45,7 +45,7 @@ class Unwinding(NamedTuple):
 
 
 _forwarded: ContextVar[Unwinding | None] = ContextVar("mpqueue_unwinding", default=None)
-# For each asyncio task: the number of cancellation requests seen so far, and an Unwinding for the
+# For each asyncio task: the number of cancellation requests last seen, and an Unwinding for the
 # latest one. The Unwinding is replaced by None when the task has recovered from the cancellation.
 _cancellations: WeakKeyDictionary[Any, tuple[int, Unwinding | None]] = WeakKeyDictionary()
 # A weak reference to the current task, set once that task has been canceled. asyncio.to_thread()
@@ -197,16 +197,17 @@ def _cancellation() -> Unwinding | None:
     task = asyncio.current_task(loop)
     if task is None:
         return interruption() if is_shutdown(None) else None
-    if not (requests := task.cancelling()):
-        return None
     known, found = _cancellations.get(task, (0, None))
-    if requests > known:
+    if (requests := task.cancelling()) < known:  # asyncio.timeout() withdraws its request.
+        found = found if requests else None
+        _cancellations[task] = requests, found
+    elif requests > known:
         found = interruption()
         _cancellations[task] = requests, found
         _canceled_task.set(ref(task))
         # Forget the cancellation as soon as the task suspends itself. If the task runs again after
         # that, it has recovered, and its later work is not interrupted.
-        loop.call_soon(_cancellations.__setitem__, task, (requests, None))
+        loop.call_soon(lambda: _cancellations.update({task: (_cancellations[task][0], None)}))
     return found
 
 

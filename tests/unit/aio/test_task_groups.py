@@ -73,3 +73,25 @@ def test_a_canceled_retry_is_not_acked(open_queue: OpenQueue, how: str) -> None:
         for _ in range(2):
             asyncio.run(process(q, how, catch_cancellation()))
             assert len(q) == 1
+
+
+@pytest.mark.parametrize("finished_between", [0, 3])
+def test_each_caught_cancellation_prevents_the_ack(
+    open_queue: OpenQueue, finished_between: int
+) -> None:
+    q = open_queue()
+    timeouts = [0, *[None] * finished_between] * 3
+    q.put_many([b"job"] * len(timeouts))
+
+    async def work() -> None:
+        for timeout in timeouts:
+            q.get()
+            async with asyncio.timeout(timeout):
+                with suppress(asyncio.CancelledError):
+                    await asyncio.sleep(0)
+                q.task_done()
+
+    asyncio.run(work())
+    assert len(q) == 3
+    with pytest.warns(RuntimeWarning, match="3 unacked items"):
+        q.close()
