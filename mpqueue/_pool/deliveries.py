@@ -127,6 +127,10 @@ class Deliveries:
         rejected = [item for item in items if item.id in self._rejected]
         for item in rejected:
             self.reject(item, self._rejected[item.id], None)
+        # End the caller's loop, which would otherwise run for as long as any rejected item is due.
+        # The consumer's descriptor stays readable, so the supervisor soon calls this again.
+        if items and all(item.id in self._rejected for item in items):
+            return None
         return [item for item in items if item not in rejected]
 
     def is_empty(self) -> bool:

@@ -269,3 +269,26 @@ def test_a_put_waits_for_a_slow_job(rig: Rig, monkeypatch: pytest.MonkeyPatch) -
     rig.q.set_options(capacity=2)
     rig.put("block", "put")
     assert rig.run(max_attempts=1) == mpqueue.Summary(done=3)
+
+
+def test_retries_of_dead_lettering_do_not_starve_the_supervisor(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rig.put("ok")
+    with rig.q.consumer() as consumer:
+        consumer.reserve().dead_letter("bad")
+    (dead := rig.q.dead.queue).set_options(capacity=1)
+    rig.put("reject")
+    collect, failures = Scheduler.collect, []  # The number of failures in each step of the loop.
+
+    def reject_later(self: Any, item: Any, reason: str, error: Exception) -> None:
+        failures[-1] += 1
+        if sum(failures) == 10:
+            dead.set_options(capacity=None)
+        self._rejected[item.id] = reason
+        item._unreserve()  # With thousands of rejected items, one of them is always due.
+
+    monkeypatch.setattr("mpqueue._pool.deliveries.Deliveries._reject_later", reject_later)
+    monkeypatch.setattr(Scheduler, "collect", lambda self: failures.append(0) or collect(self))
+    assert rig.run().dead_lettered == 1
+    assert max(failures) <= 2
