@@ -291,17 +291,16 @@ class Ledger:
         """Return whether the unresolved item at `position` was sent, or is presumed sent."""
         return self.kind_at(position) in (Kind.SENT, Kind.PRESUMED)
 
-    def is_foreign(self, position: Position, *, written_off: bool) -> bool:
-        """Return whether `position` is between two spans, in an epoch in which nothing was sent.
+    def may_be_foreign(self, position: Position) -> bool:
+        """Return whether a sink offset follows sent records, but is not known to be one of them.
 
-        If records were `written_off`, a whole epoch may have left the ledger. The position is then
-        known to be foreign only if its sequence number is not below that of the next sent record.
+        A copy of the queue may have written such an offset after the sink lost those records. A
+        copy normally has its own epoch, and a summary records only its first and last epoch.
         """
-        found = self._overlap(position & ~_SEQ_MASK, position | _SEQ_MASK)
-        if not 0 < found.start == found.stop < len(self.spans):
+        if not (index := bisect_right(self.spans, position, key=_FIRST)):
             return False
-        first, _, _, kind = self.spans[found.stop]
-        return not written_off or (kind == Kind.SENT and position & _SEQ_MASK >= first & _SEQ_MASK)
+        first, last, *_ = self.spans[index - 1]
+        return position > last or first >> 64 < position >> 64 < last >> 64
 
     def explains(self, position: Position) -> bool:
         """Return whether a sink offset could result from the records that this queue has sent.

@@ -48,6 +48,7 @@ from mpqueue.forward.sink import (
     SinkChanged,
     SinkError,
     SinkLost,
+    SinkRefused,
     SinkUnavailable,
     WriteConflict,
 )
@@ -181,7 +182,8 @@ class Forwarder:
         self._wait = wait
         self._strict = strict
         self._acked = acked
-        self._acked_applied = False
+        # The problems for which `acked` was consulted, and whether each has been reported.
+        self._problems: dict[str, bool] = {}
         self._trust_backup = trust_backup
         self._warn = on_warning or (lambda text: log.warn("%s", text))
         self._offsets = Offsets(queue)
@@ -222,6 +224,8 @@ class Forwarder:
             Poisoned: The queue is poisoned, and all deliverable items have been sent.
         """
         self._heartbeat, self._verified = heartbeat, False
+        self._failing_since, self._last_error = None, ""
+        self._backoff.reset()
         with self._queue.consumer(wait=self._wait) as consumer:
             file = self._open_state()
             sequencer = Sequencer(
@@ -362,7 +366,7 @@ class Forwarder:
             name=self._name,
             strict=self._strict,
             acked=self._use_choice,
-            on_choice=self._report_choice,
+            on_choice=lambda problem: self._problems.setdefault(problem, False),
             trust_backup=self._trust_backup,
             warn=warn,
             heartbeat=lambda: self._heartbeat(),
@@ -372,10 +376,19 @@ class Forwarder:
     def _use_choice(self) -> str | None:
         return self._acked
 
-    def _report_choice(self, problem: str) -> None:
-        if self._acked is not None:
-            self._acked_applied = True
-            self._warn(f"{self._sink.name}: --acked {self._acked} applies because {problem}")
+    @contextmanager
+    def _reporting_choice(self) -> Iterator[None]:
+        """Report each use of `acked` in the block, unless the sink is refused despite it."""
+        try:
+            yield
+        except SinkRefused:
+            self._problems.clear()
+            raise
+        finally:
+            for problem, reported in self._problems.items():
+                if (choice := self._acked) and not reported:
+                    self._problems[problem] = True
+                    self._warn(f"{self._sink.name}: --acked {choice} applies because {problem}")
 
     def _forward(
         self, feed: Feed, reconciler: Reconciler, file: StateFile, once: bool, interval: float
@@ -452,15 +465,14 @@ class Forwarder:
         now = time.monotonic()
         if self._failing_since is None:
             self._failing_since = now
-        if self._retry_timeout is None:
-            if not self._reached:
-                raise error
-        elif now - self._failing_since >= self._retry_timeout:
+        if (timeout := self._retry_timeout) is None:
+            timeout = math.inf if self._reached else 0
+        if (remaining := self._failing_since + timeout - now) <= 0:
             raise error
         if str(error) != self._last_error:
             self._last_error = str(error)
             self._warn(f"{self._sink.name}: {str(error).removesuffix('.')}; retrying")
-        time.sleep(self._backoff.next())
+        time.sleep(min(self._backoff.next(), remaining))
 
     def _note_success(self) -> None:
         self._writes_failing = False
@@ -531,9 +543,10 @@ class Forwarder:
         """
         resent, unreported = self.resent, file.state.unreported
         try:
-            reconciler.connect()
+            with self._reporting_choice():
+                reconciler.connect()
             self._connected = True
-            if self._acked is not None and not self._acked_applied:
+            if self._acked is not None and not self._problems:
                 self._warn(
                     f"{self._sink.name}: --acked {self._acked} has no effect, because it applies "
                     "only if the forwarder would otherwise stop and ask for it"

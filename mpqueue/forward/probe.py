@@ -162,7 +162,7 @@ class Prober:
                     f"{self._queue.path}: the sink has item {last[0]}:{last[1]}, which is not in "
                     "the ledger of sent items, so a copy of this queue may have used the sink and "
                     "hidden a loss. Pass --acked resend and use another --name (for a file sink, "
-                    "another file). If the sink has all acked items, pass --acked skip instead"
+                    "another file). If the sink has all earlier items, pass --acked skip instead"
                 )
             if saved and not saved[-1].uuid and position_of(last) <= end_of(saved):
                 # The operator once passed --acked skip for a sink that lacked the early items. This
@@ -406,7 +406,8 @@ class Prober:
         position = position_of(last)
         if position <= self.ledger.confirmed:
             own = end_of(self._file.bases) < position < self.ledger.confirmed
-            if own and self.ledger.is_foreign(position, written_off=state.lost > 0):
+            # logd is exempt, because it estimates its offset from the number of lines in the log.
+            if own and self._file.name == NAME and self.ledger.may_be_foreign(position):
                 return False
             return state.offset is not None
         # Do not trust unconfirmed ledger entries that were restored from a backup. The original

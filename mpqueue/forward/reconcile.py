@@ -28,6 +28,7 @@ from typing import Any
 
 from mpqueue._core.forward_state import StateFile
 from mpqueue._core.queue import Queue
+from mpqueue._model.forward_file import NAME
 from mpqueue._model.ledger import (
     MAX_OMISSIONS,
     Change,
@@ -192,17 +193,18 @@ class Reconciler(Prober):
 
         Such items result from a rollback of the queue's disk, which begins a new epoch, so only
         earlier epochs are checked. A sink that stores `Omissions` needs no check. For other sinks,
-        the records are read back. A record that is not found may have been removed by a reader.
-        That explanation is accepted only if the sink had confirmed the record.
+        the records are read back if possible. A record that is not found counts as stored only if
+        the sink had confirmed it. logd is exempt, or every power cut would repeat lines in the log.
         """
-        if self._stores_omissions or not (found.last and hasattr(self._sink, "_read_back")):
+        if self._stores_omissions or not found.last or self._file.name != NAME:
             return
         until = min(found.position, position_of((self._queue.stats().epoch, 0)))
         first = history.next_to_send(self._queue, found.state.rejected, until)
         if (end := max(first - 1, end_of(found.bases))) >= until:
             return
         links = {found.position: found.position}
-        for offset, previous in self._sink._read_back(offset_of(end + 1)):
+        read_back = getattr(self._sink, "_read_back", lambda first: ())
+        for offset, previous in read_back(offset_of(end + 1)):
             links[position_of(offset)] = position_of(previous)
             self._heartbeat()
         for position, before in sorted(links.items()):
@@ -215,8 +217,8 @@ class Reconciler(Prober):
         """Open the sink, and durably record its offset.
 
         If the sink is unavailable or refused, the saved state is unchanged. The sink may have lost
-        records that belong to a base. Those that cannot be resent are
-        counted as lost, or SinkLost is raised if `strict` is set.
+        records that belong to a base. Those that cannot be resent are counted as lost, or SinkLost
+        is raised if `strict` is set.
         """
         found = self.probe()
         omitted = list(self._find_omitted(found))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import shutil
 from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -12,8 +13,10 @@ from unittest import mock
 import pytest
 
 import mpqueue
-from mpqueue._model.ledger import Kind, Ledger, Span, position_of
+from mpqueue._core.forward_state import StateFile
+from mpqueue._model.ledger import Change, Kind, Ledger, Span, position_of
 from mpqueue.forward import Forwarder, Record, SinkRefused, Source
+from test_forward_model import simulation
 
 
 class Offsets(list[tuple[int, int]]):
@@ -64,21 +67,49 @@ def test_an_offset_from_the_epoch_of_a_copy_requires_a_choice(tmp_path: Path) ->
     forward("original", "second", 1)
 
 
+@pytest.mark.parametrize("case", ["same epoch", "summary", "earlier loss"])
+def test_an_offset_that_the_ledger_does_not_list_requires_a_choice(case: str) -> None:
+    with simulation({"retain": 3600}) as world:
+        for _ in range(3):
+            world.reboot()
+            world.put(["now"] * 2, 10)
+            world.settle()
+        with closing(StateFile(world.queue)) as file:
+            if case == "summary":
+                file.ledger.summarize(0)
+                file.apply(Change(0, file.ledger.end, file.ledger.spans))
+            file.save(file.state._replace(lost=int(case == "earlier loss")))
+        epoch, seq = world.broker.stream[1].offset
+        world.roll_back(5)
+        offset = epoch + (case != "same epoch"), seq + 5
+        world.broker.stream.append(Record(offset, b"copy", {}, 0))
+        warnings: list[str] = []
+        for acked in None, "resend":
+            forwarder = Forwarder(
+                world.queue, world.broker, acked=acked, on_warning=warnings.append
+            )
+            with pytest.raises(SinkRefused, match="a copy of this queue"):
+                forwarder.run(once=True)
+        assert not warnings
+        Forwarder(world.queue, world.broker, name="other", acked="resend").run(once=True)
+        assert [record.body for record in world.broker.stream] == world.accepted
+
+
 @pytest.mark.parametrize(
-    ("offset", "written_off", "expected"),
+    ("offset", "expected"),
     [
-        ((1, 5), False, False),  # The ledger starts later.
-        ((3, 15), False, False),  # The epoch is in a summary.
-        ((4, 25), False, False),
-        ((5, 25), False, True),
-        ((5, 25), True, False),
-        ((5, 30), True, True),  # This queue used the sequence number in a later epoch.
+        ((1, 5), False),  # Every record in the ledger is resent.
+        ((2, 15), False),
+        ((3, 15), True),
+        ((4, 15), False),
+        ((4, 25), True),
+        ((5, 25), True),
+        ((6, 29), True),
+        ((6, 30), False),
     ],
 )
-def test_only_an_epoch_without_sent_items_is_foreign(
-    offset: tuple[int, int], written_off: bool, expected: bool
-) -> None:
+def test_which_offsets_may_be_foreign(offset: tuple[int, int], expected: bool) -> None:
     ledger = Ledger(last := position_of((6, 30)))
     summary = Span(position_of((2, 10)), position_of((4, 20)), 5, Kind.SUMMARY)
-    ledger.spans = [summary, Span(last, last, 1)]
-    assert ledger.is_foreign(position_of(offset), written_off=written_off) == expected
+    ledger.spans = [summary, Span(last, last, 1, Kind.PRESUMED)]
+    assert ledger.may_be_foreign(position_of(offset)) == expected

@@ -115,6 +115,17 @@ def test_only_the_omitted_items_are_sent_again(dead: int, records: int) -> None:
         assert (sorted(world.stored()), world.lost) == (world.accepted, 0)
 
 
+@pytest.mark.parametrize(("dead", "records"), [(3, 0), (0, 11)], ids=["dead letters", "loss"])
+def test_a_custom_sink_receives_the_unconfirmed_items_again(dead: int, records: int) -> None:
+    with simulation(SMALL, SnapshotWorld) as world:
+        world.broker = Broker(world)
+        world.put(*TWELVE[1:])
+        world.revert_disk(4, 1, dead, records)
+        assert world.stored() != world.accepted
+        world.verify()
+        assert (set(world.stored()), world.lost) == (set(world.accepted), 0)
+
+
 def test_a_forgotten_loss_of_acked_items_is_reported_once() -> None:
     with simulation(SMALL, SnapshotWorld) as world:
         world.put(*TWELVE[1:])

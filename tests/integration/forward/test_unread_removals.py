@@ -45,6 +45,7 @@ def test_trimming_entries_that_no_group_has_read_is_reported(
     for options in ("", "?protocol=2", "?protocol=3"):
         text = forward_once(broker.url + options, code=code)
         assert text.count("MINID") == text.count(f" {unread} items were removed") == bool(unread)
+    assert "applies because" not in forward_once(broker.url, "--acked=resend", code=code)
     assert len(q) == bool(unread)
     forward_once(broker.url, "--acked=skip")
     with broker.client() as client:  # Later trimming of entries that were read needs no choice.

@@ -1,0 +1,27 @@
+"""Each run retries an unavailable sink for as long as `retry_timeout` specifies."""
+
+from __future__ import annotations
+
+from unittest import mock
+
+import pytest
+
+from conftest import OpenQueue
+from mpqueue.forward import Forwarder, SinkUnavailable
+from test_copied_queues import Offsets
+
+
+@pytest.mark.parametrize("backoff", [5, 29])
+def test_each_run_retries_until_its_own_deadline(open_queue: OpenQueue, backoff: int) -> None:
+    pauses: list[float] = []
+    clock = mock.Mock(monotonic=lambda: sum(pauses), sleep=pauses.append)
+    forwarder = Forwarder(open_queue(), Offsets(), retry_timeout=30, on_warning=lambda text: None)
+    with (
+        mock.patch("mpqueue.forward.forwarder.time", clock),
+        mock.patch("mpqueue._util.backoff.Backoff.next", return_value=backoff),
+        mock.patch.object(Offsets, "open", side_effect=SinkUnavailable("down")),
+    ):
+        for elapsed in 30, 60:
+            with pytest.raises(SinkUnavailable):
+                forwarder.run(once=True)
+            assert sum(pauses) == elapsed
