@@ -154,7 +154,8 @@ class Prober:
         last = self._open(self._queue.uuid, own, (end_of(saved), NO_END))
         if last is not None:
             explained = self._explains(last, state)
-            self._validate(last, explained)
+            # Below the confirmed offset, the ledger still shows which queued items were not sent.
+            self._validate(last, explained or (has_sent and last < (state.epoch, state.seq)))
             if has_sent and not explained and self._choice(_FOREIGN) != "skip":
                 # This queue did not send the sink's last record, so a copy of the queue may have.
                 # If the sink had lost records before that, its offset no longer shows the loss.

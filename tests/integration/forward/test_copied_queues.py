@@ -95,6 +95,23 @@ def test_an_offset_that_the_ledger_does_not_list_requires_a_choice(case: str) ->
         assert [record.body for record in world.broker.stream] == world.accepted
 
 
+def test_the_operator_can_accept_an_offset_that_was_counted_as_lost() -> None:
+    with simulation({}) as world:
+        for kinds in ["far", "now"], ["now"]:
+            world.put(kinds, 10)
+            world.settle()
+        before = list(world.broker.stream)
+        world.roll_back(1)
+        world.put(["now"], 10)
+        with mock.patch("mpqueue.forward.history.missing_records", return_value=()):
+            world.settle()
+        world.broker.stream[:] = before
+        with pytest.raises(SinkRefused, match="pass --acked skip instead"):
+            Forwarder(world.queue, world.broker).run(once=True)
+        world.settle()
+        assert [record.body for record in world.broker.stream] == world.accepted[1:]
+
+
 @pytest.mark.parametrize(
     ("offset", "expected"),
     [
@@ -113,3 +130,22 @@ def test_which_offsets_may_be_foreign(offset: tuple[int, int], expected: bool) -
     summary = Span(position_of((2, 10)), position_of((4, 20)), 5, Kind.SUMMARY)
     ledger.spans = [summary, Span(last, last, 1, Kind.PRESUMED)]
     assert ledger.may_be_foreign(position_of(offset)) == expected
+
+
+@pytest.mark.parametrize("later", [0, 1], ids=["same epoch", "later epoch"])
+def test_a_reboot_does_not_clear_the_refusal_of_a_record_from_a_copy(later: int) -> None:
+    with simulation({"retain": 3600}) as world:
+        world.put(["now"] * 8, 10)
+        world.settle()
+        epoch, seq = world.broker.stream[-1].offset
+        world.roll_back(3)
+        world.queue.put(b"consumed")
+        world.consume(["ack"])
+        world.broker.stream.append(Record((epoch + later, seq + 1), b"copy", {}, 0))
+        for _ in range(3):
+            for acked in (None, "resend"):
+                with pytest.raises(SinkRefused, match="a copy of this queue"):
+                    Forwarder(world.queue, world.broker, acked=acked).run(once=True)
+            world.reboot()
+        Forwarder(world.queue, world.broker, name="other", acked="resend").run(once=True)
+        assert [record.body for record in world.broker.stream] == world.accepted

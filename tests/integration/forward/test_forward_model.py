@@ -15,6 +15,7 @@ import os
 import shutil
 import tempfile
 from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -157,7 +158,8 @@ class World:
         self.faults, self.steps = dict(faults), 0
         warnings: list[str] = []
         options = {"name": self.name, "batch": batch, "strict": strict, "retry_timeout": 60}
-        forwarder = Forwarder(self.queue, self.broker, on_warning=warnings.append, **options)
+        create = partial(Forwarder, self.queue, self.broker, on_warning=warnings.append)
+        forwarder = create(**options)
         try:
             try:
                 forwarder.run(once=True)
@@ -173,9 +175,11 @@ class World:
                     options.update(name=self.name, acked="resend")
                 if "--trust-backup" in str(error) and options["acked"] == "skip":
                     options.update(acked=None, trust_backup=True)
-                forwarder = Forwarder(
-                    self.queue, self.broker, on_warning=warnings.append, **options
-                )
+                if "not in the ledger" in str(error) and (self.lost or not self.exact):
+                    state = forward_file.read(self.paths[-1], self.queue._files_uuid)
+                    if self.broker.end() < state.offset:  # It was written off or summarized.
+                        options["acked"] = "skip"
+                forwarder = create(**options)
                 forwarder.run(once=True)
         except Killed:
             self.state_file.write_bytes(self.at_kill)
@@ -599,25 +603,6 @@ def test_an_older_state_file_does_not_hide_a_loss_from_a_backup_or_a_run(backup:
         else:
             world.roll_back(2)
         world.verify()
-
-
-@pytest.mark.parametrize("later", [0, 1], ids=["same epoch", "later epoch"])
-def test_a_reboot_does_not_clear_the_refusal_of_a_record_from_a_copy(later: int) -> None:
-    with simulation({"retain": 3600}) as world:
-        world.put(["now"] * 8, 10)
-        world.settle()
-        epoch, seq = world.broker.stream[-1].offset
-        world.roll_back(3)
-        world.queue.put(b"consumed")
-        world.consume(["ack"])
-        world.broker.stream.append(Record((epoch + later, seq + 1), b"copy", {}, 0))
-        for _ in range(3):
-            for acked in (None, "resend"):
-                with pytest.raises(SinkRefused, match="a copy of this queue"):
-                    Forwarder(world.queue, world.broker, acked=acked).run(once=True)
-            world.reboot()
-        Forwarder(world.queue, world.broker, name="other", acked="resend").run(once=True)
-        assert [record.body for record in world.broker.stream] == world.accepted
 
 
 @pytest.mark.parametrize(("records", "receipt"), [(0, 7), (1, ~7)], ids=["same sink", "behind"])
