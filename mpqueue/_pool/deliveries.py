@@ -34,7 +34,7 @@ Items = Sequence[Item[Any]]
 
 # This delay is used in two cases: postpone() finds no positive delay in the backoff, or there was
 # no space to dead-letter an item and that must be tried again later.
-_POSTPONE_S = 1.0
+POSTPONE_S = 1.0
 _IDLE_REJECTS_MAX = 5
 
 
@@ -223,12 +223,12 @@ class Deliveries:
         """Retry items after `delay` or the backoff, without counting an attempt.
 
         If `delay` is None, the first nonzero backoff delay from the current attempt on is used, or
-        _POSTPONE_S if there is none. The retry is reported only if there is a `cause`.
+        POSTPONE_S if there is none. The retry is reported only if there is a `cause`.
         """
         if delay is None:
             # Use the first nonzero delay. The attempt count does not grow, so a delay of 0 would
             # retry the item in a busy loop.
-            delay = next(filter(None, self._delays(items[0])), _POSTPONE_S)
+            delay = next(filter(None, self._delays(items[0])), POSTPONE_S)
         if cause is not None:
             self._monitor.report(f"{describe(items)}: {cause}; {_retrying(delay)}")
         self.begin(items)
@@ -305,7 +305,7 @@ class Deliveries:
             if stats.depth <= rejected or self._idle_rejects > _IDLE_REJECTS_MAX * rejected:
                 self.release([item])
                 raise error
-        item._unreserve(_POSTPONE_S)
+        item._unreserve(POSTPONE_S)
 
     def _delays(self, item: Item[Any]) -> tuple[float, ...]:
         """Return the delay after the item's current attempt, followed by the later delays."""

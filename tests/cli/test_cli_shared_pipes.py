@@ -16,13 +16,21 @@ from mpqueue.cli.support import pipe_format
 
 MPQUEUE = [sys.executable, "-P", "-m", "mpqueue"]
 OPTIONS = {"get": ["-n", "all"], "exec": ["--until-empty", "--", "cat"]}
-LARGE = 3 << 20
+LARGE = 300_000
+# An item must not fit in the pipe, but root can enlarge a pipe without limit.
+WITH_SMALL_PIPES = """
+import runpy
+from mpqueue._util import linux
+linux.grow_pipe = lambda *_: None
+runpy.run_module("mpqueue", run_name="__main__")
+"""
 
 
 def start(command: str, path: Path, body: bytes, pipe: int) -> subprocess.Popen[bytes]:
     with mpqueue.Queue(path) as queue:
         queue.put(body)
-    return forked.Popen([*MPQUEUE, command, path, *OPTIONS[command]], stdout=pipe)
+    words = [sys.executable, "-P", "-c", WITH_SMALL_PIPES, command, path, *OPTIONS[command]]
+    return forked.Popen(words, stdout=pipe, preload=("mpqueue.cli",))
 
 
 def pipe_of_killed_writer(path: Path, body: bytes) -> tuple[int, int]:
@@ -34,14 +42,18 @@ def pipe_of_killed_writer(path: Path, body: bytes) -> tuple[int, int]:
     return reading, writing
 
 
-@pytest.mark.parametrize("commands", [("get", "exec"), ("exec", "exec")])
-def test_concurrent_writers_keep_items_whole(tmp_path: Path, commands: tuple[str, str]) -> None:
+@pytest.mark.parametrize("command", OPTIONS)
+def test_concurrent_writers_keep_items_whole(tmp_path: Path, command: str) -> None:
     reading, writing = os.pipe()
-    first = start(commands[0], tmp_path / "a", b"a" * LARGE, writing)
-    second = start(commands[1], tmp_path / "b", b"b" * LARGE, writing)
+    first = start("exec", tmp_path / "a", b"a" * LARGE, writing)
+    select.select([reading], [], [])
+    second = start(command, tmp_path / "b", b"b" * LARGE, writing)
+    with mpqueue.Queue(tmp_path / "b") as queue:
+        while not queue.stats().reserved_items:
+            assert second.poll() is None
     os.close(writing)
     with first, second, open(reading, "rb", buffering=0) as pipe:
-        data = b"".join(iter(lambda: pipe.read(64), b""))  # Small reads keep both writers waiting.
+        data = b"".join(iter(lambda: pipe.read(8), b""))  # Small reads keep both writers waiting.
     lines = sorted((bytes(set(line)), len(line)) for line in data.splitlines())
     assert lines == [(b"a", LARGE), (b"b", LARGE)]
     assert (first.returncode, second.returncode) == (0, 0)
@@ -69,7 +81,7 @@ def test_a_truncated_item_is_never_stored(tmp_path: Path) -> None:
 
 
 def test_short_lines_are_written_atomically(tmp_path: Path) -> None:
-    reading, writing = pipe_of_killed_writer(tmp_path / "a", (b"a" * 1000 + b"\n") * 3000)
+    reading, writing = pipe_of_killed_writer(tmp_path / "a", (b"a" * 1000 + b"\n") * 300)
     os.close(writing)
     with open(reading, "rb") as pipe:
         assert set(map(len, pipe)) == {1001}

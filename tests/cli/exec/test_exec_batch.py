@@ -157,12 +157,15 @@ def test_an_outage_does_not_multiply_the_commands(rig: Rig) -> None:
 
 
 def test_a_split_after_status_75_keeps_strict_order(rig: Rig) -> None:
-    _put(rig, 20)
-    process = rig.start("--backoff", "0s", *_refuse("7", 10**6))
-    assert process.stderr is not None
-    for _ in process.stderr:  # Each line reports postponed items.
-        if len(rig.lines("ran")) >= 6:
-            break
-    process.terminate()
-    process.wait()
-    assert rig.lines("ran") == list("123456")
+    _put(rig, 30)
+    script = """
+    batch=$(cat)
+    if echo "$batch" | grep -qx 7 && [ ! -e refused ]; then
+        [ $MPQUEUE_COUNT != 1 ] || touch refused
+        exit 75
+    fi
+    echo "$batch" >>ran
+    """
+    stderr = rig.run("--backoff", "0s", "--batch", "20", "--", "sh", "-c", script)
+    assert rig.lines("ran") == [str(number) for number in range(1, 31)]
+    assert "item 7: exit status 75; pausing for 1 s" in stderr

@@ -47,17 +47,15 @@ class RetrySearch:
             self._refusals[items[0].id] = refusals
         return False
 
-    def split(self, items: Items, strict_order: bool) -> None:
+    def split(self, items: Items) -> None:
         """Split a refused part if the budget allows it, and otherwise add it to `refused`."""
         if len(items) > 1 and self._budget:
             self._budget -= 1
             halves = [items[len(items) // 2 :], items[: len(items) // 2]]
             # A fixed order could spend the budget on the same items in every search.
-            self.parts += halves if strict_order else random.sample(halves, 2)
-            return
-        self.refused = [*self.refused, *items]
-        while strict_order and self.parts:
-            self.refused += self.parts.pop()
+            self.parts += random.sample(halves, 2)
+        else:
+            self.refused = [*self.refused, *items]
 
     def end(self) -> Items:
         """End the search, and return the items that it still holds in their original order."""

@@ -22,7 +22,7 @@ from collections.abc import Collection, Iterable, Mapping
 
 import mpqueue
 from mpqueue._pool.capture import JobOutput
-from mpqueue._pool.deliveries import Items, describe
+from mpqueue._pool.deliveries import POSTPONE_S, Items, describe
 from mpqueue._pool.policy import Policy
 from mpqueue._pool.shutdown import Shutdown
 from mpqueue._pool.supervisor import PollTarget, Supervisor
@@ -106,6 +106,7 @@ class Runner(Supervisor):
         self._format: str = args.format or ("lines" if args.batch else "raw" if raw else "text")
         self._running: dict[int, Command] = {}
         self._batches: deque[Items] = deque()  # Reserved, but not yet started.
+        self._resume_at = math.inf  # The end of a pause in which no command starts, if any.
         self._search = RetrySearch(args.batch or 1)
         self._probe: Command | None = None  # The command that is running a part of the search.
         # Only one command is checked for having read its stdin. If that command fails, the next one
@@ -138,7 +139,8 @@ class Runner(Supervisor):
 
     def next_deadline(self) -> float:
         reports = [each.exited_at for each in self._running.values() if not each.reported]
-        return min(super().next_deadline(), min(reports, default=math.inf) + _REPORT_AFTER_S)
+        report_at = min(reports, default=math.inf) + _REPORT_AFTER_S
+        return min(super().next_deadline(), report_at, self._resume_at)
 
     def release_prefetched(self) -> None:
         self._probe = None
@@ -170,7 +172,7 @@ class Runner(Supervisor):
 
     def dispatch(self) -> bool:
         while not self.stopping and len(self._running) < self._args.jobs and not self._relay.full:
-            if self.shutdown.requested:
+            if self.shutdown.requested or self._resume_at < math.inf:
                 break
             if self._batches:
                 self._start(self._batches.popleft())
@@ -296,6 +298,8 @@ class Runner(Supervisor):
     # ---- settling
 
     def collect(self) -> None:
+        if time.monotonic() >= self._resume_at:
+            self._resume_at = math.inf
         for command in [each for each in self._running.values() if each.has_exited()]:
             code = command.finish()
             del self._running[command.pid]
@@ -349,8 +353,10 @@ class Runner(Supervisor):
                 "make it read all of stdin, or omit --batch",
             )
         elif code in RETRY:
-            if command is self._probe or self._search.begin(items, refusals + 1):
-                self._search.split(items, self.deliveries.strict_order)
+            if self._args.batch and self._args.jobs == 1 and self.deliveries.strict_order:
+                self._retry_in_order(items, cause)
+            elif command is self._probe or self._search.begin(items, refusals + 1):
+                self._search.split(items)
             else:
                 self.deliveries.postpone(items, None, cause)
         elif code in REJECT and len(items) == 1:
@@ -382,12 +388,19 @@ class Runner(Supervisor):
             self.deliveries.fail(items[0], cause, _failure_reason(cause, tail))
             return
         self.summary.failed += 1
+        self._retry_in_order(items, cause)
+
+    def _retry_in_order(self, items: Items, cause: str) -> None:
+        """Run the items again before any others: a batch in halves, or one item after a pause."""
         if self.stopping:
             self.deliveries.release(items)
-            return
-        self._relay.report(f"{describe(items)}: {cause}; retrying each half")
-        middle = len(items) // 2
-        self._batches.extendleft([items[middle:], items[:middle]])
+        elif middle := len(items) // 2:
+            self._relay.report(f"{describe(items)}: {cause}; retrying each half")
+            self._batches.extendleft([items[middle:], items[:middle]])
+        else:
+            self._relay.report(f"{describe(items)}: {cause}; pausing for {POSTPONE_S:g} s")
+            self._batches.appendleft(items)
+            self._resume_at = time.monotonic() + POSTPONE_S
 
 
 def _failure_reason(cause: str, tail: bytes) -> str:
