@@ -103,7 +103,6 @@ class Finding(NamedTuple):
     missed: int  # A lower bound for the number of messages that the consumer never received.
     reset: bool  # Whether the consumer may have been reset, which makes `missed` meaningless.
     main: bool  # Whether the application is assumed to rely on this consumer.
-    worked: bool  # Whether it reads a workqueue, and had one delivery for each message it passed.
 
 
 def load_baselines(text: str) -> dict[str, Baseline]:
@@ -199,8 +198,7 @@ def compare(before: Baseline, now: Consumers, stream: Snapshot) -> list[Finding]
         excess = missed > max(0, stream.removed_after - before.removed)
         reset = old is not None and (excess or _has_restarted(old, new))
         acked = old is not None and not (missed or reset) and _had_acked(old, stream)
-        worked = workqueue and plausible and _adds_up(old, new, False) and not (missed or reset)
-        findings.append(Finding(new.name, acked, plausible, missed, reset, main, worked))
+        findings.append(Finding(new.name, acked, plausible, missed, reset, main))
     return findings
 
 
@@ -210,13 +208,13 @@ def _had_acked(old: Progress, stream: Snapshot) -> bool:
     return old.floor > 0 and (unchanged or old.floor >= stream.end)
 
 
-def _adds_up(old: Progress | None, new: Progress, lenient: bool) -> bool:
+def _adds_up(old: Progress | None, new: Progress, workqueue: bool) -> bool:
     """Return whether the consumer's deliveries and acks can explain the new removals."""
     ahead = new.ahead - (old.ahead if old else 0)
     total = ahead + new.skipped - (old.skipped if old else 0)
     # A negative total shows redeliveries, which can hide skipped messages. A workqueue must
     # tolerate them, because it removes messages continuously and most elections cause redeliveries.
-    balanced = total <= 0 if lenient else total == 0
+    balanced = total <= 0 if workqueue else total == 0
     return ahead <= 0 and balanced and (new.settled or not new.deliveries)
 
 

@@ -32,8 +32,7 @@ def classify(seen: Evidence) -> tuple[Verdict, str]:
         return Verdict.CONSUMED, ""
     if not seen.drained and (fault := _find_fault(seen)):
         return Verdict.POSSIBLY_LOST, fault
-    # A workqueue removes each message at its ack, so a delivery is the only evidence it can give.
-    unproven = [c for c in seen.consumers if not (c.acked or (c.worked and not seen.elected))]
+    unproven = [each for each in seen.consumers if not each.acked]
     if not seen.removed or (seen.consumers and not unproven):
         return Verdict.CONSUMED, ""
     if seen.drained:
@@ -158,7 +157,7 @@ def _describe_doubt(unproven: Sequence[Finding], elected: bool) -> str:
         return "a consumer seems to have been reset"
     if any(each.missed or not each.plausible for each in unproven):
         return "a consumer has unacked, redelivered or skipped messages, possibly of other subjects"
-    return "no check saw their acks (this is normal after a redelivery or an immediate purge)"
+    return "NATS reports every removed message as acked (this is normal if readers remove messages)"
 
 
 def describe_gap(after: Offset) -> str:

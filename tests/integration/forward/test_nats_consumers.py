@@ -271,9 +271,9 @@ def test_raising_a_limit_between_runs_is_not_a_loss(nats: Nats, open_queue: Open
     stream.check()
 
 
-@pytest.mark.parametrize(("actions", "warnings"), [("aha", 0), ("na", 1)])
-def test_a_workqueue_is_quiet_unless_redeliveries_can_hide_a_loss(
-    nats: Nats, open_queue: OpenQueue, actions: str, warnings: int
+@pytest.mark.parametrize("actions", ["aha", "na"])
+def test_a_workqueue_warns_once_that_its_removals_cannot_be_verified(
+    nats: Nats, open_queue: OpenQueue, actions: str
 ) -> None:
     async def await_removal(js: Any) -> None:
         while (await js.stream_info("mpq")).state.messages > 9 - actions.count("a"):
@@ -283,7 +283,7 @@ def test_a_workqueue_is_quiet_unless_redeliveries_can_hide_a_loss(
     stream.read(actions)
     nats.call(await_removal, timeout=60)
     stream.check()
-    assert len(stream.warnings) == warnings
+    assert sum("cannot verify" in text for text in stream.warnings) == 1
 
 
 @pytest.mark.parametrize("unrelated", [0, pytest.param(256, marks=pytest.mark.exhaustive)])

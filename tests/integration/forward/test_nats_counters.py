@@ -35,7 +35,7 @@ class Simulation:
             "filter_subject": pattern,
         }
         self.pending_error = pending_error
-        self.last = self.own_last = self.created = self.unanswered = 0
+        self.last = self.own_last = self.created = 0
         self.redelivered = False
         self.stored: set[int] = set()
         self.foreign: set[int] = set()
@@ -68,11 +68,9 @@ class Simulation:
             self.position = unread[0]
             self.unacked.append(self.position)
             self.deliveries += 1
-            self.unanswered += 1
 
     def redeliver(self) -> None:
         self.deliveries += bool(self.unacked)
-        self.unanswered += bool(self.unacked)
         self.redelivered |= bool(self.unacked)
 
     def ack(self) -> None:
@@ -81,7 +79,6 @@ class Simulation:
         self.exhaust()
 
     def exhaust(self) -> None:
-        self.unanswered -= bool(self.unacked)
         self.processed.update(self.unacked[-1:])
         del self.unacked[-1:]
 
@@ -299,9 +296,7 @@ def test_no_unprocessed_message_disappears_silently(
         seen = stream.observe(version)
         lost = set(range(1, stream.last + 1)) - stream.stored - stream.foreign - stream.processed
         if lost - reported:
-            # In a workqueue, each delivery that was not acked can hide one discarded message.
-            hidden = retention == "workqueue" and len(lost - reported) <= stream.unanswered
-            assert hidden or classify(seen)[0] is not Verdict.CONSUMED
+            assert classify(seen)[0] is not Verdict.CONSUMED
             assert classify(replace(seen, elected=True))[0] is not Verdict.CONSUMED
         assert classify(replace(seen, running=["restarted"]))[0] is Verdict.POSSIBLY_LOST
         reported = lost
