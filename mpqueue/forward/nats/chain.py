@@ -32,6 +32,7 @@ class Link(NamedTuple):
     after: Offset
     offset: Offset
     seq: int
+    contiguous: bool = False  # Whether the message has the `Mpq-Whole` header.
 
 
 NextLink = Callable[[int], Awaitable[Link | None]]

@@ -7,11 +7,12 @@ messages that have disappeared since the previous check, because NATS reports on
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from mpqueue._model.ledger import NO_EVIDENCE
 from mpqueue._model.offset import Offset
+from mpqueue.forward.nats.chain import Link
 from mpqueue.forward.nats.consumers import Finding
 from mpqueue.forward.nats.receipt import DISTRUSTED, Receipt, hash_offset
 
@@ -72,6 +73,7 @@ class Evidence:
     displaced: str = ""  # How the stream contradicts the receipt's sequence number, if it does.
     replicas_in_doubt: bool = False  # Whether a replica may still apply an unsafe setting.
     leader_is_intact: bool = False  # Whether only the other replicas may lack messages.
+    read: dict[int, Link] = field(default_factory=dict)  # The newest messages, by sequence number.
 
     @property
     def distrusted(self) -> bool:

@@ -11,16 +11,18 @@ messages. If the original of a duplicate does not exist, the sink resends it und
 from __future__ import annotations
 
 import asyncio
+import base64
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime, timedelta
+from time import monotonic
 from typing import Any
 
 from nats.js import errors as js_errors
 
 from mpqueue import _native
 from mpqueue._model.offset import Offset
-from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, Link, last_between
+from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, Link, NextLink, last_between
 from mpqueue.forward.nats.errors import WRONG_LAST_SEQUENCE, describe_rejection
 from mpqueue.forward.nats.timeout import unless_stalled
 from mpqueue.forward.record import Record
@@ -35,6 +37,43 @@ _UNSYNCED = timedelta(minutes=5)  # NATS syncs every two minutes by default, and
 # The expected and the largest possible size of the messages that are requested at once. The server
 # disconnects a client that has 64 MiB of unread responses, or that receives them too slowly.
 _PIPELINE_BYTES, _PIPELINE_BYTES_MAX = 1 << 18, 1 << 25
+_REPORT_AFTER_S, _REPORT_INTERVAL_S = 5.0, 60.0
+
+
+class _Reader:
+    """A reader that sends its requests in advance, to save round trips.
+
+    It keeps the responses to the last group of requests, so use a new reader for each search.
+    """
+
+    def __init__(self, client: Any, stream: str, subject: str, timeout_s: float) -> None:
+        self._client, self._manager, self._timeout_s = client, client.jsm(), timeout_s
+        self._address, self._subject = f"$JS.API.STREAM.MSG.GET.{stream}", subject
+        self._responses: dict[int, Any] = {}
+        self._used = self._count_max = 0
+
+    async def next(self, seq: int) -> Any:
+        """Return the subject's first raw message at or after a sequence number, or None."""
+        if seq not in self._responses:
+            # Few responses are used if the messages are far apart, so request fewer in that case.
+            count = min(4 * self._used, 2 * len(self._responses), self._count_max)
+            client, numbers = self._client, range(seq, seq + max(1, count))
+            before = client.stats["in_bytes"]
+            self._responses = await unless_stalled(client, self._fetch(numbers), self._timeout_s)
+            fitting = len(numbers) * _PIPELINE_BYTES // (client.stats["in_bytes"] - before)
+            self._used, self._count_max = 0, min(fitting, _PIPELINE_BYTES_MAX // client.max_payload)
+        self._used += 1
+        return self._responses[seq]
+
+    async def _fetch(self, numbers: range) -> dict[int, Any]:
+        return dict(zip(numbers, await asyncio.gather(*map(self._request, numbers)), strict=True))
+
+    async def _request(self, seq: int) -> Any:
+        body = json.dumps({"seq": seq, "next_by_subj": self._subject}).encode()
+        try:
+            return (await self._manager._api_request(self._address, body, timeout=None))["message"]
+        except js_errors.NotFoundError:
+            return None
 
 
 class Messages:
@@ -69,42 +108,48 @@ class Messages:
 
     async def next_link(self, seq: int) -> Link | None:
         """Return the subject's first message at or after a sequence number."""
-        message = await self.get(seq=seq, subject=self._subject, next=True)
-        return (
-            None
-            if message is None
-            else Link(self._after(message), self.offset(message), message.seq)
-        )
+        return await self.scan()(seq)
+
+    def scan(self, known: Mapping[int, Link] = {}) -> NextLink:
+        """Return a faster `next_link()` for one search that reads consecutive messages.
+
+        The messages in `known`, whose keys are sequence numbers, are not read again.
+        """
+        reader = self._reader(self._subject)
+
+        async def next_link(seq: int) -> Link | None:
+            return known.get(seq) or self._link(await reader.next(seq))
+
+        return next_link
 
     async def recent_links(
-        self, last: Any, confirmed: Offset | None
+        self, last: Any, confirmed: Offset, confirmed_seq: int, read: dict[int, Link]
     ) -> tuple[dict[Offset, Offset], dict[Offset, int], Offset]:
         """Read the subject's newest messages, in growing ranges that go back from `last`.
 
         Reading stops after a range that contains the confirmed message or one with the `Mpq-Whole`
-        header, or when about `GAP_SEARCH_LIMIT` messages have been read.
+        header, or when about `GAP_SEARCH_LIMIT` messages have been read. They are added to `read`.
 
         Return three values: a map from each offset to the offset of its successor, a map from each
         offset to its sequence number, and the highest offset with `Mpq-Whole`, or (0, 0).
         """
         links: dict[Offset, Offset] = {}
         numbers: dict[Offset, int] = {}
-        contiguous = NO_OFFSET
+        contiguous, next_link = NO_OFFSET, self.scan()
         seq, until, back = (last.seq, last.seq + 1, 64) if last else (0, 0, 0)
         while seq < until and contiguous == NO_OFFSET and confirmed not in numbers:
             at = seq
-            while at < until and (
-                message := await self.get(seq=at, subject=self._subject, next=True)
-            ):
-                offset = self.offset(message)
-                links[self._after(message)] = offset
-                numbers[offset] = max(message.seq, numbers.get(offset, 0))
-                if CONTIGUOUS in message.headers:
-                    contiguous = max(contiguous, offset)
-                at = message.seq + 1
+            while at < until and (link := await next_link(at)):
+                links[link.after], read[link.seq] = link.offset, link
+                numbers[link.offset] = max(link.seq, numbers.get(link.offset, 0))
+                if link.contiguous:
+                    contiguous = max(contiguous, link.offset)
+                at = link.seq + 1
             if len(links) >= GAP_SEARCH_LIMIT:
                 break
             seq, until, back = max(1, last.seq - back), seq, back * 4
+            if seq < confirmed_seq < until:
+                seq = confirmed_seq
         return links, numbers, contiguous
 
     def read_back(
@@ -115,12 +160,12 @@ class Messages:
         Reading stops when the chain from `last` has passed `first`, or well before `first` if the
         chain is broken. `run` executes a coroutine in the event loop.
         """
-        newest = run(self.last())
+        newest, next_link = run(self.last()), self.scan()
         until, older = newest.seq + 1 if newest else 0, 0
         links: dict[Offset, Offset] = {}
         while until > 1 and last >= first and older < GAP_SEARCH_LIMIT:
             at = start = max(1, until - 64 - (newest.seq - until) // 4)
-            while (link := run(self.next_link(at))) and link.seq < until:
+            while (link := run(next_link(at))) and link.seq < until:
                 yield link.offset, link.after
                 links[link.offset], at = link.after, link.seq + 1
                 older += link.offset < first
@@ -128,29 +173,18 @@ class Messages:
                 last = links.pop(last)
             until = start
 
-    async def find_unreadable(self, first: int, last: int) -> list[tuple[int, int]]:
+    async def find_unreadable(
+        self, first: int, last: int, warn: Callable[[str], object]
+    ) -> list[tuple[int, int]]:
         """Read the messages that a power cut can have corrupted, and return the missing ranges.
 
         These are the stream's messages from `first` to `last` that were stored shortly before
-        `last`. Each range of sequence numbers excludes its end.
+        `last`. Each range of sequence numbers excludes its end. The server verifies a message's
+        checksum only when that message is requested, so a sample would not be enough.
         """
-        manager, subject = self._client.jsm(), f"$JS.API.STREAM.MSG.GET.{self._stream}"
-
-        async def request(seq: int) -> Any:
-            body = b'{"seq": %d, "next_by_subj": ">"}' % seq
-            try:
-                return (await manager._api_request(subject, body, timeout=None))["message"]
-            except js_errors.NotFoundError:
-                return None
-
-        async def read(*numbers: int) -> list[Any]:
-            async def work() -> list[Any]:
-                return await asyncio.gather(*map(request, numbers))
-
-            return await unless_stalled(self._client, work(), self._timeout_s)
 
         async def time_of(seq: int) -> datetime | None:
-            (found,) = await read(seq)
+            found = await self._reader(">").next(seq)
             return datetime.fromisoformat(found["time"][:19]) if found else None
 
         seq, high, newest = max(first, 1), last, await time_of(last)
@@ -160,16 +194,18 @@ class Messages:
                 seq = middle + 1
             else:
                 high = middle
-        missing, count, count_max = [], 1, _PIPELINE_BYTES_MAX // self._client.max_payload
-        while numbers := range(seq, min(seq + count, last + 1)):
-            before = self._client.stats["in_bytes"]
-            for number, found in zip(numbers, await read(*numbers), strict=True):
-                end = found["seq"] if found else number + 1
-                if seq == number < end:
-                    missing.append((number, end))
-                seq = max(seq, end + bool(found))
-            size = self._client.stats["in_bytes"] - before
-            count = max(1, min(2 * count, count_max, count * _PIPELINE_BYTES // size))
+        missing, reader, report_at = [], self._reader(">"), monotonic() + _REPORT_AFTER_S
+        while seq <= last:
+            if monotonic() >= report_at:
+                report_at = monotonic() + _REPORT_INTERVAL_S
+                warn(
+                    f"sending is paused while the stream {self._stream} is checked for corruption; "
+                    f"reading messages {seq} to {last}"
+                )
+            found = await reader.next(seq)
+            if seq < (end := found["seq"] if found else seq + 1):
+                missing.append((seq, end))
+            seq = end + bool(found)
         return missing
 
     async def await_replication(self, timeout_s: float) -> None:
@@ -195,7 +231,10 @@ class Messages:
 
     def offset(self, message: Any) -> Offset:
         """Return the offset in a message's id. Raise SinkRefused if this queue did not send it."""
-        uuid, *offset = (message.headers or {}).get("Nats-Msg-Id", "").split(":")
+        return self._offset(message.headers or {})
+
+    def _offset(self, headers: Mapping[str, str]) -> Offset:
+        uuid, *offset = headers.get("Nats-Msg-Id", "").split(":")
         if uuid != self._uuid or len(offset) not in (2, 3):
             raise SinkRefused(
                 f"subject {self._subject} has messages from another publisher; use another --name"
@@ -208,6 +247,13 @@ class Messages:
             return None
         return self.offset(message) if message.subject == self._subject else NO_OFFSET
 
-    def _after(self, message: Any) -> Offset:
-        epoch, _, seq = message.headers[AFTER].partition(":")
-        return int(epoch), int(seq)
+    def _reader(self, subject: str) -> _Reader:
+        return _Reader(self._client, self._stream, subject, self._timeout_s)
+
+    def _link(self, raw: Any) -> Link | None:
+        if raw is None:
+            return None
+        lines = base64.b64decode(raw.get("hdrs", "")).decode("latin-1").split("\r\n")
+        headers = dict(line.partition(": ")[::2] for line in lines)
+        offset, (epoch, seq) = self._offset(headers), headers[AFTER].split(":")
+        return Link((int(epoch), int(seq)), offset, raw["seq"], CONTIGUOUS in headers)

@@ -527,7 +527,7 @@ class NatsSubject:
         self._scanning, first, unreadable = True, self._state.first_seq, []
         if last := await self._messages.last():
             for end in sorted({min(end, last.seq) for end in ends + [last.seq] * newest}):
-                unreadable += await self._messages.find_unreadable(first, end)
+                unreadable += await self._messages.find_unreadable(first, end, self._warn_once)
                 first = max(first, end + 1)
         await self._check_settings()  # The new state usually counts those messages as removed.
         if not unreadable:
@@ -547,7 +547,9 @@ class NatsSubject:
         intact = await self._confirmed_is_intact(last)
         if intact and last is None and seen.suspect:
             intact = not self._must_resend(seen, None)
-        links, numbers, contiguous = await self._messages.recent_links(last, self._confirmed)
+        links, numbers, contiguous = await self._messages.recent_links(
+            last, end, saved.seq, seen.read
+        )
         # The oldest message in `links` names a predecessor, which may never have been
         # stored. Assume that the predecessor was stored only if the server confirmed it, or if it
         # is too old to belong to the last batch.
@@ -596,7 +598,7 @@ class NatsSubject:
             # Look for a gap among the messages that were sent but not confirmed. Their items are
             # still queued, so a missing one is simply resent, even if a reader removed it.
             start = end, saved.seq if self._confirmed and not seen.displaced else 0
-            if gap := await find_break(self._messages.next_link, start):
+            if gap := await find_break(self._messages.scan(seen.read), start):
                 gaps.append(gap)
         # `undone` means that a rollback may have removed resent messages that had filled a gap.
         repaired = saved.repaired or (self.receipt > 0 and self._messages.offset(last) >= end)
@@ -643,11 +645,10 @@ class NatsSubject:
             if whole and (first is None or first.after != NO_OFFSET):
                 if first and read_all and not self._readers_remove:
                     # A repair may have appended the queue's first messages.
-                    return await find_break(self._messages.next_link, (NO_OFFSET, 0), None, until)
+                    return await find_break(self._messages.scan(), (NO_OFFSET, 0), None, until)
                 return NO_OFFSET, 0
-            gap = first and await find_break(
-                self._messages.next_link, (first.offset, first.seq), holes, until
-            )
+            next_link = self._messages.scan() if holes is None else self._messages.next_link
+            gap = first and await find_break(next_link, (first.offset, first.seq), holes, until)
             # Accept the gap only if the message before it still exists. Otherwise a reader removed
             # the oldest messages during the search, so search again.
             if not gap or await self._messages.get(seq=gap[1]):

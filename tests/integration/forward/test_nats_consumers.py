@@ -327,7 +327,7 @@ def test_a_restarted_follower_is_read_back_when_it_becomes_the_leader(
         stream.check()
     running = "Cab"
     stream.check("cannot read some messages")
-    read.assert_called_once_with(1, 10)  # The follower went down after message 10.
+    read.assert_called_once_with(1, 10, mock.ANY)  # The follower went down after message 10.
     stream.check("cannot read some messages")
     stream.check(acked="skip")
     stream.check()

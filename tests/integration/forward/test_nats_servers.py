@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
+import signal
 from collections.abc import Iterator
 from typing import Any
 from unittest import mock
@@ -13,9 +16,9 @@ from clusters import nats_version
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, forward_once, run_server
 from mpqueue.forward import Forwarder, SinkRefused, open_sink
-from test_nats_removals import FIVE, create_stream, nats, server, stored_bodies
+from test_nats_removals import FIVE, clustered, create_stream, nats, server, stored_bodies
 
-__all__ = ["forward_once", "nats", "server"]  # fixtures
+__all__ = ["clustered", "forward_once", "nats", "server"]  # fixtures
 
 
 @pytest.fixture
@@ -80,6 +83,56 @@ def test_every_recent_message_is_read_after_a_restart(nats: Nats, open_queue: Op
     with pytest.raises(SinkRefused, match="--acked resend"):
         Forwarder(q, open_sink(nats.url)).run(once=True, heartbeat=heartbeat)
     assert heartbeat.called
+
+
+def test_a_long_read_back_is_reported_and_is_repeated_after_sigterm(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    async def stall(*_: object) -> None:
+        os.kill(os.getpid(), signal.SIGTERM)
+        await asyncio.Event().wait()
+
+    open_queue().put_many([b"<%d>" % n for n in range(100)])
+    forward_once(nats.url, "--create")
+    shut_down(nats)
+    for path in nats.directory.glob("data/**/msgs/*.blk"):
+        path.write_bytes(path.read_bytes().replace(b"<77>", bytes(4)))
+    nats.start()
+    with mock.patch("mpqueue.forward.nats.messages.Messages.find_unreadable", stall):
+        forward_once(nats.url, code=143)
+    with mock.patch("mpqueue.forward.nats.messages._REPORT_AFTER_S", 0):
+        text = forward_once(nats.url, code=7)
+    assert "sending is paused" in text
+    assert "cannot read some messages" in text
+
+
+@pytest.mark.usefixtures("clustered")
+def test_an_interrupted_batch_is_read_once_and_in_few_round_trips(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    from nats.aio.client import Client
+
+    from mpqueue.forward.nats import messages
+    from mpqueue.forward.nats.sink import NatsSubject
+
+    async def send_and_fail(*arguments: Any) -> None:
+        await send(*arguments)
+        raise SinkRefused("interrupted")
+
+    q, send = open_queue(), NatsSubject._send
+    create_stream(nats, retention="workqueue", subjects=[f"mpq.spool.{q.uuid}"])
+    q.put_many([b"x"] * 300)
+    forward_once(nats.url)
+    q.put_many([b"x"] * 300)
+    with mock.patch.object(NatsSubject, "_send", send_and_fail):
+        forward_once(nats.url, code=7)
+    with (
+        mock.patch.object(messages, "unless_stalled", wraps=messages.unless_stalled) as trips,
+        mock.patch.object(Client, "request", autospec=True, side_effect=Client.request) as requests,
+    ):
+        assert "1 sent, 299 skipped" in forward_once(nats.url)
+    assert trips.call_count < 50
+    assert requests.call_count < 500
 
 
 def test_a_url_must_not_list_independent_servers(
