@@ -240,6 +240,8 @@ class Tasks(FastTasks):
             item = None if self._count or self._interrupted else self.consumer.reserve(0)
             if item is None:
                 item = self._reserve(queue, timeout)
+                if call_stack.discards_result(2):  # _get_failed() returns the item to the queue.
+                    raise Empty(f"{self._path}: the task that called get() was canceled")
             value = item.value
         except BaseException as error:
             self._get_failed(item, type(error))

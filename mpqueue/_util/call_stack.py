@@ -75,6 +75,19 @@ def capture(depth: int) -> Stack:
     return Stack(frames + awaiting, task, error)
 
 
+def discards_result(depth: int) -> bool:
+    """Return whether an executor, `depth` levels above the caller, is serving a canceled task.
+
+    For example, after `wait_for(to_thread(q.get), 1)` times out, get() keeps running, but nothing
+    receives its result.
+    """
+    frame = sys._getframe(depth).f_back
+    if frame is None or frame.f_code.co_qualname != "_WorkItem.run":
+        return False
+    wrapper = _wrapper(frame.f_locals["self"].future)
+    return wrapper is not None and bool(wrapper.cancelled())
+
+
 def _suspended_stack(task: Any) -> tuple[list[FrameType], BaseException | None]:
     """Return the frames of a suspended task, innermost first, and the exception that it handles."""
     link, error = task.get_coro(), None

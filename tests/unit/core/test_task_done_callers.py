@@ -15,6 +15,7 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue
+from mpqueue._core.tasks import Tasks
 
 
 @pytest.fixture
@@ -540,3 +541,23 @@ def test_a_handled_exception_that_replaced_another_one_acks(q: Any) -> None:
 
     asyncio.run(main())
     assert left(q) == (2, 0)
+
+
+@pytest.mark.parametrize("auto_ack", [False, True])
+def test_a_canceled_get_in_a_thread_leaves_the_next_item(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, auto_ack: bool
+) -> None:
+    async def main() -> None:
+        def cancel_and_wait(*args: Any) -> Any:
+            task.get_loop().call_soon_threadsafe(task.cancel)
+            return wait(*args)
+
+        task: Any = asyncio.current_task()
+        with monkeypatch.context() as patch, suppress(asyncio.CancelledError):
+            patch.setattr(Tasks, "_wait", cancel_and_wait)
+            await asyncio.to_thread(q.get)
+        q.put(b"late")
+
+    q, wait = open_queue(auto_ack=auto_ack), Tasks._wait
+    asyncio.run(main())
+    assert q.get_nowait() == b"late"
