@@ -6,6 +6,8 @@ refuses to run as root, so tests run by root start it as an unprivileged user.
 
 from __future__ import annotations
 
+import atexit
+import functools
 import importlib.util
 import itertools
 import os
@@ -14,6 +16,7 @@ import shutil
 import signal
 import sqlite3
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Iterator
@@ -41,38 +44,65 @@ def absent(reason: str) -> None:
     pytest.skip(reason)
 
 
+def _user() -> dict[str, Any]:
+    """Return the `subprocess` options that select the user who runs PostgreSQL."""
+    if os.geteuid() != 0:
+        return {}
+    names = {entry.pw_name for entry in pwd.getpwall()}
+    entry = pwd.getpwnam("postgres" if "postgres" in names else "nobody")
+    return {"user": entry.pw_uid, "group": entry.pw_gid, "extra_groups": []}
+
+
+def _make_directory() -> Path:
+    # Use /tmp because socket paths are limited to 107 bytes and another user needs access.
+    directory = Path(tempfile.mkdtemp(prefix="mpq-pg-", dir="/tmp"))
+    if user := _user():
+        os.chown(directory, user["user"], user["group"])
+    return directory
+
+
+def _run(*command: str | Path) -> None:
+    done = subprocess.run(command, cwd="/", capture_output=True, text=True, **_user())
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@functools.cache
+def _template(bin_dir: Path, wal_segment_mb: int) -> Path:
+    """Return a data directory for new servers to copy, which is much faster than initdb."""
+    directory, owner = _make_directory(), os.getpid()
+
+    @atexit.register
+    def remove() -> None:
+        if os.getpid() == owner:
+            shutil.rmtree(directory)
+
+    words = ["-A", "trust", "--auth-host", "scram-sha-256", "-U", "tester", "--no-sync"]
+    words += ["--no-locale", "-E", "UTF8", "--wal-segsize", str(wal_segment_mb)]
+    _run(bin_dir / "initdb", "-D", directory, *words)
+    return directory
+
+
 class Server:
     """A PostgreSQL server. Call kill() and then start() to simulate a crash and recovery."""
 
-    wal_segment_mb = 1  # For a server with a port. Small segments make a standby start faster.
+    wal_segment_mb = 1  # Small segments make a server start faster.
 
     def __init__(self, bin_dir: Path, port: int = 0, primary: Server | None = None) -> None:
         """Start a server. It also listens on `port` and is a standby of `primary`, if given."""
         self._bin_dir = bin_dir
         self._port = port
-        # Use /tmp because socket paths are limited to 107 bytes and another user needs access.
-        self._directory = Path(tempfile.mkdtemp(prefix="mpq-pg-", dir="/tmp"))
-        self._user: dict[str, Any] = {}
-        if os.geteuid() == 0:
-            names = {entry.pw_name for entry in pwd.getpwall()}
-            entry = pwd.getpwnam("postgres" if "postgres" in names else "nobody")
-            os.chown(self._directory, entry.pw_uid, entry.pw_gid)
-            self._user = {"user": entry.pw_uid, "group": entry.pw_gid, "extra_groups": []}
+        self._directory = _make_directory()
         self.data = self._directory / "data"
-        words = ["-A", "trust", "-U", "tester", "--no-sync", "--no-locale", "-E", "UTF8"]
-        program = "initdb"
-        if primary is not None:
-            program, words = "pg_basebackup", ["-d", primary.conninfo, "-RN", "-c", "fast"]
-        elif port:
-            words += ["--auth-host", "scram-sha-256", "--wal-segsize", str(self.wal_segment_mb)]
-        made = subprocess.run(
-            [bin_dir / program, "-D", self.data, *words],
-            cwd=self._directory,
-            capture_output=True,
-            text=True,
-            **self._user,
-        )
-        assert made.returncode == 0, made.stdout + made.stderr
+        if primary is None:
+            _run("cp", "-r", _template(bin_dir, self.wal_segment_mb), self.data)
+            # Give the copy its own system identifier, which is the first field of pg_control.
+            # pg_resetwal then corrects the file's checksum and writes a matching log.
+            with (self.data / "global/pg_control").open("r+b") as control:
+                control.write(time.time_ns().to_bytes(8, sys.byteorder))
+            _run(bin_dir / "pg_resetwal", "--force", self.data)
+        else:
+            words = ["-d", primary.conninfo, "-RN", "-c", "fast"]
+            _run(bin_dir / "pg_basebackup", "-D", self.data, *words)
         self._log = (self._directory / "log").open("wb")
         self.conninfo = f"host={self._directory} user=tester dbname=postgres"
         if port:
@@ -100,7 +130,7 @@ class Server:
             cwd=self._directory,
             stdout=self._log,
             stderr=self._log,
-            **self._user,
+            **_user(),
         )
         self._wait_until_ready()
 
