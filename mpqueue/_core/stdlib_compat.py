@@ -15,10 +15,12 @@ from typing_extensions import TypeVar
 
 from mpqueue._core import unwinding
 from mpqueue._core.tasks import STALL_WARN_SECONDS, TOO_MANY, Tasks
-from mpqueue._model.stats import Stats
 from mpqueue._native import getpid
 from mpqueue._util import blocked_puts, log
 from mpqueue.exceptions import Closed, ConsumerBusy, Full
+
+if TYPE_CHECKING:
+    from mpqueue._model.stats import Stats
 
 T = TypeVar("T", default=bytes)
 

@@ -37,7 +37,6 @@ from mpqueue._core import unwinding
 from mpqueue._core.iteration import ack_on_read, release_if_interrupted
 from mpqueue._core.task_flow import TaskFlow, Verdict
 from mpqueue._core.task_matching import Call, Delivery, choose, failed_items, reason_for
-from mpqueue._model.stats import Stats
 from mpqueue._native import FastTasks, interrupts, is_exiting_after_ctrl_c
 from mpqueue._util import blame, call_stack, log, task_groups, uncommitted
 from mpqueue._util.call_stack import is_application
@@ -46,6 +45,7 @@ from mpqueue.exceptions import Empty, MpqueueError, Sealed, StaleItem, Unfinishe
 
 if TYPE_CHECKING:
     from mpqueue._core.stdlib_compat import StdlibMixin
+    from mpqueue._model.stats import Stats
 
 POLL_SECONDS = 0.1
 WARN_ITEMS = 1000

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Mapping
-from itertools import compress
 
 from mpqueue._model import layout, mark
 from mpqueue.reader.control import Control
@@ -17,6 +16,7 @@ from mpqueue.reader.files import Cursor
 
 _TAG = (1 << 32) - 1
 _ATTEMPTS_SEQ = (1 << 47) - 1
+_BLOCK_SLOTS = 512
 
 
 class Acks:
@@ -167,10 +167,11 @@ class Acks:
         """
         count = int(control.values["window_items"])
         base = int(control.values["attempts_offset"])
-        raw = control.raw[base : base + 8 * count]
-        table = struct.unpack(f"<{len(raw) // 8}Q", raw)
-        for slot in compress(range(count), table):  # Most slots of this large table are zero.
-            value = table[slot]
-            seq = self.window_start + (slot - self.window_start) % count
-            if value >> 16 & _ATTEMPTS_SEQ == seq & _ATTEMPTS_SEQ:
-                self._attempts[seq] = value & 0xFFFF
+        for first in range(0, count, _BLOCK_SLOTS):
+            block = control.raw[base + 8 * first : base + 8 * min(first + _BLOCK_SLOTS, count)]
+            if block == bytes(len(block)):  # Most of this large table is zero.
+                continue
+            for slot, (value,) in enumerate(struct.iter_unpack("<Q", block), first):
+                seq = self.window_start + (slot - self.window_start) % count
+                if value and value >> 16 & _ATTEMPTS_SEQ == seq & _ATTEMPTS_SEQ:
+                    self._attempts[seq] = value & 0xFFFF
