@@ -46,6 +46,13 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _freeze_survivors() -> None:
+    """Keep the libraries that earlier tests imported out of collections and a pool's heap scans."""
+    gc.collect()
+    gc.freeze()
+
+
 def pytest_collectstart(collector: pytest.Collector) -> None:
     """Import each test file under a lock, so that only the first worker has to compile it."""
     if isinstance(collector, pytest.Module):

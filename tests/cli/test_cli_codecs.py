@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+import forked
 import mpqueue
 from forked_cli import run_cli
 from mpqueue.cli import main
@@ -90,7 +91,7 @@ def test_a_pipe_moves_items_only_to_the_same_codec(
     command = [sys.executable, "-m", "mpqueue", "get", spool, "-n", "all", form]
     with mpqueue.Queue(spool, codec="json") as a, mpqueue.Queue(tmp_path / "b", codec=codec) as b:
         a.put_many([1, 2])
-        with subprocess.Popen(command, stdout=subprocess.PIPE) as get:
+        with forked.Popen(command, stdout=subprocess.PIPE) as get:
             monkeypatch.setattr(sys, "stdin", get.stdout)
             code = main(["put", str(b.path), form])
         assert (code, values(b), len(a)) == (0 if moved else 2, moved, 2 - len(moved))
@@ -109,7 +110,7 @@ def test_u32_frames_keep_their_codec_in_a_pipe(
     if codec:
         mpqueue.Queue(copy, codec=codec).close()
     command = [sys.executable, "-m", "mpqueue", source, spool, "--frame=u32"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE) as writer:
+    with forked.Popen(command, stdout=subprocess.PIPE) as writer:
         monkeypatch.setattr(sys, "stdin", writer.stdout)
         code = main([target, str(copy), "--frame=u32"])
     with mpqueue.Queue(copy) as queue:

@@ -13,6 +13,7 @@ import select
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -159,7 +160,7 @@ def test_a_signal_to_the_whole_group_is_silent(
         # A signal during interpreter shutdown kills the process. A shell reports the same status.
         assert process.returncode in (128 + number, 0, -number), stderr
         while twice and _running_members(process.pid):
-            pass  # A second signal kills the children without waiting for them.
+            time.sleep(0.001)  # A second signal kills the children without waiting for them.
         assert _running_members(process.pid) == []
     assert twice or os.listdir(tmp_path) == ["queue"]
 

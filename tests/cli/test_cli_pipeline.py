@@ -90,7 +90,7 @@ def test_a_mistaken_option_loses_nothing(tmp_path: Path, form: str, command: str
     ):
         a.put_many([b"{}", b"{}"], keys=["1", "2"])
         arguments = [*MPQUEUE, "get", a.path, "-n", "all", form]
-        with subprocess.Popen(arguments, stdout=subprocess.PIPE) as get:
+        with forked.Popen(arguments, stdout=subprocess.PIPE) as get:
             put = forked.run([*MPQUEUE, name, b.path, *options], stdin=get.stdout, check=False)
         assert (put.returncode, len(a), len(b)) == (2, 2, 0)
 

@@ -13,20 +13,21 @@ import atexit
 import contextlib
 import ctypes
 import functools
-import json
+import marshal
 import os
 import re
+import shlex
 import signal
 import socket
-import stat
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 _SERVER = Path(__file__).with_name("forked_server.py")
+_CLIENT = Path(__file__).with_name("forked_client.py")
 _PR_SET_CHILD_SUBREAPER = 36
 _READ_AT_STARTUP = re.compile(r"PYTHON(?!PATH)|LC_|LANG$|TZ$")
 _DEPENDS_ON_IMPORT_ORDER = re.compile(
@@ -38,6 +39,9 @@ _BASE_ENV = {name: value for name, value in os.environ.items() if not _READ_AT_S
 _lock = threading.Lock()
 _prctl = ctypes.CDLL(None).prctl
 
+MPQUEUE = shlex.join([sys.executable, "-IS", str(_CLIENT)])
+"""The mpqueue command for the scripts of `shell`."""
+
 
 class Popen(subprocess.Popen):
     """A `subprocess.Popen` that forks if possible. The server also imports `preload`."""
@@ -46,8 +50,8 @@ class Popen(subprocess.Popen):
         words = list(map(os.fsdecode, args))
         env = dict(os.environ if options.get("env") is None else options["env"])
         start = 1
-        while words[start:] and words[start] in ("-B", "-P", "-W", "error"):
-            start += 1
+        while words[start:] and words[start] in ("-B", "-P", "-W"):
+            start += 2 if words[start] == "-W" else 1
         program = words[start:]
         self._request = None
         if words[0] == sys.executable and _can_fork(program, env, options):
@@ -55,12 +59,11 @@ class Popen(subprocess.Popen):
                 preload += ("mpqueue.cli",)
             elif program[0] == "-c" and "asyncio" in program[1]:
                 preload += ("asyncio",)
-            startup = tuple(sorted(pair for pair in env.items() if _READ_AT_STARTUP.match(pair[0])))
-            self._server = _server(os.getpid(), tuple(words[1:start]), startup, preload)
+            self._server = _server(os.getpid(), tuple(words[1:start]), _startup(env), preload)
             self._request = {
                 "program": program,
                 "cwd": os.path.abspath(os.fsdecode(options.get("cwd") or ".")),
-                "env": {name: os.fsdecode(value) for name, value in env.items()},
+                "env": {os.fsencode(name): os.fsencode(value) for name, value in env.items()},
                 "new_session": options.get("start_new_session", False),
                 "umask": _umask(),
             }
@@ -73,7 +76,7 @@ class Popen(subprocess.Popen):
         ends = (pipes[0], pipes[3], pipes[5])
         streams = [number if end == -1 else end for number, end in enumerate(ends)]
         with _lock, _adopting_orphans():
-            socket.send_fds(self._server, [json.dumps(self._request).encode()], streams)
+            socket.send_fds(self._server, [marshal.dumps(self._request)], streams)
             self.pid = int(self._server.recv(16))
         self._child_created = True
         return self._close_pipe_fds(*pipes)
@@ -105,6 +108,17 @@ def run(
     return done
 
 
+def shell(script: str, **options: Any) -> subprocess.CompletedProcess:
+    """Run a shell script in which the command `MPQUEUE` is forked.
+
+    The forked process is not a child of the shell, so the script cannot send signals to it or set
+    its resource limits.
+    """
+    server = _server(os.getpid(), ("-P",), _startup(os.environ), ("mpqueue.cli",)).fileno()
+    env = {**os.environ, "MPQ_FORK_SERVER": str(server)}
+    return subprocess.run(script, shell=True, env=env, pass_fds=[server], **options)
+
+
 def reset_signals() -> None:
     """Restore the signals that are ignored under nohup or in a shell's background job."""
     for number in (signal.SIGHUP, signal.SIGINT):
@@ -112,20 +126,22 @@ def reset_signals() -> None:
 
 
 def _can_fork(program: list[str], env: dict[str, str], options: dict[str, Any]) -> bool:
+    if program[0] in ("-c", "-m"):
+        source = program[1]
+    elif os.path.isabs(program[0]):
+        source = Path(program[0]).read_text()
+    else:
+        return False
     return (
-        program[0] in ("-c", "-m")
-        and not (program[0] == "-c" and _DEPENDS_ON_IMPORT_ORDER.search(program[1]))
+        not _DEPENDS_ON_IMPORT_ORDER.search(source)
         and options.keys() <= {*_STREAMS, *_OPTIONS}
         and options.get("preexec_fn") in (None, reset_signals)
-        and all(_is_pipe_or_unused(options.get(name)) for name in _STREAMS)
         and env.get("LD_PRELOAD") == os.environ.get("LD_PRELOAD")
     )
 
 
-def _is_pipe_or_unused(stream: Any) -> bool:
-    if stream in (None, subprocess.PIPE, subprocess.STDOUT, subprocess.DEVNULL):
-        return True
-    return stat.S_ISFIFO(os.fstat(stream if isinstance(stream, int) else stream.fileno()).st_mode)
+def _startup(env: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
+    return tuple(sorted(pair for pair in env.items() if _READ_AT_STARTUP.match(pair[0])))
 
 
 def _umask() -> int:
@@ -160,7 +176,6 @@ def _server(
             preexec_fn=reset_signals,
             env={**_BASE_ENV, **dict(startup)},
             pass_fds=[theirs.fileno()],
-            # Python remembers whether its standard streams are seekable, so start with pipes.
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
         )

@@ -10,6 +10,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -135,7 +136,7 @@ def live_processes(field: int, number: int) -> list[int]:
 def wait_for_group_exit(group: int) -> None:
     """Wait until every process in the process group has exited."""
     while live_processes(2, group):
-        pass
+        time.sleep(0.001)
 
 
 @pytest.fixture

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -190,6 +191,7 @@ def test_item_in_backoff_does_not_block_other_items(rig: Rig) -> None:
     rig.q.put(b"last")
     while "last 1" not in rig.lines("ran"):
         assert process.poll() is None
+        time.sleep(0.001)
     process.terminate()
     _, stderr = process.communicate()
     assert (process.returncode, stderr.splitlines()[-1]) == (
@@ -341,7 +343,7 @@ def test_the_path_may_come_from_the_environment(rig: Rig) -> None:
     environ = {**os.environ, "MPQUEUE_PATH": rig.q.path}
     command = ["sh", "-c", 'cat >took; echo "$@" >>took', "name", "-j", "--", "--help"]
     args = [*EXEC, "--until-empty", "--", *command]
-    subprocess.run(args, env=environ, cwd=rig.where, check=True)
+    forked.run(args, env=environ, cwd=rig.where, check=True)
     assert rig.lines("took") == ["x", "-j -- --help"]
 
 
@@ -451,7 +453,7 @@ def test_an_encrypted_queue(tmp_path: Path) -> None:
     (tmp_path / "other").write_text(f"1 {'18' * 32}\n")
     path = tmp_path / "queue"
     put = [sys.executable, "-P", "-m", "mpqueue", "put", path, "--key-file", tmp_path / "keys"]
-    subprocess.run(put, input=b"secret\n", check=True, stderr=subprocess.DEVNULL)
+    forked.run(put, input=b"secret\n", check=True, stderr=subprocess.DEVNULL)
     with mpqueue.Queue(path, raw=True) as q:
         q.put(b"not encrypted at all")
         rig = Rig(q, tmp_path)
@@ -475,6 +477,7 @@ def test_timeout_is_enforced_while_stderr_is_blocked(rig: Rig) -> None:
     process = rig.start("--until-empty", *args)
     while len(rig.q.dead) == 0:
         assert process.poll() is None
+        time.sleep(0.001)
     _, stderr = process.communicate()
     assert process.returncode == 9
     assert stderr.startswith(b"y\ny\n")

@@ -37,7 +37,7 @@ def test_items_stay_queued_until_put_has_stored_the_output(
             target.seal()
         argv = [*EXEC[:-1], words[0], "--until-empty", rig.q.path, *words[1:]]
         with forked.Popen([*EXEC[:-1], "put", target.path], stdin=subprocess.PIPE) as put:
-            assert subprocess.run(argv, stdout=put.stdin, check=False).returncode == code
+            assert forked.run(argv, stdout=put.stdin, check=False).returncode == code
         assert (len(rig.q), len(target)) == ((3, 0) if sealed else (0, 3))
 
 
@@ -69,7 +69,7 @@ def test_put_stores_the_whole_output_of_successful_jobs_only(rig: Rig, words: li
     argv = [*EXEC[:-1], words[0], "--until-empty", "-j3", "--max-attempts=1", rig.q.path]
     with mpqueue.Queue(rig.where / "target") as target:
         with forked.Popen([*EXEC[:-1], "put", target.path], stdin=subprocess.PIPE) as put:
-            done = subprocess.run(
+            done = forked.run(
                 [*argv, *words[1:]],
                 stdout=put.stdin,
                 stderr=subprocess.PIPE,
@@ -85,7 +85,7 @@ def test_put_stores_the_whole_output_of_successful_jobs_only(rig: Rig, words: li
 
 def test_put_does_not_store_a_truncated_output(tmp_path: Path) -> None:
     argv = [*EXEC[:-1], "put", tmp_path / "target", "--print-seq"]
-    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as put:
+    with forked.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as put:
         pipe_format.announce(put.stdin.fileno(), pipe_format.JOBS)
         os.write(put.stdin.fileno(), b"whole\npar")
         put.stdout.readline()
@@ -101,9 +101,9 @@ def test_a_mismatched_format_is_not_stored(rig: Rig, writer: list[str], reader: 
     rig.q.put(b"1")
     with mpqueue.Queue(rig.where / "target") as target:
         argv = [*EXEC[:-1], "put", target.path, *reader]
-        with subprocess.Popen(argv, stdin=subprocess.PIPE) as put:
+        with forked.Popen(argv, stdin=subprocess.PIPE) as put:
             argv = [*EXEC[:-1], writer[0], rig.q.path, *writer[1:]]
-            code = subprocess.run(argv, stdout=put.stdin, check=False).returncode
+            code = forked.run(argv, stdout=put.stdin, check=False).returncode
         assert 2 in (code, put.returncode)
         assert (len(rig.q), len(target)) == (1, 0)
 
@@ -121,7 +121,7 @@ def test_jobs_do_not_wait_for_an_ordinary_reader(rig: Rig) -> None:
 def test_items_stay_queued_until_their_output_is_read(rig: Rig, words: list[str]) -> None:
     rig.q.put_many([b"1", b"2", b"3"])
     argv = [*EXEC[:-1], words[0], "--until-empty", rig.q.path, *words[1:]]
-    with subprocess.Popen(argv, stdout=subprocess.PIPE, bufsize=0) as process:
+    with forked.Popen(argv, stdout=subprocess.PIPE, bufsize=0) as process:
         process.stdout.readline()
         process.stdout.read(1)
     assert (process.returncode, len(rig.q)) == (141, 2)
@@ -181,7 +181,7 @@ def test_a_worker_does_not_write_to_a_reused_descriptor(rig: Rig, tmp_path: Path
     rig.q.put(b"")
     options = ["-j1", "--until-empty", "--max-attempts=1"]
     argv = [*EXEC[:-1], "work", rig.q.path, "reuse:handle", *options]
-    done = subprocess.run(argv, cwd=tmp_path, capture_output=True, check=False)
+    done = forked.run(argv, cwd=tmp_path, capture_output=True, check=False)
     assert b"the application closed descriptor" in done.stderr
     assert ((tmp_path / "data").read_bytes(), len(rig.q.dead)) == (b"", 1)
 

@@ -11,6 +11,7 @@ import os
 import select
 import signal
 import sys
+import time
 from pathlib import Path
 from unittest import mock
 
@@ -142,7 +143,7 @@ def test_commands_starting_when_the_worker_is_killed_are_also_killed(rig: Rig) -
         process.kill()
         process.wait()
         while marked_processes():
-            pass
+            time.sleep(0.001)
 
 
 def test_item_is_dead_lettered_if_the_worker_dies_during_its_last_attempt(

@@ -1,15 +1,13 @@
 """The output and the puts of jobs are not lost, split, exposed or left waiting forever."""
 
-import shlex
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 import mpqueue
+from forked import MPQUEUE, shell
 
-MPQUEUE = f"{shlex.quote(sys.executable)} -P -m mpqueue"
 EXEC = f"{MPQUEUE} exec q --until-empty --max-attempts=1"
 WORK = f"{MPQUEUE} work q jobs:run --until-empty --max-attempts=1 -j1"
 PUT = f"{MPQUEUE} put"
@@ -27,7 +25,7 @@ def _fill(*values: object, **options: object) -> None:
 
 
 def _shell(script: str) -> str:
-    return subprocess.run(script, shell=True, stderr=subprocess.PIPE, text=True).stderr
+    return shell(script, stderr=subprocess.PIPE, text=True).stderr
 
 
 def _counts(path: str = "q") -> tuple[int, int]:

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import os
 import socket
-import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+import forked
 import mpqueue
 from exec_rig import Barrier, Rig, barrier, rig
 
@@ -96,7 +96,7 @@ def test_missing_notification_socket_is_tolerated(rig: Rig) -> None:
 
 def test_logd_sends_ready_and_watchdog(rig: Rig, manager: socket.socket) -> None:
     args = [sys.executable, "-P", "-m", "mpqueue", "logd", rig.q.path]
-    process = subprocess.Popen(
+    process = forked.Popen(
         [*args, "--file", str(rig.where / "log")], env=_environment(manager, watchdog_s=0.02)
     )
     try:

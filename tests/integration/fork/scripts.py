@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
 import textwrap
 from pathlib import Path
+
+import forked
 
 _HEAD = """
 import os, signal, sys, threading
@@ -35,7 +36,7 @@ class Script:
         command = [sys.executable, "-P", "-W", "error"]
         # These tests deliberately fork multithreaded processes.
         command += ["-W", "ignore:This process:DeprecationWarning"]
-        done = subprocess.run(
+        done = forked.run(
             [*command, self._file, self._spool, *map(str, arguments)],
             capture_output=True,
             text=True,

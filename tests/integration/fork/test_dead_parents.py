@@ -10,6 +10,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -191,7 +192,7 @@ def test_children_continue_after_their_parent_is_killed(open_queue: OpenQueue, s
     for _ in range(3):
         assert parent.stdout.readline()
     while q.stats().full < 4:
-        pass
+        time.sleep(0.001)
     parent.kill()
     parent.wait()
     with q.consumer() as c:
@@ -204,4 +205,4 @@ def test_children_continue_after_their_parent_is_killed(open_queue: OpenQueue, s
     parent.stdout.close()
     # The kernel may release their file locks after it closes the pipe.
     while q.stats().members_alive > 1:
-        pass
+        time.sleep(0.001)

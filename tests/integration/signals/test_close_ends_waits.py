@@ -7,6 +7,7 @@ thread.
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -61,6 +62,7 @@ class Blocked:
             pass
         while not polls and q.stats().waits < waits + 2:
             assert self._thread.is_alive(), self.outcome
+            time.sleep(0.001)
 
     def _run(self) -> None:
         try:

@@ -16,6 +16,7 @@ import struct
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -98,6 +99,7 @@ def owner(q: mpqueue.Queue, processes: list[subprocess.Popen[str]]) -> subproces
             if word >> 1 == incarnation:
                 return process
             os.kill(process.pid, signal.SIGCONT)
+            time.sleep(0.001)  # Otherwise the process may be stopped again before it has run.
 
 
 @pytest.mark.crash
@@ -155,6 +157,7 @@ def test_non_blocking_put_waits_briefly_for_a_slow_lock_owner(
     processes.append(caller)
     while q.stats().lock_waits < waits + 2:  # Wait until the caller has retried.
         assert caller.poll() is None
+        time.sleep(0.001)
     owner.terminate()  # The owner finishes its batch and then stays idle.
     owner.send_signal(signal.SIGCONT)
     assert caller.wait() == 0
@@ -174,6 +177,7 @@ def test_lock_wait_ends_on_ctrl_c_or_when_the_owner_resumes(
         waits = q.stats().lock_waits
         while q.stats().lock_waits < waits + 3:
             assert victim.poll() is None
+            time.sleep(0.001)
         if number == signal.SIGINT:
             victim.send_signal(signal.SIGINT)
             assert _receive(victim) == "interrupted"
@@ -318,6 +322,7 @@ def test_close_ends_a_wait_for_the_stopped_owner(
     thread.start()
     while q.stats().lock_waits < before + 2:
         assert not outcome
+        time.sleep(0.001)
     q.close()
     thread.join()
     assert isinstance(outcome[0], mpqueue.Closed)

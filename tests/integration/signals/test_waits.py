@@ -11,6 +11,7 @@ import signal
 import subprocess
 import sys
 import textwrap
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -122,6 +123,7 @@ class Victim:
             return
         while q.stats().waits < self.waits + 2:
             assert self.process.poll() is None
+            time.sleep(0.001)
 
     def end(self) -> None:
         """Close the pipes and kill the process."""

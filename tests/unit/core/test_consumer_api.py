@@ -608,7 +608,7 @@ def test_seal_interrupts_a_linger(
 
     def seal() -> None:
         while other.stats().waits < waits + 2:
-            pass
+            time.sleep(0.001)
         other.seal()
 
     sealer = threading.Thread(target=seal)

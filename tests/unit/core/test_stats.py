@@ -412,6 +412,7 @@ def test_counts_are_exact_under_kills(
         target = before.items_acked + rng.randrange(10, 500)
         while q.stats().items_acked < target:
             assert all(worker.poll() is None for worker in workers)
+            time.sleep(0.001)
         rng.shuffle(workers)
         for worker in workers:
             worker.kill()

@@ -8,7 +8,6 @@ from __future__ import annotations
 import logging
 import os
 import shutil
-import subprocess
 import sys
 import threading
 import time
@@ -310,7 +309,7 @@ def test_commands_report_a_corrupt_dead_letter(tmp_path: Path, command: str) -> 
         file.write(b"F")
     # A new process has no logging configuration.
     words = [sys.executable, "-m", "mpqueue", *command.split()]
-    done = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, check=False)
+    done = forked.run(words, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert (done.returncode, "mpqueue verify" in done.stderr) == (5, True), done.stderr
 
 

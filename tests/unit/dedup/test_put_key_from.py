@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import json
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
+import forked
 import mpqueue
 from forked_cli import run_cli
 from mpqueue._core import semaphore
@@ -121,9 +121,9 @@ def test_an_item_is_not_dropped_as_a_duplicate_of_itself(keyed: Path, options: s
             error = run("put", keyed, *options.split(), stdin=exported, exit_code=2).stderr
             run("put", keyed, "--jsonl", "--key-from", "id", stdin=exported)
         else:
-            cli = f"{sys.executable} -P -m mpqueue"
+            cli = forked.MPQUEUE
             script = f"{cli} get {keyed} | {cli} put {keyed} {options}"
-            done = subprocess.run(script, shell=True, capture_output=True, text=True)
+            done = forked.shell(script, capture_output=True, text=True)
             assert (done.returncode, len(queue)) == (2, 1)
             error = done.stderr
         assert "duplicate of itself" in error
@@ -137,11 +137,11 @@ def test_a_dead_letter_can_be_piped_back(keyed: Path, form: str, field: str, edi
     with mpqueue.Queue(keyed) as queue, queue.consumer() as consumer:
         queue.put(b"1:typo", key="1")
         consumer.reserve().dead_letter("failed")
-        cli, sed = f"{sys.executable} -P -m mpqueue", "| sed s/typo/fixed/" if edit else ""
+        cli, sed = forked.MPQUEUE, "| sed s/typo/fixed/" if edit else ""
         script = (
             f"{cli} get {keyed}/dead {form} {sed} | {cli} put {keyed} {form} --key-from {field}"
         )
-        subprocess.run(script, shell=True, check=True)
+        forked.shell(script, check=True)
         assert (len(queue), len(queue.dead)) == (1, 0)
         with consumer.reserve() as item:
             assert item.body.endswith(b"fixed" if edit else b"typo")

@@ -129,7 +129,7 @@ def test_each_accepted_line_is_written_once_and_in_order(
     producers = [
         Producer(tmp_path, spool, number, LINES[durability]) for number in range(PRODUCERS)
     ]
-    logd = subprocess.Popen(_logd(spool, file, *words), stderr=subprocess.PIPE)
+    logd = forked.Popen(_logd(spool, file, *words), stderr=subprocess.PIPE)
     kills = {"logd": 0, "producer": 0}
     running = list(producers)
     try:
@@ -145,7 +145,7 @@ def test_each_accepted_line_is_written_once_and_in_order(
                     logd.kill()
                     _, errors = logd.communicate()
                     assert errors == b"", errors.decode()
-                    logd = subprocess.Popen(_logd(spool, file, *words), stderr=subprocess.PIPE)
+                    logd = forked.Popen(_logd(spool, file, *words), stderr=subprocess.PIPE)
                     kills["logd"] += 1
                 if victim != "logd":
                     process = rng.choice(running).process
@@ -312,11 +312,12 @@ def test_stopping_by_signal_loses_and_repeats_no_lines(
 ) -> None:
     file = tmp_path / "out"
     words = ("--format", "%(message)s")
-    process = subprocess.Popen(_logd(spool, file, *words), stderr=subprocess.PIPE)
+    process = forked.Popen(_logd(spool, file, *words), stderr=subprocess.PIPE)
     for count in range(200):
         log.info("%d", count)
     while not file.exists() or not file.stat().st_size:
         assert process.poll() is None
+        time.sleep(0.001)
     process.send_signal(number)
     _, errors = process.communicate()
     assert (process.returncode, errors) == (128 + number, b"")
@@ -331,12 +332,13 @@ def test_logd_survives_external_rotation_with_sighup(
     file = tmp_path / "out"
     words = _logd(spool, file, "--format", "%(message)s")
     # Run without a terminal, like a service.
-    process = subprocess.Popen(words, start_new_session=True)
+    process = forked.Popen(words, start_new_session=True)
     try:
         for number in range(3):
             log.info("%d", number)
             while not file.exists() or file.read_text() != f"{number}\n":
                 assert process.poll() is None
+                time.sleep(0.001)
             file.rename(tmp_path / f"moved-{number}")
             process.send_signal(signal.SIGHUP)
     finally:

@@ -13,6 +13,7 @@ import logging
 import logging.handlers
 import sqlite3
 import threading
+import time
 from pathlib import Path
 
 import pytest
@@ -227,7 +228,7 @@ def test_record_that_cannot_be_formatted_is_dead_lettered(open_queue: OpenQueue)
     logger.info("with", extra={"request": "r1"})
     with QueueListener(q, handler, max_attempts=3) as listener:
         while len(q):  # stop() would leave a failing record to the next listener
-            pass
+            time.sleep(0.001)
     assert stream.getvalue() == "r1 with\n"
     assert listener.dead_lettered == 1 and len(q.dead) == 1 and len(q) == 0
     assert [record.name for record in errors] == ["app"] * 3 + ["mpqueue.logging"] * 2

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import atexit
 import functools
 import json
@@ -43,6 +42,7 @@ def block(directory: str, name: str, subprocess_too: bool = False) -> None:
 
 
 def put_follow_up(directory: str, name: str, how: str = "sync") -> None:
+    import asyncio
     from concurrent.futures import ThreadPoolExecutor
 
     from mpqueue._util import log
@@ -139,6 +139,8 @@ ACTIONS: dict[str, Any] = {
 
 
 async def handle_async(value: list[Any]) -> None:
+    import asyncio  # Most workers do not need this slow import.
+
     await asyncio.sleep(0)
     assert initialized == [str(id(asyncio.get_running_loop()))]
     handle(value)
@@ -161,6 +163,8 @@ async def omit_await(value: list[Any]) -> Any:
 
 
 async def initialize_async() -> None:
+    import asyncio
+
     initialized.append(str(id(asyncio.get_running_loop())))
 
 

@@ -51,9 +51,7 @@ class Rig:
     def start_python(self, *arguments: str, **options: Any) -> subprocess.Popen[str]:
         options = {"stderr": subprocess.PIPE, "text": True, "cwd": Path(__file__).parent, **options}
         process = self.stack.enter_context(
-            forked.Popen(
-                [sys.executable, "-B", *arguments], preexec_fn=forked.reset_signals, **options
-            )
+            forked.Popen([sys.executable, *arguments], preexec_fn=forked.reset_signals, **options)
         )
         self.stack.callback(process.kill)
         return process

@@ -620,12 +620,12 @@ def test_repeated_failures_take_turns_after_the_waiting_items(open_one: Open, fa
             else:
                 item.nack() if failure == "nack" else item.extend_lease(0)
             while len(ahead := c.peek_many(3)) < len(q):  # Wait until the retry is due.
-                pass
+                time.sleep(0.001)
         assert order == [1, 1, 2, 2, 3, 1, 2, 1, 2]
         assert [item.seq for item in ahead] == [1, 2]
         c.reserve().nack()
         while len(ahead := c.peek_many(2)) < 2:
-            pass
+            time.sleep(0.001)
         assert [item.seq for item in ahead] == [2, 1]
         assert [item.seq for item in c.drain(ack="on_read")] == [2, 1]
 
@@ -637,7 +637,7 @@ def test_a_repeated_failure_waits_for_at_most_1000_items(open_one: Open) -> None
         c.reserve().nack()
         c.reserve().nack()
         while q.qsize() < 1100:
-            pass
+            time.sleep(0.001)
         batch = c.reserve_many(1100)
         assert [item.seq for item in batch].index(1) == 1000
         c.ack_many(batch)
