@@ -17,6 +17,7 @@ import pytest
 
 import forked
 import mpqueue
+from instruments import exhaustive
 from mpqueue.cli.formats import framing
 from mpqueue.cli.support import stdin_pipe
 from mpqueue.cli.support.exit_codes import UsageError
@@ -260,7 +261,7 @@ def test_decrypted_items_are_stored_as_plaintext_only_on_request(tmp_path: Path)
         assert (get_into([*b, "--allow-plaintext"], ["put", plain.path]), len(plain)) == (0, 1)
 
 
-@pytest.mark.parametrize("reader", ["put", "import"])
+@pytest.mark.parametrize("reader", ["put", *exhaustive("import")])
 @pytest.mark.parametrize("job", ["exec -- cat", "work sys:stdout.buffer.write -j1"])
 def test_the_output_of_encrypted_jobs_is_stored_as_plaintext_only_on_request(
     tmp_path: Path, job: str, reader: str

@@ -13,6 +13,7 @@ import pytest
 import forked
 import mpqueue
 from forked_cli import run_cli
+from instruments import exhaustive
 from mpqueue.cli.support import pipe_format
 from test_cli_pipeline import MPQUEUE, pipe_into
 
@@ -53,7 +54,9 @@ def test_a_different_format_must_be_declared(line: str) -> None:
     assert bodies("b") == [b"1", b"2"]
 
 
-@pytest.mark.parametrize("job", ["exec a -- cat", "exec a --batch 9 -- cat", "work a jobs:run -j1"])
+@pytest.mark.parametrize(
+    "job", ["exec a -- cat", "exec a --batch 9 -- cat", *exhaustive("work a jobs:run -j1")]
+)
 def test_only_the_job_with_rejected_output_is_dead_lettered(job: str) -> None:
     Path("jobs.py").write_text("def run(value): print(value.decode())")
     fill(b"1", b"x", b"3")

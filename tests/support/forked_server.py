@@ -26,7 +26,7 @@ _USED_BY_SUBCOMMANDS = [
 def serve() -> CodeType:
     """Fork for each request. Only the new processes return, each with the code that it must run."""
     client = socket.socket(fileno=int(sys.argv[1]))
-    _preload(sys.argv[2:])
+    _preload(["json", *sys.argv[2:]])
     gc.freeze()  # Otherwise garbage collection in a child triggers copy-on-write of every page.
     while True:
         message, descriptors, _, _ = socket.recv_fds(client, _MAX_REQUEST, 4)
@@ -52,7 +52,7 @@ def serve() -> CodeType:
 
 def _preload(names: list[str]) -> None:
     assert mpqueue.Queue
-    for name in ("json", *names):
+    for name in names:
         with contextlib.suppress(ImportError):
             importlib.import_module(name)
     if "mpqueue.cli" in names:

@@ -14,6 +14,7 @@ import pytest
 from clusters import PASSWORD, PostgresPair, RedisSentinel, hosts, poll
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, forward_once, run_server
+from instruments import exhaustive
 from mpqueue.forward import forwarder
 from mpqueue.forward.nats.receipt import Receipt, hash_servers
 from mpqueue.forward.sink import SinkChanged
@@ -137,7 +138,7 @@ def test_a_canceled_wait_for_a_synchronous_standby_is_not_a_confirmation(
     assert len(q) == 1
 
 
-@pytest.mark.parametrize("remedy", ["restore", "reset"])
+@pytest.mark.parametrize("remedy", ["restore", *exhaustive("reset")])
 def test_a_promotion_does_not_silently_undo_a_repair(
     postgres: Any, open_queue: OpenQueue, forward_once: ForwardOnce, remedy: str
 ) -> None:
