@@ -14,6 +14,7 @@ import pytest
 from hypothesis import Phase, example, given, settings
 from hypothesis import strategies as st
 
+from instruments import size
 from mpqueue._model.ledger import MAX_OMISSIONS
 from mpqueue.forward import Forwarder, SinkLost, SinkRefused
 from test_forward_model import (
@@ -83,7 +84,8 @@ REVERT = event("revert_disk", st.integers(0, 12), BATCHES, st.integers(0, 3), st
 
 
 @pytest.mark.parametrize(
-    "examples", [3, pytest.param(100, marks=[pytest.mark.exhaustive, pytest.mark.timeout(900)])]
+    "examples",
+    [3, pytest.param(size(40, full=100), marks=[pytest.mark.exhaustive, pytest.mark.timeout(900)])],
 )
 def test_every_item_is_accounted_for_after_a_disk_rollback(examples: int) -> None:
     @settings(max_examples=examples, phases=[Phase.explicit, Phase.generate])

@@ -18,6 +18,7 @@ from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
 import mpqueue
+from instruments import size
 from mpqueue.forward import Forwarder, Record, SinkRefused, Source
 from mpqueue.forward.postgres.receipt import after_write, renew
 from test_forward_model import Broker, Killed, World, simulation
@@ -214,7 +215,7 @@ def random_events(random: Random) -> Iterator[tuple[Any, ...]]:
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(900)
-@settings(max_examples=150, phases=[Phase.generate])
+@settings(max_examples=size(60, full=150), phases=[Phase.generate])
 @given(st.randoms(use_true_random=True).map(random_events).map(list))
 def test_every_item_is_in_the_current_sink_or_counted(events: list[tuple[Any, ...]]) -> None:
     play(events)
