@@ -22,7 +22,7 @@ RUN_ID_VARIABLE = b"MPQUEUE_EXEC"
 # It repeats the search after 0.1 seconds, because the environment of a process that is still in
 # exec is not visible yet.
 _SCRIPT = """
-import _signal as signal, os, sys, time  # The `signal` wrapper would double the startup time.
+import os, signal, sys, time
 for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
     signal.signal(number, signal.SIG_IGN)
 groups, rest = set(), b""
