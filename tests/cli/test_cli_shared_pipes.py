@@ -24,12 +24,24 @@ from mpqueue._util import linux
 linux.grow_pipe = lambda *_: None
 runpy.run_module("mpqueue", run_name="__main__")
 """
+WITHOUT_PROC = """
+import os
+from mpqueue._util import linux
+linux.descriptor_path = lambda _: os.readlink("")
+"""
+TERMINATED_AFTER_WRITE = """
+import signal
+from mpqueue.cli.support.pipe_sharing import WriteLock
+WriteLock.release = lambda _: signal.raise_signal(signal.SIGTERM)
+"""
 
 
-def start(command: str, path: Path, body: bytes, pipe: int) -> subprocess.Popen[bytes]:
+def start(
+    command: str, path: Path, body: bytes, pipe: int, setup: str = ""
+) -> subprocess.Popen[bytes]:
     with mpqueue.Queue(path) as queue:
         queue.put(body)
-    words = [sys.executable, "-P", "-c", WITH_SMALL_PIPES, command, path, *OPTIONS[command]]
+    words = [sys.executable, "-P", "-c", setup + WITH_SMALL_PIPES, command, path, *OPTIONS[command]]
     return forked.Popen(words, stdout=pipe, preload=("mpqueue.cli",))
 
 
@@ -85,3 +97,18 @@ def test_short_lines_are_written_atomically(tmp_path: Path) -> None:
     os.close(writing)
     with open(reading, "rb") as pipe:
         assert set(map(len, pipe)) == {1001}
+
+
+@pytest.mark.parametrize("command", OPTIONS)
+def test_writers_do_not_need_proc(tmp_path: Path, command: str) -> None:
+    with start(command, tmp_path / "a", b"a" * LARGE, subprocess.PIPE, WITHOUT_PROC) as writer:
+        assert len(writer.communicate()[0]) == LARGE + 1
+    assert writer.returncode == 0
+
+
+def test_a_signal_after_a_complete_write_is_not_taken_for_a_truncation(tmp_path: Path) -> None:
+    reading, writing = os.pipe()
+    assert start("get", tmp_path / "a", b"a" * 5000, writing, TERMINATED_AFTER_WRITE).wait()
+    with start("get", tmp_path / "b", b"whole", writing), open(reading, "rb") as pipe:
+        os.close(writing)
+        assert pipe.read().splitlines() == [b"a" * 5000, b"whole"]

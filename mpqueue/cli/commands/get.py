@@ -11,7 +11,6 @@ import argparse
 import contextlib
 import io
 import math
-import select
 import sys
 import time
 from typing import BinaryIO
@@ -256,7 +255,7 @@ class _ItemWriter:
             if piped:
                 self._reader.make_room(len(data))
                 self._lock.acquire(self._ending, wait=True)
-                self._lock.set_incomplete(len(data) > select.PIPE_BUF)
+                self._lock.set_incomplete(self._reader.may_split(len(data)))
             out.write(data)  # One write, so that an item and its separator stay together.
             if piped:
                 out.flush()

@@ -27,7 +27,9 @@ def ends_inside_item(descriptor: int) -> bool:
 
 
 def _is_anonymous(descriptor: int) -> bool:
-    return linux.descriptor_path(descriptor).startswith("pipe:")
+    with contextlib.suppress(OSError):  # /proc may not be mounted.
+        return linux.descriptor_path(descriptor).startswith("pipe:")
+    return False
 
 
 class WriteLock:

@@ -51,6 +51,12 @@ class Reader:
             with contextlib.suppress(OSError, OverflowError):  # The system limits the size.
                 linux.grow_pipe(self.descriptor, size)
 
+    def may_split(self, size: int) -> bool:
+        """Return whether a signal could interrupt a write of `size` bytes to a pipe midway."""
+        if not self.is_pipe or size <= select.PIPE_BUF:
+            return False
+        return self.unread() > 0 or size > linux.pipe_size(self.descriptor)
+
     def unread(self) -> int:
         """Return the number of unread bytes in a pipe.
 
