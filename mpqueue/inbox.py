@@ -41,13 +41,14 @@ T = TypeVar("T")
 
 _KEEP_S = 7 * 86400.0
 _PRUNE_EVERY = 1000
-_INCOMPLETE = -1  # The seq column of a marker whose block has not finished yet.
+# An item's row in the inbox table has this `seq` until the item's once() block has finished.
+_INCOMPLETE = -1
 
-_in_block: set[int] = set()  # The id() of each connection that is running an inbox's block.
+_in_block: set[int] = set()  # The id() of each connection that is inside a once() block.
 
 
 class _Acked(NamedTuple):
-    """An item that was acked since the last prune."""
+    """An acked item whose row in the inbox table the next `Inbox.prune()` will consider."""
 
     key: str
     seq: int
@@ -134,7 +135,9 @@ class Inbox:
         self._keep = keep
         self._first_new = consumer.queue.stats().next_seq
         self._acked: list[_Acked] = []
-        self._enclosed: list[Item[Any]] = []  # Committed items that an outer block will settle.
+        # The items whose transactions have committed, but whose acks are left to an enclosing
+        # block, such as `with item:`.
+        self._enclosed: list[Item[Any]] = []
         name = self._database.table(table)
         database.require_durable(self._database, allow_weak)
         self._table = self._database.create(
@@ -216,7 +219,8 @@ class Inbox:
                 )
             self._collect_enclosed()
             if len(self._acked) >= _PRUNE_EVERY:
-                # A poisoned queue cannot make acks durable, so the markers must be kept.
+                # After a failed flush, acks cannot be made durable. Acked items may then be
+                # redelivered, so their rows must stay in the inbox table.
                 with contextlib.suppress(Poisoned):
                     self.prune()
             with self._transaction(held, fresh):
@@ -270,7 +274,7 @@ class Inbox:
 
     @contextlib.contextmanager
     def _transaction(self, held: list[Item[T]], fresh: dict[str, Item[T]]) -> Iterator[None]:
-        """Run a transaction, during which acking one of the items raises UnsettledItem (I2)."""
+        """Run a transaction, and make any ack of its items before the commit raise an error."""
         with (
             contextlib.ExitStack() as undo,
             self._database.transaction(lambda: self._complete(held, fresh)),
@@ -285,7 +289,11 @@ class Inbox:
 
     @contextlib.contextmanager
     def _refusing_copies(self, identities: Container[str]) -> Iterator[None]:
-        """Make the block's puts raise if the inbox would later discard them as duplicates."""
+        """Inside the block, refuse puts that reuse the `once-id` of an item being processed.
+
+        The inbox would later discard such a new item as a duplicate. `identities` has the result of
+        `pipeline.identity()` for each item that is being processed.
+        """
 
         def check(queue: Any, body: Any, headers: Mapping[str, str]) -> None:
             # Refuse a put into this same queue that has the `once-id` of an item being processed. A
@@ -306,16 +314,16 @@ class Inbox:
         try:
             yield
         finally:
-            active.clear()  # Tasks that the block created have inherited this list.
+            active.clear()  # Also disable the check in asyncio tasks that inherited this list.
             retries.checks.set(previous)
 
     def _key(self, item: Item[Any]) -> tuple[str, str]:
         return self._consumer.queue._files_uuid, identity(item)
 
     def _insert_marker(self, item: Item[Any]) -> bool:
-        # Item IDs are reused if the queue's files are restored to an earlier state. A marker is
-        # never older than its item, so an older marker is from an earlier item with this id.
-        # Replace it.
+        # Item IDs are reused if the queue's files are restored to an earlier state. If the table
+        # has a row with this ID that was written before the item was put, that row belongs to a
+        # different, earlier item. Replace it, so that this item is not skipped as a duplicate.
         enqueued_at = item.enqueued_at if identity(item) == item.id else 0.0
         sql = (
             f"INSERT INTO {self._table} AS marker (queue, id, seq, marked_at) VALUES (?, ?, ?, ?) "
@@ -327,8 +335,8 @@ class Inbox:
 
     def _refuse_second_block(self, item: Item[Any]) -> None:
         """Raise if this delivery has already had a once() block with the same inbox table."""
-        # Another database may have a table of the same name, so identify the marker by its
-        # timestamp as well.
+        # Another database may have a table of the same name. Tell the two apart by the time at
+        # which the item's row was written.
         sql = f"SELECT marked_at FROM {self._table} WHERE queue = ? AND id = ?"
         marker = f"{self._table}@{self._database.read(sql, self._key(item))}"
         used = getattr(item, "_outputs", set[str]())
@@ -362,9 +370,11 @@ class Inbox:
         )
 
     def _complete(self, held: list[Item[T]], fresh: dict[str, Item[T]]) -> None:
-        """Mark the markers in `fresh` as complete, just before the commit.
+        """Just before the commit, record in the inbox table that the items were fully processed.
 
-        If a delivery has ended, raise TransactionError so that the transaction is rolled back.
+        `held` has all items of the transaction. `fresh` has those that are not duplicates, and only
+        their rows are updated. If any item was nacked, dead-lettered or redelivered in the
+        meantime, raise TransactionError so that the transaction is rolled back.
         """
         if rejected := [item for item in held if item._rejected]:
             raise TransactionError(
@@ -379,12 +389,12 @@ class Inbox:
     def _ack(self, item: Item[Any]) -> None:
         with contextlib.suppress(StaleItem):
             self._consumer.ack(item)
-        # If the ack failed, the item may be delivered again, so its marker must not be pruned.
+        # If the ack failed, the item may be redelivered, so its row must stay in the inbox table.
         if item._acked:
             self._record_ack(item)
 
     def _collect_enclosed(self) -> None:
-        """Allow pruning for the items that an enclosing `with item:` block has since acked."""
+        """Find the items that an outer `with` block has acked, so that prune() sees their rows."""
         items, self._enclosed = self._enclosed, []
         for item in items:
             if not item.settled:

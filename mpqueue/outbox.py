@@ -437,10 +437,10 @@ def _column_definitions(database: Database, table: str, columns: list[str]) -> s
 def _conflicts(
     database: Database, table: str, columns: list[str], candidate: str
 ) -> tuple[list[str], bool]:
-    """Return one SQLite condition per unique index, and whether any of them reads `candidate`.
+    """Return SQLite conditions that find the rows with which a trigger's NEW row conflicts.
 
-    Each condition matches the existing row that conflicts with NEW in that index. If the second
-    result is true, the trigger must first copy NEW into the table `candidate`.
+    There is one condition for each unique index. The second result is true if a condition reads the
+    scratch table named `candidate`. The trigger must then first copy NEW into that table.
     """
     new = ", ".join(f"NEW.{name} AS {name}" for name in map(_database.identifier, columns))
     indexes = (
@@ -691,7 +691,7 @@ class Relay:
         ticket = self._queue._claim(data, _with_identity(key, data, stored), timeout)[1]
         self.relayed += 1
         self._put.add((number, key))
-        if ticket == 0:  # A ticket of 0 asks the caller to preallocate the next segment.
+        if ticket == 0:  # The put needs no flush, but the next segment file must be preallocated.
             self._queue._await_flush(0)
 
     def _finish(self, done: list[tuple[int, str]], refused: list[tuple[str, int]]) -> None:

@@ -49,7 +49,7 @@ def identity(item: Item[Any]) -> str:
 
 
 def _stored_headers(item: Item[Any]) -> dict[str, str]:
-    """Return the headers without the caller's changes, which must not affect deduplication."""
+    """Return an item's headers as they were put, ignoring later edits of `item.headers`."""
     return getattr(item, "_stored_headers", item.headers)
 
 
@@ -62,11 +62,13 @@ def _once_id(body: bytes, headers: Mapping[str, str]) -> str | None:
 def _sink_headers(
     item_id: str, body: bytes, headers: Mapping[str, str], moved: bool
 ) -> Mapping[str, str]:
-    """Return the headers to send to a sink, whose readers do not check `once-check`.
+    """Return the headers with which to forward an item to a broker, database or file.
 
-    A `once-id` that was copied from a different item is replaced with this item's ID. If the item
-    was `moved`, as by a requeue, its sequence number no longer identifies it, so a missing
-    `once-id` is also set to its ID.
+    Programs that read from there detect duplicates by the `once-id` header alone. If the
+    application copied that header from a different item, replace it with this item's ID.
+
+    `moved` is true if the item was requeued or restored from a backup, and so is sent under a new
+    ID. In that case, a missing `once-id` is set to the original ID.
     """
     if not moved and ONCE_ID not in headers:
         return headers
@@ -85,10 +87,10 @@ def _with_identity(key: str, body: bytes, headers: Mapping[str, str]) -> dict[st
 
 @functools.lru_cache(4096)
 def _versions(key: str) -> set[tuple[int, int]]:
-    """Return the outputs that this process recently put with a `once-id`.
+    """Return a cached set that describes this process's recent puts with the `once-id` `key`.
 
-    Each output is a pair (hash of its body, seq). `seq` is the input's sequence number if the input
-    was requeued, and otherwise 0. The caller adds to the cached set.
+    `put()` adds a pair to the set, and warns if two pairs differ. A pair has the hash of the body
+    that was put, and the input item's sequence number if that item was requeued, or else 0.
     """
     return set()
 
@@ -201,7 +203,8 @@ def put(
     # item was requeued, this output may be new work that an inbox will wrongly discard. It may also
     # be a harmless retry, so log one warning instead of raising.
     if len(versions := _versions(key)) < 2:
-        # A redrive also changes the sequence number, but it resets the attempt count.
+        # Detect a requeue by the changed sequence number. An item that was moved back from the
+        # dead-letter queue also has a new number, but its attempt count starts again at 1.
         requeued = item.attempts > 1 and not item.id.endswith(f":{item.seq}")
         versions.add((_native.xxh64(plain), item.seq if requeued else 0))
         if len(versions) == 2:

@@ -110,7 +110,7 @@ class State(NamedTuple):
 
     @property
     def offered(self) -> Offset:
-        """The highest offset that may have been sent without being recorded in the ledger."""
+        """The epoch and sequence number of the newest item that may have been sent."""
         return max((self.offered_epoch, self.offered_seq), (self.epoch, self.seq))
 
     @property
@@ -155,10 +155,12 @@ def read_progress(directory: Path) -> bytes:
 
 
 def newest(state: State, copy: bytes, lineage: Container[str]) -> State:
-    """Return the newer of the header of `forward` and its copy from the file `progress`.
+    """Return the newer of the two saved copies of the forwarder's state.
 
-    The totals `sent` and `lost` never decrease, so the copy is newer if its totals are higher. In
-    that case, the `running` field of the result shows that the journal is incomplete.
+    `state` is the header of the file `forward`, and `copy` is the contents of the file `progress`.
+    The totals of sent and lost items never decrease, so `progress` is newer if its totals are
+    higher. The `running` field of the result then shows that the list of sent items in `forward` is
+    incomplete.
 
     `lineage` has the UUIDs of this queue and of the queues that it was restored from. If `progress`
     was written under any other UUID, it was left by the queue that occupied this directory before a
@@ -171,7 +173,8 @@ def newest(state: State, copy: bytes, lineage: Container[str]) -> State:
         added = max(0, progress.unreported - state.unreported)
         return state._replace(lost=state.lost + added, unreported=state.unreported + added)
     if (progress.sent, progress.lost) <= (state.sent, state.lost):
-        # Setting `in_doubt` changes neither total, so with equal totals either file may be newer.
+        # The forwarder can flag a possible loss (`in_doubt`) without changing either total. With
+        # equal totals, either file may be newer, so keep the flag if either has it.
         same = (progress.sent, progress.lost) == (state.sent, state.lost)
         return state._replace(in_doubt=1) if same and progress.in_doubt else state
     same_bases = all(
@@ -182,10 +185,10 @@ def newest(state: State, copy: bytes, lineage: Container[str]) -> State:
 
 
 def salvage(queue: str, copy: bytes) -> State:
-    """Return the header that replaces a missing or corrupt `forward`, given the file `progress`.
+    """Rebuild the header of a missing or corrupt `forward` file from its copy in `progress`.
 
-    Only the totals are kept, so that a counted loss is still reported. `progress` is never synced,
-    so its offsets and its receipt may be too old to show what was sent.
+    Only the totals of sent and lost items are kept, so that a counted loss is still reported.
+    `progress` is never flushed, so its other fields may be too old to show what was sent.
     """
     progress = unpack_header(copy)
     if progress is None or progress.queue != queue:
@@ -194,7 +197,7 @@ def salvage(queue: str, copy: bytes) -> State:
 
 
 def current_contents(directory: Path, lineage: Container[str]) -> bytes:
-    """Return the contents of `forward`, with the header that `newest()` selects."""
+    """Return the contents of the file `forward`, with the header from `progress` if it is newer."""
     # Read `progress` first. If it were read second, a running forwarder could update both files in
     # between, and `forward` would wrongly appear to be out of date.
     progress = read_progress(directory)
@@ -208,7 +211,7 @@ def current_contents(directory: Path, lineage: Container[str]) -> bytes:
 
 
 def journal_line(text: bytes) -> bytes:
-    """Return the journal line that stores the JSON `text`."""
+    """Return the JSON `text` as a line that starts with its checksum."""
     return b"%016x %b\n" % (xxh64(text), text)
 
 

@@ -38,27 +38,27 @@ from typing import NamedTuple
 from mpqueue._model.offset import Offset
 
 Position = int
-"""An offset as one integer, so that consecutive items have consecutive positions. 0 means none."""
+"""An item's epoch and sequence number as one integer, `epoch << 64 | seq`. 0 means no item."""
 
 MAX_OMISSIONS = 64
-"""The number of recent ranges that `Omissions` stores exactly. Older ranges are merged into one."""
+"""How many ranges of unsent items a sink stores exactly. Older ranges are merged into one."""
 
 _SEQ_MASK = (1 << 64) - 1
 _FIRST, _LAST = operator.attrgetter("first"), operator.attrgetter("last")
 
 
 def position_of(offset: Offset | None) -> Position:
-    """Convert an offset to a position."""
+    """Pack an (epoch, sequence number) pair into one integer. None becomes 0."""
     return 0 if offset is None else offset[0] << 64 | offset[1]
 
 
 def offset_of(position: Position) -> Offset:
-    """Convert a position to an offset."""
+    """Unpack an integer from `position_of()` into an (epoch, sequence number) pair."""
     return position >> 64, position & _SEQ_MASK
 
 
 class Kind(enum.IntEnum):
-    """What is known about the positions in a span. The values are stored on disk."""
+    """How certain it is that the items in a range were sent. The values are stored on disk."""
 
     SENT = 0
     """Every position was sent."""
@@ -73,7 +73,7 @@ class Kind(enum.IntEnum):
 
 
 class Span(NamedTuple):
-    """The positions from `first` to `last` inclusive, of which at most `records` were sent."""
+    """The range of items from `first` to `last` inclusive, of which at most `records` were sent."""
 
     first: Position
     last: Position
@@ -90,7 +90,7 @@ class Span(NamedTuple):
 
 
 class Change(NamedTuple):
-    """A transition that replaces the ledger's contents in (after, until] with `spans`."""
+    """An edit to the list of sent items, which replaces the range (after, until] with `spans`."""
 
     after: Position
     until: Position
@@ -102,7 +102,7 @@ class Change(NamedTuple):
 
 
 class Omissions(NamedTuple):
-    """The positions that a sink lacks although they are below its offset.
+    """The items that a sink lacks although it has stored later ones, such as dead letters.
 
     The sink stores this value before the write that moves its offset past those positions. Any
     replica or backup that has the write therefore has the value, and readers do not affect it.
@@ -132,7 +132,11 @@ class Omissions(NamedTuple):
     def extended(
         self, sink: Position, ranges: Sequence[tuple[Position, Position]], lost: int
     ) -> Omissions:
-        """Replace the ranges above the sink offset, and merge the oldest ones to limit the size."""
+        """Return a copy with more ranges of unsent items, and `lost` as the total of lost items.
+
+        `sink` is the position of the sink's last record. `ranges` replaces any existing ranges
+        after that position. The oldest ranges are merged to limit the size.
+        """
         kept = self.between(0, sink)
         if len(kept) > MAX_OMISSIONS:
             kept[:-MAX_OMISSIONS] = [(kept[0][0], kept[-MAX_OMISSIONS - 1][1])]
@@ -177,29 +181,34 @@ def invalidated(receipt: int) -> int:
 
 
 def end_of(bases: Bases) -> Position:
-    """Return the position at which the last base ends, or 0 if there is no base.
+    """Return the position of the last item that was sent under an earlier UUID, name or sink.
 
-    This position serves as the sink offset until the sink has a record under this queue's UUID.
+    Return 0 if there is none. Forwarding resumes after this position until the sink has a record
+    under the queue's current UUID and name.
     """
     return bases[-1].position if bases else 0
 
 
 def at_new_address(base: Base, stored: Position) -> Base:
-    """Return a base as it applies at a new address, where its records end at `stored`.
+    """Adjust a range of previously sent records after the sink's address has changed.
 
-    The receipt is kept, because only the sink can tell whether the address leads to the same
-    storage. The receipt stays valid only if the sink has the last record of the base.
+    `stored` is the position of the last record found at the new address. The range keeps its
+    receipt (the sink's data for detecting a loss), because the new address may lead to the same
+    storage. The receipt is marked as invalid if it is 0 or the range's last record is missing.
     """
     valid = base.receipt and stored >= base.position
     return base if valid else base._replace(receipt=invalidated(base.receipt))
 
 
 def resume(sent: Bases, uuid: str, name: str, stored: Position) -> tuple[Bases, int]:
-    """Return the bases and the receipt for a destination that has records up to `stored`.
+    """Select the saved history that applies after a switch to a sink that already has records.
 
-    `sent` lists every range that was sent, each with its name. A receipt is used only for the UUID
-    and name for which it was issued. The ranges that other names received after `stored` are left
-    out, so that their records are resent.
+    `sent` lists every range of records that was sent, with the UUID and name that were used.
+    `stored` is the position of the sink's last record.
+
+    Return the earlier ranges that still count as sent, and the receipt (the sink's data for
+    detecting a loss) that was saved for `uuid` and `name`. Ranges that were sent under other names
+    and end at or after `stored` are left out, so that their records are resent.
     """
     own = [number for number, base in enumerate(sent) if (base.uuid, base.name) == (uuid, name)]
     receipt = NO_EVIDENCE
@@ -212,17 +221,21 @@ def resume(sent: Bases, uuid: str, name: str, stored: Position) -> tuple[Bases, 
 
 
 def relative_to(bases: Iterable[Base], name: str) -> Bases:
-    """Return the bases with empty `name` fields, except those sent under a different name."""
+    """Clear the name of each range of sent records, unless it was sent under a former name.
+
+    `name` is the queue's current name in the sink.
+    """
     return tuple(
         base if base.uuid and base.name != name else base._replace(name="") for base in bases
     )
 
 
 def skip_until(bases: Bases, position: Position, uuid: str) -> Bases:
-    """Return the bases after the operator has chosen to skip the records up to `position`.
+    """Record in `bases` that the operator chose not to resend the records up to `position`.
 
-    `uuid` identifies this queue. The bases of the queues that it was restored from are kept,
-    because they are needed again if it is later forwarded to its previous sink.
+    `bases` lists the ranges that were sent under an earlier UUID, name or sink, and `uuid`
+    identifies this queue. The result keeps the ranges of the queues that this one was restored
+    from, because they are needed again if it is later forwarded to its previous sink.
     """
     earlier = (base for base in bases if base.position <= position and base.uuid != uuid)
     return (*earlier, Base(position), *(base for base in bases if base.position > position))
@@ -231,7 +244,7 @@ def skip_until(bases: Bases, position: Position, uuid: str) -> Bases:
 def check_bases(
     bases: Bases, sink_offset: Callable[[Base], Position]
 ) -> tuple[Bases, list[tuple[Position, Position]]]:
-    """Check whether the sink still stores the records of each base.
+    """Check whether the sink still has the records that were sent under earlier UUIDs or names.
 
     `sink_offset(base)` returns the last position that the sink stores under the UUID of `base`.
     Bases that belong to an earlier destination are not checked.
@@ -255,7 +268,7 @@ def check_bases(
 
 
 def spans_of(offsets: Sequence[Offset]) -> list[Span]:
-    """Return the spans that contain exactly the given ascending offsets."""
+    """Group ascending (epoch, sequence number) pairs into ranges of consecutive sent items."""
     first, last = position_of(offsets[0]), position_of(offsets[-1])
     if last - first + 1 == len(offsets):
         return [Span(first, last, len(offsets))]
@@ -263,7 +276,7 @@ def spans_of(offsets: Sequence[Offset]) -> list[Span]:
 
 
 class Ledger:
-    """The positions that were sent to a sink, and how far the sink has stored them.
+    """The list of items that were sent to a sink, and how far the sink has stored them.
 
     Attributes:
         spans: The disjoint spans in ascending order.
@@ -283,7 +296,7 @@ class Ledger:
     # ---- Queries
 
     def kind_at(self, position: Position) -> int | None:
-        """Return the kind of the span that contains `position`, or None if it was not sent."""
+        """Return how certain it is that an item was sent (a `Kind`), or None if it was not."""
         found = self.between(position - 1, position)
         return found[0].kind if found else None
 
@@ -292,10 +305,11 @@ class Ledger:
         return self.kind_at(position) in (Kind.SENT, Kind.PRESUMED)
 
     def may_be_foreign(self, position: Position) -> bool:
-        """Return whether a sink offset follows sent records, but is not known to be one of them.
+        """Return whether a copy of this queue may have sent the sink's record at `position`.
 
-        A copy of the queue may have written such an offset after the sink lost those records. A
-        copy normally has its own epoch, and a summary records only its first and last epoch.
+        That is possible if this queue sent earlier records but not this one. It is also possible if
+        the record is in a merged range, but in neither the first nor the last epoch of that range.
+        The epochs in between are not recorded, and a copy normally has its own epoch.
         """
         if not (index := bisect_right(self.spans, position, key=_FIRST)):
             return False
@@ -303,19 +317,19 @@ class Ledger:
         return position > last or first >> 64 < position >> 64 < last >> 64
 
     def explains(self, position: Position) -> bool:
-        """Return whether a sink offset could result from the records that this queue has sent.
+        """Return whether this queue's writes can explain that the sink ends at `position`.
 
-        This is the case if the offset is in the ledger or is not above `confirmed`.
+        They can if that item was sent, or is not newer than the last one that the sink confirmed.
         """
         return position <= self.confirmed or self.kind_at(position) is not None
 
     def between(self, after: Position, until: Position) -> list[Span]:
-        """Return the ledger's contents in (after, until]."""
+        """Return the ranges of sent items whose positions are in (after, until]."""
         spans = self.spans[self._overlap(after, until)]
         return [part for span in spans for part in span.clip(after, until)]
 
     def between_seqs(self, start: Position, end: Position, after: int, until: int) -> list[Span]:
-        """Return the contents in (start, end] whose sequence numbers are in (after, until]."""
+        """Like `between(start, end)`, but only for the sequence numbers in (after, until]."""
         return self.between(max(start, self._locate(after)), min(end, self._locate(until)))
 
     def _locate(self, seq: int) -> Position:
@@ -351,7 +365,7 @@ class Ledger:
     # ---- Transitions. Those that return a Change take effect when it is passed to apply().
 
     def advance(self, position: Position) -> int:
-        """Set the sink offset, and return the number of records that this newly confirms."""
+        """Note that the sink now ends at `position`, and count the newly confirmed records."""
         newly = _count(self.between(self.confirmed, position))
         self.sink, self.confirmed = position, max(self.confirmed, position)
         return newly
@@ -397,7 +411,7 @@ class Ledger:
             self.confirmed = self.sink
 
     def summarize(self, keep: int) -> None:
-        """Merge all spans except the newest `keep` into one SUMMARY span.
+        """Save space by merging all but the newest `keep` ranges into one approximate range.
 
         Spans with records that the sink has not confirmed, or has lost, are not merged.
         """

@@ -44,10 +44,10 @@ def _check_bits(payload: int) -> int:
 
 
 def held(attempts: int) -> int:
-    """Return the frame state word for an unfinished item with `attempts` deliveries.
+    """Return the first 8 bytes of the header of an unacked item with `attempts` deliveries.
 
-    The word has no due time. It records the last attempt as unconfirmed: if that attempt failed,
-    another item may have been the cause.
+    The value has no retry time. It does not blame the item for its last failure, which another item
+    may have caused.
     """
     return attempts << PAYLOAD_SHIFT | _check_bits(attempts) << 8 | layout.MARK_HELD
 

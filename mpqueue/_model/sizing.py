@@ -67,7 +67,7 @@ def for_creation(given: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def for_change(changes: Mapping[str, Any], current: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the changes, with `max_segments` raised if a new `max_bytes` requires it.
+    """Return requested option changes, adding a higher `max_segments` if `max_bytes` needs it.
 
     Raises:
         ValueError: The changes would make the limits contradict each other.

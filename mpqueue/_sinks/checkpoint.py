@@ -36,23 +36,25 @@ class Checkpoint(NamedTuple):
     # not yet chosen whether to write them again.
     inode: int
     size: int
-    tail: int  # A hash of the 64 bytes before `size`, which detects a reused inode.
+    tail: int  # A hash of the last 64 committed bytes. It reveals a new file with the same inode.
     synced: bool
     boot: str  # A checksum of the boot ID. Earlier versions stored the whole ID.
     enqueued_at: float = 0.0  # Only earlier versions set this field.
-    appending: bool = True  # Whether part of a batch may follow `size`.
+    appending: bool = True  # Whether an unfinished write may have left bytes after `size`.
     lines: int = 0  # The number of lines or entries before `size`, or 0 if it is unknown.
     head: int = 0  # A hash of the start of the first line.
-    # With `start_seq`, a queue position that precedes the first entry of the file. If the file
-    # loses all its entries, writing resumes from this position. If entries do not contain their
-    # positions, it is the position at which the file was last emptied.
+    # The epoch and sequence number after which writing resumes if the data file is emptied.
+    # Normally they precede the file's first item. For `mpqueue logd`, whose lines have no item IDs,
+    # they identify the last item that had been written when the file was last emptied.
     start_epoch: int = 0
     start_seq: int = 0
     generation: int = 0  # The generation of the inode, or 0 if it is unknown.
     line: int = 0  # A hash of the whole first line, or 0 if it is unknown.
     first: int = 0  # The sequence number of the first entry that the data file must hold.
     mtime: int = 0  # The data file's modification time when it was last written or scanned.
-    rotated: int = 0  # When a rotation last became due, or the time in its name, in microseconds.
+    # The Unix time in microseconds at which the data file last reached its size limit. After a
+    # rotation to a dated name, this is the time in that name.
+    rotated: int = 0
     stamp: int = 0  # A random number that changes at each sign of a restore. See `line_audit`.
     owed: int = 0  # How far `seq` is below the highest sequence number known to have been written.
 
@@ -75,7 +77,9 @@ class CheckpointFile:
             raise OSError(error.errno, error.strerror, path) from error
         self.file = descriptors.Descriptor(fd, self._path)
         self._written: tuple[int, bytes] | None = None  # The last slot's offset and contents.
-        self.unsaved_omissions = ""  # The next write() makes this text durable first.
+        # A JSON list of the items that the data file lacks, which the next write() saves and
+        # flushes before it writes the checkpoint.
+        self.unsaved_omissions = ""
 
     def lock(self) -> None:
         """Lock the file. The kernel releases the lock when the process exits."""
@@ -107,7 +111,7 @@ class CheckpointFile:
         return saved
 
     def write(self, saved: Checkpoint, *, flush: bool) -> None:
-        """Write a checkpoint to the slot that its `turn` selects."""
+        """Write a checkpoint to the first slot if its serial number is even, or else the second."""
         defaults = saved._field_defaults  # Omit these values to save space in the slot.
         values = {key: each for key, each in saved._asdict().items() if each != defaults.get(key)}
         offset, slot = SLOT * (saved.turn % 2), sector_record.pack(values)
@@ -122,7 +126,7 @@ class CheckpointFile:
             raise OSError(error.errno, error.strerror, self._path) from error
 
     def read_omissions(self) -> str:
-        """Return the text that was last saved from `unsaved_omissions`, or ""."""
+        """Return the saved JSON list of the items that the data file lacks, or ""."""
         fd = self.file.fileno()
         for entry in reversed(os.pread(fd, os.fstat(fd).st_size, 2 * SLOT).split(_SEPARATOR)):
             if entry.startswith(journal_line(text := entry[17:].partition(b"\n")[0])):
@@ -130,7 +134,11 @@ class CheckpointFile:
         return ""
 
     def _write_omissions(self, fd: int) -> None:
-        """Append an entry. Once it is durable, move it over the obsolete ones if it fits there."""
+        """Durably append the list of the items that the data file lacks.
+
+        If the list fits in the space of its older versions, then copy it there and shorten the
+        file.
+        """
         entry = _SEPARATOR + journal_line(self.unsaved_omissions.encode())
         end = max(2 * SLOT, os.fstat(fd).st_size)
         for offset in (end, 2 * SLOT) if 2 * SLOT + len(entry) <= end else (end,):

@@ -38,7 +38,7 @@ _NAME_IN_SCHEMA = re.compile(rf"({_NAME.pattern}\.)?{_NAME.pattern}", re.ASCII)
 _SAVEPOINT = "mpqueue_point"
 _RELAY_LOCK = "(hashtext('mpqueue relay'), hashtext(to_regclass(?)::oid::text))"
 _TAG_SETTING = "default_transaction_read_only"
-# For each PostgreSQL connection, a unique object that identifies its last tagged transaction.
+# For each PostgreSQL connection, an object that identifies its last transaction with an outbox row.
 _tagged: weakref.WeakKeyDictionary[Any, object] = weakref.WeakKeyDictionary()
 
 
@@ -124,7 +124,7 @@ class Database(Protocol):
         """
 
     def relay_step(self, table: str) -> contextlib.AbstractContextManager[bool]:
-        """Try to hold the relay lock until the block commits or ends. Yield whether it is held."""
+        """Try to exclude other relays of an outbox for one batch, and yield True on success."""
 
     def settings(self) -> tuple[dict[str, str], str]:
         """Return the durability settings and a description of their weakness ("" if none)."""
@@ -338,7 +338,11 @@ class Sqlite:
             raise _no_transaction()
 
     def track_insert(self, table: str) -> Callable[[], bool]:
-        """Track the row by its visibility, because SQLite has no transaction IDs."""
+        """Return a function that tells whether the outbox row just inserted is uncommitted.
+
+        SQLite has no transaction IDs, so the function checks whether a second connection sees the
+        row.
+        """
         query = f"SELECT id, hex(key) FROM {table} WHERE id = last_insert_rowid()"
         rows = sqlite3.Cursor(self._connection).execute(query).fetchall()
         reference, opened = _weak_reference(self._connection), self._opened
@@ -546,7 +550,8 @@ class Postgres:
 
     def run_many(self, sql: str, arguments: Iterable[Sequence[object]]) -> None:
         """Implement `Database.run_many`."""
-        # The executemany() method of other cursors always prepares the statement (I3).
+        # The executemany() method of other cursors prepares the statement. That fails behind a
+        # connection pooler, which may run later statements in another session.
         with self._psycopg.ClientCursor(self._connection) as cursor:
             cursor.executemany(_formatted(sql), arguments)
 
@@ -615,7 +620,11 @@ class Postgres:
 
     @contextlib.contextmanager
     def relay_step(self, table: str) -> Iterator[bool]:
-        """Behind a pooler, begin a transaction and take the relay lock for its duration."""
+        """Exclude other outbox relays for one batch, and yield True on success.
+
+        A direct connection already holds the lock. Behind a pooler such as PgBouncer, begin a
+        transaction and try to take the lock for its duration.
+        """
         if not self._pooled:
             yield True
             return
@@ -623,7 +632,8 @@ class Postgres:
             self._in_step = True
             if self._connection.autocommit:
                 self.run("BEGIN")
-            # The rows must be read from a snapshot that is newer than the lock.
+            # Let later queries see all commits made before the lock was taken. Otherwise they could
+            # return rows that another relay has already put and deleted.
             self.run("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
             yield self.read(f"SELECT pg_try_advisory_xact_lock{_RELAY_LOCK}", [table])[0][0]
         finally:

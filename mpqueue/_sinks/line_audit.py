@@ -1,4 +1,4 @@
-"""Compare the ids in a changed output file, and in its copies, with the ledger.
+"""Check that a changed output file and its rotated copies still have the items written to them.
 
 A reader may remove rotated files, so normally only the entries of the current file are required.
 After a restore, however, the last entry does not prove that the earlier ones exist, because a
@@ -35,7 +35,10 @@ Runs = list[tuple[int, int]]  # Disjoint, ascending, inclusive ranges of sequenc
 
 
 class FileVanished(Exception):
-    """A check found neither the output file nor a copy. The argument is the saved position."""
+    """`forward --check` found neither the output file nor a rotated copy of it.
+
+    The argument is the epoch and sequence number of the last item that was written.
+    """
 
 
 class Audit:
@@ -56,7 +59,12 @@ class Audit:
         sent: Callable[[int, int], Sequence[Span]],
         confirmed: int,
     ) -> None:
-        """`sent` is `Source.sent`, and `confirmed` is the last confirmed sequence number."""
+        """Prepare to check the output file `path`.
+
+        `position_of` extracts the epoch and sequence number from a line. `sent(after, until)`
+        returns the ranges of items that were written between two sequence numbers. `confirmed` is
+        the sequence number of the last item whose write succeeded.
+        """
         self._path, self._position_of, self._sent = path, position_of, sent
         self.first = self.mtime = self.stamp = 0
         self.checking = False
@@ -75,16 +83,16 @@ class Audit:
         self._highest = max(self._highest, highest)
 
     def distrust(self) -> None:
-        """Change the identity of the output, because it may have been restored."""
+        """Note that the files may have been restored, so that the sink checks all their items."""
         self.stamp = 1 + int.from_bytes(os.urandom(3))
 
     @property
     def identity(self) -> int:
-        """A `checksum` that changes if the output may have been restored."""
+        """A checksum that changes whenever the output files may have been restored."""
         return checksum((self._checkpoint_inode, self.stamp))
 
     def absent(self, until: int) -> Runs:
-        """Return the ranges of the ledger's entries up to `until` that may be in no file."""
+        """Return the sequence numbers up to `until` that were written but may now be in no file."""
         spans = self._sent(0, until)
         found: Runs = []
         for name in self._names(None):
@@ -101,7 +109,10 @@ class Audit:
         return mtime, _joined(sorted(runs))
 
     def adopt(self, fd: int, until: int) -> int:
-        """Accept the entries of the current file up to `until`, and return their number."""
+        """Make the open file the reference for later checks.
+
+        Return the number of its items whose sequence numbers are at most `until`.
+        """
         # Reuse the scan of has_gap(). A new scan would accept any later change without checking it.
         scanned, self._scanned = self._scanned, None
         self.mtime, runs = scanned or line_files.read(descriptor_link(fd), self._scan) or (0, [])
@@ -115,14 +126,16 @@ class Audit:
         return saved is not None and state == (saved.inode, saved.size, saved.mtime)
 
     def recorded_in(self, saved: Checkpoint) -> Checkpoint:
-        """Return `saved` with the state of the audit filled in, and forget the last scan."""
+        """Return the checkpoint with this object's state added, and drop the cached scan."""
         self._scanned = None
         self._highest = max(self._highest, saved.seq)
         owed = self._highest - saved.seq
         return saved._replace(first=self.first, mtime=self.mtime, stamp=self.stamp, owed=owed)
 
     def has_gap(self, saved: Checkpoint, until: int, fd: int | None) -> bool:
-        """Return whether an entry up to `until` is in no file, although a later one remains.
+        """Return whether an item is missing from the files although a later one is present.
+
+        Only sequence numbers up to `until` are checked.
 
         `fd` is the open file, which may have been moved anywhere.
         """
@@ -139,9 +152,9 @@ class Audit:
             if scanned is None or not (runs := _clipped(scanned[1], first, last)):
                 continue
             found = _joined(sorted(found + runs))
-            # The entries of a rotated file that is older than the checkpoint count as found. They
-            # do not advance `end`, because that file does not show what happened to the current
-            # file.
+            # `end` is the last sequence number that must be present. Do not take it from a rotated
+            # file that predates the last write, because such a file does not show where the current
+            # file ended.
             if name == self._path or scanned[0] >= saved.mtime:
                 end = max(end, min(until, runs[-1][1]))
             if not self._lacks(found, first, end or until, saved):

@@ -77,20 +77,20 @@ class Head(NamedTuple):
     line: int = 0  # Covers the whole line. It is 0 if the line is incomplete or was not hashed.
 
     def matches(self, other: Head) -> bool:
-        """Return whether two heads describe the same line, ignoring a hash that either lacks."""
+        """Return whether two files start with the same line, using the hashes that both have."""
         same_line = self.line == other.line or not (self.line and other.line)
         return self.start == other.start != 0 and same_line
 
 
 def head_of(data: bytes) -> Head:
-    """Return the head of a file that starts with `data`."""
+    """Return the hashes of the first line in `data`."""
     line = data[: data.find(b"\n") + 1]
     start = _native.xxh64((line or data)[:TAIL]) if data else 0
     return Head(start, _native.xxh64(line) if line else 0)
 
 
 def read_head(fd: int) -> Head:
-    """Return the head of an open file."""
+    """Return the hashes of the first line of an open file."""
     parts = [os.pread(fd, CHUNK, 0)]
     while len(parts[-1]) == CHUNK and b"\n" not in parts[-1]:
         parts.append(os.pread(fd, CHUNK, CHUNK * len(parts)))
@@ -149,11 +149,14 @@ def endings(path: str) -> Iterator[bytes]:
 
 
 def may_be_truncated(path: str, fd: int, due_us: int) -> bool:
-    """Return whether another writer or a recent, incomplete copy suggests a running copytruncate.
+    """Return whether logrotate's copytruncate seems to be about to empty the file.
 
-    The file must then keep its name, because nothing would detect its truncation after a rotation.
-    Call this after the last append, so that any copy that starts later is complete. A writer may
-    never close the file, so it counts only for a while after `due_us`, when rotation became due.
+    The signs are a recent, incomplete copy, or another process that has the file open for writing.
+    The caller must then not rename the file, because a later truncation would go unnoticed.
+
+    Call this after the last append, so that any copy that starts later is complete. The other
+    process may never close the file, so it is ignored five minutes after `due_us`, the Unix time in
+    microseconds at which the file reached its size limit.
     """
 
     def is_incomplete_copy(file: BinaryIO) -> bool:
@@ -188,7 +191,9 @@ def has_empty_successor(path: str, since_ns: int) -> bool:
         return True
     times = {name: descriptors.stat_first(name) for name in names_of(path)[1:]}
     newer = [name for name, found in times.items() if found and found.st_mtime_ns >= since_ns]
-    if not newer or 1 < len(newer) == len(times):  # The first file may have been deleted.
+    # If several rotated files exist and all are newer than `since_ns`, the one that was rotated
+    # first may already have been deleted.
+    if not newer or 1 < len(newer) == len(times):
         return False
     # Also read the next older file. It was last written before `since_ns`, but may be an unreadable
     # copy of the missing lines.

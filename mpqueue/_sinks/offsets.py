@@ -36,7 +36,10 @@ _NO_OFFSET: Offset = (0, 0)
 
 
 class Offsets:
-    """Compute the sink offsets of items. A moved item's epoch is read from the segment files."""
+    """Find the epoch and sequence number under which each item is forwarded.
+
+    An item that was moved keeps its old ID, so its current epoch is read from the segment files.
+    """
 
     def __init__(self, queue: Queue[Any]) -> None:
         self._queue = queue

@@ -148,8 +148,8 @@ class RotatingFile:
         self._locate = locate
         self._lines, self._head = 0, Head()
         self._saved: Checkpoint | None = None  # The last checkpoint.
-        self._end = (0, 0)  # The size and the hash of the tail in the last checkpoint.
-        self._resuming = False  # Whether an interrupted batch may follow `_size` (I1).
+        self._end = (0, 0)  # The file's size and the hash of its last 64 bytes, as last saved.
+        self._resuming = False  # Whether the file may end with part of an interrupted batch.
         self._turn = 0
         self._undecided = False  # Whether lines are missing and await the operator's choice.
         self._file: descriptors.Descriptor | None = None
@@ -208,14 +208,14 @@ class RotatingFile:
             self._follow()
 
     def start_over(self) -> None:
-        """Reset `position`, so that all entries can be written again."""
+        """Forget which items were written, so that all of them can be written again."""
         self._move_back((0, 0))
         self._resuming, self._lines = False, 0
         self._write_both_slots()
 
     @property
     def stale(self) -> bool:
-        """Whether another program has changed, replaced or deleted the checkpoint file (I6)."""
+        """Whether another program has changed, replaced or deleted the checkpoint file."""
         return not self._lost and self._checkpoints.is_stale()
 
     def was_deleted(self) -> bool:
@@ -278,10 +278,10 @@ class RotatingFile:
         self._append(lines, last)
 
     def _require_position(self, last: Position) -> None:
-        """Raise OSError if `position` has moved back from `last`, because the file lost entries.
+        """Raise OSError if the file has lost lines and no longer ends with the item `last`.
 
-        Writing later entries would advance the position again, and the lost ones would never be
-        rewritten.
+        Writing later items would move the resume point past the lost ones, which would then never
+        be rewritten.
         """
         if self._position != last:
             raise OSError(errno.ESTALE, "the file has lost its last entries", self.path)
@@ -347,7 +347,7 @@ class RotatingFile:
         self._commit(data, last)
 
     def _try_append(self, data: bytes) -> bool:
-        """Append and flush `data`. Return False if another program has rotated the file (I5)."""
+        """Append and flush `data`. Return False if another program has rotated the file."""
         self._write_checkpoint(intent=True)
         try:
             self._write_all(data)
@@ -421,7 +421,7 @@ class RotatingFile:
             rotated_names.prune_dated(self.path, self._backups)
 
     def _follow(self) -> None:
-        """If another program has moved or changed the file, adopt it and write a checkpoint."""
+        """If another program has moved or changed the file, reload and save its current state."""
         named = descriptors.stat_first(self.path)
         if named is None or named.st_ino != self._inode:
             self._open()
@@ -454,7 +454,7 @@ class RotatingFile:
         self._flush_directory()
 
     def _check_previous_file(self) -> None:
-        """Move `position` back if the open file lost its last entries before it was rotated."""
+        """If the open file lost its last items and was then rotated, arrange to rewrite them."""
         if self._inode and bytes_before(self._fd, self._size) == self._tail:
             return
         if not self._is_current_file():  # If the file was not rotated, _adopt() checks it.
@@ -464,16 +464,16 @@ class RotatingFile:
             self._move_back_to_last_entry(self._fd, size, is_copy)
 
     def _check_changes(self) -> None:
-        """Move `position` back over lost entries, or let `on_missing` decide."""
+        """Look for lost items, and arrange to rewrite them or ask for the operator's choice."""
         self._check_rotated_copy()
         if self._has_gap():
             self._decide(gap=True)
 
     def _check_rotated_copy(self) -> None:
-        """Look for a rotated copy of the file, and move `position` back if the copy lacks entries.
+        """Look for a rotated copy of the file, and arrange to rewrite the items that it lacks.
 
         This covers rotation by copying, such as logrotate's copytruncate. If the file was emptied
-        and no copy is found, rewind all its lines or let `on_missing` decide.
+        and no copy is found, rewrite all its lines or ask for the operator's choice.
         """
         undecided, self._undecided = self._undecided, False
         if not self._head.start:
@@ -534,14 +534,14 @@ class RotatingFile:
         self._undecided = False
 
     def _has_gap(self) -> bool:
-        """Return whether the file has changed, and lacks entries that would not be resent."""
+        """Return whether another program has removed items from the file's start or middle."""
         if not (self._audit and self._saved and self._saved.lines and self.position):
             return False
         fd = self._fd if self._file is not None and not self._file.closed else None
         return self._audit.has_gap(self._saved, self._position[1], fd)
 
     def _rewind_emptied(self, rewind: Rewind) -> None:
-        """Move `position` back to rewrite an emptied file's lines, but each line at most once."""
+        """Arrange to rewrite an emptied file's lines, except those already rewritten once."""
         self._warn(
             f"{self.path}: the file was emptied and no readable copy is next to it, so its lines "
             "count as missing; to prevent this, rotate the file by renaming it"
@@ -572,11 +572,11 @@ class RotatingFile:
         return False
 
     def _has_tail(self, tail: bytes) -> bool:
-        """Return whether `tail`, which was read before the committed size, is the committed one."""
+        """Return whether `tail` matches the saved hash of the last 64 bytes that were written."""
         return _native.xxh64(tail) == self._end[1]
 
     def _has_complete_copy(self) -> bool:
-        """Return whether a rotated file has the first line and the tail of the data file."""
+        """Return whether a rotated file has the first line and the last 64 bytes written."""
 
         def is_complete(file: BinaryIO) -> bool:
             if not self._head.matches(head_of(file.readline())):
@@ -588,7 +588,7 @@ class RotatingFile:
         return any(line_files.read(name, is_complete) for name in rotated)
 
     def _keep(self, copy: BinaryIO) -> bool:
-        """Flush a copy, because the program that made it may not have done so. Return True."""
+        """Flush a rotated copy, because a tool such as logrotate may not have. Return True."""
         self._flush(copy.fileno())
         self._flush_directory()
         return True
@@ -612,7 +612,7 @@ class RotatingFile:
         if self._position_of is not None:
             self._position = min(self._position, found.last or self._start)
         elif found.size >= self._end[0] and found.lines >= self._lines:
-            return False  # It lacks the tail, so it is another file with the same first line.
+            return False  # It ends differently, so it is another file with the same first line.
         elif self._rewind is not None:
             self._compare_lines(found.lines, self._head, found.ending, self._rewind)
         self._lines, self._head = 0, Head()
@@ -625,11 +625,11 @@ class RotatingFile:
         return self._head.matches(read_head(file.fileno()))
 
     def _adopt(self, size: int, same_inode: bool) -> None:
-        """Treat the first `size` bytes as committed, and add a final newline if they lack one.
+        """Continue after the first `size` bytes of a new or changed file, ending any partial line.
 
-        If the file has lost its last entries, move `position` back.
+        If the file has lost its last items, arrange to rewrite them.
         """
-        # Read these first, because the file can be emptied during a slow rewind.
+        # Read these first, because the file can be emptied during a slow search for lost lines.
         head, tail = read_head(self._fd) if size else Head(), bytes_before(self._fd, size)
         is_copy, before = self._head.matches(head), self._position
         replaced = self._saved is None or self._saved.is_replaced_by(self._fd)
@@ -656,11 +656,10 @@ class RotatingFile:
             self._lines = self._audit.adopt(self._fd, self._position[1])
 
     def _move_back_to_last_entry(self, fd: int, size: int, is_copy: bool) -> bool:
-        """Move `position` back to the last entry of a file, and return whether it has any entry.
+        """Move the resume point back to the last item in a file. Return whether it has any item.
 
         `is_copy` is true if the file starts with the same line as the data file did. If such a copy
-        has no complete entry, all of its entries were lost, and `position` returns to the value
-        that it had before the first of them.
+        has no complete item, all of its items were lost, so writing resumes at the first of them.
         """
         if self._position_of is None or self.position is None:
             return False
@@ -669,7 +668,7 @@ class RotatingFile:
         return last is not None
 
     def _count_lines(self, fd: int, size: int, same_inode: bool, rewind: Rewind) -> None:
-        """Count the lines in the first `size` bytes, and move `position` back if some were lost."""
+        """Count the lines in the first `size` bytes, and arrange to rewrite any lost ones."""
         intact = same_inode and self._lines and bytes_before(fd, self._size) == self._tail
         start, lines = (self._size, self._lines) if intact and size >= self._size else (0, 0)
         for at in range(start, size, CHUNK):
@@ -735,7 +734,7 @@ class RotatingFile:
         path = line_files.find_inode(self.path, saved.inode)
         if path is None:
             return
-        # A rotated file may be read-only. Its interrupted batch is written again in any case (I5).
+        # A rotated file may be read-only. Its interrupted batch is rewritten to the new file.
         writable = path == self.path or os.access(path, os.R_OK | os.W_OK, effective_ids=True)
         if not (writable or os.access(path, os.R_OK, effective_ids=True)):
             return

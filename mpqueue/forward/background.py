@@ -23,7 +23,7 @@ class Peers(Generic[P, T]):
     """
 
     def __init__(self, probe: Callable[[P], T], timeout_s: float = math.inf) -> None:
-        """`timeout_s` is the time after which `probe` fails if the server does not answer."""
+        """`probe` queries one server, and fails after `timeout_s` seconds without an answer."""
         self._probe, self._timeout_s = probe, timeout_s
         self._running: dict[P, Future[tuple[T | Exception, float]]] = {}
         self._overdue: set[P] = set()
@@ -37,8 +37,8 @@ class Peers(Generic[P, T]):
         If `required` is given, keep waiting until it accepts a result or every probe has ended.
         """
         limits = {peer: self._wait_limit(peer) for peer in peers}
-        # Do not start a second probe of a server whose last one is overdue. The loop below does so
-        # only if no other server gives a result that `required` accepts.
+        # Skip a server whose previous query has timed out but is still running. The loop below
+        # queries it again only if no other server gives the answer that the caller needs.
         fresh = {
             peer: self._start(peer) for peer in limits if limits[peer] or self._running[peer].done()
         }

@@ -74,7 +74,11 @@ class Command:
 
     @property
     def receipt(self) -> int:
-        """A hash of the command and the source, followed by the last position that was written."""
+        """An integer that lets an interrupted resend continue where it stopped.
+
+        The high bits are a hash of the command and the queue's UUID and name. The low 128 bits are
+        the epoch and sequence number of the last item that the command accepted.
+        """
         return self._identity << 128 | position_of(self._confirmed)
 
     def open(self, source: Source) -> None:

@@ -36,9 +36,9 @@ _IDENTITIES = 1 << 31
 class LinesFile:
     """A `Sink` that appends to a rotating file."""
 
-    _resends_everything = True  # The choice "resend" resets the sink offset at once.
+    _resends_everything = True  # With --acked resend, the sink at once forgets what it has written.
     _shared_with_backups = True  # A restored queue appends to the file of the original queue.
-    _checking = False  # Forwarder.check() sets this for its duration.
+    _checking = False  # True while Forwarder.check() runs.
 
     def __init__(self, url: str, options: SinkOptions) -> None:
         try:
@@ -69,7 +69,8 @@ class LinesFile:
         self._is_backup = False
         self._acked: Callable[[], str | None]
         self.receipt = 0
-        self._vanished_at: Offset | None = None  # The sink offset, if a check cannot find the file.
+        # The last item that was written, if `forward --check` cannot find the output file.
+        self._vanished_at: Offset | None = None
 
     @property
     def unverified(self) -> list[str]:
@@ -158,7 +159,7 @@ class LinesFile:
         return choice == "resend"
 
     def _verify(self, position: Offset | None) -> None:
-        """Look for every item up to the sink offset if the output may have been restored."""
+        """If the files may have been restored, check that they have all items up to `position`."""
         skipped, identity = divmod(self.receipt, _IDENTITIES)
         changed = identity != self._audit.identity if identity else self._audit.stamp
         absent = self._audit.absent(position[1]) if changed and position else []

@@ -125,19 +125,22 @@ class Forwarder:
 
     _verified = False  # Whether the last run() ended with a successful check of the sink.
     _lag = ""  # The reason why a replica may lack records, if check() found one.
-    # Whether check() found that the next run needs `trust_backup` or `acked="resend"`.
+    # Whether check() found that the queue was just restored from a backup. The next run then needs
+    # `trust_backup` or `acked="resend"`.
     _restored = False
-    # The exceptions that stand for an orderly shutdown, so that run() checks the sink before it
-    # raises them (I4). After one of these or SinkLost, the caller of run() still reports `lost` to
-    # the user. After any other exception, the count stays in the state file for the next run.
+    # The exception types that mean a requested stop, such as Ctrl-C. run() checks the sink once
+    # more before it raises one of them. After one of these or SinkLost, the caller of run() tells
+    # the user how many items were lost. After any other exception, that count stays in the state
+    # file, and the next run reports it.
     _reported_after: tuple[type[BaseException], ...] = ()
     # Called just before run() collects its results and clears the counts that it reports.
     _before_reporting: Callable[[], object] = staticmethod(lambda: None)
     _stop_timeout_s = 3.0  # The time limit for the check in an orderly shutdown.
-    # Returns a context that raises SinkUnavailable at a monotonic time, to enforce that limit.
+    # Given a time.monotonic() deadline, returns a context manager that raises SinkUnavailable at
+    # that time. It limits the last check of the sink during a shutdown.
     _interrupt_at: Callable[[float], AbstractContextManager[object]] = nullcontext
-    _reported_lost = 0  # The part of `lost` that earlier calls of run() have reported.
-    _reported_events = 0  # Likewise for `loss_events`.
+    _reported_lost = 0  # The number of lost items that earlier calls of run() have reported.
+    _reported_events = 0  # The number of corruption events that earlier calls have reported.
     _needs_bytes = True  # Whether the values of the items are used as the bodies of the records.
 
     def __init__(
@@ -182,7 +185,7 @@ class Forwarder:
         self._wait = wait
         self._strict = strict
         self._acked = acked
-        # The problems for which `acked` was consulted, and whether each has been reported.
+        # Maps each problem that needed the operator's --acked choice to whether it has been logged.
         self._problems: dict[str, bool] = {}
         self._trust_backup = trust_backup
         self._warn = on_warning or (lambda text: log.warn("%s", text))
@@ -322,7 +325,7 @@ class Forwarder:
 
     def _check_before_stopping(self, file: StateFile) -> None:
         """Save the number of records that the sink lacks, without resending or retrying."""
-        file.save(file.state)  # Otherwise close() could not clear the counts that are reported.
+        file.save(file.state)  # close() can reset the saved loss counts only after a save.
         reconciler = self._reconciler(file)
         deadline = time.monotonic() + self._stop_timeout_s
         reconciler.limit = lambda: self._interrupt_at(deadline)
@@ -378,7 +381,10 @@ class Forwarder:
 
     @contextmanager
     def _reporting_choice(self) -> Iterator[None]:
-        """Report each use of `acked` in the block, unless the sink is refused despite it."""
+        """After the block, log each problem that the operator's --acked choice has resolved.
+
+        Nothing is logged if the block raises SinkRefused.
+        """
         try:
             yield
         except SinkRefused:
@@ -451,7 +457,7 @@ class Forwarder:
             if batch is not None:
                 reconciler.verify_bases()
                 self._deliver(feed, reconciler, batch)
-                wait = min(timeout, SYNC_S)  # Sync the confirmation soon if no batch follows.
+                wait = min(timeout, SYNC_S)  # If no batch follows, wake soon to flush the state.
                 continue
             # Stop if the queue is poisoned. It cannot be recovered while this handle is open.
             if self._queue.stats().poisoned:
@@ -594,7 +600,7 @@ def _batches(records: Iterable[Record], max_items: int, max_bytes: int) -> Itera
 
 @contextmanager
 def _checking(sink: Any) -> Iterator[None]:
-    """Tell a sink that has the attribute `_checking` that it is opened only for a check."""
+    """During the block, tell the sink that it is opened for a check and not for sending."""
     if supported := hasattr(sink, "_checking"):
         sink._checking = True
     try:

@@ -41,7 +41,7 @@ def queued_until(queue: Queue[Any], until: Position) -> Iterator[Position]:
 
 
 def next_to_send(queue: Queue[Any], rejected: int, until: Position = 0) -> Position:
-    """Return the position of the first queued item that will be sent without being moved.
+    """Return the position of the first queued item that will be sent under its current number.
 
     This excludes delayed items, which are moved if the sink offset has passed them. It
     also excludes items that the sink has rejected, whose sequence numbers are at most `rejected`.
@@ -75,7 +75,7 @@ def newest_resolved(queue: Queue[Any]) -> Position:
 
 
 def possibly_sent(queue: Queue[Any], after: Position, until: Position) -> list[Span]:
-    """Return ledger spans that mark every item in (after, until] as possibly sent.
+    """Return ranges that describe every item at a position in (after, until] as possibly sent.
 
     Recovery skips many sequence numbers when it begins an epoch, and no item has those numbers. The
     spans leave out a skipped range if the header of a segment that still exists records it.

@@ -70,7 +70,9 @@ _EMPTIED_TWICE = (
 class LogFile:
     """A `Sink` that appends the bodies of records to a file. It stays open until `release()`."""
 
-    _offset_is_exact = False  # A record can have several lines, so the offset may be too low.
+    # If the log loses N lines, it is assumed to have lost N records. That can be too many, because
+    # a record can have several lines.
+    _offset_is_exact = False
 
     def __init__(self, path: str, uuid: str, **options: Any) -> None:
         """Prepare to open the file. `options` are passed to `RotatingFile`."""
@@ -82,7 +84,7 @@ class LogFile:
 
     @property
     def stale(self) -> bool:
-        """Whether the file must be attached again, because its .mark file was changed."""
+        """Whether the log must be reopened, because another program changed its .mark file."""
         return self._file is not None and self._file.stale
 
     def attach(
@@ -180,7 +182,7 @@ class LogWriter(Forwarder):
         self._reached = True  # Also retry if the file changes during the first connection.
 
     def run(self, **options: Any) -> None:
-        """Run the forwarder, and start over with an empty ledger if it refuses the file."""
+        """Run the forwarder. If the log does not match the queue, write all queued items again."""
         try:
             try:
                 super().run(**options)
@@ -224,7 +226,7 @@ class LogWriter(Forwarder):
             return
         files = filter(None, (read(name, summarize) for name in names_of(log.path)))
         written = self._count_records(0, position_of(log.position))
-        if (absent := written - sum(each.lines for each in files)) > 0:  # I4
+        if (absent := written - sum(each.lines for each in files)) > 0:
             self._warn(
                 f"{self._file.name}: the log was restored or rolled back, and its files lack "
                 f"{count(absent, 'earlier record')}, which will not be written again. Unless the "
@@ -232,7 +234,7 @@ class LogWriter(Forwarder):
             )
 
     def _resume(self, uuid: str, last: Offset) -> Offset:
-        """Return the offset after which to resume writing, or (0, 0) to start over (I1).
+        """Return the offset of the last item in the log, or (0, 0) to write all queued items.
 
         `uuid` and `last` are the queue UUID and the offset in the log file's checkpoint.
         """
@@ -241,7 +243,7 @@ class LogWriter(Forwarder):
         if file.state.origin < origin:  # The original queue may not have written these records.
             file.apply(Change(ledger.confirmed, ledger.end))
         same_path = file.state.sink == address and ledger.confirmed > 0
-        if same_path and not uuid:  # I3
+        if same_path and not uuid:  # The log's .mark file is missing or corrupt.
             ends = endings(self._file.address)
             if (first := next(ends, None)) is None:
                 self._warn(f"{self._file.name}: the log and its .mark file have disappeared")
@@ -296,9 +298,11 @@ class LogWriter(Forwarder):
         self._count_as_lost(lost)
 
     def _rewind(self, last: Offset, lines: int, ending: bytes, repeated: Offset) -> Offset:
-        """Return the last position in a file that lacks `lines` lines and ends with `ending` (I2).
+        """Return the offset after which to resume writing to a log that has lost `lines` lines.
 
-        Missing records up to `repeated` were already written again once, and are counted as lost.
+        `last` is the offset of the last record written, and `ending` has the log's last bytes.
+        Missing records up to the offset `repeated` were already rewritten once, so they are counted
+        as lost instead.
         """
         file, end = self._state, position_of(last)
         # Each record has at least one line, so no more than `lines` records were lost.
@@ -323,7 +327,7 @@ class LogWriter(Forwarder):
         return offset_of(start)
 
     def _locate(self, last: Offset, ending: bytes) -> Offset:
-        """Return the position at which to resume after an unknown file replaced the log (I3)."""
+        """Return the offset after which to resume writing if an unknown file replaced the log."""
         file, end = self._state, position_of(last)
         found = self._find(ending)
         if not found:

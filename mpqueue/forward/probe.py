@@ -1,4 +1,4 @@
-"""Compare a sink with the ledger. `mpqueue.forward.reconcile` acts on the result.
+"""Compare a sink with the list of sent items. `mpqueue.forward.reconcile` acts on the result.
 
 A position is an offset (epoch and sequence number) packed into one integer. A receipt is a value
 that the sink returns for its last record, and uses later to detect that it has lost data.
@@ -81,13 +81,13 @@ class Probe(NamedTuple):
 
     state: State
     bases: Bases
-    """The bases, without the records that the sink has lost."""
+    """The ranges sent under a former UUID or name, without the records that the sink has lost."""
     last: Offset | None
     """The offset of the sink's last record under this queue's UUID."""
     gaps: list[tuple[Position, Position]]
-    """The ranges (after, until] of the records that the sink has lost from the bases."""
+    """The ranges (after, until] of lost records that were sent under a former UUID or name."""
     unrecorded: Position
-    """The position up to which acked items must be resent although the ledger lacks them."""
+    """The position up to which acked items must be resent although no send is recorded."""
     restored: bool
     """Whether the queue was just restored from a backup, and relies on the original's records."""
 
@@ -128,10 +128,11 @@ class Prober:
         # The positions that were sent under the UUID and name with which the sink is now open. A
         # loss that the sink reports concerns only this range. It is empty for a new destination.
         self._sent_range = (0, 0)
-        self._sink_asked = False  # Whether the sink has asked for a choice since the last probe().
-        self._omissions = Omissions()  # The value that the open sink stores.
+        self._sink_asked = False  # Whether the sink needed --acked since probe() last began.
+        self._omissions = Omissions()  # The sink's list of lost and dead-lettered items.
         self._stores_omissions = False
-        # The omitted ranges that the last probe() found, including those of the bases.
+        # The ranges of items that the sink lists as lost or dead-lettered, under the queue's
+        # current and former UUIDs and names.
         self._omitted: set[tuple[Position, Position]] = set()
         self.limit: Callable[[], AbstractContextManager[object]] = nullcontext
         """Returns a context that limits the time to open the sink and read its offset."""
@@ -197,8 +198,9 @@ class Prober:
     def _refuse_loss_under_former_name(self, saved: Bases, damaged: set[Position]) -> None:
         """Require --acked if the sink has lost records that were sent under a former name.
 
-        `damaged` has the end positions of the bases that lost records. The sink already has later
-        records under the current name, so the lost ones can be resent only under another name.
+        `saved` has the ranges that were sent under former names or UUIDs, and `damaged` has the end
+        positions of those that lost records. The sink already has later records under the current
+        name, so the lost ones can be resent only under another name.
         """
         for base in saved:
             problem = f"items that were sent under the former name {base.name} are gone"
@@ -212,7 +214,9 @@ class Prober:
     def _check_bases(
         self, state: State, saved: Bases
     ) -> tuple[Bases, Bases, list[tuple[Position, Position]]]:
-        """Return the bases that apply, the parts of them that the sink has, and the lost ranges.
+        """Check the ranges of records that were sent under the queue's former names or UUIDs.
+
+        Return the ranges that still apply, the parts that the sink has, and the parts that it lost.
 
         With `--acked skip`, stop checking a former name whose records are all gone or unreadable.
         """
@@ -222,7 +226,9 @@ class Prober:
         def offset_under(base: Base) -> Position:
             epoch, seq = offset_of(base.position)
             if getattr(self._sink, "_shared_with_backups", False) and not base.name:
-                epoch, seq = state.epoch, state.seq  # Any rollback also puts this base in doubt.
+                # The original and the restored queue write to the same file. If that file lacks the
+                # newest record, it may also lack the original queue's records.
+                epoch, seq = state.epoch, state.seq
             inherited = _unconfirmed(state)._replace(epoch=epoch, seq=seq, receipt=base.receipt)
             may_abandon = base.name and self._acked() == "skip"
             share = end_of(saved[: saved.index(base)]), base.position
@@ -251,7 +257,9 @@ class Prober:
         return saved, tuple(verified.get(base, base) for base in bases), gaps
 
     def _destination(self) -> tuple[State, Bases]:
-        """Return the state and the bases to use with the current sink, queue name and queue UUID.
+        """Adapt the saved state to the current sink, queue name and queue UUID.
+
+        Return that state and the ranges of records that were sent before any of them changed.
 
         If the sink's address or the queue's name has changed, open the sink to look for the queue's
         records. If the sink has none, although records were confirmed earlier, `acked` decides
@@ -274,7 +282,10 @@ class Prober:
         return self._switch(state, bases)
 
     def _switch(self, state: State, bases: Bases) -> tuple[State, Bases]:
-        """Return the result of `_destination()` if the address or the name has changed."""
+        """Find out where to resume after the sink's address or the queue's name has changed.
+
+        Return the new state, and the ranges of earlier records that still count as sent.
+        """
         before, confirmed = self._file.state, self.ledger.confirmed
         uuid, name = self._queue.uuid, state.name
         sent = (*bases, Base(confirmed, uuid, state.receipt))
@@ -312,20 +323,20 @@ class Prober:
         return state, relative_to(bases, name)
 
     def _choice(self, problem: str) -> str | None:
-        """Return the operator's choice, and report that it was used to resolve `problem`."""
+        """Return the value of --acked, or None, and note that `problem` requires it."""
         self._on_choice(problem)
         return self._acked()
 
     def _answer_sink(self, after: Position) -> str | None:
         self._sink_asked = True
-        # A sink with `_resends_everything` resets its offset as soon as it is told to resend. If
-        # the run would refuse that resend, it must therefore raise before the sink gets the answer.
+        # The file and PostgreSQL sinks forget their progress as soon as they are told to resend. If
+        # --strict forbids the resend because some items are gone, raise before that happens.
         if self._acked() == "resend" and getattr(self._sink, "_resends_everything", False):
             self._require_resendable(after)
         return self._choice(_SINK_IS_UNSURE)
 
     def _require_resendable(self, after: Position) -> None:
-        """Raise if the run would refuse to resend the records after this position."""
+        """With --strict, raise if a record after this position can no longer be resent."""
 
     def _require_choice(self, problem: str) -> str:
         if (choice := self._choice(problem)) is None:
@@ -343,7 +354,7 @@ class Prober:
         return sum(span.records for span in unrecorded) + self.ledger.write_off_ranges(ranges).lost
 
     def is_stored(self, offset: Offset) -> bool:
-        """Return whether the sink has stored a queued item that is not above the sink offset."""
+        """Return whether the sink has a queued item that is not newer than its last record."""
         position = position_of(offset)
         return self.ledger.was_sent(position) and not self._is_omitted(position)
 

@@ -105,17 +105,17 @@ class Reconciler(Prober):
         # The state file on disk already says that items up to this offset may have been sent, so
         # this run can send them without syncing that file again.
         self._permitted: Offset = (0, 0)
-        # `_failures` has the counters of lost, rejected, dead and corrupt items as last read on
-        # this connection. `_note_omissions()` ignores ranges that start after `_failures_end`, a
-        # sequence number that it advances whenever those counters change.
+        # Unsent items are listed in the sink only near a failure, because that costs a request. A
+        # failure shows as a change in `_failures`, the counters of lost, rejected, dead and corrupt
+        # items. Listing then continues up to the sequence number `_failures_end`.
         self._failures, self._failures_end = _NO_FAILURES, 0
         self._exact = True
-        self._resends_by_choice = False  # Whether the sink offset results from --acked resend.
+        self._resends_by_choice = False  # Whether a resend is due only to --acked resend.
         self._advice = _RETAIN  # How to prevent the loss that is reported next.
         self._skips_missing = False  # Whether --acked skip has given up records that were missing.
-        self._sink_is_new = False  # Whether the missing records may have gone elsewhere.
+        self._sink_is_new = False  # Whether the sink's address or the queue's name has changed.
         self.exact = not file.state.unreported
-        """Whether `unreported` in the state file is known to be exact, and not an upper bound."""
+        """Whether the saved count of unreported lost items is exact, and not an upper bound."""
         self.has_connected = False
         """Whether the state file is known to describe this sink."""
         if file.corrupt:
@@ -129,7 +129,8 @@ class Reconciler(Prober):
             change, confirmed = history.reconstruct(queue, known, header)
             confirmed = max(confirmed, self.ledger.confirmed)
             file.apply(change)
-            self._advance(confirmed)  # The receipt may now be older than the confirmed record.
+            # The sink's saved data for detecting a loss may now describe an older record.
+            self._advance(confirmed)
         # Reset the obsolete field `since`, which only earlier versions of mpqueue set. The state
         # file's header has a fixed size, and leaves only one digit for this field.
         file.state = file.state._replace(since=0)
@@ -189,12 +190,15 @@ class Reconciler(Prober):
         self._file.apply(Change(after, until, spans))
 
     def _find_omitted(self, found: Probe) -> Iterator[tuple[Position, Position]]:
-        """Yield the ranges of queued items that are below the sink offset but may not be stored.
+        """Yield the ranges of queued items that the sink may lack although it has later ones.
 
-        Such items result from a rollback of the queue's disk, which begins a new epoch, so only
-        earlier epochs are checked. A sink that stores `Omissions` needs no check. For other sinks,
-        the records are read back if possible. A record that is not found counts as stored only if
-        the sink had confirmed it. logd is exempt, or every power cut would repeat lines in the log.
+        For example, an item is dead-lettered, later items are sent, and the queue's disk is then
+        rolled back to a snapshot. A rollback begins a new epoch, so only earlier epochs are
+        checked.
+
+        A sink that keeps its own list of such items needs no check. For other sinks, the records
+        are read back if possible. A record that is not found counts as stored only if the sink had
+        confirmed it. logd is exempt, or every power cut would repeat lines in the log.
         """
         if self._stores_omissions or not found.last or self._file.name != NAME:
             return
@@ -214,11 +218,11 @@ class Reconciler(Prober):
             end = max(end, position)
 
     def connect(self) -> None:
-        """Open the sink, and durably record its offset.
+        """Open the sink, and durably record the offset of its last record.
 
         If the sink is unavailable or refused, the saved state is unchanged. The sink may have lost
-        records that belong to a base. Those that cannot be resent are counted as lost, or SinkLost
-        is raised if `strict` is set.
+        records that were sent under the queue's former name or UUID. Those that cannot be resent
+        are counted as lost, or SinkLost is raised if `strict` is set.
         """
         found = self.probe()
         omitted = list(self._find_omitted(found))
@@ -245,7 +249,8 @@ class Reconciler(Prober):
                 overtaken = overtaken._replace(lost=overtaken.lost + file.state.missing)
                 self._skips_missing = bool(file.state.missing)
             elif (hidden := file.state.missing - self.count_missing(found)) > 0:
-                # This sink's offset is beyond the missing records. It may have started after them.
+                # The new sink has records that are later than those that the previous sink lacked.
+                # That does not prove that it ever received the missing ones.
                 problem = f"the previous sink lacked up to {count(hidden, 'acked item')}"
                 if (choice := self._choice(problem)) is None:
                     raise SinkRefused(
@@ -274,7 +279,8 @@ class Reconciler(Prober):
                 after = ledger.confirmed
                 file.apply(Change(after, until, history.possibly_sent(self._queue, after, until)))
                 ledger.confirmed = until
-        for after, until in omitted:  # A queued item in a summary is moved and sent again.
+        # Mark these ranges as only partly sent, so that their queued items are sent again.
+        for after, until in omitted:
             if spans := [span._replace(kind=Kind.SUMMARY) for span in ledger.between(after, until)]:
                 file.apply(Change(after, until, spans))
         file.rebase(found.bases)
@@ -308,7 +314,10 @@ class Reconciler(Prober):
             file.save(file.state._replace(receipt=receipt))
 
     def _copy_notes(self) -> bool:
-        """Include the sink's notes in the next save, and return whether they have changed."""
+        """Copy the observations of the sink's last check into the state that is saved next.
+
+        Return whether they have changed.
+        """
         before = self._file.notes
         self._file.annotate(getattr(self._sink, "_notes", before))
         return self._file.notes != before
@@ -325,7 +334,7 @@ class Reconciler(Prober):
                     position = position_of(self._sink.last_offset()) or end_of(file.bases)
         finally:
             state = file.state._replace(missing=self.ledger.count_missing(position or 0))
-            # Invalidate the receipt, because the sink might not detect the loss again.
+            # Record the loss by negating the receipt, because the sink might not detect it again.
             if position is not None and state.missing:
                 state = state._replace(receipt=invalidated(state.receipt))
             file.save(state)
@@ -374,7 +383,7 @@ class Reconciler(Prober):
             raise
 
     def sync(self) -> None:
-        """Make the saved confirmations durable."""
+        """Flush the state file, which records the items that the sink has confirmed."""
         self._file.sync()
 
     # ---- Sending
@@ -437,10 +446,11 @@ class Reconciler(Prober):
         self._permitted = epoch, seq
 
     def _note_omissions(self, spans: Sequence[Span]) -> None:
-        """Store in the sink the positions that a batch omits, if they may be lost or dead-lettered.
+        """Tell the sink which items the next batch skips, if they may be lost or dead-lettered.
 
-        A batch also skips positions after a reboot or a delayed item. Storing those could cost an
-        extra request per batch, so ranges are stored only near a loss or a rejection.
+        `spans` has the ranges of the batch's items. A batch also skips sequence numbers after a
+        reboot or a delayed item. Storing those could cost an extra request per batch, so skipped
+        ranges are stored only near a loss or a rejection.
         """
         sink, state, saved = self.ledger.sink, self._file.state, self._omissions.ranges
         ends = zip([sink, *(span.last for span in spans)], spans, strict=False)

@@ -70,7 +70,8 @@ class SinkError(MpqueueError):
     # saved receipt with `_distrust(receipt)`. Given such a receipt, the sink no longer assumes that
     # readers removed the missing records.
     _distrust: Callable[[int], int] | None = None
-    # A function that adds the error's reason to the saved `Source.notes`, for the next run.
+    # A function that adds this error's reason to the JSON text that the forwarder saves for the
+    # sink, so that the next run can show the same reason.
     _annotate: Callable[[str], str] | None = None
     # The sink offset, if it is known despite the error, or (0, 0) if the sink has no records. For
     # SinkChanged, it is the offset on the new primary.

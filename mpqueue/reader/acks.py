@@ -66,7 +66,7 @@ class Acks:
         return max(self.window_start, (max(self._words, default=-1) + 1) << 5)
 
     def resolved(self, seq: int, state: int) -> bool:
-        """Return whether an item is resolved, given the state word of its frame."""
+        """Return whether an item was acked, skipped or lost. `state` is its header's first word."""
         if seq < self.window_start:
             return self.held_items == 0 or not mark.is_held(state, self.committed_mark_number)
         return self.passed(seq)
@@ -110,7 +110,7 @@ class Acks:
         return struct.pack(f"<{len(indexes)}I", *(self._words.get(index, 0) for index in indexes))
 
     def attempts(self, seq: int, state: int) -> int:
-        """Return the stored number of deliveries of an item, given the state word of its frame."""
+        """Return an item's number of deliveries. `state` is the first word of its header."""
         if (found := mark.decode(state)) is not None:
             return found.attempts
         return self.unmarked_attempts().get(seq, 0)
@@ -152,18 +152,18 @@ class Acks:
             index = first + (slot - first) % count
             if value >> 32 == index & _TAG and value & _TAG:
                 self._words[index] = value & _TAG
-        # An ack updates the consumer record before the window word. The consumer may have died
-        # between the two writes, so also apply the copy of the word in the record.
+        # An ack writes the changed word of the bitmap to the consumer's progress record first, and
+        # then to the bitmap. The consumer may have died in between, so apply that copy too.
         last = control.consumer["word_value"]
         index = first + ((last >> 32) - first) % (1 << 32)
         if index < first + count:
             self._words[index] = self._words.get(index, 0) | (last & _TAG)
 
     def _load_attempts(self, control: Control) -> None:
-        """Load the attempts table.
+        """Load the items' delivery counts from the control file.
 
-        From the highest bit down, a word holds the confirmed flag, the low 47 bits of the sequence
-        number and a 16-bit delivery count.
+        From the highest bit down, each 64-bit entry holds a flag that is not needed here, the low
+        47 bits of the sequence number and a 16-bit delivery count.
         """
         count = int(control.values["window_items"])
         base = int(control.values["attempts_offset"])

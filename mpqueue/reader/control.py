@@ -116,7 +116,7 @@ def read_control(directory: Path, meta: Meta) -> Control | None:
                 consumer = _consumer(descriptor)
                 if consumer == before:
                     break
-            # Read the tail last, so that the window start in the snapshot is never beyond the tail.
+            # Read the end of the queue last, so that the consumer never appears to be beyond it.
             tail = _active(descriptor, "tail_select", "tail", layout.TAIL)
         except ValueError as error:
             text = f"its {error} record fails its checksum"
@@ -175,9 +175,9 @@ def record_is_valid(data: bytes) -> bool:
 
 
 def _control_reason(raw: bytes, values: Mapping[str, Any], meta: Meta, path: Path) -> str:
-    """Return why the header shows that the file is not current, or "" if it passes every check.
+    """Return why the control file's header is corrupt or out of date, or "" if it is valid.
 
-    The tail and consumer records are not checked here.
+    The records of the producers' and the consumer's progress are not checked here.
     """
     identity = layout.CONTROL.offset("identity_hash")
     if values["magic"] != layout.CONTROL_MAGIC:
@@ -203,11 +203,11 @@ def _control_reason(raw: bytes, values: Mapping[str, Any], meta: Meta, path: Pat
 
 
 def _files_changed(directory: Path, descriptor: int, recorded: int) -> bool:
-    """Return whether the next open will rebuild the control file because its stamp is out of date.
+    """Return whether another program has restored the meta file or the control file.
 
-    The stamp is a hash of the meta file's ctime and the control file's inode number, as in
-    mpq_files_stamp(). It changes if another program restores those files. Recovery checks it only
-    if no member is alive.
+    `recorded` is the saved hash of the meta file's ctime and the control file's inode number (see
+    mpq_files_stamp()). If it no longer matches, the next open rebuilds the control file. As in the
+    C core, a mismatch is ignored while any process has the queue open.
     """
     changed = (directory / "meta").stat().st_ctime_ns
     stamp = xxh64(struct.pack("<q", changed), os.fstat(descriptor).st_ino)

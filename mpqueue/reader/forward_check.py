@@ -18,7 +18,10 @@ _LEDGER_LOST = {
 
 
 def check(directory: Path, queue: str) -> list[Finding]:
-    """Return a warning for each problem in the state files. `queue` is `Meta.files_uuid`."""
+    """Return a warning for each problem in the files `forward` and `logd`.
+
+    `queue` is the UUID in the queue's file headers.
+    """
     return [finding for name in NAMES for finding in _check_file(directory, queue, name)]
 
 

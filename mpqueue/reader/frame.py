@@ -70,11 +70,11 @@ class Frame(NamedTuple):
         return acks.unresolved(self.seq, self.span)
 
     def still_unresolved(self, source: Source, after: Acks) -> int:
-        """Return how many of the unreadable items in this range are still unresolved in `after`.
+        """Count the unreadable items in this range that the consumer has still not finished.
 
-        `source` is the state before the scan. The ack states show how many held items were resolved
-        during the scan, but not which ones. If the frames of held items are missing, this method
-        assumes that those are the resolved ones, so the result can be too low.
+        `source` is the queue's state before the scan, and `after` has the acks after it. For items
+        below the ack window, these show how many were finished during the scan, but not which ones.
+        This method assumes that they were the missing ones, so the result can be too low.
         """
         before = source.acks
         if self.kind in (ITEM, CORRUPT) and self.seq < after.window_start:
@@ -101,7 +101,7 @@ class Source(NamedTuple):
     liveness: Liveness
     acks: Acks
     loss_bounds: LossBounds
-    recorded: int = 0  # The highest durable watermark recorded in any segment, set by the scan.
+    recorded: int = 0  # The highest flushed position in any segment's header. The scan sets it.
 
     def durable_position(self) -> int:
         """Return the durable watermark: the position up to which data is known to be flushed."""

@@ -134,7 +134,7 @@ class Inspection:
         trusted = self.control if self.control is not None and self.control.current else None
         self.acks = Acks(trusted, self.cursor)
         self._unreadable = 0
-        self._omitted: list[Frame] = []  # Unreadable frames that `_unreadable` does not count yet.
+        self._omitted: list[Frame] = []  # Corrupt or missing items that are not counted yet.
         self.source = Source(
             directory=self.path,
             meta=self.meta,
@@ -249,7 +249,8 @@ class Inspection:
             self.scan(resolved=not unacked_only), from_seq or 0, unacked_only
         ):
             if record.state == "ready":
-                # Without a tail position, the scan can reach copies of items that it has yielded.
+                # Without a valid control file, the scan does not know where the queue ended. It can
+                # then meet an item twice if a consumer starts and moves it to the end.
                 if unbounded and record.epoch > self.meta.epoch:
                     earlier = earlier or set(seen)
                     if hash(record.id) in earlier:
@@ -304,7 +305,7 @@ class Inspection:
         )
 
     def _records(self, scan: Scan, from_seq: int, unacked_only: bool) -> Iterator[QueueRecord]:
-        """Yield the intact items that `scan` finds, and collect the others in `_omitted`."""
+        """Yield the intact items that `scan` finds, and remember the corrupt and missing ones."""
         # This loop runs for every item of an export, so it avoids calls in the common case.
         self._unreadable, self._omitted = 0, []
         acks, new, mask = self.acks, tuple.__new__, layout.MASK64
@@ -348,7 +349,7 @@ class Inspection:
             yield record if plain else self._with_metadata(record, frame)
 
     def _with_metadata(self, plain: QueueRecord, frame: Frame) -> QueueRecord:
-        """Return a copy of `plain` with its original ID, due time, attempts and headers.
+        """Return a copy of a record with the item's original ID, due time, attempts and headers.
 
         They come from the frame's state word and from its metadata bytes, which are at the start of
         `plain.body`. The copy's body excludes those bytes.
@@ -384,7 +385,7 @@ class Inspection:
         return stored or inherited
 
     def _count_omitted(self) -> None:
-        """Count the items in `_omitted` that are still unresolved in a new snapshot."""
+        """Count the corrupt and missing items found so far, except those acked in the meantime."""
         if self._omitted:
             with Inspection(self.path) as later:
                 for frame in self._omitted:
@@ -439,7 +440,7 @@ class Tally:
         return pending
 
     def correct(self, frame: Frame, pending: int) -> None:
-        """Correct the counts for an added frame that now has only `pending` unresolved items."""
+        """Lower a counted frame's number of unacked items to `pending`, after concurrent acks."""
         before = frame.unresolved(self._acks)
         self._pending[frame.kind] -= before - pending
         if not pending:

@@ -125,7 +125,7 @@ class Scan:
         return self._current
 
     def __iter__(self) -> Iterator[Frame]:
-        """Yield the frames in sequence order, followed by any held items that are missing."""
+        """Yield the frames in order, and then any placeholder for missing old, unacked items."""
         acks = self._source.acks
         pending = held = 0
         unreadable: Frame | None = None
@@ -148,9 +148,9 @@ class Scan:
         missing = max(0, (acks.held_items or 0) - held)
         yield from self._lost_at_end(pending + held + missing)
         if missing and held_skipped and self._skip_below < acks.window_start:
-            # Fewer held items were found than expected, but some were skipped. Scan again without
-            # skipping to find out whether any are lost (W10). This is done last, so that a caller
-            # that stops early does not pay for it.
+            # The scan found fewer unacked items below the ack window than the consumer counted, but
+            # it skipped some frames there. Scan again without skipping to find out whether any are
+            # lost. This is done last, so that a caller that stops early does not pay for it.
             complete = Scan(self._source, self._deep, resolved=False)
             yield from (frame for frame in complete if frame.kind == LOST_HELD)
         elif missing and held_skipped:
@@ -193,7 +193,8 @@ class Scan:
             own = generation == window_generation and roll is not None
             if expected < 0 and generation >= window_generation and not own:
                 expected, end = self._window_start()
-            # The segment is not beyond the tail, so producers used it and its roll record is valid.
+            # Producers have used this segment, so its header reliably states where the previous
+            # segment ended.
             if roll is not None:
                 epoch = roll.epoch
                 if 0 <= expected < roll.previous_seq and end < roll.previous_end:
@@ -219,7 +220,7 @@ class Scan:
         self._expected, self._end, self._epoch = max(expected, 0), end, epoch
 
     def _frames_without_control(self) -> Iterator[Frame]:
-        """Scan without a current control file, using the same rules as rebuild_scan.c."""
+        """Yield the frames if the control file is unusable, by the rules of rebuild_scan.c."""
         source, epoch = self._source, self._source.meta.epoch
         expected, end = self._window_start_without_control()
         self._window_position = end
@@ -299,7 +300,9 @@ class Scan:
         return roll.base_seq if roll else 1, layout.position(oldest, 0)
 
     def _lost(self, first: int, until: int, start: int, stop: int, epoch: int) -> Iterator[Frame]:
-        """Yield LOST frames for `range(first, until)`, stored between `start` and `stop`.
+        """Yield placeholders for the lost items with sequence numbers in `range(first, until)`.
+
+        The items were stored between the positions `start` and `stop`.
 
         Sequence numbers that the current epoch skipped were never assigned and are excluded.
         """

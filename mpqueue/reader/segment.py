@@ -219,7 +219,7 @@ def open_segments(directory: Path, generations: Iterable[int], meta: Meta) -> It
 
 
 def read_roll(directory: Path, generation: int, meta: Meta) -> Roll | None:
-    """Return the roll record of a segment, or None if the segment or the record is missing."""
+    """Return the header record with a segment's first sequence number, or None if it is missing."""
     if (segment := open_segment(directory, generation, meta)) is None:
         return None
     segment.close()

@@ -77,7 +77,7 @@ class SegmentScan:
         self._deep_from = layout.SEGMENT_FIRST if deep else self._unflushed_from()
         self._start = window_at or layout.SEGMENT_FIRST
         self._batch: list[Frame] = []
-        self.skip_below = 0  # See `Scan.skip_below`.
+        self.skip_below = 0  # Frames with lower sequence numbers may be skipped without a check.
         self.on_read: Callable[[float], None] | None = None  # Receives the fraction scanned.
         self.last_seq = last_seq
         self.expected = -1  # The next sequence number, or -1 before the first frame.
@@ -254,7 +254,8 @@ class SegmentScan:
             end, until = source.control.tail["position"], source.control.tail["next_seq"]
         else:
             end, until = source.durable_position(), 0
-        # The roll record of the next segment is reliable only if that segment was used.
+        # The next segment's header states where this one ends, but only once producers have used
+        # that segment.
         if end > layout.position(generation + 1, layout.SEGMENT_FIRST):
             roll = read_roll(source.directory, generation + 1, source.meta)
             if roll is not None:
@@ -293,10 +294,10 @@ class SegmentScan:
         return reached
 
     def _classify_after_reboot(self, kind: str, code: int, seq: int, offset: int) -> str:
-        """Return `kind`, changed to TORN or GAP if a power cut explains a corrupt frame.
+        """Return a frame's kind, changed from CORRUPT to TORN or GAP if a power cut explains it.
 
-        Also set `first_valid_seq` if this is the first frame to show that producers used the
-        segment.
+        If this is the first frame to prove that producers have written to the segment, also record
+        its sequence number.
         """
         torn = self._source.torn(layout.position(self._segment.generation, offset))
         shows_use = kind == ITEM or code == layout.GAP

@@ -85,7 +85,7 @@ def read_stats(view: Inspection) -> stats.Stats | None:
     capacity = sizing.segment_capacity(values["segment_size"], values["max_segments"])
     numbers: dict[str, Any] = {
         **control.totals,
-        **values,  # Most counters are used as they are. `torn_items` replaces that of the totals.
+        **values,  # Both mappings have `torn_items`, and this one takes precedence.
         # The meta file has a checksum, unlike the copy of the options in the control file.
         "durability": DURABILITIES.index(view.options["durability"]),
         "enqueued_items": tail["items"],
@@ -302,7 +302,8 @@ Files = list[tuple[int, int]]
 def _files(control: Control) -> tuple[Files, Files]:
     """Return the segments in use, and the finished ones that are kept for reuse.
 
-    The first list includes the preallocated next segment, but not those of `read_detached`.
+    The first list includes the preallocated next segment. It omits old segments that remain only
+    because of slow, delayed or failing items.
     """
     oldest = int(control.values["oldest_generation"])
     live = range(oldest, layout.position_parts(control.tail["position"])[0] + 2)[: layout.RING]

@@ -391,10 +391,10 @@ def _reread_acks(inspection: Inspection) -> tuple[Acks, bool]:
 
 
 def _is_resolved(finding: Finding, later: Acks, needed: Container[int]) -> bool:
-    """Return whether a finding can be omitted because its segment has no unresolved items.
+    """Return whether a problem can be ignored because its segment has no unacked items.
 
-    The segment must be below the ack window of `later` and must not be in `needed`, the generations
-    in which the scan found unresolved items.
+    The consumer must have moved past the segment according to `later`, the acks after the scan. The
+    segment must also not be in `needed`, the segments in which the scan found unacked items.
     """
     match = SEGMENT_NAME.fullmatch(finding.file)
     if match is None or int(match[1]) in needed:

@@ -32,7 +32,7 @@ class Link(NamedTuple):
     after: Offset
     offset: Offset
     seq: int
-    contiguous: bool = False  # Whether the message has the `Mpq-Whole` header.
+    contiguous: bool = False  # Whether a header states that all earlier messages were stored.
 
 
 NextLink = Callable[[int], Awaitable[Link | None]]
@@ -45,12 +45,15 @@ async def find_break(
     holes: Sequence[int] | None = None,
     until: Offset = (0, 0),
 ) -> tuple[Offset, int] | None:
-    """Follow the chain from `tip`, and return the message after which it breaks, if any.
+    """Return the last message before the first gap after `tip`, or None if there is no gap.
 
-    `tip` and the result each identify a message by its offset and stream sequence number. A gap
-    that later messages have filled is not a break. `holes` lists the start of each range of removed
-    messages, in order. If it is given, the chain is assumed to be intact between those ranges.
-    Otherwise, the chain also counts as broken if it ends before the offset `until`.
+    Each message names its predecessor, so a missing predecessor reveals a gap. A gap that resent
+    messages have filled is ignored. `tip` and the result each identify a message by its queue
+    offset and stream sequence number.
+
+    `holes` lists the start of each range of removed messages, in order. If it is given, only those
+    places are searched. Otherwise, it also counts as a gap if the messages end before the offset
+    `until`.
     """
     seq = tip[1]
     detached: list[Link] = []  # A heap of the messages whose predecessors have not been found.

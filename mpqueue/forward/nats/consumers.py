@@ -25,23 +25,23 @@ _MODERN = (2, 15)
 
 
 class Progress(NamedTuple):
-    """The counters of one consumer at one check."""
+    """The counters of one JetStream consumer at one check of the stream."""
 
     name: str
     deliveries: int
     skipped: int  # The number of skipped messages, minus the number of redeliveries.
-    ahead: int  # The number of removed messages after the consumer's position.
-    own_ahead: int  # Like `ahead`, but without the gaps that may belong to other subjects.
-    may_skip: int  # An upper bound for `ahead` plus the later messages that the filter excludes.
-    in_memory: bool  # Whether a server restart can return the consumer to `start`.
+    ahead: int  # The number of removed messages that the consumer has not reached yet.
+    own_ahead: int  # Like `ahead`, but in a shared stream only those before its oldest message.
+    may_skip: int  # At most this many upcoming messages are removed or excluded by the filter.
+    in_memory: bool  # Whether a server restart can return the consumer to the oldest message.
     start: int  # The sequence number before the stream's oldest message.
-    settled: bool  # Whether there are enough acks to explain the removals up to the position.
+    settled: bool  # Whether it has enough acks to explain the removed messages that it has passed.
     filtered: bool  # Whether the consumer receives only some of the stream's subjects.
     durable: bool
     from_start: bool  # Whether the consumer seems to have started at the oldest message or earlier.
     excluded: int = 0  # A lower bound for the later messages that the filter excludes.
-    floor: int = 0  # The ack floor, or 0 if it does not prove that the stored messages were acked.
-    above_floor: int = 0  # The number of removed messages after the ack floor.
+    floor: int = 0  # The sequence number up to which all stored messages are proven acked, or 0.
+    above_floor: int = 0  # The number of removed messages after the last consecutively acked one.
 
 
 Consumers = Mapping[str, Progress]
@@ -61,8 +61,8 @@ class Baseline(NamedTuple):
     reason: str = ""  # Why the forwarder has stopped since this check, if it has.
     first_seq: int = 0  # The stream's first sequence number.
     lost: int = 0  # A hash of the leader's id and its list of lost messages.
-    limits: Mapping[str, int] = {}  # The result of `retention.evicting_limits()`.
-    replicas: Mapping[str, Any] = {}  # See `Servers.track_restarts()`.
+    limits: Mapping[str, int] = {}  # The size limits that discard messages if they are lowered.
+    replicas: Mapping[str, Any] = {}  # Each replica's server id and unchecked restarts, by name.
 
 
 class Snapshot(NamedTuple):
@@ -75,7 +75,9 @@ class Snapshot(NamedTuple):
     version: tuple[int, ...]
     subject: str
     end: int  # An upper bound for the sequence numbers of the subject's messages.
-    matching: Mapping[str, Any] = {}  # For each filter, a later state that lists its subjects.
+    # For each consumer's subject filter, the stream's state with the message count of each matching
+    # subject. These states are read after `state`.
+    matching: Mapping[str, Any] = {}
 
     def count_excluded(self, filters: Sequence[str], position: int) -> int:
         """Return a lower bound for the stored messages after `position` that no filter matches."""
@@ -98,7 +100,7 @@ class Finding(NamedTuple):
     """What one consumer's counters show about the messages removed since the previous check."""
 
     name: str
-    acked: bool  # Whether the previous check proved that the consumer had acked all of them.
+    acked: bool  # Whether the previous check proved that it had acked all the removed messages.
     plausible: bool  # Whether the counters are consistent with normal consumption.
     missed: int  # A lower bound for the number of messages that the consumer never received.
     reset: bool  # Whether the consumer may have been reset, which makes `missed` meaningless.
@@ -106,7 +108,7 @@ class Finding(NamedTuple):
 
 
 def load_baselines(text: str) -> dict[str, Baseline]:
-    """Parse the JSON form of the baselines of several subjects. Ignore any other text."""
+    """Parse the JSON that stores the last check's observations by subject. Return {} if invalid."""
     try:
         return {
             subject: Baseline({key: Progress(*each) for key, each in consumers.items()}, *rest)
@@ -117,7 +119,7 @@ def load_baselines(text: str) -> dict[str, Baseline]:
 
 
 def with_reason(subject: str, reason: str, text: str) -> str:
-    """Add the reason for a stop to the JSON form of the baselines."""
+    """Add the reason why the forwarder stopped to `text`, the JSON saved by the last check."""
     baselines = load_baselines(text)
     baselines[subject] = baselines.get(subject, Baseline())._replace(reason=reason)
     return json.dumps(baselines)
@@ -170,7 +172,7 @@ def read_progress(listed: Any, stream: Snapshot) -> Consumers:
 
 
 def compare(before: Baseline, now: Consumers, stream: Snapshot) -> list[Finding]:
-    """Return a finding for each consumer."""
+    """Report for each consumer whether it received the messages removed since the last check."""
     pairs = [(before.consumers.get(key), new) for key, new in now.items()]
     workqueue = stream.settings["retention"] != "limits"
     served = any(
@@ -194,7 +196,7 @@ def compare(before: Baseline, now: Consumers, stream: Snapshot) -> list[Finding]
         elif not used or not (old or from_start):
             plausible = True  # Such a consumer skips messages even if nothing was lost.
         missed = max(0, _count_missed(before, old, new, stream)) if durable else 0
-        # Removals cannot explain a count that exceeds their number.
+        # If the consumer seems to have missed more messages than were removed, assume a reset.
         excess = missed > max(0, stream.removed_after - before.removed)
         reset = old is not None and (excess or _has_restarted(old, new))
         acked = old is not None and not (missed or reset) and _had_acked(old, stream)
@@ -203,7 +205,7 @@ def compare(before: Baseline, now: Consumers, stream: Snapshot) -> list[Finding]
 
 
 def _had_acked(old: Progress, stream: Snapshot) -> bool:
-    """Return whether the earlier ack floor covers the subject's messages removed since then."""
+    """Return whether, at the last check, the consumer had acked all messages removed since then."""
     unchanged = stream.deleted is not None and stream.removed_above(old.floor) == old.above_floor
     return old.floor > 0 and (unchanged or old.floor >= stream.end)
 
@@ -212,17 +214,18 @@ def _adds_up(old: Progress | None, new: Progress, workqueue: bool) -> bool:
     """Return whether the consumer's deliveries and acks can explain the new removals."""
     ahead = new.ahead - (old.ahead if old else 0)
     total = ahead + new.skipped - (old.skipped if old else 0)
-    # A negative total shows redeliveries, which can hide skipped messages. A workqueue must
-    # tolerate them, because it removes messages continuously and most elections cause redeliveries.
+    # Redeliveries make `total` negative, and can hide skipped messages. Accept that only for a
+    # stream that removes messages when they are acked. Such a stream has new removals at most
+    # checks, and most leader elections cause redeliveries.
     balanced = total <= 0 if workqueue else total == 0
     return ahead <= 0 and balanced and (new.settled or not new.deliveries)
 
 
 def _has_restarted(old: Progress, new: Progress) -> bool:
-    """Return whether the count of deliveries seems to have restarted from zero.
+    """Return whether a consumer's count of deliveries seems to have been reset to zero.
 
-    If the count restarts at position 10, `skipped` becomes 10. If a consumer in memory loses its
-    state, the count restarts before the oldest message.
+    Either the count has decreased, or the consumer is stored in memory and now appears to have
+    begun at the stream's oldest message.
     """
     erased = new.in_memory and new.skipped == old.start
     return new.deliveries < old.deliveries or (new.skipped != old.skipped and erased)

@@ -65,24 +65,27 @@ class Evidence:
     corrupt: bool = False  # Whether the server cannot read a message that it has not removed.
     lost: bool = False  # Whether the server reports a new loss.
     forbidden: bool = False  # Whether messages disappeared although no reader can remove any.
-    removed: bool = False  # Whether there are new removals that no accepted limit explains.
+    # Whether messages have disappeared since the last check, other than through a size or age limit
+    # that the operator accepted with --allow-weak.
+    removed: bool = False
     elected: bool = False  # Whether the leader has changed since the previous check.
     consumers: Sequence[Finding] = ()
     deferred: bool = False  # Whether a consumer missed messages that no check has classified.
     earlier_reason: str = ""  # Why an earlier run stopped, if the operator has not yet responded.
-    displaced: str = ""  # How the stream contradicts the receipt's sequence number, if it does.
+    # Describes how the last confirmed message has moved or vanished, if it has.
+    displaced: str = ""
     replicas_in_doubt: bool = False  # Whether a replica may still apply an unsafe setting.
     leader_is_intact: bool = False  # Whether only the other replicas may lack messages.
     read: dict[int, Link] = field(default_factory=dict)  # The newest messages, by sequence number.
 
     @property
     def distrusted(self) -> bool:
-        """Whether the sink has refused the stream while it may have had unread messages."""
+        """Whether an earlier check refused the stream, and unread messages may be lost."""
         return self.suspect and Receipt.unpack(self.receipt).servers == DISTRUSTED
 
     @property
     def drained(self) -> bool:
-        """Whether the receipt proves that readers had removed every confirmed message."""
+        """Whether an earlier check saw that readers had removed every message sent so far."""
         saved = Receipt.unpack(self.receipt)
         current = self.receipt > 0 and saved.offset == hash_offset(self.confirmed)
         return current and not saved.undrained and not self.deferred
@@ -100,7 +103,7 @@ class Evidence:
         return _find_fault(self) or "the stream's leader may have changed since the last check"
 
     def explain(self, stream: str, subject: str, gap: tuple[Offset, int] | None) -> str:
-        """Return the message that asks for --acked.
+        """Return the error message that asks the operator whether to resend missing items.
 
         `gap` has the offset and sequence number of the message before the gap, or is None if the
         subject is empty.
@@ -150,7 +153,10 @@ def _find_fault(seen: Evidence) -> str:
 
 
 def _describe_doubt(unproven: Sequence[Finding], elected: bool) -> str:
-    """Return the reason for a warning. It omits names and counts, so that repeats are identical."""
+    """Explain why it is unknown whether the removed messages were processed.
+
+    The text omits names and counts, so that the sink can recognize and suppress repeated warnings.
+    """
     if not unproven:
         return "no consumer of the queue's subject was found"
     if elected:

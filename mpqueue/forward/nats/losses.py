@@ -33,7 +33,7 @@ class Removals:
         return True
 
     def hash_lost(self, leader: list[str]) -> int:
-        """Return a value for `Baseline.lost`, so that an accepted loss is not reported again."""
+        """Hash the leader's id and its list of lost messages, to recognize a known loss later."""
         return _native.xxh64(f"{leader} {self._lost}".encode())
 
     def has_lost(self, first: int) -> bool:
@@ -48,7 +48,10 @@ class Removals:
         return _deleted(await self._details(state), state)
 
     async def matching(self, filters: set[str]) -> dict[str, Any]:
-        """Return a value for `Snapshot.matching`. Incomplete lists of subjects are omitted."""
+        """Return the stream's state for each subject filter, with message counts by subject.
+
+        A filter is left out if the server returns only some of its subjects.
+        """
         states = {}
         for each in filters:
             check_leader(info := await self._request("STREAM.INFO", subjects_filter=each))
@@ -57,7 +60,7 @@ class Removals:
         return states
 
     def gaps(self) -> list[int] | None:
-        """Return the sorted removed numbers that `read_lost()` last saw, or None if unknown."""
+        """Return the sorted sequence numbers that the server last listed as removed, or None."""
         return None if self._listed is None else sorted(self._listed)
 
     async def _details(self, state: Any) -> Any:

@@ -111,7 +111,7 @@ class Messages:
         return await self.scan()(seq)
 
     def scan(self, known: Mapping[int, Link] = {}) -> NextLink:
-        """Return a faster `next_link()` for one search that reads consecutive messages.
+        """Return a function that reads the next message, and prefetches the ones that follow.
 
         The messages in `known`, whose keys are sequence numbers, are not read again.
         """

@@ -29,7 +29,7 @@ class OptionalChecks:
         self._unlimited = False
 
     def note_denial(self, error: Exception) -> bool:
-        """Return whether `error` denies one of these requests. If so, stop waiting for it."""
+        """If `error` denies permission for an optional request, end its wait and return True."""
         text = str(error).lower()
         for name, denial in self._denials.items():
             if FORBIDDEN in text and name.lower() in text:

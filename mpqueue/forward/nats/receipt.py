@@ -35,27 +35,30 @@ REMOVED_MODULUS = (1 << 23) - 15
 """A prime, because the number of messages in a lost file is often a power of two."""
 
 DISTRUSTED = 1
-"""The value of `Receipt.servers` after the sink has refused the stream."""
+"""Replaces the saved server ids after a stream is refused, so that no running server matches."""
 
 _CREATED_BITS, _SERVER_BITS, _OFFSET_BITS = 32, 24, 16
 _SERVERS = 3
-_SHARED_BITS = 6  # In a cluster, these low bits of each server's hash store `Receipt.settings`.
+_SHARED_BITS = 6  # In a cluster, these low bits of each server's hash store a settings hash.
 _SHARED = sum((1 << _SHARED_BITS) - 1 << n * _SERVER_BITS for n in range(_SERVERS))
 _UNKNOWN_SETTINGS = 1 << _SERVER_BITS
 _WIDTHS = (45, 1, 1, 1, _CREATED_BITS, _SERVER_BITS * _SERVERS, 1, 23, _OFFSET_BITS)
 
 
 class Receipt(NamedTuple):
-    """The fields of a receipt. `pack()` stores them in one integer, starting at its lowest bit."""
+    """A description of a stream, which the forwarder saves in order to detect a loss later.
+
+    `pack()` stores the fields in one integer, starting at its lowest bit.
+    """
 
     seq: int
-    """The highest stream sequence number on which the confirmation depends."""
+    """The highest stream sequence number among the confirmed messages."""
     undrained: int
     """Whether the subject still had messages. It has no meaning if `offset` is 0."""
     repaired: int
     """Whether the subject may once have had a gap, which a rollback could bring back."""
     reordered: int
-    """Whether the message at `seq` filled a gap, and so is not the confirmed message itself."""
+    """Whether the newest confirmed message is an older item that was resent to fill a gap."""
     created: int
     """A hash of the stream's creation time."""
     servers: int = 0
@@ -73,7 +76,11 @@ class Receipt(NamedTuple):
         return self.servers & _SHARED
 
     def has_survivor(self, ids: Iterable[str]) -> bool:
-        """Return whether `ids` includes two of the saved servers, or the only saved one."""
+        """Return whether enough servers have kept running since this receipt was saved.
+
+        `ids` has the current server ids, which change at every restart. Two of them must match the
+        saved ones, or one if only one was saved.
+        """
         mask = (1 << _SERVER_BITS) - 1
         if self.servers > mask:  # The receipt describes a cluster.
             mask &= ~_SHARED
@@ -82,7 +89,7 @@ class Receipt(NamedTuple):
         return len(saved & running) >= 1 + (len(saved) > 1)
 
     def has_leader(self, ids: Iterable[str]) -> bool:
-        """Return whether `ids` includes the saved leader."""
+        """Return whether the server ids include that of the stream's leader at the last check."""
         mask = (1 << _SERVER_BITS) - 1 & ~_SHARED
         return any(_hash(each, _SERVER_BITS) & mask == self.servers & mask for each in ids)
 
@@ -101,12 +108,17 @@ class Receipt(NamedTuple):
 
 
 def for_stream(receipt: int, created: int) -> int:
-    """Return `receipt` if it is 0 or describes this stream, or else NO_EVIDENCE."""
+    """Return `receipt`, or NO_EVIDENCE if it was saved for a different stream.
+
+    `created` is the hash of the current stream's creation time. A receipt of 0 is returned as is.
+    """
     return receipt if not receipt or Receipt.unpack(receipt).created == created else NO_EVIDENCE
 
 
 def find_displacement(saved: Receipt, confirmed: Offset, found: Offset | None, end: int) -> str:
-    """Describe how the message at `saved.seq` differs from the confirmed one, or return "".
+    """Describe how the last confirmed message has lost its stream sequence number, or return "".
+
+    The message that now has the saved sequence number is compared with the item `confirmed`.
 
     `found` is the offset of that message, (0, 0) if it has another subject, or None if it does not
     exist. `end` is the stream's last sequence number. The receipt can describe an earlier item than
@@ -127,10 +139,11 @@ def find_displacement(saved: Receipt, confirmed: Offset, found: Offset | None, e
 
 
 def without_survivor(created: int | None, receipt: int) -> int:
-    """Return `receipt`, changed so that no running server matches it.
+    """Return `receipt` with its saved server ids erased.
 
     The next check then acts as if all servers had restarted, and does not assume that readers
-    removed the missing messages. If `created` is given, only a receipt with that value is changed.
+    removed the missing messages. If `created` is given, only a receipt for the stream with that
+    creation time hash is changed.
     """
     saved = Receipt.unpack(receipt)
     if not saved.servers or created not in (None, saved.created):
@@ -140,7 +153,7 @@ def without_survivor(created: int | None, receipt: int) -> int:
 
 
 def without_settings(created: int, receipt: int) -> int:
-    """Return `receipt` without the record that every replica has the stream's settings."""
+    """Erase the settings hash in `receipt`, so that each replica's settings are checked again."""
     saved = Receipt.unpack(receipt)
     if saved.created != created or not saved.servers >> _SERVER_BITS:
         return receipt
@@ -149,25 +162,29 @@ def without_settings(created: int, receipt: int) -> int:
 
 
 def hash_settings(created: int, text: str) -> int:
-    """Return a value for `Receipt.settings`. It is large enough to mark a receipt as clustered."""
+    """Return a hash of the stream's creation time and settings.
+
+    The hash is stored in spare bits of the servers' id hashes. It always has a bit set beyond the
+    first server's hash, which shows that the stream is in a cluster.
+    """
     value = _hash(f"{created} {text}", 64) & _SHARED
     return value if value > _UNKNOWN_SETTINGS else _SHARED
 
 
 def hash_created(text: str) -> int:
-    """Return a nonzero value for `Receipt.created`."""
+    """Return a nonzero hash of the stream's creation time."""
     return _hash(text, _CREATED_BITS)
 
 
 def hash_servers(ids: Sequence[str], settings: int = 0) -> int:
-    """Return a value for `Receipt.servers`. The first id is the leader's."""
+    """Pack the hashes of up to three server ids, leader first, and a hash of the settings."""
     chosen = ids[:_SERVERS]
     value = sum(_hash(each, _SERVER_BITS) << n * _SERVER_BITS for n, each in enumerate(chosen))
     return value & ~_SHARED | settings if settings else value
 
 
 def hash_offset(offset: Offset) -> int:
-    """Return a nonzero value for `Receipt.offset`. Nearby offsets have different values."""
+    """Return a nonzero 16-bit hash of an epoch and a sequence number, distinct for nearby items."""
     return sum(offset) % ((1 << _OFFSET_BITS) - 15) + 1
 
 

@@ -231,7 +231,7 @@ def size_limit(config: api.StreamConfig, max_payload: int) -> tuple[int, str]:
 
 
 def _find_excess(record: Record, limit: tuple[int, str]) -> str | None:
-    """Describe why a record is too large, or return None. `limit` comes from `size_limit()`."""
+    """Describe why a record is too large, or return None. `limit` is a size and its name."""
     if (size := message_size(record)) > limit[0]:
         return f"{len(record.body)} bytes and headers exceed {limit[1]}, {limit[0]}"
     if size - len(record.body) > _HEADERS_MAX:

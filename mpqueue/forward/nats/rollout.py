@@ -36,7 +36,7 @@ class Rollout:
         self._pending: list[str] = []
 
     def resume(self, saved: Receipt) -> None:
-        """Load the result that an earlier connection saved in its receipt."""
+        """Load the hash of the settings that every replica had during an earlier connection."""
         if saved.servers == DISTRUSTED:
             self.reset()
         elif saved.created:
@@ -49,12 +49,15 @@ class Rollout:
 
     @property
     def unverified(self) -> tuple[str, ...]:
-        """The phrases for `Sink.unverified`."""
+        """A phrase for `forward --check` about each replica that may lack the current settings."""
         text = "whether the replica {} has the stream's settings, which is required for sending"
         return tuple(map(text.format, self._pending))
 
     def observe(self, settings: int, leader: str, replicas: Sequence[Any], asked_at: float) -> None:
-        """Record the leader's response to a request that was sent at the time `asked_at`."""
+        """Note which replicas have the current settings, according to the stream's leader.
+
+        `settings` is a hash of those settings, and `asked_at` is the time of the request.
+        """
         if settings != self._saved:
             self._saved = 0
         if settings != self._settings:
@@ -75,7 +78,7 @@ class Rollout:
         self._saved = self.completed
 
     async def wait(self, refresh: Callable[[], Awaitable[None]]) -> None:
-        """Call `refresh`, and repeat it for a limited time while a replica is pending."""
+        """Call `refresh` until every replica has the current settings or the time runs out."""
         await refresh()
         while self._pending and monotonic() < self._deadline:
             await asyncio.sleep(_POLL_S)

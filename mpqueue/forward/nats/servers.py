@@ -83,10 +83,12 @@ class Servers:
         return min(tuple(map(int, re.findall(r"\d+", text)[:3])) for text in texts)
 
     def track_restarts(self, before: Mapping[str, Any], seq: int) -> tuple[list[int], Any]:
-        """Return the leader's restarts since it last led, and the next `Baseline.replicas`.
+        """Detect restarted replicas, and return the places at which to check for lost messages.
 
-        A restart is identified by the last confirmed message, `seq`, at the time when the replica
-        went down. It is remembered until that replica leads, because only the leader can be read.
+        `seq` is the sequence number of the last confirmed message. For each restart, the value that
+        it had when the replica went down is remembered. Only the leader can be read, so those
+        numbers are returned once that replica leads. The second result is the state to pass as
+        `before` in the next call.
         """
         due, after = [], {}
         for name in sorted(self._names):

@@ -108,14 +108,14 @@ class NatsSubject:
         self._leader = ""  # The id of the stream's leader on this connection.
         self._running: Servers
         self._limits: dict[str, int] = {}
-        self._removed = 0  # The value of `Receipt.removed` at the last check.
+        self._removed = 0  # The stream's total of removed messages, modulo REMOVED_MODULUS.
         self._rollout = Rollout(0 if options.allow_weak else options.timeout_s / 2)
         self._removals = Removals(self._request)
-        self._baselines: dict[str, Baseline] = {}  # The keys are subjects.
-        self._repair_until: Offset = NO_OFFSET  # The chain may have gaps before this offset.
+        self._baselines: dict[str, Baseline] = {}  # The last check's observations, by subject.
+        self._repair_until: Offset = NO_OFFSET  # Messages before this offset may be missing.
         self._reordered = 0  # The sequence number of the newest message that filled a gap.
         self._offered: Offset = NO_OFFSET
-        self._trusts_removals = False  # Whether allow_weak exempts the stream from restart checks.
+        self._trusts_removals = False  # Whether every missing message is assumed to be consumed.
         self._acked: Callable[[], str | None]
         self._subject = ""
         self._uuid = ""
@@ -374,7 +374,7 @@ class NatsSubject:
         return Receipt(seq, True, *fields, hash_offset(offset)).pack()
 
     def _evidence(self) -> Evidence:
-        """Return the evidence that is available without a request."""
+        """Collect the signs of a message loss that are known without asking the server."""
         ids, end = self._running.ids, self._confirmed or NO_OFFSET
         lowered = retention.find_lowered(self._baselines[self._subject].limits, self._limits)
         return Evidence(self.receipt, end, ids, lowered, self._trusts_removals)
@@ -461,7 +461,7 @@ class NatsSubject:
             await self._check_settings()  # Refresh the state, so that it counts the lost messages.
 
     async def _examine_removals(self, saved: Receipt, seen: Evidence) -> Baseline:
-        """Add the evidence about new removals to `seen`, and return the next baseline."""
+        """Add facts about newly removed messages to `seen`. Return the state for the next check."""
         before, leader = self._baselines[self._subject], self._running.ids[:1]
         if (self._state.last_seq - self._state.messages) % REMOVED_MODULUS != saved.removed:
             await self._read_lost()
@@ -474,7 +474,7 @@ class NatsSubject:
         return baseline._replace(first_seq=self._state.first_seq, lost=lost, limits=self._limits)
 
     async def _examine_consumers(self, saved: Receipt, seen: Evidence, changed: bool) -> Baseline:
-        """Add the consumers' findings to `seen`. `changed` means that there are new removals."""
+        """Note in `seen` whether the stream's consumers received the newly removed messages."""
         state, before, (oldest, time) = self._state, self._baselines[self._subject], self._times
         version, removed = self._running.version, state.last_seq - state.messages
         # Find the limits that the stream may have reached since the previous check. Count each new
@@ -491,7 +491,7 @@ class NatsSubject:
             if listed is None or before.consumers:
                 if changed:
                     self._warn_once(f"cannot yet verify {_UNLISTED}")
-                seen.removed = seen.elected  # Only an election forces a verdict now.
+                seen.removed = seen.elected  # Postpone the decision, unless the leader changed.
                 return before
         end = (saved.offset == hash_offset(seen.confirmed) and saved.seq) or state.last_seq
         if listed and end < state.last_seq and (last := await self._messages.last()):
@@ -540,7 +540,7 @@ class NatsSubject:
     async def _follow_chain(
         self, last: Any, saved: Receipt, seen: Evidence
     ) -> tuple[Offset | None, int]:
-        """Like `_find_last()`, but look for gaps only among the subject's newest messages."""
+        """Search the newest messages for a gap. Return the offset and receipt to resume from."""
         end = self._confirmed or NO_OFFSET
         if last is not None and self._messages.offset(last) == end:
             return end, self._receipt_for(last.seq, end)
@@ -575,7 +575,7 @@ class NatsSubject:
     async def _find_older_gaps(
         self, last: Any, saved: Receipt, seen: Evidence
     ) -> list[tuple[Offset, int]]:
-        """Find the gaps that `_follow_chain()` misses because it reads only the newest messages.
+        """Search the subject's older messages for gaps, for example after a server restart.
 
         Return the offset and sequence number of the last message before each possible gap, or
         (NO_OFFSET, 0) for a gap at the start of the subject. Raise SinkRefused if acked items may
@@ -611,7 +611,7 @@ class NatsSubject:
                 undone or self.receipt == NO_EVIDENCE or bool(seen.suspect and seen.displaced)
             )
             if read_all or (doubt and (seen.deferred or self._removed != saved.removed)):
-                # During and after a repair, adjacent messages need not be adjacent in the chain.
+                # Resent messages are stored out of order, so all messages must be read.
                 read_all |= seen.suspect and bool(saved.repaired or self.receipt < 0)
                 until = end if saved.reordered and last.seq >= saved.seq else NO_OFFSET
                 gap = await self._find_gap(last, seen.suspect or undone, read_all, until)
@@ -644,7 +644,7 @@ class NatsSubject:
             first = await self._messages.next_link(1)
             if whole and (first is None or first.after != NO_OFFSET):
                 if first and read_all and not self._readers_remove:
-                    # A repair may have appended the queue's first messages.
+                    # The queue's first items may have been resent, and so follow later ones.
                     return await find_break(self._messages.scan(), (NO_OFFSET, 0), None, until)
                 return NO_OFFSET, 0
             next_link = self._messages.scan() if holes is None else self._messages.next_link
@@ -665,7 +665,7 @@ class NatsSubject:
 
         Raise SinkRefused if the operator has not passed --acked.
         """
-        # An intact leader could drop resent messages as duplicates.
+        # Refuse to resend if the leader has every message, because it could drop the duplicates.
         if (choice := self._acked()) is None or (choice == "resend" and seen.leader_is_intact):
             refusal = self._refusal(seen.explain(self._stream, self._subject, gap))
             refusal._annotate = partial(consumers.with_reason, self._subject, seen.reason)
@@ -721,7 +721,7 @@ class NatsSubject:
         # connection stays open.
         if self._confirmed and self.receipt and not await self._confirmed_is_intact():
             raise SinkChanged("the sink no longer ends with the last item it confirmed")
-        # The last record is sent separately, so that it can have the `Mpq-Whole` header.
+        # Send the last record separately, with a header stating that all earlier ones are stored.
         accepted = await self._send(batch[:-1] or batch)
         if accepted == len(batch) - 1:
             with contextlib.suppress(RecordRefused):  # The next write reports this record.

@@ -44,7 +44,9 @@ def compare_partitions(
     default_used: bool,
     has_copies: Callable[[list[int], bool], bool],
 ) -> tuple[int, bool]:
-    """Return a new 96-bit summary, and whether a replaced partition may have lost unread rows.
+    """Compare the table's partitions with `summary`, their 96-bit digest from the last check.
+
+    Return the new digest, and whether a replaced partition may have lost unread rows.
 
     `listing` has a line for each partition, with the OIDs of the table, its file and its parent,
     and the bounds. `drained` is true if the table has had no rows of the queue since `summary` was
@@ -57,7 +59,8 @@ def compare_partitions(
     lines = [(int(table), int(file), parent, bounds) for table, file, parent, bounds in fields]
     hashes = {file: _hash(bounds) for _, file, _, bounds in lines}
     kept = {oid: bounds for oid, bounds in hashes.items() if oid <= highest}
-    # A partition of a drained table can get a new file without counting as a new partition.
+    # Find the new partitions. If the table has no rows of the queue, TRUNCATE loses nothing, so an
+    # existing partition with a new file does not count as new.
     added = {file: table for table, file, _, _ in lines if (table if drained else file) > highest}
     gone = [(old - new) % _MODULUS for old, new in zip(before, _sums(kept), strict=True)]
     replaced = dropped in map(hashes.get, added)

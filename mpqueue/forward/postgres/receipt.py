@@ -18,15 +18,18 @@ _SEQ_MODULUS = 1 << 27  # This is far more than the sink can write between two c
 
 
 class Receipt(NamedTuple):
-    """The fields of a receipt, starting at its lowest bit."""
+    """A description of the table mpq_message, which is saved in order to detect a loss later.
+
+    `pack()` stores the fields in one integer, starting at its lowest bit.
+    """
 
     table: int
     """A nonzero 32-bit hash that identifies mpq_message."""
     checked: int = 0
-    """The sequence number of the sink offset at the last check, modulo _SEQ_MODULUS."""
+    """The sequence number of the newest stored item at the last check, modulo _SEQ_MODULUS."""
     default_rows: int = 0
-    """The number of the queue's rows up to that offset in default partitions. Readers can only
-    lower it, and the sink writes only after that offset, so an increase reveals a restore."""
+    """The number of the queue's rows up to that item in default partitions. Readers can only
+    lower it, and the sink writes only later items, so an increase reveals a restore."""
     occupied: int = 0
     """0 if the queue had no rows at the last check and has sent none since, or else 1."""
     timeline: int = 0
@@ -78,7 +81,8 @@ def renew(
         grown = rows > saved.default_rows and count_rows(None, until) > saved.default_rows
         return grown or bool(added and count_rows(added, seq))
 
-    # Rows that reappear in a drained table come from a restore.
+    # The table counts as drained only if it had none of the queue's rows at the last check,
+    # received none since, and still has none. Rows that reappear come from a restore.
     drained = previous > 0 and empty and not (saved.occupied or advance)
     used = bool(saved.default_rows or advance)
     partitions, replaced = compare_partitions(saved.partitions, listing, drained, used, has_copies)
@@ -88,11 +92,14 @@ def renew(
 
 
 def is_former_primary(previous: int, receipt: int) -> bool:
-    """Return whether `receipt` describes the same table as `previous` on an earlier timeline."""
+    """Return whether the server is an old primary, given the last and the current receipt.
+
+    It is if it has the same table but a lower timeline, a number that every promotion increases.
+    """
     before, now = Receipt.unpack(previous), Receipt.unpack(receipt)
     return now.table == before.table and 0 < now.timeline < before.timeline
 
 
 def after_write(receipt: int) -> int:
-    """Return the receipt for the same table after rows have been added."""
+    """Return `receipt` with the flag set that says that the table may have rows of the queue."""
     return Receipt.unpack(receipt)._replace(occupied=1).pack()

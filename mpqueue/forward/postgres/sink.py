@@ -95,7 +95,7 @@ _TABLES = {
 # created the table and written to it.
 _RESET_OFFSETS = "UPDATE mpq_source SET epoch = 0, next_seq = 0"
 _RESET = f"{_RESET_OFFSETS} WHERE to_regclass('mpq_message') IS NULL"
-# An extra row of mpq_source stores a text in its host column.
+# Stores metadata, such as the list of unsent items, in the host column of an extra mpq_source row.
 _SET_EXTRA = (
     "INSERT INTO mpq_source (queue, name, host) VALUES (%s, %s, %s) "
     "ON CONFLICT (queue) DO UPDATE SET host = EXCLUDED.host"
@@ -111,7 +111,8 @@ _PLAIN = (
     b"AND (relhastriggers OR relhasrules OR relhassubclass OR relkind <> 'r' "
     b"OR relpersistence <> 'p' OR relam <> 2))"
 )
-# This condition is always true. It makes the server send the warning that _note_notice() needs.
+# This condition is always true. As a side effect, it enables warnings, which are the only sign that
+# a commit did not wait for the synchronous standby.
 _SHOW_WARNINGS = "set_config('client_min_messages', 'warning', true) <> ''"
 _MOVE = (
     # At this isolation level, the checks see every change that was made before the lock was taken.
@@ -119,7 +120,8 @@ _MOVE = (
     b"UPDATE mpq_source SET epoch = %d, next_seq = %d "
     b"WHERE epoch = %d AND next_seq = %d AND queue = '%b' AND name = %b AND %b; NOTIFY %b, %b; "
 )
-# The minimum age excludes a session that a connection pooler is just handing to another client.
+# Terminates this queue's leftover transactions. Recent ones are spared, because a connection pooler
+# may just be handing their session to another client.
 _END_ABANDONED = (
     "SELECT pg_blocking_pids(pid), wait_event = 'SyncRep', pg_terminate_backend(pid) "
     "FROM pg_stat_activity "
@@ -217,7 +219,7 @@ _LOCATION = (
     "concat_ws(' ', 'mpq_message'::regclass::oid, %s, "
     "extract(epoch FROM pg_postmaster_start_time()))"
 )
-_PLAIN_FILE = "pg_relation_filenode('mpq_message')"  # A cheaper _ALL_FILES for a plain table.
+_PLAIN_FILE = "pg_relation_filenode('mpq_message')"  # Identifies an unpartitioned table's file.
 
 # In binary COPY, each field is prefixed by its length, and times are microseconds since 2000.
 _BEGIN = b"PGCOPY\n\xff\r\n\0" + bytes(8)
@@ -283,9 +285,9 @@ class PostgresTables:
         self.receipt = 0
         self._unverified: list[str] = []
         self._server: Server
-        self._location = b""  # The value of _LOCATION at the last check.
+        self._location = b""  # The table's OID and files and the server's start time, as last read.
         self._acked: Callable[[], str | None]
-        self._plain = False  # Whether _PLAIN was true at the last check.
+        self._plain = False  # Whether both tables are ordinary, without triggers or partitions.
         self._offset: Offset = (0, 0)  # The epoch and next sequence number, as in mpq_source.
 
     @property
@@ -390,7 +392,7 @@ class PostgresTables:
             )
 
     def _check_tables(self) -> None:
-        """Raise SinkRefused if a column has the wrong type or a table fails `_REQUIREMENTS`."""
+        """Raise SinkRefused if a column has the wrong type or a table's setup can lose rows."""
         check_types(self._session, self._options.allow_weak)
         if not self._options.allow_weak and (found := self._session.execute(_UNSAFE).fetchone()):
             table, unmet = found
@@ -398,10 +400,10 @@ class PostgresTables:
             raise SinkRefused(f"{table} {problem}, or pass --allow-weak")
 
     def _table_was_replaced(self, last: Offset) -> bool:
-        """Update the receipt, and return whether a change of mpq_message may have lost unread rows.
+        """Return whether mpq_message was replaced or truncated, and may have lost unread rows.
 
-        The module docstring gives the conditions. `last` is the sink offset, which must have been
-        read before this call.
+        Also update `receipt`, with which the next call compares the table. `last` is the offset of
+        the last stored record, which must have been read before this call.
         """
         token = f"(SELECT host FROM mpq_source WHERE queue = '{self._repair_key}')"
         where = f"concat({_IDENTITY}, {token}), {self._location_query()}, {_PARTITIONS}"
@@ -422,7 +424,7 @@ class PostgresTables:
         receipt, replaced = renew(
             self.receipt, identity, listing, last[1], empty, timeline, self._count_rows
         )
-        self._resends_everything = False  # A former primary keeps its sink offset.
+        self._resends_everything = False  # On a former primary, only missing records are resent.
         if is_former_primary(self.receipt, receipt) and not self._acked():
             raise SinkUnavailable(
                 f"{self._server.address} is on an earlier timeline than the server that was used "
@@ -463,7 +465,7 @@ class PostgresTables:
         return _LOCATION % (_PLAIN_FILE if self._plain else _ALL_FILES)
 
     def _must_resend(self, replaced: bool) -> bool:
-        self._resends_everything = True  # The choice "resend" resets the sink offset at once.
+        self._resends_everything = True  # --acked resend at once resets the offset in mpq_source.
         if (choice := self._acked()) is None:
             problem = (
                 "mpq_message may have been replaced, truncated or rewritten, as a whole or in some "
@@ -509,7 +511,9 @@ class PostgresTables:
             with self._errors(), self._watchdog.limit():
                 extra = self._repair_key, "(repair)", uuid.uuid4().hex
                 self._session.execute(_REPAIR, [self._queue, resend, *extra])
-                self._table_was_replaced((epoch, next_seq - 1))  # Add the token to the receipt.
+                # The random value that was just stored is part of the table's identity, so read
+                # that identity again.
+                self._table_was_replaced((epoch, next_seq - 1))
         self._offset, self._in_doubt = (epoch, next_seq), False
         return last if epoch else None
 

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from mpqueue._model.ledger import Kind, Span, offset_of
 
 Sent = Callable[[int, int], Sequence[Span]]
-"""The type of `Source.sent`."""
+"""A function that returns the ranges of sent items between two sequence numbers."""
 
 DELETED_MODULUS = 1 << 16
 
@@ -28,7 +28,7 @@ class Receipt(NamedTuple):
     """The counters of a stream at one time."""
 
     seq: int = 0
-    """The sequence number of the sink offset."""
+    """The sequence number of the last item that was added."""
     added: int = 0
     """The number of entries that were ever added, or 0 if the server does not count them."""
     trimmed: int = 0
@@ -50,7 +50,11 @@ class Receipt(NamedTuple):
         return cls(*map(int.from_bytes, fields)) if tag == _TAG else cls()
 
     def count_omitted(self, now: Receipt, sent: Sent) -> int:
-        """Return a lower bound on the entries that the stream has never had, up to its last id."""
+        """Return a lower bound on the sent entries that were never added to the current stream.
+
+        `self` and `now` are the earlier and the current counters. The result is positive if, for
+        example, the stream was replaced by an incomplete copy.
+        """
         if not now.added and not (now.seq and self.added):
             return 0
         change = now.seq - self.seq  # A rollback removes at most one entry per sequence number.

@@ -45,8 +45,9 @@ _SIZE_LIMITS = {"proto-max-bulk-len": 512 << 20, "client-query-buffer-limit": 1 
 """The settings that limit the size of a body, with their defaults."""
 _LOWEST_LIMIT = 1 << 20  # The lowest value that Redis accepts for those settings.
 _NO_ID = b"0-0"
-# The omissions are stored in a stream, so that the user needs no other commands. The braces put
-# the key in the same cluster slot as the queue's stream. A scan for mpq:* must not find it.
+# The key that lists the lost and dead-lettered items. It is a stream, so that the Redis user needs
+# permission for no other commands. The braces put it in the same cluster slot as the queue's
+# stream. The prefix differs so that readers that scan for mpq:* do not find it.
 _OMITTED = "mpq-omitted:{%s}"
 _PENDING_MAX = 10_000  # The number of pending entries that are counted for each group.
 _ACK_WAIT_S = 1.0  # The time that a reader may take between XTRIM and XACK.
@@ -98,7 +99,7 @@ class RedisStream:
         self._options = options
         self.write_timeout = self._primary.timeout_s
         self._client: Any = None
-        self._script = b""  # The SHA-1 digest of _ADD.
+        self._script = b""  # The SHA-1 digest of the Lua script that adds a batch.
         self.unverified: list[str] = []
         self._warned = self._in_doubt = False
         self._receipt = Receipt()
@@ -106,12 +107,12 @@ class RedisStream:
         self._sent: Sent
         self._key = self._rollback_risk = ""
         self._last_id = _NO_ID
-        self._server = 0  # A hash of the server's run ID, for Receipt.server.
+        self._server = 0  # A hash of the server's run ID, which changes at every restart.
         self._body_max, self._size_setting = 0, ""
 
     @property
     def receipt(self) -> int:
-        """The value that the forwarder saves and passes back in `Source.receipt`."""
+        """The stream's counters as one integer, which is saved in order to detect a loss."""
         return self._receipt.pack()
 
     def open(self, source: Source) -> None:
@@ -281,7 +282,7 @@ class RedisStream:
             )
 
     def _check_entries(self, stream: dict[str, Any], seq: int) -> None:
-        """Renew the receipt, or raise SinkRefused if entries before the last one may be lost."""
+        """Save the stream's counters, or raise SinkRefused if they suggest lost entries."""
         if "entries-added" not in stream:
             self.unverified.append(
                 "whether entries were deleted, because that check requires Redis 7"
@@ -302,7 +303,7 @@ class RedisStream:
         intact = stream.get("entries-added") == stream["length"]
         changed = (known.trimmed, known.deleted) != (trimmed, now.deleted)
         if changed and not intact and before.server not in (0, self._server):
-            self._in_doubt = True  # This may be the damaged stream again.
+            self._in_doubt = True  # A restart or failover may have brought back a damaged stream.
         elif before.server:
             now = now._replace(server=self._server)
         unread = 0
@@ -318,9 +319,10 @@ class RedisStream:
         self._receipt, self._in_doubt = now, False
 
     def _count_removed_unread(self, stream: dict[str, Any], known: Receipt) -> int:
-        """Return a lower bound on the removed entries after `known` that no group has processed.
+        """Return a lower bound on the newly removed entries that no consumer group has processed.
 
-        The groups are read after `stream`, so a concurrent reader cannot cause a false alarm. A
+        `stream` is the result of XINFO STREAM, and `known` has the counters of the last check. The
+        groups are read after the stream, so a concurrent reader cannot cause a false alarm. A
         stream without groups gives no evidence, because readers that use XREAD leave no trace.
         """
         if not stream["groups"]:
@@ -344,7 +346,7 @@ class RedisStream:
             time.sleep(_ACK_WAIT_S / 10)
 
     def _count_unread(self, stream: dict[str, Any], group: dict[str, Any], known: Receipt) -> int:
-        """Return a lower bound on the removed entries after `known` and the group's position."""
+        """Return a lower bound on the newly removed entries that a consumer group never read."""
         trimmed, deleted = _removed_until(stream)
         delivered, last = _offset(group["last-delivered-id"]), _offset(_last_id(stream))
         if last is None or (delivered and delivered >= last):
@@ -359,7 +361,7 @@ class RedisStream:
     def _count_trimmed_pending(
         self, stream: dict[str, Any], group: dict[str, Any], known: Receipt
     ) -> int:
-        """Count the trimmed entries after `known` that the group has read but not acknowledged.
+        """Count the entries trimmed since the last check that a group has read but not acked.
 
         Some readers call XDEL before XACK, which leaves a processed entry both deleted and pending.
         If the newest deleted entry is pending, assume such a reader and count only later entries.
