@@ -48,8 +48,8 @@ void mpq_resolve_commit(struct mpq_consumer *consumer)
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     struct mpq_control *control = queue->control;
-    /* If an unresolved item cannot be moved out of the ack window (see held.c), the window start
-     * stays at that item, and a later commit tries again. */
+    /* Ignore a failure to move the bitmap of recent acks past an unacked item. The bitmap then
+     * still starts at that item, and the next call tries again. */
     (void)mpq_window_advance(consumer, 0, NULL);
     if (!consumer->record_open && !consumer->record_changed)
         return;
@@ -94,9 +94,9 @@ static void set_window_bit(struct mpq_consumer *consumer, uint64_t seq)
     record->word_value |= 1ULL << (seq & 31);
 }
 
-/* Sets an entry's state to MPQ_ENTRY_RESOLVED, and updates the heaps and counts that include the
- * entry. This is the slow path, for an entry that has a mark, is in a heap or is being moved. The
- * caller updates the totals. */
+/* Sets an item's in-memory state to MPQ_ENTRY_RESOLVED, and removes the item from the heaps and
+ * counters that track it. Ordinary items do not need this, but retried, delayed and leased items
+ * do, for example. The caller updates the queue's totals. */
 static MPQ_NOINLINE void resolve_entry_slow(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
     const enum mpq_entry_state before = entry->state;
@@ -115,9 +115,10 @@ static MPQ_NOINLINE void resolve_entry_slow(struct mpq_consumer *consumer, struc
 
 static MPQ_NOINLINE void resolve_mark(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
-    /* control->held_attempts saves the attempts of only one held item until its ack is committed.
-     * Commit any earlier ack before overwriting that field (see I2 in attempts.c). write_record()
-     * wakes no waiters, but record_changed stays set, so the next mpq_resolve_commit() does. */
+    /* Acking a held item (one too old for the bitmap of recent acks) overwrites its attempt count,
+     * so the count is backed up until the ack is committed. There is room for only one such backup,
+     * so commit any earlier ack first (see I2 in attempts.c). The next mpq_resolve_commit() wakes
+     * the waiters, because record_changed stays set. */
     if (entry->held && consumer->record_changed)
         write_record(consumer);
     mpq_attempts_save(consumer, entry);
@@ -129,8 +130,8 @@ void mpq_resolve(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_consumer_snapshot *record = &consumer->record;
-    /* The consumer record can carry only one modified word of the ack window. If it already carries
-     * a different word from the one that contains `seq`, commit that word first. */
+    /* One commit can update only one word of the ack bitmap, which covers 32 items. If the pending
+     * acks are in a different word from item `seq`, commit them first. */
     if (consumer->record_open && (uint32_t)(seq >> 5) != record->word_value >> 32) {
         write_record(consumer);
         /* write_record() woke nobody, so make sure that the next commit runs and wakes the
@@ -139,7 +140,8 @@ void mpq_resolve(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
     }
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     const bool found = entry->seq == seq;
-    /* Storing the mark can raise SIGBUS, so do it before updating the totals. */
+    /* Writing the result into the item's file can raise SIGBUS and abort this function, so do it
+     * before updating the totals. */
     if (found && MPQ_UNLIKELY(entry->marked))
         resolve_mark(consumer, entry);
     if (MPQ_LIKELY(seq >= record->window_start))
@@ -189,9 +191,9 @@ mpq_status mpq_fail_stale(struct mpq_consumer *consumer, uint64_t seq, bool acke
 }
 
 /* Acks one delivery. The caller must call mpq_resolve_commit() afterward. Returns MPQ_OK, also for
- * a repeated ack, or MPQ_STALE if the delivery has ended in another way. If the item's entry has
- * been reused or freed, the token cannot be checked. The result is then MPQ_OK if an earlier call
- * of mpq_ack_up_to() covered `seq`, and MPQ_STALE otherwise. */
+ * a repeated ack, or MPQ_STALE if the delivery ended in another way, such as a nack. If the
+ * consumer no longer remembers the item, the ack succeeds only if an earlier mpq_ack_up_to()
+ * included that item. */
 static mpq_status resolve_one(struct mpq_consumer *consumer, uint64_t seq, uint64_t token)
 {
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);

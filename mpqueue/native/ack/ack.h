@@ -1,4 +1,5 @@
-/* ack.h - Resolve items and commit the result. The caller holds consumer->mutex. */
+/* ack.h - Record that items are finished ("resolved"), for example because they were acked. The
+ * caller holds consumer->mutex. */
 #ifndef MPQ_ACK_ACK_H
 #define MPQ_ACK_ACK_H
 
@@ -7,17 +8,19 @@
 
 enum mpq_resolve_kind { MPQ_RESOLVE_ACK, MPQ_RESOLVE_GAP, MPQ_RESOLVE_LOST, MPQ_RESOLVE_SKIP };
 
-/* Resolves one item in the consumer's memory. Other processes see the change after
- * mpq_resolve_commit(). `bytes` is the size of the item's frame. */
+/* Records in the consumer's memory that item `seq` needs no further delivery. Other processes see
+ * the change after mpq_resolve_commit(). `bytes` is the item's stored size. */
 void mpq_resolve(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
                  enum mpq_resolve_kind kind);
 
-/* Advances the ack window and stores the pending changes in the control file. */
+/* Stores the pending acks and totals in shared memory, where they survive a crash of this process.
+ * Also advances the ack window, the bitmap of recent acks. */
 void mpq_resolve_commit(struct mpq_consumer *consumer);
 
-/* Advances the ack window until it is empty or covers `seq`, and commits. Does nothing if it covers
- * `seq` already. The unresolved items that the window passes become held. Fails if one cannot be
- * held, because memory ran out or its segment could not be opened or mapped. */
+/* Advances the ack window (the fixed-size bitmap of recent acks) until it is empty or has a bit for
+ * item `seq`, and stores the change in shared memory. Unacked items that leave the bitmap are
+ * tracked individually (see held.c). Fails if that is impossible, because memory ran out or an
+ * item's segment file could not be mapped. */
 mpq_status mpq_window_make_room(struct mpq_consumer *consumer, uint64_t seq,
                                 struct mpq_error *error);
 

@@ -91,9 +91,9 @@ static _Atomic uint64_t *saved_word(struct mpq_consumer *consumer, uint64_t seq)
 void mpq_attempts_save(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    /* The process can be killed at any instruction, so the order of the stores matters (see I2).
-     * The fences keep this store after the commit of the previous ack, and before the store of this
-     * item's resolved mark. */
+    /* The process can be killed at any instruction, so the compiler must not reorder this backup of
+     * the attempt count. It must follow the commit of the previous ack, and precede the write that
+     * erases the count from this item's header (see I2). */
     atomic_signal_fence(memory_order_seq_cst);
     mpq_store(*saved_word(consumer, entry->seq),
               MPQ_ATTEMPTS_TAG(entry->seq) | entry->attempts |
@@ -121,9 +121,9 @@ void mpq_entry_store(struct mpq_consumer *consumer, struct mpq_entry *entry)
     mpq_attempts_save(consumer, entry);
 }
 
-/* Clears consumer->sole_seq, which names an item that was alone in flight, because a second item is
- * being delivered. If the first item is still in flight, its attempt becomes unconfirmed, because a
- * crash could now be the fault of either item. */
+/* Called when a second item is delivered after one was being processed alone. If the first item is
+ * still in flight, records that it cannot be blamed for a crash, because either item could now be
+ * the cause. */
 static void end_sole_delivery(struct mpq_consumer *consumer)
 {
     struct mpq_entry *entry = mpq_entry_of(consumer, consumer->sole_seq);

@@ -6,8 +6,9 @@
 #include "ack/inflight.h"
 #include "ack/reread.h"
 
-/* Returns the attempt count (the low 16 bits) and the MPQ_ATTEMPTS_CONFIRMED flag of a word of the
- * attempts table. Returns 0 if the word does not belong to `seq`. */
+/* Decodes an element of the shared table of attempt counts. Returns the count in the low 16 bits,
+ * together with the MPQ_ATTEMPTS_CONFIRMED flag. Returns 0 if the element describes an item other
+ * than `seq`. */
 static inline uint64_t mpq_attempts_decode(uint64_t word, uint64_t seq)
 {
     word ^= MPQ_ATTEMPTS_TAG(seq);
@@ -19,32 +20,34 @@ static inline uint64_t mpq_attempts_word(const struct mpq_queue *queue, uint64_t
     return mpq_attempts_decode(mpq_load(queue->attempts[mpq_window_index(queue, seq)]), seq);
 }
 
-/* Stores the entry's attempts in the control file. Call this before writing a resolved mark,
- * because that mark overwrites the attempts in the item's frame. */
+/* Stores the item's attempt count in shared memory. Call this before recording an ack in the item's
+ * header, because that overwrites the count stored there. */
 void mpq_attempts_save(struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
-/* Undoes a resolved mark that a previous consumer wrote but never committed. The item gets a held
- * mark with the attempts that mpq_attempts_save() stored. Both the frame at `position` and the
- * caller's copy, `header`, are updated. */
+/* Undoes an ack that a previous consumer wrote into an item's header but did not commit before it
+ * died. The item gets back the attempt count that mpq_attempts_save() stored. Both the stored
+ * header at `position` and the caller's copy, `header`, are updated. */
 void mpq_attempts_restore(struct mpq_consumer *consumer, struct mpq_frame *header,
                           uint64_t position);
 
-/* Returns the attempts that an item had before it was moved or imported, as stored in its
- * extension. Returns 0 if none are stored or the item is a dead letter. */
+/* Returns the number of delivery attempts that an item had before it was requeued, copied or
+ * imported. Returns 0 if the item's metadata has no such count or the item is a dead letter. */
 uint16_t mpq_attempts_inherited(const struct mpq_scan_result *out);
 
-/* Fills in out->attempts and out->confirmed for a frame that has no entry yet. */
+/* Loads the stored attempt count of an item that this consumer reads for the first time. Also sets
+ * out->confirmed if no other item can have caused the item's last failure. */
 void mpq_attempts_read(const struct mpq_queue *queue, struct mpq_scan_result *out);
 
 /* Counts the delivery of an in-flight item as an attempt. */
 void mpq_attempts_increment(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
-/* Records a delivery that does not count as an attempt yet, because a supervisor will count it
- * later (see mpq_supervise()). If another item was alone in flight until now, that item's attempt
- * becomes unconfirmed, because either item could now cause a crash. */
+/* Called instead of mpq_attempts_increment() if the caller, such as a worker pool, will count the
+ * attempt later. If another item was being processed alone until now, it can no longer be blamed
+ * for a crash, because either item could be the cause. */
 void mpq_attempts_defer(struct mpq_consumer *consumer);
 
-/* Undoes mpq_attempts_increment() in the entry. The caller must then call mpq_entry_store(). */
+/* Subtracts the current delivery from the item's attempt count, in memory only. The caller must
+ * then save the count with mpq_entry_store(). */
 void mpq_attempts_refund(struct mpq_entry *entry);
 
 /* Called when the consumer closes. Confirms the attempts of the items in flight, so that the next
@@ -55,24 +58,23 @@ void mpq_attempts_refund(struct mpq_entry *entry);
  * another item may have caused the close. */
 void mpq_attempts_confirm_on_close(struct mpq_consumer *consumer);
 
-/* Stores the entry's attempts and due time where the next consumer will find them. They go in the
- * frame's mark if the entry already has a mark, is delayed or has had more than one attempt. In all
- * other cases, and if the mark cannot be created, the attempts go in the control file's attempts
- * table, which has no room for a due time. */
+/* Stores an item's attempt count and retry time where the next consumer will find them. An ordinary
+ * first attempt is recorded in shared memory. Anything else is written into the item's header. If
+ * that fails, the count goes to shared memory and the retry time is not stored. */
 void mpq_entry_store(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
-/* Like mpq_entry_store(), but always uses a mark. Can fail only if the entry has no mark yet. */
+/* Stores an item's attempt count and retry time in its header. This can fail only if the header
+ * does not contain these values yet. */
 mpq_status mpq_entry_mark(struct mpq_consumer *consumer, struct mpq_entry *entry,
                           struct mpq_error *error);
 
-/* Returns the limit on attempts that applies to this consumer, or 0 if there is none. */
+/* Returns the maximum number of delivery attempts per item, or 0 if there is no limit. */
 static inline uint32_t mpq_attempts_limit(const struct mpq_consumer *consumer)
 {
     return MPQ_UNLIKELY(consumer->supervised) ? consumer->supervised_attempts
                                               : mpq_load(consumer->queue->control->max_attempts);
 }
 
-/* Returns true if there is a limit on attempts and `attempts` has reached it. */
 static inline bool mpq_attempts_exhausted(const struct mpq_consumer *consumer, uint32_t attempts)
 {
     const uint32_t limit = mpq_attempts_limit(consumer);

@@ -72,7 +72,7 @@ void mpq_segment_set_corrupt(struct mpq_queue *queue, uint64_t generation)
 }
 
 /* Returns how many sequence numbers in [first, upto) were never assigned to an item. Such numbers
- * exist because the numbering can jump forward when a new epoch begins. */
+ * exist because the numbering can jump forward during recovery, for example after a reboot. */
 static uint64_t count_unissued(const struct mpq_queue *queue, uint64_t first, uint64_t upto)
 {
     const uint64_t from = mpq_max64(first, mpq_load(queue->control->epoch_previous_seq));
@@ -130,8 +130,8 @@ static mpq_status record_loss(struct mpq_consumer *consumer, uint64_t first, uin
             lost++;
             mpq_resolve(consumer, first, extent, MPQ_RESOLVE_LOST);
         }
-        /* Items beyond the ack window cannot be resolved individually, so add them
-         * directly to the totals. */
+        /* The bitmap of recent acks has no bits for the remaining lost items, so add them directly
+         * to the totals. */
         const uint64_t beyond = next_seq - seq - count_unissued(queue, seq, next_seq);
         lost += beyond;
         consumer->record.totals.resolved_items += beyond;
@@ -186,7 +186,8 @@ bool mpq_segment_is_truncated(struct mpq_consumer *consumer, const struct mpq_se
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     const struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
-    struct mpq_error ignored; /* mpq_skip_corruption() repeats the call and reports the error. */
+    /* If seq_at_end() fails, mpq_skip_corruption() calls it again and reports the error. */
+    struct mpq_error ignored;
     return mpq_segment_header_check(queue, segment->base, segment->bytes, segment->generation) !=
                MPQ_OK &&
            seq_at_end(consumer, segment->generation, &tail, &ignored) > consumer->read_seq;

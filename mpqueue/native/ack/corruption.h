@@ -26,14 +26,13 @@ mpq_status mpq_report_corruption(struct mpq_consumer *consumer, uint64_t generat
  * recorded only when a reserve reaches the item. */
 mpq_status mpq_fail_peek_corrupt(struct mpq_queue *queue, struct mpq_error *error);
 
-/* Flags a segment as corrupt in its ring entry, if it still has one, so that reclamation deletes
- * its file instead of reusing it. */
+/* Records in shared memory that a segment file is corrupt, so that it is deleted instead of reused
+ * once its items are consumed. Does nothing if the segment is no longer listed there. */
 void mpq_segment_set_corrupt(struct mpq_queue *queue, uint64_t generation);
 
-/* Saves an error, usually a loss, for the next reserve to report. If a loss is already saved, the
- * next reserve reports one loss with the sum of both counts. If another kind of error is already
- * saved, the new one is discarded. The _locked variant requires consumer->mutex, and the other
- * variant acquires it. */
+/* Saves an error for the next reserve to report. Only one error is kept. A report of lost items is
+ * added to a saved loss, and replaces any other saved error. Other errors are saved only if none is
+ * pending. The _locked variant requires consumer->mutex, and the other variant acquires it. */
 void mpq_defer_error(struct mpq_consumer *consumer, const struct mpq_error *error);
 void mpq_defer_error_locked(struct mpq_consumer *consumer, const struct mpq_error *error);
 

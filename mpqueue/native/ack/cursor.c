@@ -175,7 +175,7 @@ mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *er
         }
     }
     consumer->cursor_next = 1 - newest;
-    /* The previous consumer may have acked items that neither slot contains. */
+    /* The previous consumer may have died before it wrote its last acks to disk. */
     consumer->cursor_dirty = true;
     return MPQ_OK;
 }
@@ -264,8 +264,8 @@ static mpq_status keep_dirty(struct mpq_consumer *consumer, mpq_status status)
     return status;
 }
 
-/* Writes the consumer's current state to the older cursor slot and syncs the file. The caller holds
- * cursor_mutex. */
+/* Overwrites the older of the cursor file's two snapshots with the current acks and counters, and
+ * syncs the file. The caller holds cursor_mutex. */
 static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_ASSERT_PTHREAD_LOCKED(&consumer->cursor_mutex);
@@ -301,8 +301,8 @@ static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *er
                 queue->path));
     }
     const uint64_t bytes = mpq_cursor_finalize(queue, consumer->cursor_buffer);
-    /* A failed write does not poison the queue, because the other slot is intact and the next write
-     * goes to the same slot again. */
+    /* The queue stays usable after a failed write, because the file's other snapshot of the acks is
+     * intact, and the next write replaces the damaged one. */
     if (mpq_io_write(io, fd, consumer->cursor_buffer, bytes, (uint64_t)slot * slot_bytes(queue)) !=
         0)
         return keep_dirty(
@@ -367,9 +367,8 @@ mpq_status mpq_cursor_sync_on_close(struct mpq_consumer *consumer, struct mpq_er
     mpq_status status = mpq_consumer_sync(consumer, error);
     const uint64_t older_position =
         mpq_min64(consumer->slot_position[0], consumer->slot_position[1]);
-    /* A segment can be reclaimed only when both slots show that it is resolved. Therefore also
-     * rewrite the older slot if its window start is in an earlier segment, or if it lacks the acks
-     * of some marked items. */
+    /* A segment file can be freed only when both snapshots in the cursor file show that its items
+     * are acked. Write the second snapshot too if it lacks acks that could free a file. */
     if (status == MPQ_OK &&
         (MPQ_POSITION_GEN(consumer->record.window_position) > MPQ_POSITION_GEN(older_position) ||
          consumer->slot_committed_mark_number[0] != consumer->slot_committed_mark_number[1]))
@@ -393,8 +392,8 @@ static uint64_t window_generation(const struct mpq_consumer *consumer)
 #define DELAY_CHECK_MAX_NS (1000 * MPQ_MS)
 #define FOREVER_NS (3600000 * MPQ_MS)
 
-/* Returns true if an earlier reclamation left segments that still have to be freed, detached or
- * trimmed, for example because the `retain` option keeps them or an operation failed. */
+/* Returns true if an earlier cleanup could not free all the disk space of acked items, for example
+ * because the `retain` option keeps them or a system call failed. */
 static bool has_unreclaimed(const struct mpq_consumer *consumer)
 {
     return mpq_load(consumer->queue->control->oldest_generation) < consumer->reclaimed ||
@@ -427,8 +426,8 @@ static void wake_writer(struct mpq_consumer *consumer)
         (void)consumer->queue->io->futex_wake(consumer->queue->io, &consumer->writer_event, 1);
 }
 
-/* Sleeps until the writer is woken or its next periodic check is due. If it was not woken, flushes
- * overdue items and retries any unfinished reclamation. The caller handles the deadlines. */
+/* Puts the consumer's background thread to sleep until it is woken or its next periodic check is
+ * due. In the latter case, flushes overdue puts and tries again to free consumed segment files. */
 static void writer_idle(struct mpq_consumer *consumer)
 {
     const bool unreclaimed = has_unreclaimed(consumer);
@@ -467,7 +466,8 @@ static void *writer_main(void *argument)
             writer_idle(consumer);
             continue;
         }
-        /* Wait for ack_linger, so that one write covers several acks. */
+        /* Wait for the time set by the ack_linger option, so that one disk write covers several
+         * acks. */
         if (!consumer->writer_reclaim_requested) {
             uint64_t end =
                 queue->io->monotonic_ns(queue->io) + mpq_load(queue->control->ack_linger_ns);
@@ -484,8 +484,9 @@ static void *writer_main(void *argument)
         consumer->writer_sync_requested = consumer->writer_reclaim_requested = false;
         consumer->held.emptied &= !reclaim;
         mpq_mutex_unlock(&consumer->mutex);
-        /* Errors can be ignored here. A failed flush poisons the queue and a failed write leaves
-         * the cursor dirty, so the next call that needs durability fails or retries. */
+        /* Errors can be ignored here. A failed flush is recorded in shared memory, and after a
+         * failed write the acks still count as unsaved. The next call that needs them on disk
+         * therefore fails or retries. */
         mpq_flush_if_due(queue);
         mpq_status status = mpq_cursor_write(consumer, NULL);
         if (status == MPQ_OK && reclaim)
@@ -493,7 +494,8 @@ static void *writer_main(void *argument)
         if (status == MPQ_OK && reclaim)
             mpq_reclaim(consumer);
         mpq_mutex_lock(&consumer->mutex);
-        consumer->held.emptied |= reclaim && status != MPQ_OK; /* The next commit tries again. */
+        /* If saving the acks failed, keep the request to free segments so that it is retried. */
+        consumer->held.emptied |= reclaim && status != MPQ_OK;
         /* Another thread may have requested reclamation while the cursor was being written. Cancel
          * that request if no segment is left to reclaim. */
         if (!can_reclaim(consumer))

@@ -6,12 +6,13 @@
 
 mpq_status mpq_cursor_write(struct mpq_consumer *consumer, struct mpq_error *error);
 
-/* Reads one slot into a buffer of MPQ_CURSOR_SLOT_BYTES. Returns 0 if the slot is valid, 1 if it is
- * invalid, or -1 with errno set. */
+/* The cursor file stores two snapshots ("slots") of the acks. Reads snapshot `index` into a buffer
+ * of MPQ_CURSOR_SLOT_BYTES. Returns 0 if it is valid, 1 if it is invalid, or -1 with errno set. */
 int mpq_cursor_read(struct mpq_queue *queue, int fd, int index, uint8_t *slot);
 
-/* Fills in the rest of a slot whose `window` field and ack bitmap are set. Returns the number of
- * bytes to write. */
+/* Prepares a snapshot of the acks for writing to disk, by adding its size, identifying fields and
+ * checksum. The caller has filled in the ack bitmap and its length. Returns the number of bytes to
+ * write. */
 uint64_t mpq_cursor_finalize(struct mpq_queue *queue, uint8_t *slot);
 
 /* Opens and syncs the cursor file. Creates it if it is missing, and extends it if it is short. */
@@ -30,10 +31,11 @@ mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *er
 void mpq_cursor_writer_notify(struct mpq_consumer *consumer);
 void mpq_cursor_writer_stop(struct mpq_consumer *consumer);
 
-/* Starts the writer thread if previous consumers left segments to reclaim or delayed items, or if
- * the durability policy is `interval`. */
+/* Starts the consumer's background thread if it already has work: previous consumers left delayed
+ * items or segment files to free, or the durability policy is `interval`. */
 void mpq_cursor_writer_start(struct mpq_consumer *consumer);
-/* Makes all acks durable, and writes both slots if that allows segments to be reclaimed. */
+/* Writes all acks to disk. Updates both of the cursor file's snapshots if that allows consumed
+ * segment files to be freed. */
 mpq_status mpq_cursor_sync_on_close(struct mpq_consumer *consumer, struct mpq_error *error);
 
 #endif

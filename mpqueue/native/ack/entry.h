@@ -1,4 +1,4 @@
-/* entry.h - The consumer's in-memory state of one scanned item. */
+/* entry.h - The consumer's in-memory state of one item that it has read from the queue. */
 #ifndef MPQ_ACK_ENTRY_H
 #define MPQ_ACK_ENTRY_H
 
@@ -29,25 +29,30 @@ struct mpq_entry {
      * duration of its later leases. */
     uint8_t expiries : 5;
     bool uncounted : 1; /* This delivery has not been counted as an attempt yet. */
-    bool prefetched : 1; /* in flight, but the application has not received it yet */
+    bool prefetched : 1; /* The item is reserved, but the application has not received it yet. */
     /* If the latest attempt failed, no other item can have been the cause. See attempts.c. */
     bool confirmed : 1;
-    bool marked : 1; /* The frame has a mark, which must be kept up to date. */
-    bool copied : 1; /* The frame is a copy of a delayed item, as made by compaction. */
-    bool held : 1; /* The entry has left the ack window. A held entry is always marked. */
+    /* The item's stored header contains its attempt count and retry time, and must be rewritten
+     * when either changes. */
+    bool marked : 1;
+    /* This delayed item was copied to the end of the queue so that its original file could be
+     * freed. */
+    bool copied : 1;
+    /* The bitmap of recent acks has moved past this item, so the item's own header records whether
+     * it is acked. This implies `marked`. */
+    bool held : 1;
 };
 _Static_assert(sizeof(struct mpq_entry) == 32, "an entry and its heap node take 48 bytes");
 
-/* Returns true if the entry is unresolved. If `active` is true, returns false for a delayed entry
- * as well. */
+/* Returns true if the item is still in the queue, rather than acked, skipped or lost. If `active`
+ * is true, the item must also not be delayed. */
 static inline bool mpq_entry_matches(const struct mpq_entry *entry, bool active)
 {
     return entry->state != MPQ_ENTRY_RESOLVED && !(active && entry->state == MPQ_ENTRY_DELAYED);
 }
 
-/* Returns true if `token` identifies a delivery that can still be settled. That includes a delivery
- * whose lease has expired, until the item is redelivered. Such an item is ready or delayed, but
- * keeps its token (see retry/lease.c). */
+/* Returns true if the delivery that `token` identifies can still be acked or nacked. This remains
+ * possible after the lease expires, until the item is redelivered (see retry/lease.c). */
 static inline bool mpq_token_is_valid(const struct mpq_entry *entry, uint64_t seq, uint64_t token)
 {
     return entry->seq == seq && entry->token == (uint32_t)token &&

@@ -77,13 +77,16 @@ uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_sc
         return 0;
     if (item->confirmed) {
         const uint64_t due = mpq_frame_due(item->segment, item->offset, header);
-        if (due == 0) /* The item was returned without a delay. */
+        /* The item was nacked or released without a retry delay, so it keeps its place. */
+        if (due == 0)
             return 0;
         const uint64_t unread = mpq_max64(consumer->read_seq, header->seq + 1);
         let_others_go_first(consumer, unread + OTHERS_PER_FAILURE);
         return make_rank(MPQ_RANK_OVERDUE, due >> OVERDUE_SEQ_BITS, header->seq, OVERDUE_SEQ_BITS);
     }
-    if (mpq_attempts_limit(consumer) != 0) /* retry/isolation.c handles this item instead. */
+    /* With max_attempts set, an item that may have crashed the consumer keeps its place. It is
+     * retried alone once it reaches the limit (see retry/isolation.c). */
+    if (mpq_attempts_limit(consumer) != 0)
         return 0;
     let_others_go_first(consumer, UINT64_MAX);
     return make_rank(MPQ_RANK_CRASHED, item->attempts, header->seq, CRASHED_SEQ_BITS);

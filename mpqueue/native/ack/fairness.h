@@ -24,20 +24,21 @@ uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_sc
  * which means that the item is delivered in its normal order. */
 uint64_t mpq_fairness_retry(struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
-/* If the item is ready, gives it the rank from mpq_fairness_retry(). */
+/* Moves a ready item behind the other ready items if it has failed at least twice. fairness.c lists
+ * the exceptions. */
 void mpq_fairness_move_back(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
 /* Called after a failed attempt. If the item has now failed at least twice, arranges for a limited
  * number of unread items to be delivered before any repeated failure is retried. */
 void mpq_fairness_note_failure(struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
-/* Called when the application has released an item, which is now ready. Normally returns 0. If the
- * application keeps releasing the same item (see I4 in fairness.c), returns that item's seq and
- * places `entry` behind the other ready items. */
+/* Called when the application returns an item to the queue unprocessed. Normally returns 0. If the
+ * application keeps returning one item (see I4 in fairness.c), the result is that item's sequence
+ * number, and the item just returned goes behind the other ready items. */
 uint64_t mpq_fairness_note_release(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
-/* Returns true if the next unread item should be delivered before the ready item whose rank is
- * `rank`. */
+/* Returns true if the next unread item should overtake an item that has failed repeatedly. `rank`
+ * is the waiting item's sort key in the heap of ready items. */
 static inline bool mpq_scan_goes_first(const struct mpq_consumer *consumer, uint64_t rank)
 {
     return rank >= MPQ_RANK_OVERDUE && consumer->read_seq < consumer->fairness.others_end;

@@ -82,13 +82,13 @@ struct mpq_held_segment *mpq_held_segment_add(struct mpq_consumer *consumer, uin
         return NULL;
     }
     held->segments = segment;
-    /* If the segment file is missing, no mark can be stored. Its items are then held only in
-     * memory, and count as lost after a restart. */
+    /* Tolerate a missing segment file. The state of its items is then kept only in memory, and they
+     * count as lost after a restart. */
     struct mpq_segment *mapping = mpq_segment_acquire(consumer->queue, generation, error);
     if (mapping == NULL && error->status != MPQ_CORRUPT)
         return NULL;
-    /* Read the segment's epoch from its roll record now, which caches it. A later read could
-     * overlap with reclamation, which rewrites that record. */
+    /* Cache the segment's epoch, which is part of its items' IDs. Reading it later could race with
+     * the background thread, which rewrites that part of the segment header. */
     if (mapping != NULL)
         (void)mpq_segment_epoch(consumer->queue, mapping);
     const uint32_t index = index_of_generation(held, generation);
@@ -121,9 +121,9 @@ bool mpq_held_needs_trim(const struct mpq_consumer *consumer,
         segment->holes < (consumer->held.disk_short ? MPQ_HOLES_ALL : MPQ_HOLES_LARGE))
         return true;
     const uint32_t limit = mpq_load(queue->control->max_segments) - 1;
-    /* Normally, trimming starts when the detached segments use one quarter of max_segments. If all
-     * of this segment's held items are delayed, wait until three quarters, because compaction may
-     * free the whole segment before then. */
+    /* Normally, the blocks of acked items are freed once old segments use one quarter of
+     * max_segments. If all remaining items of this segment are delayed, wait until three quarters,
+     * because they may be copied elsewhere first, which frees the whole file. */
     const uint32_t quarters = segment->active != 0 ? 1 : 3;
     return (consumer->held.disk_short || 4 * consumer->held.detached >= quarters * limit) &&
            2 * mpq_held_weight(segment) <= mpq_detached_bytes(queue, segment->trimmed_bytes);
@@ -210,9 +210,10 @@ void mpq_held_write_resolved(struct mpq_consumer *consumer, uint64_t position)
     consumer->record_changed = consumer->cursor_dirty = true;
 }
 
-/* Finds the first segment at or after *generation that has unsynced marks, stores their byte range
- * in *from and *to, and clears that range in the segment's record. Advances *generation past the
- * segment. Returns a reference to its mapping, or NULL if there is no such segment. */
+/* Finds the next segment, from number *generation on, in which modified item headers need a sync.
+ * Stores their byte range in *from and *to, which the caller must then sync, and advances
+ * *generation past the segment. Returns a reference to its mapping, or NULL if there is no such
+ * segment. */
 static struct mpq_segment *take_dirty(struct mpq_consumer *consumer, uint64_t *generation,
                                       uint64_t *from, uint64_t *to)
 {
@@ -239,10 +240,10 @@ mpq_status mpq_held_sync(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
     mpq_mutex_lock(&consumer->mutex);
-    /* Also flush the delayed puts below the window start. Suppose that a producer died while
-     * publishing a batch of delayed items. Some frames already had the mark MPQ_MARK_DELAYED, and
-     * the consumer has since turned them into gaps. If only the marks had reached the disk, those
-     * items would reappear after a power cut. */
+    /* Also flush the delayed puts that the consumer has passed. Suppose that a producer died while
+     * finishing a batch of delayed items, and the consumer has since canceled that batch. If the
+     * items had reached the disk but their cancellation had not, they would reappear after a power
+     * cut. */
     const uint64_t puts_end =
         mpq_min64(mpq_load(queue->control->delayed_end), consumer->record.window_position);
     const bool unflushed =
@@ -268,7 +269,8 @@ mpq_status mpq_held_sync(struct mpq_consumer *consumer, struct mpq_error *error)
 
 /* ---- lookup */
 
-/* Returns the index of the only segment that can contain `seq`. There must be a segment. */
+/* Returns the index of the only segment that can contain item `seq`. The list of segments must not
+ * be empty. */
 static uint32_t index_of_seq(const struct mpq_held *held, uint64_t seq)
 {
     uint32_t low = 0, high = held->count - 1;
@@ -309,7 +311,8 @@ struct mpq_entry *mpq_held_find(struct mpq_consumer *consumer, uint64_t seq)
                                                                         : NULL;
 }
 
-/* Like mpq_entry_next(), but considers only held entries. */
+/* Like mpq_entry_next(), but searches only the items that the bitmap of recent acks has moved
+ * past. */
 static struct mpq_entry *next_held(struct mpq_consumer *consumer, uint64_t seq, bool active)
 {
     const struct mpq_held *held = &consumer->held;

@@ -1,5 +1,5 @@
-/* held.h - The items that the ack window has passed although they are not resolved. Unless noted,
- * the caller holds consumer->mutex. */
+/* held.h - Track held items: slow, delayed or failing items that are still unacked after the bitmap
+ * of recent acks has moved past them. Unless noted, the caller holds consumer->mutex. */
 #ifndef MPQ_ACK_HELD_H
 #define MPQ_ACK_HELD_H
 
@@ -11,7 +11,9 @@
  * nearly full, small runs are freed too (ALL). */
 enum mpq_holes { MPQ_HOLES_NONE, MPQ_HOLES_LARGE, MPQ_HOLES_ALL };
 
-struct mpq_held_segment { /* a segment record, kept for a segment whose frames may have marks */
+/* A "segment record": the consumer's state for a segment file that contains slow, delayed or
+ * retried items. */
+struct mpq_held_segment {
     uint64_t generation;
     struct mpq_segment *mapping; /* a reference, or NULL if the file is missing or unusable */
     uint64_t first_seq; /* No entry of this segment has a lower seq. */
@@ -21,12 +23,16 @@ struct mpq_held_segment { /* a segment record, kept for a segment whose frames m
     uint32_t active; /* entries that are neither resolved nor delayed */
     uint64_t *active_bits; /* one bit per entry, so that a search can skip the delayed entries */
     uint32_t words_capacity;
-    uint64_t bytes; /* total extent of the unresolved entries */
-    uint64_t dirty_from, dirty_to; /* the byte range that contains the unsynced marks, or 0 and 0 */
-    uint64_t last_mark_number; /* the highest mark number in this segment */
+    uint64_t bytes; /* total stored size of the unacked items in `entries` */
+    /* The byte range in which item headers were modified since the last sync. It is empty if
+     * dirty_to is 0. */
+    uint64_t dirty_from, dirty_to;
+    /* The serial number of the latest ack that was written into an item's header in this
+     * segment. */
+    uint64_t last_mark_number;
     uint64_t freed_at; /* start of the `retain` period in ns since 1970, or 0 if not started */
-    /* The number of bytes of this segment that still count toward max_segments after trimming, or 0
-     * if the segment is not trimmed. See trim.c. */
+    /* How many bytes of this segment count toward max_segments now that the disk blocks of its
+     * acked items are freed, or 0 if they have not been freed. See trim.c. */
     uint64_t trimmed_bytes;
     enum mpq_holes holes;
     bool touched; /* Pages of `mapping` may have been added to the resident set. */
@@ -37,18 +43,20 @@ struct mpq_held {
     uint32_t count, capacity;
     uint64_t active; /* held entries that are neither resolved nor delayed, in all segments */
     uint64_t first_active; /* the lowest seq among the entries that `active` counts, or 0 */
-    uint64_t marks_end; /* All marks are below this position. */
+    /* Every item whose header the consumer has modified starts before this position. */
+    uint64_t marks_end;
     uint32_t reads; /* uses of the mappings since their pages were last released */
-    uint32_t detached; /* the number of detached segments, including trimmed ones */
+    /* The number of old segments that stay on disk for unacked items while newer ones are freed. */
+    uint32_t detached;
     bool disk_short; /* The disk is low on free space. See mpq_held_check_disk(). */
-    /* Set when a segment below the ack window can be freed or trimmed, so that the cursor writer
-     * thread runs reclamation. */
+    /* Enough items of an old segment were acked that the background thread can free some or all of
+     * its disk space. */
     bool emptied;
-    bool unfreed; /* A detached segment still has to be freed or trimmed. */
+    bool unfreed; /* An old segment still occupies disk space that should be freed. */
 };
 
-/* Estimates the bytes that the segment's held items would take after compaction, which adds the
- * original ID, the attempts and the due time to each. */
+/* Estimates the bytes needed to copy the segment's remaining items to the end of the queue. Each
+ * copy also stores the item's original ID, attempt count and due time. */
 static inline uint64_t mpq_held_weight(const struct mpq_held_segment *segment)
 {
     return segment->bytes + (uint64_t)segment->items * 64;
@@ -64,22 +72,24 @@ static inline uint64_t mpq_held_weight(const struct mpq_held_segment *segment)
 bool mpq_held_needs_trim(const struct mpq_consumer *consumer,
                          const struct mpq_held_segment *segment);
 
-/* Returns the segment record for `generation`, or NULL if it has none. The
- * pointer is valid until a record is added or removed. */
+/* Returns the consumer's state for segment file number `generation`, or NULL if it has none. The
+ * pointer is valid until a segment is added to or removed from consumer->held. */
 struct mpq_held_segment *mpq_held_segment(struct mpq_consumer *consumer, uint64_t generation);
 
-/* Returns a segment record, adding it if necessary, or NULL on error. `seq` becomes the new
- * record's first_seq, by which entries are looked up. It must be higher than every seq in earlier
- * segments, and no higher than any seq in later ones. */
+/* Like mpq_held_segment(), but creates the state if necessary. Returns NULL on error. Segments are
+ * searched by sequence number, so `seq` must be above those of all items in earlier segments, and
+ * no higher than any in later ones. */
 struct mpq_held_segment *mpq_held_segment_add(struct mpq_consumer *consumer, uint64_t generation,
                                               uint64_t seq, struct mpq_error *error);
 void mpq_held_segment_remove(struct mpq_consumer *consumer, struct mpq_held_segment *segment);
 
-/* Recounts the detached segments, and updates control->held_segments, `detached` and `unfreed`. */
+/* Recounts the old segments that stay on disk for unacked items, and stores their total size in
+ * shared memory for producers. Also notes whether any of their space can be freed. */
 void mpq_held_count_detached(struct mpq_consumer *consumer);
 
-/* Updates `disk_short`. It is true if there are detached segments and the free disk space is less
- * than (control->held_segments + DISK_MARGIN) * segment_size. */
+/* Checks whether old segments that are kept for unacked items must give up disk space, and stores
+ * the answer in held.disk_short. They must if the free space is less than their total size plus
+ * DISK_MARGIN segments. */
 void mpq_held_check_disk(struct mpq_consumer *consumer);
 
 /* Returns the segment's mapping without adding a reference, or NULL if it has none. Periodically
@@ -87,31 +97,33 @@ void mpq_held_check_disk(struct mpq_consumer *consumer);
 struct mpq_segment *mpq_held_mapping(struct mpq_consumer *consumer,
                                      struct mpq_held_segment *segment);
 
-/* Includes the frame at `position` in the next sync of the marks. */
+/* Notes that the item header at `position` was modified, so that mpq_held_sync() flushes it. */
 void mpq_held_dirty(struct mpq_consumer *consumer, struct mpq_held_segment *segment,
                     uint64_t position);
 
-/* Stores a mark in the frame at `position`, without syncing it. The segment must have a segment
- * record. Does nothing if the segment's file is missing or too short to contain the frame
- * header. */
+/* Stores `mark`, the encoded ack or retry state of an item, in the item's header at `position`,
+ * without syncing it. mpq_held_segment_add() must have been called for the segment. Does nothing if
+ * the file is missing or too short. */
 void mpq_held_write(struct mpq_consumer *consumer, uint64_t position, uint64_t mark);
 
-/* Writes a resolved mark with the next mark number (see held.c). The mark takes effect when the
- * consumer record is next committed. */
+/* Records in the header at `position` that the item needs no further delivery. If the consumer dies
+ * before its next commit, the next consumer undoes this write (see held.c). */
 void mpq_held_write_resolved(struct mpq_consumer *consumer, uint64_t position);
 
-/* Moves a marked entry from the ack window to its segment's record. Its seq must be higher than
- * that of every held entry. Returns the new location of the entry, or NULL if out of memory. */
+/* Moves an unacked item's state from the fixed-size table of recent items to its segment's list.
+ * Items must be added in sequence order, and must have entry->marked set. Returns the new address
+ * of the state, or NULL if out of memory. */
 struct mpq_entry *mpq_held_add(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
-/* Updates the counts after the state of a held entry has changed from `before`. */
+/* Updates the counters in consumer->held after one of its items has changed state, for example from
+ * delayed to ready. `before` is the previous state. */
 void mpq_held_update(struct mpq_consumer *consumer, const struct mpq_entry *entry,
                      enum mpq_entry_state before);
 
 struct mpq_entry *mpq_held_find(struct mpq_consumer *consumer, uint64_t seq);
 
-/* Returns the unresolved entry with the lowest seq that is at least `seq`, whether it is held or in
- * the ack window, or NULL. If `active` is true, delayed entries are skipped. */
+/* Returns the first unacked item from sequence number `seq` on that the consumer has read, or NULL.
+ * If `active` is true, delayed items are skipped. */
 struct mpq_entry *mpq_entry_next(struct mpq_consumer *consumer, uint64_t seq, bool active);
 
 /* Returns the lowest-ranked ready entry among those whose rank is at least `rank`, or NULL. Items
@@ -119,7 +131,8 @@ struct mpq_entry *mpq_entry_next(struct mpq_consumer *consumer, uint64_t seq, bo
  * them unless `rank` is also above MPQ_SEQ_MAX. */
 struct mpq_entry *mpq_ready_from(struct mpq_consumer *consumer, uint64_t rank);
 
-/* Makes all marks and their frames durable. The caller must not hold consumer->mutex. */
+/* Flushes the items in whose headers the consumer has stored acks, attempt counts or retry times.
+ * The caller must not hold consumer->mutex. */
 mpq_status mpq_held_sync(struct mpq_consumer *consumer, struct mpq_error *error);
 
 /* Releases the mappings. The entries remain until mpq_held_free(). The caller of either function

@@ -29,8 +29,8 @@ static mpq_status load_item(struct mpq_consumer *consumer, struct mpq_scan_resul
 {
     struct mpq_queue *queue = consumer->queue;
     const struct mpq_frame *header = &item->frame.header;
-    /* The due time is in the extension, which the body checksum covers. If the checksum does not
-     * match, make the item ready, so that the next reserve reports it as lost. */
+    /* The item's due time can be trusted only if its checksum is valid. Do not delay a corrupt
+     * item, so that the next reserve reports it as lost. */
     const bool intact =
         header->ext_length == 0 || mpq_body_is_valid(queue, item->segment, item->offset, header);
     uint64_t deadline = 0;
@@ -50,7 +50,8 @@ static mpq_status load_item(struct mpq_consumer *consumer, struct mpq_scan_resul
     return mpq_held_add(consumer, &found) != NULL ? MPQ_OK : mpq_fail_memory(consumer, error);
 }
 
-/* Loads the segment's held items and advances *next_seq past them. */
+/* Loads the items that previous consumers left unacked in this segment, and sets *next_seq to the
+ * sequence number after the last one. */
 static mpq_status load_segment(struct mpq_consumer *consumer, struct mpq_held_segment *segment,
                                uint64_t *next_seq, struct mpq_error *error)
 {
@@ -81,8 +82,8 @@ static mpq_status load_segment(struct mpq_consumer *consumer, struct mpq_held_se
     return status;
 }
 
-/* Counts `items` held items as lost, and quarantines the corrupt data that may have contained them.
- */
+/* Counts as lost the unacked items that the previous consumer recorded but that cannot be found.
+ * Saves any corrupt data that may have contained them in corrupt/. */
 static void report_missing(struct mpq_consumer *consumer, uint64_t items)
 {
     struct mpq_queue *queue = consumer->queue;
@@ -160,9 +161,9 @@ mpq_status mpq_held_load(struct mpq_consumer *consumer, struct mpq_error *error)
             break;
         }
         segment->trimmed_bytes = mpq_segment_trimmed_bytes(queue, generation);
-        /* A file that is recorded as trimmed may have no holes, because a crash interrupted the
-         * trimming or the file was copied. In that case, leave `holes` at MPQ_HOLES_NONE so that
-         * the file is trimmed again. */
+        /* The segment header can say that the blocks of acked items were freed although they are
+         * still allocated, because a crash interrupted the work or the file was copied. Trust the
+         * header only if the file is sparse. Otherwise the blocks are freed again. */
         if (segment->trimmed_bytes != 0 && mpq_segment_is_sparse(queue, generation))
             segment->holes = MPQ_HOLES_LARGE;
         if (read_marks && segment->mapping != NULL) {
@@ -178,8 +179,8 @@ mpq_status mpq_held_load(struct mpq_consumer *consumer, struct mpq_error *error)
     if (record->held_items < expected)
         report_missing(consumer, expected - record->held_items);
     else
-        /* If more held items were found than expected, corruption has made resolved items appear
-         * held. They will be delivered again, so subtract them from the resolved total. */
+        /* If more unacked items were found than expected, corruption has erased some acks. Those
+         * items will be delivered again, so subtract them from the total of finished items. */
         record->totals.resolved_items -=
             mpq_min64(record->held_items - expected, record->totals.resolved_items);
     if (record->held_items != expected)

@@ -1,12 +1,12 @@
-/* held_load.h - Find the held items that previous consumers left. */
+/* held_load.h - Find the slow, delayed and failing items that previous consumers left unacked. */
 #ifndef MPQ_ACK_HELD_LOAD_H
 #define MPQ_ACK_HELD_LOAD_H
 
 #include "include/mpq.h"
 
-/* Creates an entry for every held item. If some are missing, saves the loss for the first reserve
- * to report. The caller holds consumer->mutex, has armed a SIGBUS guard and has read the cursor
- * file. */
+/* Loads the unacked items that are older than the bitmap of recent acks. If some are missing, saves
+ * the loss for the first reserve to report. The caller holds consumer->mutex, has armed a SIGBUS
+ * guard and has read the cursor file. */
 mpq_status mpq_held_load(struct mpq_consumer *consumer, struct mpq_error *error);
 
 #endif

@@ -32,16 +32,20 @@
 #include "ack/heap.h"
 #include "ack/held.h"
 
-struct mpq_isolation { /* see retry/isolation.c */
-    uint64_t seq; /* the suspect that was delivered most recently, or 0 */
-    uint64_t until_ns; /* the time at which a suspect stops blocking other items */
+/* State for retrying "suspects" alone. A suspect is an item that reached max_attempts through a
+ * failure that another item may have caused. See retry/isolation.c. */
+struct mpq_isolation {
+    uint64_t seq; /* the item most recently delivered to be retried alone, or 0 */
+    uint64_t until_ns; /* when an item that is retried alone stops blocking other deliveries */
     /* While the suspect is in flight, other items that may have caused the same crash are not
      * delivered. This is the time at which that restriction ends. */
     uint64_t exclusion_end_ns;
     /* After a failure of several items at once, suspects are retried alone only for a limited
      * period. This is when that period began, or 0. */
     uint64_t period_began_ns;
-    uint64_t wait_end_ns; /* when suspects stop waiting for the items in flight, or 0 */
+    /* When to stop waiting for the items in flight to finish before retrying an item alone, or
+     * 0. */
+    uint64_t wait_end_ns;
     /* A suspect waits until wait_end_ns for the items in flight to finish. If some do not, these
      * fields identify the oldest such delivery, so that later suspects do not wait for it again.
      * Both are 0 until that happens. */
@@ -50,27 +54,32 @@ struct mpq_isolation { /* see retry/isolation.c */
      * turn began, or 0. */
     uint64_t turn_began_ns;
     uint64_t next_turn_ns; /* Until this time, unread items go before suspects. */
-    uint16_t attempts; /* the attempts that the suspect `seq` had before its delivery */
-    bool waiting; /* A suspect is waiting for the items in flight to finish. */
-    bool excluded; /* An item has been delayed because the suspect is in flight. */
-    bool reported; /* mpq_take_suspect() has returned a suspect. */
-    bool blocking; /* The last reserve delivered nothing because of a suspect. */
+    uint16_t attempts; /* the attempt count of item `seq` before its latest delivery */
+    bool waiting; /* An item will be retried alone once the items in flight have finished. */
+    bool excluded; /* An item was postponed because another one is being retried alone. */
+    bool reported; /* mpq_take_suspect() has already reported an isolated retry. */
+    bool blocking; /* The last reserve delivered nothing so that an item can be retried alone. */
 };
 
-struct mpq_releases { /* detects a release loop; see ack/fairness.c */
+/* Detects an application that keeps returning the same item unprocessed. See ack/fairness.c. */
+struct mpq_releases {
     uint64_t seq, count; /* the item whose releases are counted (or 0), and their number */
     uint64_t others; /* releases of other items since item `seq` was last released */
 };
 
-struct mpq_copies { /* the copies that compaction made; see consumer/copies.c */
+/* Describes the delayed items that were copied to the end of the queue to free their old files. See
+ * consumer/copies.c. */
+struct mpq_copies {
     uint64_t end; /* All copies are below this position. */
     uint64_t first_due, last_due; /* bounds on the due times of unread copies, in ns since 1970 */
-    uint64_t last_rank; /* the highest rank that a copy has had in the ready heap */
+    uint64_t last_rank; /* the highest original sequence number of any copy that became ready */
 };
 
 struct mpq_fairness { /* see fairness.c */
-    uint64_t others_end; /* Unread items below this seq are delivered before repeated failures. */
-    uint64_t retries; /* the number of ranks that have been given to retries */
+    /* Unread items below this sequence number are delivered before items that have failed at least
+     * twice. */
+    uint64_t others_end;
+    uint64_t retries; /* a counter that orders retries by when they became ready */
     /* Retries get increasing ranks. This is the next unused rank at the start of the latest
      * drain(). drain() delivers only lower ranks, so it skips retries that become ready while it
      * runs. */
@@ -79,7 +88,7 @@ struct mpq_fairness { /* see fairness.c */
 
 struct mpq_consumer {
     struct mpq_queue *queue;
-    uint64_t incarnation; /* identifies the member that opened this consumer */
+    uint64_t incarnation; /* the unique ID of the queue handle that opened this consumer */
     struct mpq_mutex mutex;
     struct mpq_file_lock role_lock;
     _Atomic bool closed;
@@ -93,7 +102,7 @@ struct mpq_consumer {
 
     struct mpq_entry *entries; /* the entries in the ack window, indexed by seq & entry_mask */
     uint64_t entry_mask;
-    struct mpq_held held; /* the entries below the window start */
+    struct mpq_held held; /* unacked items that the bitmap of recent acks has moved past */
     struct mpq_heap ready; /* the entries in state MPQ_ENTRY_READY; see fairness.h for the ranks */
     struct mpq_heap leases; /* the in-flight entries that have a lease, by expiry */
     struct mpq_heap delays; /* the entries in state MPQ_ENTRY_DELAYED, by deadline */
@@ -105,7 +114,7 @@ struct mpq_consumer {
      * an upper bound on the seqs of such deliveries, or 0 if there are none. */
     uint64_t expired_seq;
     uint64_t highest_expired_seq; /* No item above this seq has ever had a lease expire. */
-    uint64_t unreported_seq; /* the next result of mpq_take_expiry() */
+    uint64_t unreported_seq; /* the latest item whose lease expiry has not been reported, or 0 */
     uint64_t wall_offset; /* wall clock minus monotonic clock; see timer.c */
     uint64_t delays_checked_ns; /* when mpq_delays_expire() last made the due items ready */
     struct mpq_dead_letters *dead_letters; /* NULL until the first attempt to dead-letter an item */
@@ -120,12 +129,13 @@ struct mpq_consumer {
     uint64_t sole_seq;
     uint32_t next_token;
     bool supervised; /* The caller counts attempts itself. See mpq_supervise(). */
-    bool failed; /* See mpq_consumer_set_failed(). */
+    /* The consumer is closing because of an error, so the next one treats the close as a crash. */
+    bool failed;
     bool ordered; /* Items are delivered in order. See mpq_keep_order(). */
     uint32_t supervised_attempts; /* replaces max_attempts if `supervised` is set */
     uint32_t moving; /* entries in state MPQ_ENTRY_MOVING */
     uint64_t compact_after_ns; /* earliest time to retry a failed compaction */
-    bool compacting; /* A thread is moving items out of a half-empty segment. */
+    bool compacting; /* A thread is copying delayed items out of an old segment to free it. */
     /* The number of items that compaction has moved since the last delivery. Each batch of moves
      * counts as BATCH_ITEMS, even if it was smaller. A reserve that requests n items stops
      * compacting and delivers once this count reaches n. */
@@ -134,16 +144,18 @@ struct mpq_consumer {
     uint64_t acked_up_to; /* highest seq passed to mpq_ack_up_to() */
     uint64_t in_flight_bytes; /* total frame size of the items in flight */
 
-    uint64_t read_position, read_seq; /* where the scan continues */
-    uint64_t limit; /* cached result of mpq_visible_limit() */
+    uint64_t read_position, read_seq; /* location and sequence number of the next unread item */
+    uint64_t limit; /* cached position up to which the durability policy allows reading */
     struct mpq_segment *segment; /* reference to the most recently read segment */
     struct mpq_segment *view; /* reference to the newest mapping for zero-copy views */
     struct mpq_consumer_snapshot record;
-    bool record_open; /* `record` contains an uncommitted word of the ack window. */
-    bool record_changed; /* `record` has other uncommitted changes. */
-    bool blocked_on_claim; /* The scan stopped at an unpublished frame. */
-    /* The read position at which a waiting reserve found a frame that a live producer had claimed
-     * but not yet published, or 0. */
+    /* `record` has changes to the ack bitmap that are not in shared memory yet. */
+    bool record_open;
+    /* Other fields of `record` have changes that are not in shared memory yet. */
+    bool record_changed;
+    bool blocked_on_claim; /* Reading stopped at an item that its producer is still writing. */
+    /* The position at which a waiting reserve found an item that a live producer was still writing,
+     * or 0. */
     uint64_t claimed_at;
     /* The number of consecutive waits after which the log had unread frames, but the consumer still
      * could not read them, for example because they were not flushed yet. */
@@ -162,26 +174,29 @@ struct mpq_consumer {
     struct mpq_descriptor cursor_file;
     uint8_t *cursor_buffer;
     uint64_t cursor_number;
-    int cursor_next; /* index of the cursor slot to write next */
+    int cursor_next; /* which of the cursor file's two snapshots to overwrite next */
     uint64_t slot_position[2];
     uint64_t slot_committed_mark_number[2];
-    /* Some resolved items or delays may not be durable until the next cursor write. */
+    /* Some acks or retry delays may not be on disk yet. */
     bool cursor_dirty;
     /* The number of moves to the tail whose copies are known to be on disk. This is the value of
      * moved_items in the newest cursor slot. */
     uint64_t moves_flushed;
-    uint64_t cursor_activity; /* activity_count() when a cursor slot was last built */
+    /* The total of deliveries, nacks and lease expiries in the latest snapshot for the cursor
+     * file. */
+    uint64_t cursor_activity;
     pthread_mutex_t cursor_mutex; /* serializes cursor writes; acquired before `mutex` */
 
     /* ---- state of the cursor writer thread */
     pthread_t writer_thread;
     bool writer_started, writer_stop, writer_sync_requested, writer_reclaim_requested;
     bool writer_asleep;
-    uint64_t writer_deadline; /* The writer checks the deadlines no later than this time. */
+    /* The background thread checks for ended leases and delays no later than this time. */
+    uint64_t writer_deadline;
     /* Points to mpq_deadlines_poll(), which is in a higher layer and cannot be called directly. */
     mpq_status (*poll_deadlines)(struct mpq_consumer *consumer, struct mpq_error *error);
     _Atomic uint32_t writer_event; /* futex word, incremented to wake the writer */
-    uint64_t reclaimed; /* Reclamation was attempted for the generations below this one. */
+    uint64_t reclaimed; /* The consumer has tried to free all segments numbered below this. */
 
     /* ---- state of the notification descriptor (consumer/notify_fd.c) */
     pthread_t notify_thread;
@@ -190,7 +205,7 @@ struct mpq_consumer {
     _Atomic uint32_t notify_event; /* futex word, incremented to arm or stop the thread */
 };
 
-/* Returns true if the ack window records the item as resolved. */
+/* Returns true if the bitmap of recent acks shows that the item needs no further delivery. */
 bool mpq_is_acked(const struct mpq_queue *queue, uint64_t seq);
 
 static inline bool mpq_in_window(const struct mpq_consumer *consumer, uint64_t seq)
@@ -213,8 +228,8 @@ static inline struct mpq_entry *mpq_entry_of(struct mpq_consumer *consumer, uint
     return held != NULL ? held : entry;
 }
 
-/* Adds `by` to the number of entries in state MPQ_ENTRY_MOVING. Then stores the number of entries
- * that are delayed or being moved in control->delayed_items. */
+/* Adds `by` to the number of items that are being requeued, copied or dead-lettered. Also updates
+ * the count of delayed items in shared memory, which includes these items. */
 static inline void mpq_count_moving(struct mpq_consumer *consumer, int by)
 {
     consumer->moving += (uint32_t)by;
@@ -240,8 +255,8 @@ static inline bool mpq_entry_is_acked(const struct mpq_entry *entry, uint64_t se
            entry->token == (uint32_t)token;
 }
 
-/* Returns true if the consumer will receive no more items. That is the case if the handle was shut
- * down with `immediate`, or if a seal or a shutdown rejects puts and every item is resolved. */
+/* Returns true if the consumer will receive no more items: either the queue accepts no more puts
+ * and is empty, or the handle was shut down with immediate=True. */
 bool mpq_drained(const struct mpq_consumer *consumer);
 
 mpq_status mpq_fail_memory(const struct mpq_consumer *consumer, struct mpq_error *error);

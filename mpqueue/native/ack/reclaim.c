@@ -97,8 +97,9 @@ static bool free_segment(struct mpq_queue *queue, uint64_t generation, bool *kep
     return true;
 }
 
-/* Producers look for reusable files only within MPQ_KEPT_RANGE generations below the ring. Deletes
- * the kept file, if any, that has left this range now that the ring starts at `oldest`. */
+/* Producers look for reusable files only among the MPQ_KEPT_RANGE segment numbers before `oldest`,
+ * the first segment in use. Deletes the reusable file, if any, that has just dropped out of that
+ * range. */
 static void expire_kept(struct mpq_queue *queue, uint64_t oldest)
 {
     const uint64_t generation = oldest - MPQ_KEPT_RANGE - 1;
@@ -164,8 +165,9 @@ static bool is_durably_resolved(const struct mpq_consumer *consumer,
     return segment->items == 0 && segment->last_mark_number <= mpq_min64(slots[0], slots[1]);
 }
 
-/* Returns true if the segment has held items according to the consumer or either cursor slot.
- * Otherwise discards the segment's record, if it has one. */
+/* Returns true if the segment's file must be kept, because it has an item whose ack is not yet in
+ * both snapshots of the cursor file. Otherwise frees the consumer's in-memory state for the
+ * segment. */
 static bool is_needed(struct mpq_consumer *consumer, uint64_t generation)
 {
     mpq_mutex_lock(&consumer->mutex);
@@ -177,13 +179,15 @@ static bool is_needed(struct mpq_consumer *consumer, uint64_t generation)
     return needed;
 }
 
-/* Durably sets the `detached` flag in the roll record of a segment with held items, before it
- * leaves the ring. If the sync fails, poisons the queue and returns false. */
+/* Durably records in a segment's header that the file is kept for unacked items while later files
+ * are freed, so that recovery does not report those files as lost. If the sync fails, disables puts
+ * and returns false. */
 static bool detach(struct mpq_consumer *consumer, uint64_t generation)
 {
     struct mpq_queue *queue = consumer->queue;
     mpq_mutex_lock(&consumer->mutex);
-    /* Only reclamation removes a segment record, so the mapping stays valid after the unlock. */
+    /* The mapping stays valid after the unlock, because releasing it requires cursor_mutex, which
+     * this thread holds. */
     struct mpq_segment *mapping = mpq_held_segment(consumer, generation)->mapping;
     mpq_mutex_unlock(&consumer->mutex);
     if (!mpq_roll_set_detached(queue, mapping))
@@ -196,9 +200,9 @@ static bool detach(struct mpq_consumer *consumer, uint64_t generation)
     return true;
 }
 
-/* Removes the segments below generation `end` from the ring, oldest first. A segment with held
- * items is detached, and any other is freed. Stops at the first segment that the `retain` option
- * keeps, or at the first failure. */
+/* Frees the segment files numbered below `end`, oldest first, but keeps those that still have
+ * unacked items. Stops at the first segment that the `retain` option keeps, or at the first
+ * failure. */
 static void advance_ring(struct mpq_consumer *consumer, uint64_t end)
 {
     struct mpq_queue *queue = consumer->queue;
@@ -224,7 +228,8 @@ static void advance_ring(struct mpq_consumer *consumer, uint64_t end)
     }
 }
 
-/* Returns the first detached segment after generation `after` that can be freed now, or 0. */
+/* Among the old segments that were kept for unacked items, returns the number of the first one
+ * above `after` that can be freed now, or 0. */
 static uint64_t next_to_free(struct mpq_consumer *consumer, uint64_t after)
 {
     const uint64_t oldest = mpq_load(consumer->queue->control->oldest_generation);
@@ -241,8 +246,8 @@ static uint64_t next_to_free(struct mpq_consumer *consumer, uint64_t after)
     return found;
 }
 
-/* Frees the detached segments whose held items are all resolved in both cursor slots, unless the
- * `retain` option keeps them. */
+/* Frees the old segments that were kept for unacked items, once those items are durably acked and
+ * any `retain` period has ended. */
 static void free_detached(struct mpq_consumer *consumer)
 {
     struct mpq_queue *queue = consumer->queue;
@@ -253,14 +258,14 @@ static void free_detached(struct mpq_consumer *consumer)
             break;
         if (!free_segment(queue, generation, &kept))
             continue;
-        /* Discard the segment record. */
+        /* This call frees the consumer's in-memory state for the segment. */
         (void)is_needed(consumer, generation);
         freed = true;
     }
 }
 
-/* Records that reclamation has reached generation `end`. Returns true if a detached segment remains
- * to be freed or trimmed. */
+/* Records that cleanup was attempted for the segments numbered below `end`, and recounts those that
+ * stay on disk. Returns true if any of them still has space to free. */
 static bool count_detached(struct mpq_consumer *consumer, uint64_t end)
 {
     mpq_mutex_lock(&consumer->mutex);

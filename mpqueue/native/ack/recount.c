@@ -31,8 +31,9 @@ static void recount(struct mpq_consumer *consumer, bool bytes_only)
          generation <= last; generation++) {
         struct mpq_error error;
         struct mpq_segment *segment = mpq_segment_acquire(queue, generation, &error);
-        /* The items of an unreadable segment are not resolved, so keep the previous item total.
-         * Its bytes are omitted, because a backlog that is too large could block puts forever. */
+        /* If the file is unreadable but may be intact, its items cannot be counted, so keep the
+         * previous item total. The byte total is updated without them, because overestimating the
+         * queued bytes could block puts forever. */
         if (segment == NULL) {
             bytes_only |= error.status != MPQ_CORRUPT;
             continue;

@@ -33,7 +33,8 @@ struct mpq_segment *mpq_consumer_segment(struct mpq_consumer *consumer, uint64_t
     return segment;
 }
 
-/* If the item is a copy made by a move, sets its epoch and origin_seq to those of the original. */
+/* If the item is a copy, such as a requeued item or a dead letter, gives it the ID of the
+ * original. */
 static void read_origin(struct mpq_item *item)
 {
     size_t length;

@@ -41,7 +41,7 @@ struct mpq_segment *mpq_consumer_segment(struct mpq_consumer *consumer, uint64_t
 mpq_status mpq_entry_read_item(struct mpq_consumer *consumer, struct mpq_entry *entry,
                                struct mpq_item *item, struct mpq_error *error);
 
-/* Quarantines the entry's frame, resolves the entry as lost, commits, records the loss and returns
+/* Removes a corrupt item from the queue, saves its bytes in corrupt/ and counts it as lost. Returns
  * MPQ_CORRUPT. */
 mpq_status mpq_entry_record_loss(struct mpq_consumer *consumer, struct mpq_entry *entry,
                                  struct mpq_error *error);

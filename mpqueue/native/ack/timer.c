@@ -119,8 +119,8 @@ uint64_t mpq_delay_deadline(struct mpq_consumer *consumer, const struct mpq_segm
     const uint64_t due = mpq_frame_due(segment, offset, header);
     if (due == 0 || (consumer->ordered && (header->flags & MPQ_FLAG_DELAYED) == 0))
         return 0;
-    /* wall_offset and delays_checked_ns may be out of date, because a reserve updates them only
-     * while an item is delayed. Update them now. */
+    /* The cached clock readings may be out of date, because a reserve refreshes them only while an
+     * item is delayed. This call refreshes them. */
     if (consumer->delays.count == 0)
         (void)mpq_delays_expire(consumer, NULL);
     const uint64_t deadline = deadline_of(consumer, due, header->enqueued_at);
@@ -192,7 +192,9 @@ mpq_status mpq_delays_expire(struct mpq_consumer *consumer, struct mpq_error *er
         struct mpq_entry *entry = mpq_heap_top(&consumer->delays);
         uint64_t rank = mpq_fairness_retry(consumer, entry);
         if (rank == 0)
-            rank = mpq_ready_rank(consumer, entry); /* This can raise SIGBUS. */
+            /* This reads the item's file and can raise SIGBUS, so do it before changing the
+             * heaps. */
+            rank = mpq_ready_rank(consumer, entry);
         mpq_delay_end(consumer, entry, MPQ_ENTRY_READY);
         mpq_heap_set(&consumer->ready, entry, rank);
     }

@@ -29,29 +29,29 @@ uint64_t mpq_timers_next_timeout(const struct mpq_consumer *consumer);
  * forward, which can end its delay. */
 bool mpq_deadline_due(const struct mpq_consumer *consumer);
 
-/* Converts the due time of a frame to a deadline. Returns 0 if the item has no due time or is
- * already due. After mpq_keep_order(), also returns 0 for the delay of a retry, because the
- * consumer then ignores such delays. */
+/* Returns the monotonic time at which a stored item's delay ends, or 0 if the item can be delivered
+ * now. After mpq_keep_order(), retry delays are ignored, but delays set by a put still apply. */
 uint64_t mpq_delay_deadline(struct mpq_consumer *consumer, const struct mpq_segment *segment,
                             uint64_t offset, const struct mpq_frame *header);
 
 /* Returns the due time of a delayed entry, in ns since 1970. */
 uint64_t mpq_delay_due(const struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
-/* Delays an entry that is in no heap. Requires mpq_heap_reserve() on consumer->delays. */
+/* Delays an item until the monotonic time `deadline`. The caller has removed the item from any
+ * other heap, and has made room in consumer->delays with mpq_heap_reserve(). */
 void mpq_delay_begin(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t deadline);
 
-/* Ends the delay of an entry and gives it a new state. */
 void mpq_delay_end(struct mpq_consumer *consumer, struct mpq_entry *entry,
                    enum mpq_entry_state state);
 
-/* Returns the seq that a marked item had before any move. Returns its current seq if the entry has
- * no mark or its frame is unreadable. */
+/* Returns the sequence number that an item had before it was copied to the end of the queue.
+ * Returns its current number if entry->marked is false or its header is unreadable. */
 uint64_t mpq_entry_original_seq(struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
-/* Returns the normal rank in consumer->ready for an item, which is its seq. A copy that compaction
- * made uses the seq of its original, so that items with the same due time stay in the order of
- * their puts. After mpq_keep_order(), the rank is always the item's current seq. */
+/* Returns the sort key that determines when a ready item is delivered, normally its sequence
+ * number. A delayed item that was copied to free an old file uses its original number, so that
+ * items with the same due time stay in the order of their puts. After mpq_keep_order(), copies use
+ * their current number too. */
 uint64_t mpq_ready_rank(struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
 /* Makes every item whose delay has ended ready for delivery. Returns MPQ_OK or MPQ_MEMORY. */

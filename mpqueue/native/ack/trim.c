@@ -33,7 +33,8 @@
 struct trim {
     struct mpq_queue *queue;
     struct mpq_segment *mapping;
-    uint64_t committed_mark_number; /* the lower of the values in the two cursor slots */
+    /* Acks in item headers are safely on disk if their serial number is at most this. */
+    uint64_t committed_mark_number;
     uint64_t min_hole; /* in bytes */
 };
 
@@ -45,7 +46,8 @@ static bool next_held(const struct trim *trim, struct mpq_frame_iter *iter)
     return false;
 }
 
-/* Calls `visit` for each series of resolved frames that is large enough for a hole. */
+/* Calls `visit` for each byte range that has no unacked items and is large enough to be worth
+ * freeing. */
 static void visit_holes(const struct trim *trim,
                         void (*visit)(const struct trim *trim, uint64_t from, uint64_t to))
 {
@@ -87,8 +89,9 @@ static bool is_private(const struct trim *trim)
     return result;
 }
 
-/* Trims a segment, given a copy of its record. Returns its new trimmed_bytes, or 0 if a view,
- * backup or hard link may need the resolved frames, so that trimming must be retried later. */
+/* Frees the disk blocks of a segment's acked items. Returns how many bytes of the segment still
+ * count toward max_segments. Returns 0 if a zero-copy view, backup or hard link may need the
+ * blocks, so that the caller must try again later. */
 static uint64_t trim_segment(const struct trim *trim, const struct mpq_held_segment *segment)
 {
     struct mpq_queue *queue = trim->queue;
@@ -145,8 +148,8 @@ void mpq_trim(struct mpq_consumer *consumer)
     uint64_t min_hole;
     while (mpq_load(queue->control->poison_errno) == 0 &&
            next_to_trim(consumer, &segment, &min_hole)) {
-        /* Only reclamation removes a segment record, so the mapping stays valid without the
-         * mutex. */
+        /* The mapping stays valid without consumer->mutex, because releasing it requires
+         * cursor_mutex, which this thread holds. */
         const struct trim trim = {queue, segment.mapping,
                                   mpq_min64(consumer->slot_committed_mark_number[0],
                                             consumer->slot_committed_mark_number[1]),

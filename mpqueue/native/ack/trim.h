@@ -1,4 +1,4 @@
-/* trim.h - Release the disk space of the resolved frames in a detached segment. */
+/* trim.h - Free the disk blocks of acked items in an old segment that still has unacked items. */
 #ifndef MPQ_ACK_TRIM_H
 #define MPQ_ACK_TRIM_H
 

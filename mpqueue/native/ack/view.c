@@ -93,7 +93,8 @@ bool mpq_item_intact(struct mpq_consumer *consumer, const struct mpq_item *item)
     const uint64_t generation = item->segment->generation;
     if (MPQ_LIKELY(mpq_load(consumer->queue->control->oldest_generation) <= generation))
         return true;
-    /* In a segment that has left the ring, only the frames of held items are preserved. */
+    /* The segment is old enough to have been freed in whole or in part, so the body is certain to
+     * be intact only if the item is still unacked. */
     const bool local = mpq_consumer_lock_if_local(consumer);
     const struct mpq_entry *entry = mpq_held_find(consumer, item->seq);
     const bool intact = entry != NULL && entry->state != MPQ_ENTRY_RESOLVED;
@@ -105,8 +106,8 @@ mpq_status mpq_check_item_resolved(struct mpq_consumer *consumer, struct mpq_err
 {
     struct mpq_queue *queue = consumer->queue;
     mpq_status status = mpq_check_control(queue, error);
-    /* Only segments below the window start are freed. If oldest_generation is above the window
-     * start's segment, the control file must have been overwritten. */
+    /* A segment is freed only after the consumer has moved past it. If the control file says that a
+     * later segment was freed, that file must have been overwritten. */
     const bool local = mpq_consumer_lock_if_local(consumer);
     const uint64_t window_start = MPQ_POSITION_GEN(consumer->record.window_position);
     mpq_consumer_unlock_if_local(consumer, local);

@@ -1,4 +1,5 @@
-/* window.h - Add entries to the ack window and advance it. The caller holds consumer->mutex. */
+/* window.h - Add items to the ack window, the fixed-size bitmap of recent acks, and advance it. The
+ * caller holds consumer->mutex. */
 #ifndef MPQ_ACK_WINDOW_H
 #define MPQ_ACK_WINDOW_H
 
@@ -6,19 +7,19 @@
 #include "ack/inflight.h"
 #include "ack/reread.h"
 
-/* If the ack window is empty, moves its start to the next item of the scan, which has `seq` and is
- * at `position`. Otherwise does nothing. */
+/* If the bitmap of recent acks tracks no items, makes it start at the item that is being read,
+ * which has sequence number `seq` and is stored at `position`. */
 static inline void mpq_window_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_t position)
 {
     if (consumer->record.window_start == consumer->read_seq) {
-        /* The window is empty, so it starts at this frame, even if that skips some seqs. */
         consumer->record.window_start = seq;
         consumer->record.window_position = position;
         consumer->record_changed = true;
     }
 }
 
-/* Creates the entry for the frame at the read position, and moves the read position past it. */
+/* Starts tracking the next unread item in the consumer's memory, and advances the read position
+ * past it. */
 struct mpq_entry *mpq_window_append(struct mpq_consumer *consumer,
                                     const struct mpq_scan_result *frame,
                                     enum mpq_entry_state state);

@@ -53,9 +53,8 @@ static mpq_status load_state(struct mpq_consumer *consumer, struct mpq_error *er
         return status;
     consumer->record = mpq_consumer_record_read(control);
     struct mpq_consumer_snapshot *record = &consumer->record;
-    /* The record contains the most recently modified word of the ack window. Copy that word to the
-     * window, because the previous consumer may have died after committing the record but before
-     * updating the window. */
+    /* Repeat the last committed update of the ack bitmap. The previous consumer may have died after
+     * committing that update but before applying it. */
     bool recount = false;
     if (record->word_index < queue->window_words) {
         struct mpq_window_word *word = &queue->window[record->word_index];
@@ -129,7 +128,8 @@ static mpq_status fail_busy(struct mpq_queue *queue, struct mpq_error *error)
 {
     uint64_t holder = mpq_load(queue->control->consumer);
     int64_t pid = holder == 0 ? -1 : mpq_member_pid(queue, holder);
-    /* The PID is unknown if the consumer is opening or closing, or has no member entry. */
+    /* The PID is unknown if the consumer is opening or closing, or is not listed in the shared
+     * table of open handles. */
     char owner[64] = "another process";
     if (pid > 0)
         snprintf(owner, sizeof owner, "process %lld", (long long)pid);
@@ -201,7 +201,8 @@ static mpq_status acquire_role(struct mpq_queue *queue, const struct mpq_call *c
         mpq_mutex_unlock(&queue->mutex);
     }
     if (status != MPQ_OK) {
-        if (consumer != NULL && consumer->writer_started) /* Loading the state can start it. */
+        /* Loading the consumer's state may have started the background thread. */
+        if (consumer != NULL && consumer->writer_started)
             mpq_cursor_writer_stop(consumer);
         mpq_file_lock_release(queue, &lock);
         if (consumer != NULL) {
@@ -300,7 +301,9 @@ mpq_status mpq_consumer_close(struct mpq_consumer *consumer, struct mpq_error *e
     struct mpq_queue *queue = consumer->queue;
     static const struct mpq_call unbounded = {UINT64_MAX, NULL, NULL};
     if (mpq_forked(queue) || queue->incarnation != consumer->incarnation) {
-        consumer->closed = true; /* The role belongs to the parent process, so do not release it. */
+        /* This is a forked child. The consumer's file lock belongs to the parent, so do not release
+         * it. */
+        consumer->closed = true;
         return MPQ_OK;
     }
     if (atomic_exchange(&consumer->closing, 1) != 0) {
@@ -315,7 +318,7 @@ mpq_status mpq_consumer_close(struct mpq_consumer *consumer, struct mpq_error *e
     if (status == MPQ_OK) {
         status = release_role(consumer, error);
         mpq_exit(queue);
-    } else { /* Closing the handle has already released the role. */
+    } else { /* Closing the queue handle has already released the consumer's file lock. */
         consumer->closed = true;
         status = MPQ_OK;
     }

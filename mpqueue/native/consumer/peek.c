@@ -17,7 +17,7 @@
 #include "consumer/copies.h"
 #include "consumer/scan.h"
 
-#define DISCARD_BATCH 1024u /* items that are scanned before they are discarded */
+#define DISCARD_BATCH 1024u /* the number of items to read ahead and then discard together */
 #define ISOLATION_POLL_NS (100 * MPQ_MS)
 
 /* Returns the ready item after `entry` in the order of delivery, or the first if `entry` is NULL.
@@ -59,7 +59,7 @@ static void read_ready(struct mpq_consumer *consumer, struct mpq_item *items, ui
     for (struct mpq_entry *entry = ready_after(consumer, NULL); entry != NULL && *found < count;
          entry = ready_after(consumer, entry)) {
         /* Omit the items that a reserve would not deliver: corrupt items, and items that it will
-         * move to the dead-letter queue. Suspects are included. */
+         * move to the dead-letter queue. */
         if (!awaits_dead_letter(consumer, entry) &&
             mpq_entry_read_item(consumer, entry, &items[*found], error) == MPQ_OK)
             ++*found;

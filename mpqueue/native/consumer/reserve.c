@@ -34,7 +34,8 @@
 static void deliver(struct mpq_consumer *consumer, struct mpq_entry *entry, struct mpq_item *item)
 {
     struct mpq_control *control = consumer->queue->control;
-    /* Skip 0 when the counter wraps around, because a token of 0 means that a delivery ended. */
+    /* Each delivery gets a number, its token. Skip 0 when the counter wraps around, because 0 means
+     * that a delivery has ended. */
     consumer->next_token += consumer->next_token == UINT32_MAX;
     entry->token = ++consumer->next_token;
     entry->state = MPQ_ENTRY_IN_FLIGHT;
@@ -53,7 +54,8 @@ static void deliver(struct mpq_consumer *consumer, struct mpq_entry *entry, stru
     else
         mpq_attempts_defer(consumer);
     if (MPQ_UNLIKELY(entry->seq == consumer->isolation.seq))
-        consumer->sole_seq = entry->seq; /* This keeps the fast path from delivering other items. */
+        /* This item is being retried alone, so keep the fast path from delivering others. */
+        consumer->sole_seq = entry->seq;
     mpq_scan_publish(consumer);
     consumer->idle_waits = 0;
     consumer->compacted = 0;
@@ -72,8 +74,8 @@ static mpq_status read_ready(struct mpq_consumer *consumer, struct mpq_entry *en
     return mpq_entry_record_loss(consumer, entry, error);
 }
 
-/* Returns true if the scan cannot reach the end of `range` yet, because it has stopped at a frame
- * that is not published or not flushed. */
+/* Returns true if some items in `range` cannot be read yet, because a put is still being written or
+ * flushed. */
 static bool is_incomplete(const struct mpq_consumer *consumer, const struct mpq_range *range)
 {
     const struct mpq_queue *queue = consumer->queue;
@@ -185,9 +187,10 @@ static mpq_status next_with_attempts_left(struct mpq_consumer *consumer, struct 
     }
 }
 
-/* Returns true if compaction should move another batch before `wanted` items are delivered. For
- * example, a reserve of 1,000 items first lets compaction move about 1,000 items. With only one
- * batch per reserve, compaction would fall behind a consumer that makes few, large reserves. */
+/* Returns true if the consumer should copy more delayed items out of old segments before it
+ * delivers `wanted` items. For example, a reserve of 1,000 items first copies about 1,000 items.
+ * With a fixed amount per reserve, a consumer that makes few, large reserves would free disk space
+ * too slowly. */
 static inline bool must_compact(const struct mpq_consumer *consumer, uint64_t wanted)
 {
     return consumer->compacted < wanted && mpq_compaction_due(consumer);
@@ -332,7 +335,8 @@ static mpq_status reserve_many_guarded(struct mpq_consumer *consumer, struct mpq
     *taken = 0;
     volatile uint64_t bytes = 0;
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
-    /* Check for compaction here, because the fast path does not. */
+    /* Check whether delayed items must first be copied out of old segments, because the fast path
+     * does not check. */
     const bool compact = must_compact(consumer, count);
     while (*taken < count) {
         uint64_t maximum = UINT64_MAX;
@@ -364,7 +368,9 @@ static mpq_status reserve_many_guarded(struct mpq_consumer *consumer, struct mpq
         mpq_defer_error_locked(consumer, error);
     if (*taken == 0 && status == MPQ_EMPTY)
         status = empty_or_sealed(consumer, error);
-    if (*taken == 0 && status == MPQ_TOO_LARGE) /* This thread may have had the item's wake-up. */
+    /* The next item does not fit in this batch. Its put may have woken only this thread, so wake
+     * another thread to take it. */
+    if (*taken == 0 && status == MPQ_TOO_LARGE)
         mpq_reserve_wake_another(consumer);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
@@ -414,7 +420,9 @@ static mpq_status extend_run(struct mpq_consumer *consumer, struct mpq_run *run,
         mpq_segment_retain(run->segment);
     } else if (out.segment != run->segment || body != run->body + run->count * run->stride ||
                header->seq != run->seq + run->count || consumer->next_token == UINT32_MAX) {
-        return MPQ_INVALID; /* The frames, seqs and tokens of a run must be consecutive. */
+        /* The caller gets only the first item's address, sequence number and delivery token, so
+         * those of the other items must follow consecutively. */
+        return MPQ_INVALID;
     }
     struct mpq_item item;
     take(consumer, &out, &item);

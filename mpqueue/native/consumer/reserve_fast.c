@@ -71,7 +71,7 @@ static MPQ_INLINE uint64_t visible_end(struct mpq_consumer *consumer)
                : 0;
 }
 
-/* Returns how many of the next `count` sequence numbers are inside the ack window. */
+/* Returns how many of the next `count` unread items fit in the bitmap of recent acks. */
 static uint32_t in_window(const struct mpq_consumer *consumer, uint32_t count)
 {
     const uint64_t end = ((consumer->record.window_start >> 5) + consumer->queue->window_words)
@@ -79,7 +79,7 @@ static uint32_t in_window(const struct mpq_consumer *consumer, uint32_t count)
     return consumer->read_seq < end ? (uint32_t)mpq_min64(count, end - consumer->read_seq) : 0;
 }
 
-/* Returns true if the item is not resolved and the attempts table has no attempt for it. */
+/* Returns true if shared memory records neither an ack nor a delivery attempt for the item. */
 static MPQ_INLINE bool is_first_delivery(const struct mpq_queue *queue, uint64_t seq)
 {
     return !mpq_is_acked(queue, seq) && (uint16_t)mpq_attempts_word(queue, seq) == 0;

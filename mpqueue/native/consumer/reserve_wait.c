@@ -59,9 +59,10 @@ bool mpq_reserve_has_work(struct mpq_consumer *consumer, bool rescan)
     return (readable || consumer->ready.count != 0) && !mpq_isolation_blocks(consumer);
 }
 
-/* Returns true if a reserve could make progress or the consumer is closing, in which case the
- * caller should not sleep. Sets *pending if the log has unread frames and no suspect blocks
- * delivery. Sets *waits to consumer->idle_waits. */
+/* Returns true if the caller should not sleep, because a reserve could make progress or the
+ * consumer is closing. Sets *pending if there are unread items, unless delivery is paused to retry
+ * an item alone. Sets *waits to the number of consecutive waits after which such items were still
+ * unreadable. */
 static bool poll_progress(struct mpq_consumer *consumer, bool *pending, uint32_t *waits)
 {
     mpq_mutex_lock(&consumer->mutex);
@@ -137,9 +138,9 @@ bool mpq_head_orphaned(struct mpq_consumer *consumer, bool map)
     return info.code == MPQ_GAP || mpq_member_is_dead(queue, MPQ_STATE_INC(info.header.state));
 }
 
-/* If a producer claimed the frame at the read position and then died, turns the frame into a gap.
- * Returns true if the caller should flush to make the frame readable. Returns false if there is no
- * frame, it is already readable, or a live producer has not published it yet. */
+/* Cancels the put of the next unread item if its producer died before finishing it. Returns true if
+ * the caller must flush before the consumer can read on. Returns false if there is no such item, it
+ * is already readable, or a live producer is still writing it. */
 static bool clear_claim(struct mpq_consumer *consumer)
 {
     struct mpq_queue *queue = consumer->queue;
@@ -169,7 +170,8 @@ static mpq_status unblock_head(struct mpq_consumer *consumer, bool orphans_only,
     const uint64_t position = consumer->read_position;
     bool flush = (!orphans_only || mpq_head_orphaned(consumer, true)) && clear_claim(consumer);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
-    /* A poisoned queue cannot flush, but its durable items remain readable. */
+    /* After a failed flush, no further flush is allowed. That is not an error here, because the
+     * items already on disk can still be read. */
     if (!flush || mpq_load(queue->control->poison_errno) != 0)
         return MPQ_OK;
     status = mpq_flush_now(queue, error);
@@ -177,8 +179,8 @@ static mpq_status unblock_head(struct mpq_consumer *consumer, bool orphans_only,
     return status == MPQ_POISONED ? MPQ_OK : status;
 }
 
-/* Sets *finished if the unpublished frame at which the scan stopped has since been published or
- * turned into a gap. */
+/* Sets *finished if the unfinished put that blocked the consumer has since been completed or
+ * canceled. */
 static mpq_status check_claim(struct mpq_consumer *consumer, bool *finished,
                               struct mpq_error *error)
 {
@@ -203,13 +205,12 @@ static mpq_status wait_once(struct mpq_consumer *consumer, const struct mpq_call
     struct mpq_control *control = queue->control;
     bool pending = false, cleared;
     uint32_t waits = 0;
-    /* If a dead producer left an unpublished or unflushed frame at the read position, turn it into
-     * a gap or flush it. Do so before checking the timeout, so that a non-blocking reserve also
-     * gets past such a frame. */
+    /* If the producer of the next item died during its put, cancel or flush that put. Do so before
+     * checking the timeout, so that a non-blocking reserve also gets past it. */
     mpq_status status = unblock_head(consumer, true, &cleared, error);
     if (status != MPQ_OK || cleared)
         return status;
-    mpq_mutex_lock(&consumer->mutex); /* Other threads may be scanning. */
+    mpq_mutex_lock(&consumer->mutex);
     const uint64_t scan_limit = consumer->limit;
     mpq_mutex_unlock(&consumer->mutex);
     for (int i = 0; i < SPINS && mpq_visible_limit(queue) <= scan_limit; i++)
@@ -316,7 +317,9 @@ mpq_status mpq_checkpoint(struct mpq_consumer *consumer, const struct mpq_call *
         status = mpq_cursor_write(consumer, error);
     if (status == MPQ_OK) {
         mpq_reclaim(consumer);
-        mpq_dead_letter_retry_now(consumer); /* Reclamation may have made room for dead letters. */
+        /* Freeing segment files may have made room for dead letters that could not be stored
+         * earlier. */
+        mpq_dead_letter_retry_now(consumer);
     }
     mpq_exit(consumer->queue);
     return status;

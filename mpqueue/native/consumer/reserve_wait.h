@@ -18,7 +18,8 @@ bool mpq_head_orphaned(struct mpq_consumer *consumer, bool map);
  * counts as work. The caller holds consumer->mutex. */
 bool mpq_reserve_has_work(struct mpq_consumer *consumer, bool rescan);
 
-/* Wakes one waiting thread, if there is one. Call this after finding work and leaving it undone. */
+/* Wakes one thread that is waiting for items, if there is one. A put wakes only one thread, so a
+ * thread that sees an item but does not take it must call this. */
 void mpq_reserve_wake_another(struct mpq_consumer *consumer);
 
 #endif

@@ -89,10 +89,10 @@ static enum step step_delayed(struct mpq_consumer *consumer, struct mpq_scan_res
     return STEP_CONTINUE;
 }
 
-/* Called when the frame at the read position already has a mark. Adds a segment record, and
- * corrects the mark if necessary. After a crash, the mark and the ack window can disagree about
- * whether the item is resolved, and the window is right. The mark must be corrected now, because it
- * becomes the only source of the item's state once the window start passes the item. */
+/* Called when the next unread item has ack or retry state in its header. After a crash, the header
+ * and the bitmap of recent acks can disagree about whether the item is acked, and the bitmap is
+ * right. This function corrects the header, which becomes the only record once the bitmap moves
+ * past the item. */
 static mpq_status adopt_mark(struct mpq_consumer *consumer, struct mpq_scan_result *out, bool acked,
                              struct mpq_error *error)
 {
@@ -157,8 +157,8 @@ static enum step step_frame(struct mpq_consumer *consumer, struct mpq_scan_resul
             mpq_store(queue->control->blocked_on_claim, claimant);
             return stop(out, MPQ_EMPTY);
         }
-        /* If the frame cannot be turned into a gap, it was published in the meantime, so read it
-         * again. */
+        /* Cancel the dead producer's put. If it finished the put just before dying, read the item
+         * again instead. */
         if (!mpq_claim_to_gap(queue, out->segment, out->offset, &out->frame))
             return STEP_CONTINUE;
         return resolve_gap(consumer, out);
@@ -281,7 +281,8 @@ mpq_status mpq_scan_next(struct mpq_consumer *consumer, struct mpq_scan_result *
     }
     if (!consumer->peeking && consumer->record.window_start == consumer->read_seq &&
         consumer->record.window_position < consumer->read_position) {
-        /* The ack window is empty, so move it past padding and empty segments. */
+        /* No recently read item is waiting for an ack, so advance the saved position past any
+         * padding and empty segments. */
         consumer->record.window_position = consumer->read_position;
         consumer->record_changed = true;
     }

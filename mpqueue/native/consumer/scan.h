@@ -17,8 +17,8 @@ uint64_t mpq_visible_limit(const struct mpq_queue *queue);
 mpq_status mpq_scan_next(struct mpq_consumer *consumer, struct mpq_scan_result *out,
                          struct mpq_error *error);
 
-/* Returns the entry of a ready item, and creates it if the item comes from the scan. Returns NULL
- * if out of memory. */
+/* Returns the consumer's in-memory state of a ready item. If the item has just been read for the
+ * first time, creates that state and adds it to the ready heap. Returns NULL if out of memory. */
 struct mpq_entry *mpq_ready_entry(struct mpq_consumer *consumer, const struct mpq_scan_result *out);
 
 /* Scans the next item and adds it to the ready heap instead of delivering it. */

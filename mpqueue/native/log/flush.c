@@ -45,7 +45,8 @@
 #include "log/watermark.h"
 
 #define LEADER_TIMEOUT_MIN_NS (50 * MPQ_MS)
-/* Once is_contended() has detected three producers, it returns true for this many further puts. */
+/* Once three or more concurrent producers are detected, this many further puts wait for a shared
+ * flush instead of running their own. */
 #define CONTENTION_PUTS 64
 #define WRITE_AHEAD_BYTES (1u << 20)
 /* write_ahead() does nothing for a flush that is larger than this. With such large flushes, writing
@@ -55,8 +56,8 @@
 /* write_ahead() flushes unused space in advance only once the data in a segment has reached this
  * offset. A queue with only a few small items thus avoids the extra writes. */
 #define WRITE_AHEAD_START (MPQ_SEGMENT_FIRST + 2 * MPQ_PAGE)
-/* If more calls than this are active on a handle, is_contended() returns true. The value allows for
- * two putting threads and one waiting consumer. */
+/* If more calls than this are active on a handle, its puts wait for a shared flush instead of
+ * running their own. The value allows for two putting threads and one waiting consumer. */
 #define UNCONTENDED_CALLS 3
 /* commit_delay() does not sleep if recent flushes were faster than this, because the kernel's timer
  * slack of 50 us would make the sleep cost more time than sharing a flush saves. */
@@ -79,8 +80,9 @@ uint64_t mpq_flush_ticket(struct mpq_queue *queue, uint64_t items_after)
         break;
     default: break;
     }
-    /* flush_started must be read after the frames are published, so that the ticket names a flush
-     * that includes them. Both operations are sequentially consistent, which ensures this order. */
+    /* The put waits for the next flush to start, because a running flush may not include its items.
+     * The counter must therefore be read after the items are marked complete. Both operations are
+     * sequentially consistent, which ensures this order. */
     queue->last_put_ticket = atomic_load(&control->flush_started) + 1;
     return mpq_load(control->durability) == MPQ_DURABILITY_SYNC ? MPQ_TICKET_OWN
                                                                 : queue->last_put_ticket;
@@ -91,8 +93,8 @@ uint64_t mpq_flush_ticket(struct mpq_queue *queue, uint64_t items_after)
 struct snapshot {
     uint64_t from; /* position at which the flush starts */
     uint64_t tail; /* position of the tail when the snapshot was taken */
-    uint64_t complete; /* position of the first unpublished claim, or the tail */
-    uint64_t items; /* lifetime count of claimed items, excluding unpublished claims */
+    uint64_t complete; /* position of the first unfinished put, or `tail` if there is none */
+    uint64_t items; /* number of items ever put, excluding those still being written */
     uint64_t bytes;
 };
 
@@ -101,8 +103,8 @@ static bool is_reclaimed(struct mpq_queue *queue, uint64_t generation)
     return generation < mpq_load(queue->control->oldest_generation);
 }
 
-/* Turns an unpublished claim into gaps if its producer has died. Returns true if the producer is
- * dead, in which case the caller must read the frame again. */
+/* Cancels an unfinished put if its producer has died. Returns true if the producer is dead, in
+ * which case the caller must read the item's header again. */
 static bool abandon_dead_claim(struct mpq_queue *queue, struct mpq_segment *segment,
                                uint64_t offset, uint64_t state)
 {
@@ -117,10 +119,10 @@ static bool abandon_dead_claim(struct mpq_queue *queue, struct mpq_segment *segm
     return true;
 }
 
-/* Scans one segment from *position toward the tail, counts the unpublished frames, and advances
- * *position past the scanned range. *contiguous stays true until the scan finds an unpublished
- * claim of a live producer. That claim's position is stored in snap->complete, because the durable
- * watermark must stop there. Any claims of dead producers before it are turned into gaps. */
+/* Counts the items that are still being written in one segment, from *position on, and advances
+ * *position past the range read. At the first unfinished put of a live producer, clears *contiguous
+ * and stores the position in snap->complete, because the flush can vouch only for the data before
+ * it. Earlier unfinished puts of dead producers are canceled. */
 static void scan_segment(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t *position,
                          const struct mpq_tail_snapshot *tail, struct snapshot *snap,
                          bool *contiguous, uint64_t *unpublished, uint64_t *unpublished_bytes)
@@ -143,8 +145,9 @@ static void scan_segment(struct mpq_queue *queue, struct mpq_segment *segment, u
             offset = next;
         }
         if (info.code == MPQ_CLAIMED) {
-            /* Turn a dead producer's claim into gaps here. The consumer also does this, but if none
-             * is running, the durable watermark would never advance past the claim. */
+            /* Cancel a dead producer's unfinished put. The consumer also does this, but if none is
+             * running, the position up to which the queue counts as flushed would never advance
+             * past that put. */
             if (*contiguous && abandon_dead_claim(queue, segment, offset, info.header.state))
                 continue;
             if (*contiguous)
@@ -170,8 +173,8 @@ static mpq_status take_snapshot(struct mpq_queue *queue, struct snapshot *snap,
     const struct mpq_tail_snapshot tail = mpq_tail_read(control);
     struct mpq_consumer_snapshot consumer = mpq_consumer_record_read(control);
     uint64_t watermark = atomic_load_explicit(&control->durable_position, memory_order_acquire);
-    /* Start at the watermark even if the frames after it are already acked, because a power cut can
-     * undo acks that are not yet durable. */
+    /* Flush everything that is not on disk yet, even acked items, because a power cut can undo
+     * their acks. */
     snap->from = watermark;
     snap->tail = tail.position;
     snap->complete = tail.position;
@@ -232,7 +235,7 @@ static uint64_t write_ahead(struct mpq_segment *segment, uint64_t from, uint64_t
         return to;
     const uint64_t end = mpq_min64(boundary + chunk, segment->bytes);
     const uint64_t unused = mpq_min64((to + MPQ_PAGE - 1) & ~(uint64_t)(MPQ_PAGE - 1), end);
-    /* These two hints replace a page fault for each page. */
+    /* Load the pages in bulk, which is cheaper than one page fault for each. */
     mpq_segment_prefetch(segment, unused, end);
     mpq_prefault_for_write(segment->io, segment->base + unused, end - unused);
     mpq_redirty(segment, unused, end);
@@ -245,7 +248,8 @@ static mpq_status write_segment(struct mpq_queue *queue, struct mpq_segment *seg
     /* msync needs alignment to the host's page size, which is at most 64 KiB. */
     const uint64_t host_page = 65536;
     if (!segment->flushed_before) {
-        /* The first flush through a mapping also covers the static headers and roll records. */
+        /* The first flush through a mapping also rewrites the segment header and any older
+         * unflushed pages, because a new mapping is not told about earlier write errors (I3). */
         mpq_redirty(segment, 0, MPQ_SEGMENT_FIRST);
         mpq_redirty(segment, from & ~(uint64_t)(MPQ_PAGE - 1),
                     mpq_min64(to, segment->inherited_end));
@@ -263,8 +267,8 @@ static mpq_status write_segment(struct mpq_queue *queue, struct mpq_segment *seg
 }
 
 /* Fails if the segment file was deleted, replaced or truncated, because the flushed data would then
- * be unreachable. A segment below the window start never fails this check, because reclamation may
- * have deleted it. */
+ * be unreachable. A segment that the consumer has moved past is exempt, because it may have been
+ * deleted normally. */
 static mpq_status check_still_linked(struct mpq_queue *queue, const struct mpq_segment *segment,
                                      struct mpq_error *error)
 {
@@ -342,7 +346,8 @@ static void count_flush(struct mpq_queue *queue, uint64_t took_ns)
     mpq_store(control->flush_recent_ns, recent == 0 ? took_ns : (recent * 7 + took_ns) / 8);
 }
 
-/* Gives up the role of flush leader. Returns false if this member was not the leader. */
+/* Gives up the job of flushing for all waiting producers. Returns false if this handle did not have
+ * that job. */
 static bool release_leadership(struct mpq_queue *queue)
 {
     uint64_t mine = queue->incarnation;
@@ -393,7 +398,8 @@ static mpq_status flush_guarded(struct mpq_queue *queue, struct mpq_error *error
     return status;
 }
 
-/* Flushes, unless another flush covered `ticket` while this thread waited for flush_mutex. */
+/* Flushes, unless flush number `ticket` or a later one has completed by the time this thread gets
+ * flush_mutex. */
 static mpq_status flush_unless_done(struct mpq_queue *queue, uint64_t ticket,
                                     struct mpq_error *error)
 {
@@ -413,9 +419,10 @@ mpq_status mpq_flush_now(struct mpq_queue *queue, struct mpq_error *error)
     return flush_unless_done(queue, UINT64_MAX, error);
 }
 
-/* ---- waiting for the flush that covers a ticket */
+/* ---- waiting for the flush that includes a put */
 
-/* Makes this member the flush leader if there is no live leader. Returns true on success. */
+/* Takes the job of flushing for all waiting producers, unless a live process already has it.
+ * Returns true on success. */
 static bool try_become_leader(struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;
@@ -515,7 +522,9 @@ static mpq_status wait_ticket(struct mpq_queue *queue, uint64_t ticket, const st
             if (leader_deadline == 0)
                 leader_deadline = now + timeout_ns;
             if (now >= leader_deadline)
-                return mpq_flush_now(queue, error); /* The leader appears to be stalled. */
+                /* The producer that should flush for everyone appears to be stalled, so flush
+                 * here. */
+                return mpq_flush_now(queue, error);
             struct mpq_waiter waiter = mpq_wait_arm(&control->flush_event[ticket & 1],
                                                     &control->flush_waiting[ticket & 1]);
             if (atomic_load(&control->flush_done) >= ticket ||
@@ -618,7 +627,9 @@ static mpq_status wait_for_close_flush(struct mpq_queue *queue, const struct mpq
             atomic_load_explicit(&queue->fork->incarnation, memory_order_acquire) == 0;
         close_result = atomic_load(&queue->close_flush_result);
         if (close_result != 0 || forked || io->monotonic_ns(io) >= call->deadline_ns)
-            break; /* A forked child would never see the result of the parent's close. */
+            /* Stop waiting in a forked child too, which would never see the result of the parent's
+             * close. */
+            break;
         io->pause(io, MPQ_MS);
         if (call->check != NULL && call->check(call->arg) != 0)
             return MPQ_INTERRUPTED;

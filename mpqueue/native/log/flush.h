@@ -1,13 +1,14 @@
-/* flush.h - Flush published frames to disk and advance the durable watermark. */
+/* flush.h - Flush completed puts to disk and record how far the queue has been flushed. */
 #ifndef MPQ_LOG_FLUSH_H
 #define MPQ_LOG_FLUSH_H
 
 #include "include/mpq.h"
 
-/* A special ticket that makes mpq_put_flush run its own flush instead of sharing another put's. */
+/* Passed to mpq_put_flush() in place of a flush number, this makes the put run its own flush
+ * instead of sharing another put's. */
 #define MPQ_TICKET_OWN UINT64_MAX
 
-/* Flushes all published frames in the calling thread, even if another member is already flushing.
+/* Flushes all completed puts in the calling thread, even if another process is already flushing.
  * The caller must hold no locks. */
 mpq_status mpq_flush_now(struct mpq_queue *queue, struct mpq_error *error);
 
@@ -19,7 +20,7 @@ void mpq_redirty(struct mpq_segment *segment, uint64_t from, uint64_t to);
  * `sync`, or 0 if it need not wait. */
 uint64_t mpq_flush_ticket(struct mpq_queue *queue, uint64_t items_after);
 
-/* Flushes the handle's remaining items during close, unless the queue is poisoned. Under the
+/* Flushes the handle's remaining items during close, unless an earlier flush has failed. Under the
  * interval policy, also flushes the items of other producers. No other call may be in progress. */
 mpq_status mpq_flush_on_close(struct mpq_queue *queue, struct mpq_error *error);
 

@@ -21,7 +21,8 @@
 #include "log/flush.h"
 #include "log/sigterm.h"
 
-/* Added to the consumer's sleep, so that a producer's timer thread normally flushes first. */
+/* The consumer waits this much longer than the flush interval before it flushes overdue puts, so
+ * that their producer normally flushes first. */
 #define GRACE_NS (10 * MPQ_MS)
 
 /* The values of timer->disabled. */

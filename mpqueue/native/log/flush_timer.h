@@ -21,7 +21,8 @@ void mpq_flush_if_due(struct mpq_queue *queue);
  * if the policy is not interval. */
 uint64_t mpq_interval_check_ns(struct mpq_queue *queue);
 
-/* Starts the timer thread of a newly opened handle if mpq_interval_unsynced() is true. */
+/* Under the policy `interval`, schedules a flush if a newly opened queue has unflushed items, whose
+ * producer may have died. */
 void mpq_interval_open(struct mpq_queue *queue);
 
 /* Stops the timer permanently and waits for its thread. */

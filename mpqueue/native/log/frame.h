@@ -1,4 +1,4 @@
-/* frame.h - Read, verify and write a single frame. */
+/* frame.h - Read, verify and write a frame, which is the stored form of one item. */
 #ifndef MPQ_LOG_FRAME_H
 #define MPQ_LOG_FRAME_H
 
@@ -86,9 +86,9 @@ enum mpq_frame_result mpq_frame_read(const struct mpq_queue *queue,
 bool mpq_body_is_valid(const struct mpq_queue *queue, const struct mpq_segment *segment,
                        uint64_t offset, const struct mpq_frame *header);
 
-/* Searches from `offset` to `limit` for the first frame that has seq >= min_seq and is an intact
- * item or a gap. If `live` is set, an unpublished claim also matches. Returns the frame's offset,
- * or 0 if there is none. */
+/* Searches from `offset` to `limit` for the first intact item or canceled put whose sequence number
+ * is at least `min_seq`. If `live` is true, an item that is still being written also matches.
+ * Returns its offset, or 0 if there is none. */
 uint64_t mpq_frame_search(const struct mpq_queue *queue, const struct mpq_segment *segment,
                           uint64_t offset, uint64_t limit, uint64_t min_seq, bool live,
                           struct mpq_frame_info *info);
@@ -160,8 +160,8 @@ static MPQ_INLINE void mpq_frame_header_write(const struct mpq_queue *queue,
     mpq_store(*mpq_frame_state(frame), header->state);
 }
 
-/* Turns a dead producer's frame and the rest of its batch into gaps, from last to first. Returns
- * false and changes nothing if the producer published them before it died. */
+/* Cancels a dead producer's unfinished put, including the rest of its batch, so that the consumer
+ * skips it. Returns false and changes nothing if the producer finished the put before it died. */
 bool mpq_claim_to_gap(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
                       const struct mpq_frame_info *info);
 

@@ -21,7 +21,9 @@
 #include "shm/sigbus.h"
 
 #define BACKLOG_SEGMENTS 16u
-#define CACHED_NS (5000 * MPQ_MS) /* well below the 30 s after which Linux writes a dirty page */
+/* How long a written page is assumed to stay dirty in the page cache. Linux normally writes it to
+ * disk after 30 s. */
+#define CACHED_NS (5000 * MPQ_MS)
 /* The limit on the total size of the segments that a handle keeps in its resident set. A queue
  * without a backlog cycles through four segment files, and at the default size all four fit. */
 #define RESIDENT_BYTES (64u << 20)
@@ -193,8 +195,8 @@ static void evict_slot(struct mpq_queue *queue, unsigned slot)
 {
     struct mpq_segment *segment = queue->maps[slot];
     queue->maps[slot] = NULL;
-    /* The consumer keeps using the mapping of a segment with held items after the mapping leaves
-     * queue->maps. limit_resident() cannot find it then, so release its pages now. */
+    /* The consumer may keep this mapping for a long time if the segment has unacked items. Release
+     * its pages now, because limit_resident() sees only the mappings in queue->maps. */
     if (mpq_load(segment->references) > 1)
         mpq_release_pages(queue->io, segment->base, segment->bytes);
     mpq_segment_release(segment);
@@ -269,9 +271,10 @@ static struct mpq_segment *touch(struct mpq_queue *queue, struct mpq_segment *se
     return segment;
 }
 
-/* Looks in queue->maps for an unused mapping of the file that `now` describes, left from an earlier
- * generation. Removes and returns that mapping, or returns NULL. Comparing inode numbers is safe,
- * because the kernel does not reuse a file's inode number while the file is mapped. */
+/* A reused segment file may still be mapped under its previous number. Given the file's stat()
+ * result, removes that mapping from queue->maps and returns it, or returns NULL if there is no
+ * unused one. Comparing inode numbers is safe, because the kernel does not reuse one while the file
+ * is mapped. */
 static struct mpq_segment *take_reusable_mapping(struct mpq_queue *queue, const struct stat *now)
 {
     const uint64_t oldest = mpq_load(queue->control->oldest_generation);
@@ -314,8 +317,9 @@ static mpq_status create_mapping(struct mpq_queue *queue, uint64_t generation, i
     return MPQ_OK;
 }
 
-/* Returns the offset of the tail in a segment. Returns 0 if the tail has not reached the segment,
- * or UINT64_MAX if the tail has passed the segment or is not known yet. */
+/* Returns the offset up to which producers have filled a segment. Returns 0 if they have not
+ * reached the segment, or UINT64_MAX if they have moved past it or their position is not known
+ * yet. */
 static uint64_t used_bytes(const struct mpq_queue *queue, uint64_t generation)
 {
     const uint64_t tail = queue->incarnation != 0 ? mpq_tail_position(queue->control) : UINT64_MAX;
@@ -371,8 +375,7 @@ static mpq_status map_file(struct mpq_queue *queue, uint64_t generation, int fd,
     return MPQ_OK;
 }
 
-/* Returns true if the tail has reached the segment and did not skip it as corrupt. Any other
- * segment has no items. */
+/* Returns true if producers have reached the segment and it is not flagged as corrupt. */
 static bool may_contain_items(struct mpq_queue *queue, uint64_t generation)
 {
     return generation <= MPQ_POSITION_GEN(mpq_tail_position(queue->control)) &&
@@ -453,7 +456,8 @@ void mpq_detached_publish(struct mpq_queue *queue, uint64_t bytes)
     atomic_store(&queue->control->held_segments, (bytes + whole - 1) / whole);
 }
 
-/* Producers are limited to max_segments - 1 segments, because one is reserved for compaction. */
+/* Producers are limited to max_segments - 1 segments. The last one is reserved for the consumer,
+ * which copies delayed items there to free older segments. */
 bool mpq_ring_has_space(const struct mpq_queue *queue, uint64_t generation)
 {
     return mpq_ring_used(queue, generation) <= (uint64_t)mpq_load(queue->control->max_segments) - 1;

@@ -10,7 +10,8 @@
  * reused. */
 #define MPQ_RING_CORRUPT 1ULL
 
-/* Producers look for reusable files among this many generations below oldest_generation. */
+/* Producers look for reusable files among this many segment numbers before the oldest one in
+ * use. */
 #define MPQ_KEPT_RANGE 64u
 
 void mpq_segment_name(uint64_t generation, char name[MPQ_NAME_MAX]);
@@ -47,28 +48,29 @@ void mpq_roll_write(struct mpq_queue *queue, struct mpq_segment *segment,
 bool mpq_roll_read(const struct mpq_queue *queue, const struct mpq_segment *segment,
                    struct mpq_roll *roll);
 
-/* Sets `detached` in the roll record, which tells recovery that later segments may have been
- * reclaimed before this one. The change is not synced. Returns false if `segment` is NULL or has no
- * valid roll record. */
+/* Sets a flag in the segment's header that tells recovery that missing later segments may have been
+ * freed rather than lost. The change is not synced. Returns false if `segment` is NULL or the
+ * header is invalid. */
 bool mpq_roll_set_detached(struct mpq_queue *queue, struct mpq_segment *segment);
 
-/* Stores trimmed_bytes in the roll record without syncing it. Returns false if the segment has no
- * valid roll record. */
+/* Records in the segment's header that only `bytes` bytes remain in use once the blocks of its
+ * acked items are freed. The change is not synced. Returns false if the header is invalid. */
 bool mpq_roll_set_trimmed(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t bytes);
 
 /* Returns true if the segment's file is sparse: it has fewer disk blocks than its size requires. */
 bool mpq_segment_is_sparse(struct mpq_queue *queue, uint64_t generation);
 
-/* Returns trimmed_bytes from the roll record, or 0 if that is unreadable. The file is not mapped,
- * because reading a hole through a mapping can raise SIGBUS. */
+/* Returns how many bytes of a segment remain in use after the blocks of its acked items were freed.
+ * Returns 0 if none were freed or the header is unreadable. The file is not mapped, because reading
+ * a hole through a mapping can raise SIGBUS. */
 uint64_t mpq_segment_trimmed_bytes(struct mpq_queue *queue, uint64_t generation);
 
 /* Returns how many bytes of a detached segment count toward max_segments. A detached segment is one
  * that stays on disk for its held items while later segments are reclaimed. */
 uint64_t mpq_detached_bytes(const struct mpq_queue *queue, uint64_t trimmed_bytes);
 
-/* Converts `bytes` to a number of segments and stores it in control->held_segments. `bytes` is the
- * sum of mpq_detached_bytes() over the detached segments. */
+/* Tells producers how much of max_segments is taken up by old segments that stay on disk for
+ * unacked items. `bytes` is their total size, which is rounded up to whole segments. */
 void mpq_detached_publish(struct mpq_queue *queue, uint64_t bytes);
 
 /* Returns the number of segments that count toward max_segments if `generation` is the newest. */
@@ -95,7 +97,7 @@ static inline struct mpq_ring_entry *mpq_ring_at(const struct mpq_queue *queue, 
     return &queue->ring[generation % MPQ_RING];
 }
 
-/* Returns true if the segment is prepared, so that the tail may move into it. */
+/* Returns true if the segment's file has been created, so that producers can append to it. */
 static inline bool mpq_ring_ready(const struct mpq_queue *queue, uint64_t generation)
 {
     const struct mpq_ring_entry *entry = mpq_ring_at(queue, generation);

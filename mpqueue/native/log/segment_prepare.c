@@ -48,7 +48,7 @@ static void preparing_name(struct mpq_queue *queue, char name[MPQ_NAME_MAX])
              atomic_fetch_add(&serial, 1));
 }
 
-/* Deletes the directory entry if it is the temporary file of a dead preparer. */
+/* Deletes the file `name` if it is an unfinished segment file whose creator has died. */
 static int remove_if_orphaned(void *argument, const char *name)
 {
     struct mpq_queue *queue = argument;
@@ -78,8 +78,8 @@ static int reuse_kept_file(struct mpq_queue *queue, uint64_t bytes, const char *
             continue;
         char kept[MPQ_NAME_MAX];
         mpq_segment_name(generation, kept);
-        /* Do not reuse a trimmed file, because writing to one of its holes could fail on a full
-         * disk. */
+        /* Do not reuse a file if some of its blocks were freed, because writing there could fail on
+         * a full disk. */
         const bool allocated = mpq_segment_trimmed_bytes(queue, generation) == 0;
         if (io->rename(io, mpq_dir_fd(queue), kept, name) != 0)
             continue;
@@ -215,7 +215,8 @@ static mpq_status install_file(struct mpq_queue *queue, int fd, uint64_t generat
     }
     if (io->stat(io, mpq_dir_fd(queue), final, &now) != 0) {
         *installed_bytes = 0;
-        /* Another preparer linked its file first, and that file has since been reclaimed. */
+        /* Another producer created this segment first, and it has since been consumed and
+         * deleted. */
         if (errno == ENOENT)
             return MPQ_OK;
         return mpq_fail_errno(error, "%s: cannot stat %s", queue->path, final);
@@ -284,7 +285,8 @@ static mpq_status build(struct mpq_queue *queue, uint64_t generation, uint64_t b
     uint64_t state = atomic_load(&entry->state);
     while (MPQ_STATE_CODE(state) != MPQ_RING_PREPARED ||
            mpq_load(entry->generation) != generation) {
-        /* If the segment was used and reclaimed in the meantime, leave its ring entry unchanged. */
+        /* If the segment was filled, consumed and freed in the meantime, do not announce it as
+         * ready for puts. */
         if (generation < atomic_load(&control->oldest_generation) ||
             (MPQ_STATE_CODE(state) == MPQ_RING_KEPT && mpq_load(entry->generation) == generation))
             break;
@@ -305,7 +307,7 @@ static bool acquire_entry(struct mpq_queue *queue, struct mpq_ring_entry *entry,
     uint64_t state = atomic_load(&entry->state);
     unsigned code = MPQ_STATE_CODE(state);
     if (code == MPQ_RING_PREPARED && mpq_load(entry->generation) == generation)
-        return false; /* Another member has just prepared the segment. */
+        return false; /* Another thread or process has just created the segment. */
     if (code == MPQ_RING_PREPARING && !mpq_member_is_dead(queue, MPQ_STATE_INC(state)))
         return false;
     return atomic_compare_exchange_strong(&entry->state, &state,
@@ -360,7 +362,8 @@ mpq_status mpq_segment_prepare(struct mpq_queue *queue, uint64_t generation, uin
 mpq_status mpq_segment_prepare_spare(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
                                      const struct mpq_call *call, struct mpq_error *error)
 {
-    /* Mark the segment as spare before it exists, so that producers cannot start using it. */
+    /* If the segment exceeds the producers' limit, reserve it for the consumer before creating it,
+     * so that producers cannot start using it. */
     if (!mpq_ring_has_space(queue, generation))
         mpq_atomic_max(&queue->control->spare_generation, generation);
     return prepare(queue, generation, bytes, true, call, error);

@@ -1,4 +1,4 @@
-/* segment_prepare.h - Create or reuse a segment file before the tail moves into it. */
+/* segment_prepare.h - Create or reuse a segment file before producers append to it. */
 #ifndef MPQ_LOG_SEGMENT_PREPARE_H
 #define MPQ_LOG_SEGMENT_PREPARE_H
 
@@ -11,7 +11,8 @@
 mpq_status mpq_segment_prepare(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
                                const struct mpq_call *call, struct mpq_error *error);
 
-/* Like mpq_segment_prepare, but may use the spare segments reserved for copies of items. */
+/* Like mpq_segment_prepare(), but may exceed the producers' limit by two segments, so that the
+ * consumer can copy items within a full queue. */
 mpq_status mpq_segment_prepare_spare(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
                                      const struct mpq_call *call, struct mpq_error *error);
 

@@ -30,7 +30,8 @@ struct mpq_watermark mpq_watermark_read(const struct mpq_queue *queue,
     struct mpq_watermark best = {0}, watermark;
     for (int i = 0; i < 2; i++) {
         memcpy(&watermark, segment->base + places[i], sizeof watermark);
-        /* A reused file still contains the record of its previous generation. */
+        /* Check the segment number too, because a reused file still contains the flush position
+         * from its previous use. */
         if (watermark.hash == watermark_hash(queue, &watermark) &&
             MPQ_POSITION_GEN(watermark.position) == segment->generation &&
             watermark.position > best.position)
@@ -39,8 +40,9 @@ struct mpq_watermark mpq_watermark_read(const struct mpq_queue *queue,
     return best;
 }
 
-/* Builds a watermark record from the counters in the control file, or returns zeros if they are
- * invalid. The counters have no checksum, so they are checked against the tail, which has one. */
+/* Returns how far the queue has been flushed according to shared memory, or zeros if that value is
+ * invalid. The value has no checksum, so it is compared with the end of the queue, which has
+ * one. */
 static struct mpq_watermark current(const struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;

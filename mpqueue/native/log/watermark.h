@@ -1,11 +1,12 @@
-/* watermark.h - Read and write the records of the durable watermark in the segment files. Callers
- * must have armed a SIGBUS guard (see shm/sigbus.h). */
+/* watermark.h - Read and write the durable watermark, the position up to which the queue is known
+ * to be on disk. Callers must have armed a SIGBUS guard (see shm/sigbus.h). */
 #ifndef MPQ_LOG_WATERMARK_H
 #define MPQ_LOG_WATERMARK_H
 
 #include "include/mpq.h"
 
-/* Returns the segment's newest valid watermark record, or a zeroed record if there is none. */
+/* Returns how far the queue was flushed according to this segment's header, or zeros if the header
+ * has no valid record of that. */
 struct mpq_watermark mpq_watermark_read(const struct mpq_queue *queue,
                                         const struct mpq_segment *segment);
 

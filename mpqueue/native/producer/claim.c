@@ -39,7 +39,7 @@
 #define STAMP_TICKS (1u << 15)
 #define PREFETCH_BYTES 512u
 #define SMALL_SEGMENT_MIN_RING 16u
-#define ROLL_MAX 16u /* maximum number of segments by which one claim advances the tail */
+#define ROLL_MAX 16u /* maximum number of segments that one put examines to find room */
 
 static uint64_t extent_of(const struct mpq_item_in *item)
 {
@@ -265,7 +265,7 @@ static MPQ_INLINE mpq_status find_position(struct mpq_queue *queue,
             return MPQ_OK;
         }
     }
-    /* Roll into the next segment, skipping any that are too small for the claim. */
+    /* The items do not fit in the current segment, so find the next one that is large enough. */
     const uint64_t need = segment_bytes_for(queue, generation, bytes);
     for (unsigned i = 0; i < ROLL_MAX; i++) {
         uint64_t next = generation + 1 + i;
@@ -403,8 +403,8 @@ static bool map_missing(struct mpq_queue *queue, uint64_t generation, uint64_t *
     return false;
 }
 
-/* Moves the tail past a corrupt segment that was never used. No sequence numbers are lost, and
- * reclamation deletes the file later. */
+/* Makes producers skip a preallocated segment file that is corrupt. It has no items, so nothing is
+ * lost. The consumer deletes the file later. */
 static void skip_corrupt_segment(struct mpq_queue *queue, struct mpq_tail_snapshot *tail,
                                  uint64_t corrupt, const uint64_t *entered, uint64_t now_ns)
 {
@@ -488,7 +488,8 @@ static MPQ_INLINE mpq_status claim_frames(struct mpq_queue *queue, const struct 
             mpq_lock_release(queue);
             if (skipped)
                 continue;
-            /* The consumer must scan past the empty segments so that they are reclaimed. */
+            /* Wake the consumer, which frees the skipped empty segments once it has read past
+             * them. */
             if (stuck)
                 mpq_wake(queue, &control->items_event, &control->items_waiting);
             if (status != MPQ_AGAIN || claim->need != MPQ_NEED_NOTHING)
@@ -568,8 +569,8 @@ mpq_status mpq_claim_publish(struct mpq_queue *queue, const struct mpq_item_in *
         offset -= extent_of(&items[i]);
         struct mpq_frame *frame = (void *)(claim->segment->base + offset);
         uint64_t expected = MPQ_STATE(queue->incarnation, MPQ_CLAIMED);
-        /* Publish a delayed item with the mark MPQ_MARK_DELAYED. The consumer can then make it a
-         * held item without having to write a mark itself. */
+        /* Flag a delayed item as unacked in its own header. The consumer can then move on to later
+         * items without having to write that flag itself. */
         const unsigned code = MPQ_UNLIKELY(items[i].delayed) ? MPQ_MARK_DELAYED : MPQ_READY;
         /* SYNC publish: this release pairs with the acquire in load_header and mpq_frame_read_fast.
          * The operation is sequentially consistent, so that it happens before mpq_wake checks for

@@ -1,4 +1,5 @@
-/* claim.h - The three steps of a put: claim, write and publish. */
+/* claim.h - The three steps of a put: allocate space ("claim"), write the items, and mark them as
+ * complete ("publish"). */
 #ifndef MPQ_PRODUCER_CLAIM_H
 #define MPQ_PRODUCER_CLAIM_H
 
@@ -24,16 +25,16 @@ enum mpq_claim_kind {
     /* An item that moves to or from the dead-letter queue. The limits apply, but an empty queue
      * accepts the item even if the metadata of the move makes it larger than max_bytes. */
     MPQ_CLAIM_MOVE,
-    /* Only moves the tail, and claims no frames. If the given items would not fit in the tail's
-     * segment, the tail moves to a segment in which they would fit. Success is reported as
-     * MPQ_EMPTY. */
+    /* Adds no items, but starts a new segment if the given items would not fit in the current one.
+     * Success is reported as MPQ_EMPTY. */
     MPQ_CLAIM_ROLL,
     /* A copy of a queued item. It may use the spare segments, and it ignores capacity, max_bytes,
      * max_item, sealing and shutdown. */
     MPQ_CLAIM_COPY
 };
 
-/* Returns true if the claim adds items to the queue, so that limits and sealing apply to it. */
+/* Returns true if this kind of put adds items to the queue, and so must be refused if the queue is
+ * full or sealed. */
 static inline bool mpq_claim_adds_items(enum mpq_claim_kind kind)
 {
     return kind == MPQ_CLAIM_PUT || kind == MPQ_CLAIM_MOVE;
@@ -46,16 +47,17 @@ struct mpq_claim {
     struct mpq_segment *segment;
     uint64_t offset, bytes; /* offset and total extent of the claimed frames */
     uint64_t first_seq;
-    uint64_t items_after; /* lifetime count of claimed items, including this claim */
+    uint64_t items_after; /* number of items ever put, including those of this put */
     uint64_t enqueued_at;
-    enum mpq_need need; /* the reason for MPQ_AGAIN */
+    enum mpq_need need; /* what the caller must do or wait for before it retries the put */
     uint64_t need_generation, need_bytes;
     bool past_half; /* the segment is over half full, so the next one should be prepared */
 };
 
-/* Claims frames for `items` and records the claim in `guard`. The caller holds queue->mutex and
- * has set claim->kind and claim->dedup. With deduplication, `items` must be dedup->new_items.
- * After MPQ_AGAIN or MPQ_FULL, claim->need gives the condition to meet before retrying. */
+/* Allocates sequence numbers and space for `items`. Records the allocation in `guard`, so that it
+ * can be canceled after a SIGBUS. The caller holds queue->mutex and has set claim->kind and
+ * claim->dedup. With deduplication, `items` must be dedup->new_items. After MPQ_AGAIN or MPQ_FULL,
+ * claim->need gives the condition to meet before retrying. */
 mpq_status mpq_claim(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count,
                      const struct mpq_lock_wait *wait, struct mpq_guard *guard,
                      struct mpq_claim *claim, struct mpq_error *error);

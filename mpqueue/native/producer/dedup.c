@@ -110,8 +110,8 @@ static int by_hash(const void *left, const void *right)
     return hashes != 0 ? hashes : (a->index > b->index) - (a->index < b->index);
 }
 
-/* Sets first_index of each key that occurs more than once in the batch. Returns false if memory
- * runs out. */
+/* Links each deduplication key that is repeated within the batch to its first occurrence. Returns
+ * false if memory runs out. */
 static bool find_batch_duplicates(struct mpq_queue *queue, struct mpq_dedup_batch *keyed)
 {
     struct order *order = queue->io->alloc(queue->io, keyed->count * sizeof *order);
@@ -193,10 +193,9 @@ static _Atomic uint64_t *bucket_of(const struct mpq_queue *queue, const uint64_t
         queue)[hash[0] & (mpq_dedup_bucket_count(queue->initial_options.key_window) - 1)];
 }
 
-/* The window start, oldest segment and durable watermark, which are read before a lookup begins.
- * The lookup assumes that a valid key below the window start belongs to an item and not to a gap.
- * This is safe because the consumer invalidates a gap's key before it moves the window start past
- * the gap, and the lookup reads the window start before it reads the key. */
+/* The progress of the consumer and of flushing, read before a deduplication key is looked up. If
+ * the consumer had passed an item and its key is still valid, the put must have succeeded, because
+ * the consumer invalidates the key of a failed put before passing it. */
 struct bounds {
     uint64_t window_start, oldest, durable;
 };
@@ -387,7 +386,8 @@ void mpq_dedup_add_claim(struct mpq_queue *queue, const struct mpq_claim *claim)
     mpq_count_duplicates(queue, keyed);
 }
 
-/* Returns the number of the first key in the window whose sequence number is at least `seq`. */
+/* Among the last key_window deduplication keys, returns the number of the first whose item has a
+ * sequence number of at least `seq`. */
 static uint64_t first_key_from(struct mpq_queue *queue, uint64_t seq)
 {
     const uint64_t window = queue->initial_options.key_window;
@@ -427,9 +427,9 @@ void mpq_dedup_invalidate(struct mpq_queue *queue, uint64_t seq)
 
 /* ---- waiting for an unpublished claim with the same key */
 
-/* Returns the incarnation of the producer that has claimed the frame at wait_position, or 0 if the
- * frame is no longer claimed or is unreadable. If that producer has died, sets *dead and turns its
- * claim into gaps. */
+/* Returns the ID of the producer whose unfinished put has the same deduplication key as this put.
+ * Returns 0 if that put has ended or its item is unreadable. If the producer has died, sets *dead
+ * and cancels its put. */
 static uint64_t claimant_of(struct mpq_queue *queue, struct mpq_dedup_batch *keyed, bool *dead,
                             mpq_status *status, struct mpq_error *error)
 {
@@ -452,8 +452,8 @@ static uint64_t claimant_of(struct mpq_queue *queue, struct mpq_dedup_batch *key
     } else if (info.code == MPQ_CLAIMED) {
         claimant = MPQ_STATE_INC(info.header.state);
         *dead = mpq_member_is_dead(queue, claimant);
-        /* Turn the dead producer's claim into gaps before putting the same key again. Otherwise
-         * recovery could accept both frames, which would duplicate the item. */
+        /* Cancel the dead producer's put before putting the same key again. Otherwise recovery
+         * could accept both puts, which would duplicate the item. */
         if (*dead)
             (void)mpq_claim_to_gap(queue, segment, offset, &info);
     }

@@ -12,8 +12,8 @@
  * another put of the same key may be unfinished. */
 mpq_status mpq_dedup_lookup(struct mpq_queue *queue, struct mpq_claim *claim);
 
-/* Adds the deduplication keys of a claim to the table. Call this under the header lock, after
- * advancing the tail and before publishing the frames. */
+/* Records the deduplication keys of a put. Call this under the header lock, after allocating space
+ * for the items and before marking them as complete. */
 void mpq_dedup_add_claim(struct mpq_queue *queue, const struct mpq_claim *claim);
 
 /* Adds one deduplication key to the table. The caller holds the header lock or has exclusive access
@@ -21,10 +21,9 @@ void mpq_dedup_add_claim(struct mpq_queue *queue, const struct mpq_claim *claim)
 void mpq_dedup_append(struct mpq_queue *queue, const uint64_t hash[2], uint64_t seq,
                       uint64_t position);
 
-/* Waits for another put with the same deduplication key, after a claim has reported
- * MPQ_NEED_DEDUP_WAIT. Maps that put's frame and sleeps briefly if a live producer is still writing
- * it. If the producer has died, turns its claim into gaps. The caller holds no locks, and retries
- * its claim after MPQ_OK. Returns MPQ_LOCK_TIMEOUT if the wait times out. */
+/* Sleeps briefly if another producer is still writing an item with the same deduplication key, or
+ * cancels that put if its producer has died. The caller holds no locks, and retries its own put
+ * after MPQ_OK. Returns MPQ_LOCK_TIMEOUT if the wait times out. */
 mpq_status mpq_dedup_wait(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
                           const struct mpq_call *call, struct mpq_error *error);
 
@@ -35,8 +34,8 @@ mpq_status mpq_dedup_wait(struct mpq_queue *queue, struct mpq_dedup_batch *keyed
 uint64_t mpq_dedup_find(const struct mpq_queue *queue, const uint64_t hash[2], uint64_t max_seq,
                         uint64_t depth, uint64_t *position);
 
-/* Invalidates the deduplication key, if any, of the failed put that left a gap at `seq`, so that
- * the key can be put again. Call this before resolving the gap. */
+/* Forgets the deduplication key, if any, of item `seq`, whose put never finished, so that the key
+ * can be put again. The consumer must call this before it records the item as skipped. */
 void mpq_dedup_invalidate(struct mpq_queue *queue, uint64_t seq);
 void mpq_count_duplicates(struct mpq_queue *queue, const struct mpq_dedup_batch *keyed);
 

@@ -102,8 +102,8 @@ uint64_t mpq_dedup_end_below(const struct mpq_queue *queue, uint64_t first, uint
     return first;
 }
 
-/* Poisons the queue if the sync result `rc` is a failure, because the kernel may have discarded
- * the dirty pages. Returns `rc` and preserves errno. */
+/* If `rc`, the result of a sync, is a failure, makes the queue refuse further puts, because the
+ * kernel may have discarded the unwritten pages. Returns `rc` and preserves errno. */
 static int poison_on_failure(struct mpq_queue *queue, int rc)
 {
     const int failed = errno;

@@ -120,8 +120,8 @@ static mpq_status attempt_put(struct mpq_queue *queue, const struct mpq_item_in 
     return status;
 }
 
-/* Completes a put in which every item is a duplicate. The put may still need a flush ticket,
- * because the original items may not be durable yet. */
+/* Completes a put in which every item is a duplicate. The put may still have to wait for a flush,
+ * because the original items may not be on disk yet. */
 static mpq_status finish_duplicate_put(struct mpq_queue *queue, struct attempt *attempt,
                                        struct mpq_error *error)
 {
@@ -150,7 +150,8 @@ static mpq_status finish_duplicate_put(struct mpq_queue *queue, struct attempt *
     return status;
 }
 
-/* Attempts to put the items that are not duplicates, retrying whenever the lookup removes some. */
+/* Tries to put the items that are not duplicates. Whenever more duplicates are found, tries again
+ * without them. */
 static mpq_status attempt_dedup_put(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
                                     const struct mpq_lock_wait *wait, struct attempt *attempt,
                                     struct mpq_error *error)
@@ -165,8 +166,9 @@ static mpq_status attempt_dedup_put(struct mpq_queue *queue, struct mpq_dedup_ba
     return status;
 }
 
-/* Stores the sequence number and flush ticket of a successful put. Returns MPQ_FLUSH if the caller
- * must call mpq_put_flush, either to flush or to prepare the next segment, and otherwise MPQ_OK. */
+/* Stores the sequence number of a successful put, and the number of the flush that it must wait
+ * for. Returns MPQ_FLUSH if the caller must call mpq_put_flush(), either to flush or to prepare the
+ * next segment, and otherwise MPQ_OK. */
 static mpq_status put_result(const struct attempt *attempt, uint64_t *seq, uint64_t *ticket)
 {
     *seq = attempt->claim.first_seq;
@@ -266,8 +268,8 @@ static MPQ_NOINLINE mpq_status prepare_segment(struct mpq_queue *queue,
         status = (copy ? mpq_segment_prepare_spare
                        : mpq_segment_prepare)(queue, claim->need_generation, bytes, call, error);
     }
-    /* If deleting the kept files freed space, return MPQ_OK. The caller then repeats the claim and
-     * calls this function again. */
+    /* If the disk is full, delete the empty segment files that were kept for reuse. If there were
+     * any, return MPQ_OK so that the caller tries the put again. */
     return status == MPQ_NO_SPACE && mpq_segments_delete_kept(queue) ? MPQ_OK : status;
 }
 
@@ -318,8 +320,8 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
             if (mpq_claim_adds_items(claim_kind))
                 record_allocation(queue, status, attempt.claim.need_bytes, counted_full, error);
         } else if (status == MPQ_AGAIN && attempt.claim.need == MPQ_NEED_HIGH_WATER_MARK) {
-            /* The new high-water mark is computed from the tail and can never be lowered, so verify
-             * the tail's checksum first. */
+            /* Raise the limit on sequence numbers that is stored on disk. It can never be lowered,
+             * so first verify the checksum of the current number, from which it is computed. */
             struct mpq_tail_snapshot tail;
             status =
                 mpq_tail_read_verified(queue->control, &tail)

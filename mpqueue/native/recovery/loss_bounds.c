@@ -39,8 +39,9 @@ static bool matches_meta(const struct mpq_control *head, const struct mpq_meta_s
            head->epoch == meta->epoch && !mpq_meta_is_unopened_backup(meta);
 }
 
-/* Fills in `bounds` from the tail and the consumer record of the previous control file. Both are
- * stored twice. Totals only increase, so the valid copy with the larger total is the newer copy. */
+/* Reads from the previous control file how many items were ever put and how many have left the
+ * queue. Each total is stored twice. Totals only increase, so the larger valid copy is the newer
+ * one. */
 static void read_records(const struct mpq_control *head, bool same_boot,
                          struct mpq_loss_bounds *bounds)
 {

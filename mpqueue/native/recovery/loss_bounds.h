@@ -9,7 +9,9 @@
 struct mpq_loss_bounds {
     uint64_t accepted; /* a lower bound on the number of items ever put, or 0 if unknown */
     uint64_t position; /* tail position if the file belongs to the current boot, or 0 */
-    uint64_t window_start, window_position; /* 0 if the cursor file's values must be used */
+    /* The sequence number and position at which the bitmap of recent acks starts, or 0 if the
+     * cursor file's values must be used. */
+    uint64_t window_start, window_position;
     uint64_t held_items, committed_mark_number; /* valid if window_start is not 0 */
     uint64_t resolved;
     bool resolved_known;

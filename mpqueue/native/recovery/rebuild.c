@@ -38,8 +38,8 @@ static mpq_status load_cursor(struct mpq_rebuild_state *r, struct mpq_error *err
 {
     struct mpq_queue *queue = r->queue;
     mpq_status status = MPQ_OK;
-    /* A rebuild in memory means that the disk is full. A missing or short cursor file is then
-     * recreated later, by mpq_rebuild_commit(), which first frees space for it. */
+    /* The new control file is built in memory only if the disk is full. A missing or short cursor
+     * file is then recreated later, by mpq_rebuild_commit(), which first frees space for it. */
     if (queue->control_buffer != NULL)
         r->cursor_missing_bytes = mpq_cursor_missing_bytes(queue);
     /* In a dry run or on a full disk, open the cursor file without creating or extending it. */

@@ -21,7 +21,7 @@ struct mpq_rebuild_state {
     struct mpq_queue *queue;
     const struct mpq_rebuild_options *options;
     struct mpq_repair_report *report;
-    uint8_t *slots[2]; /* cursor slots, with the newest valid one first */
+    uint8_t *slots[2]; /* the cursor file's two snapshots of the acks, newest valid one first */
     int valid; /* number of valid slots */
     int newest_index;
     int cursor_fd;
@@ -29,13 +29,14 @@ struct mpq_rebuild_state {
     uint64_t window_start, window_position, durable;
     uint64_t next; /* seq expected next */
     uint64_t epoch; /* epoch of the last scanned segment */
-    uint64_t last; /* generation that contains the last frame, or 0 */
+    uint64_t last; /* number of the segment that contains the last item found, or 0 */
     uint64_t end; /* offset just past the last frame */
     uint64_t scanned; /* position after the last scanned frame or padding */
     uint64_t unresolved, unresolved_bytes;
-    uint64_t delayed_end; /* see struct mpq_control */
+    uint64_t delayed_end; /* All delayed items are stored before this position. */
     uint64_t held_items, first_held, committed_mark_number; /* see struct mpq_consumer_record */
-    struct mpq_generations held; /* the segments with held items */
+    /* old segments that must be kept, mainly for their unacked items */
+    struct mpq_generations held;
     uint64_t torn, lost, lost_bytes, lost_segments;
     /* The number of unresolved sequence numbers that the scan has accounted for so far, either by
      * finding their frames or by counting them as missing. */
@@ -47,17 +48,19 @@ struct mpq_rebuild_state {
     bool any_file; /* A segment at or above the window start has a valid header. */
     bool restored; /* This is the first open of a backup, which does not count as a recovery. */
     bool upgraded; /* This rebuild upgrades an older format, which does not count as a recovery. */
-    bool has_old_attempts; /* The attempts table contains counts from format 1. */
+    bool has_old_attempts; /* Attempt counts were loaded from files of format version 1. */
     bool keys_unsaved; /* The `keys` file is lost, and the disk has no space for a new one. */
-    struct mpq_error map_error; /* see mpq_rebuild_borrow() */
-    struct mpq_loss_bounds bounds; /* from the previous control file */
+    struct mpq_error map_error; /* an error that mpq_rebuild_borrow() saved for later reporting */
+    struct mpq_loss_bounds bounds; /* item totals read from the previous control file */
     uint64_t batch[MPQ_BATCH_MAX]; /* offsets of the frames of a partly scanned batch */
     bool batch_ready[MPQ_BATCH_MAX]; /* whether each frame in `batch` had been published */
     uint64_t batch_end; /* offset just past the last frame in `batch` */
-    uint64_t torn_from, torn_to; /* bytes of the current segment that await quarantine */
+    /* Partly written bytes of the current segment that still have to be saved in corrupt/. */
+    uint64_t torn_from, torn_to;
     uint32_t batch_count;
     uint64_t batch_seq; /* seq expected next in the partly scanned batch, or 0 if there is none */
-    /* An item of the current batch is resolved, which proves that the whole batch was published. */
+    /* An item of the current batch was already consumed, which proves that the producer finished
+     * writing the whole batch. */
     bool batch_complete;
 };
 
@@ -78,7 +81,8 @@ struct mpq_segment *mpq_rebuild_map(struct mpq_rebuild_state *r, uint64_t genera
  * transient, mpq_rebuild_check() reports it. */
 struct mpq_segment *mpq_rebuild_borrow(struct mpq_rebuild_state *r, uint64_t generation);
 
-/* Fails if mpq_rebuild_borrow() has. Call this before acting on the absence of a segment. */
+/* Returns any possibly transient error, such as running out of memory, that made
+ * mpq_rebuild_borrow() return NULL. Call this before treating a segment as missing. */
 mpq_status mpq_rebuild_check(const struct mpq_rebuild_state *r, struct mpq_error *error);
 
 /* Turns the byte range [from, to) into padding by writing one frame header at `from`. Does nothing
@@ -86,13 +90,14 @@ mpq_status mpq_rebuild_check(const struct mpq_rebuild_state *r, struct mpq_error
 void mpq_rebuild_pad(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
                      uint64_t to);
 
-/* Quarantines the bytes [from, to) and counts them in the report. A dry run only counts them. */
+/* Saves the bytes [from, to) in corrupt/ and counts them in the report. A dry run only counts
+ * them. */
 void mpq_rebuild_quarantine(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
                             uint64_t to);
 
-/* Counts the held items, which are the unresolved items below the window start, and lists their
- * segments in r->held. The list also includes the scanned segments with corrupt data, which may
- * have contained held items. */
+/* Counts the unacked items that are older than the bitmap of recent acks, and lists their segments
+ * in r->held. The list also includes segments with corrupt data, which may have contained such
+ * items. */
 mpq_status mpq_rebuild_held(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                             struct mpq_error *error);
 
@@ -107,7 +112,7 @@ mpq_status mpq_rebuild_scan(struct mpq_rebuild_state *r, const struct mpq_genera
 mpq_status mpq_rebuild_load_format_1(struct mpq_rebuild_state *r, const char *boot_id,
                                      struct mpq_error *error);
 
-/* Durably stores the attempt counts of a format 1 queue as marks in the items' frames. */
+/* When upgrading from format version 1, durably stores each item's attempt count in its header. */
 mpq_status mpq_rebuild_upgrade(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                                struct mpq_error *error);
 

@@ -47,8 +47,8 @@ static mpq_status sync_segments(struct mpq_rebuild_state *r, const struct mpq_ge
         int failed = errno;
         mpq_segment_release(segment);
         if (rc != 0) {
-            /* After a failed msync, the kernel may treat unwritten pages as clean. Poison the queue
-             * so that the next open writes them again. */
+            /* After a failed msync, the kernel may treat unwritten pages as clean. Record the
+             * failure so that the next open writes them again. */
             mpq_poison(queue, failed, MPQ_STAGE_SEGMENT);
             mpq_fail(
                 error, MPQ_FLUSH_FAILED,
@@ -87,7 +87,7 @@ static mpq_status write_cursor(struct mpq_rebuild_state *r, const struct mpq_tai
     head->claimed_bytes = tail->bytes;
     if ((r->last != 0 || r->valid != 0) && !r->restored && !r->upgraded)
         head->recoveries++;
-    /* Write the older slot first, so that one slot is always intact. */
+    /* Overwrite the older of the two snapshots first, so that a crash always leaves one intact. */
     for (int i = 0; i < 2; i++) {
         int slot = i == 0 ? 1 - r->newest_index : r->newest_index;
         head->number++;
@@ -99,8 +99,8 @@ static mpq_status write_cursor(struct mpq_rebuild_state *r, const struct mpq_tai
     return MPQ_OK;
 }
 
-/* Computes the tail of the rebuilt queue. If items are missing at the end of the log, the tail
- * skips one generation, so that the consumer finds a segment file missing and reports the loss. */
+/* Computes where the next put goes after recovery. If the newest items are missing, one segment
+ * number is skipped, so that the consumer finds a file missing and reports the loss. */
 static struct mpq_tail_snapshot compute_tail(struct mpq_rebuild_state *r,
                                              const struct mpq_meta_slot *meta,
                                              const struct mpq_generations *found)
@@ -120,9 +120,9 @@ static struct mpq_tail_snapshot compute_tail(struct mpq_rebuild_state *r,
     } else {
         uint64_t used =
             mpq_max64(MPQ_POSITION_GEN(r->window_position), meta->generation_high_water - 1);
-        /* No frames remain after the window start, so the window start will move to the new tail.
-         * Held and retained items must stay below the window start, so place the tail after every
-         * file. */
+        /* The consumer has nothing left to read, so it will resume where the next put goes. Choose
+         * a position after every existing file, so that old items which are kept on disk are not
+         * read as new ones. */
         if (found->count != 0)
             used = mpq_max64(used, found->list[found->count - 1] + 1);
         tail.position = MPQ_POSITION(used + (r->missing_end != 0 ? 2 : 0), 0);
@@ -355,7 +355,7 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
         return status;
     const uint64_t window_generation = MPQ_POSITION_GEN(r->window_position);
     const uint64_t tail_generation = MPQ_POSITION_GEN(tail.position);
-    /* No frames remain, so the window start moves to where the next segment will begin. */
+    /* No items remain to be read, so the consumer resumes where the next segment will begin. */
     if (r->last == 0)
         r->window_position =
             r->missing_end != 0 ? MPQ_POSITION(tail_generation - 1, 0) : tail.position;
@@ -374,8 +374,8 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
     meta->generation_high_water =
         mpq_max64(meta->generation_high_water, MPQ_POSITION_GEN(tail.position) + 1);
     meta->poison_errno = meta->poison_stage = 0;
-    /* Write meta first. Its seq_high_water reserves the sequence numbers of the new epoch, so that
-     * they are not issued again after another crash. */
+    /* Write the meta file first. It records an upper bound on the sequence numbers that puts will
+     * use next, so that they are not issued again after another crash. */
     status = mpq_meta_write(queue, meta, error);
     if (status == MPQ_OK) {
         mpq_load_identity(queue, meta);

@@ -76,9 +76,9 @@ static void add_key(struct mpq_rebuild_state *r, struct key_list *key_list,
     key_list->list[key_list->count++] = *key_entry;
 }
 
-/* Reads the key records at offset `base` of `fd`, and adds those that I1 allows to
- * `key_list`. Increments *corrupt for each invalid record, and once if the file is too short.
- * Returns 0, or -1 if the file cannot be read. */
+/* Reads the deduplication keys stored at offset `base` of `fd`. Adds to `key_list` those whose
+ * items the consumer has moved past or dead-lettered (I1). Increments *corrupt for each invalid
+ * record, and once if the file is too short. Returns 0, or -1 if the file cannot be read. */
 static int read_records(struct mpq_rebuild_state *r, struct key_list *key_list, int fd,
                         uint64_t base, uint64_t *corrupt)
 {
@@ -134,8 +134,8 @@ static mpq_status read_file(struct mpq_rebuild_state *r, struct key_list *key_li
     return status;
 }
 
-/* Adds the keys from the safety copy that an interrupted rebuild may have left in the control
- * file. */
+/* On a full disk, recovery backs up the deduplication keys inside the old control file. If an
+ * interrupted recovery left such a backup, adds its keys to `key_list`. */
 static mpq_status read_safety_copy(struct mpq_rebuild_state *r, struct key_list *key_list,
                                    struct mpq_error *error)
 {

@@ -15,8 +15,8 @@
 #include "log/segment.h"
 #include "recovery/rebuild.h"
 
-/* Quarantines a held item with a corrupt body and marks its frame as resolved. The item then counts
- * as missing. A dry run only updates the counts. */
+/* Saves a corrupt unacked item in corrupt/ and durably removes it from the queue.
+ * mpq_rebuild_held() then counts it as lost. A dry run only updates the counts. */
 static mpq_status discard(struct mpq_rebuild_state *r, struct mpq_segment *segment,
                           const struct mpq_frame_iter *iter, struct mpq_error *error)
 {
@@ -47,8 +47,8 @@ static mpq_status scan_segment(struct mpq_rebuild_state *r, struct mpq_segment *
                 mpq_max64(r->committed_mark_number, mpq_mark_decode(header->state).number);
             r->next = r->window_start = mpq_max64(r->window_start, header->seq + 1);
         }
-        /* After a failed flush, pages with unwritten marks can appear clean. Make them dirty again,
-         * so that the next consumer's sync writes them. */
+        /* After a failed flush, the kernel may treat a modified item header as written although it
+         * is not. Make its pages dirty again, so that the next consumer's sync writes them. */
         if (r->options->poisoned && !r->options->dry_run && mpq_mark_code(header->state) != 0)
             mpq_redirty(segment, iter.offset, iter.next);
         if (!mpq_mark_is_held(header->state, committed_mark_number))
@@ -71,8 +71,8 @@ static mpq_status scan_segment(struct mpq_rebuild_state *r, struct mpq_segment *
     return status;
 }
 
-/* Quarantines the corrupt data in the segments of r->held. A repair calls this when it finds fewer
- * held items than the cursor records, because that data may have contained them. */
+/* Saves the corrupt parts of old segments in corrupt/. A repair calls this when it finds fewer
+ * unacked items there than expected, because those parts may have contained them. */
 static void quarantine_corrupt(struct mpq_rebuild_state *r)
 {
     for (uint32_t i = 0; i < r->held.count; i++) {

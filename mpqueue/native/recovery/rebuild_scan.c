@@ -25,16 +25,15 @@
 #include "log/generations.h"
 #include "recovery/rebuild.h"
 
-/* Returns true if the scan can skip the body checksum of the frame at this position. That is the
- * case below the durable watermark, except during a repair. */
+/* Returns true if recovery can skip the body checksum of the item at this position, because the
+ * item is known to have been flushed. A repair skips no checksums. */
 static bool is_trusted(const struct mpq_rebuild_state *r, uint64_t generation, uint64_t offset)
 {
     return !r->options->repair && MPQ_POSITION(generation, offset) < r->durable;
 }
 
 /* Returns true if a power cut cannot explain missing data at this position, so that the cause must
- * be corruption. That is so below the durable watermark, and for data written since the last
- * boot. */
+ * be corruption. That is so for data that was flushed, and for data written since the last boot. */
 static bool is_guaranteed(const struct mpq_rebuild_state *r, uint64_t generation, uint64_t offset)
 {
     return MPQ_POSITION(generation, offset) < mpq_max64(r->durable, r->bounds.position);
@@ -76,8 +75,9 @@ static void quarantine_torn(struct mpq_rebuild_state *r, struct mpq_segment *seg
     r->torn_to = 0;
 }
 
-/* Marks the torn bytes [from, to) to be saved by quarantine_torn(). Nearby ranges are merged and
- * saved as one file, because corrupt/ keeps only a limited number of files. */
+/* Notes that a power cut left the bytes [from, to) partly written, so that quarantine_torn() saves
+ * them in corrupt/. Nearby ranges are merged, because that directory keeps only a limited number of
+ * files. */
 static void note_torn(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
                       uint64_t to)
 {
@@ -129,9 +129,10 @@ static void count_frame(struct mpq_rebuild_state *r, const struct mpq_frame_info
         r->report->gaps++;
 }
 
-/* Tracks the atomic batch that a frame above the durable watermark belongs to, and turns the whole
- * batch into gaps if part of it is missing. A batch with a resolved item is always kept, because
- * the consumer could have received that item only after the whole batch was published. */
+/* Keeps batches atomic after a crash. Called for each item that may not have been flushed, this
+ * discards the item's whole batch if part of it is missing. A batch with an acked item is always
+ * kept, because the consumer could have received that item only after the whole batch was
+ * written. */
 static void track_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t offset,
                         const struct mpq_frame_info *info, bool item)
 {
@@ -168,9 +169,10 @@ static void track_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment
     }
 }
 
-/* Records the unresolved items with seqs in [r->next, upto) as missing and returns their number. If
- * `guaranteed` is false, a power cut explains their absence and they count as torn. Otherwise a
- * repair counts them as lost, and a normal rebuild leaves them for the consumer to report. */
+/* Counts the unacked items from the next expected sequence number up to `upto` as missing, and
+ * returns their number. If `guaranteed` is false, they may never have been flushed, and count as
+ * puts that a power cut interrupted. Otherwise a repair counts them as lost, and normal recovery
+ * leaves them for the consumer to report. */
 static uint64_t count_missing(struct mpq_rebuild_state *r, bool guaranteed, uint64_t upto)
 {
     uint64_t count = 0;
@@ -208,8 +210,9 @@ static void handle_missing(struct mpq_rebuild_state *r, struct mpq_segment *segm
     mpq_rebuild_pad(r, segment, from, to);
 }
 
-/* Decides whether a frame with a valid header is an item, a gap or a loss, and updates its state
- * and the counts. `verified` means that the caller has already found the body checksum valid. */
+/* Decides whether a stored item with a valid header is intact, an unfinished put or corrupt, and
+ * updates its state and the counts. `verified` means that the caller has already found the body
+ * checksum valid. */
 static void recover_frame(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t offset,
                           const struct mpq_frame_info *info, bool verified)
 {
@@ -225,8 +228,8 @@ static void recover_frame(struct mpq_rebuild_state *r, struct mpq_segment *segme
             /* Leave the corrupt frame in place. The consumer records the loss when it gets
              * there. */
         } else if (info->code == MPQ_READY && resolved_before(r, seq)) {
-            /* The corrupt item is already resolved, so leave it unchanged. If it became a gap, the
-             * other items of its batch would be discarded too. */
+            /* The corrupt item was already consumed, so leave it unchanged. Treating it as an
+             * unfinished put would discard the other items of its batch too. */
         } else if (!resolved_before(r, seq) && guaranteed) {
             mpq_rebuild_quarantine(r, segment, offset, offset + info->extent);
             r->lost++;
@@ -279,9 +282,9 @@ static uint64_t read_ahead(const struct mpq_segment *segment, uint64_t offset)
     return to;
 }
 
-/* The fast path of the scan. Counts consecutive published, unresolved frames below the durable
- * watermark, which make up most of a backlog. Stops at any other frame or at `end`, and returns the
- * offset after the last counted frame. */
+/* Quickly counts consecutive items that are complete, flushed and unacked, which make up most of a
+ * backlog. Stops at any other item or at offset `end`, and returns the offset after the last
+ * counted item. */
 static uint64_t scan_fast(struct mpq_rebuild_state *r, const struct mpq_segment *segment,
                           uint64_t from, uint64_t end)
 {
@@ -353,9 +356,9 @@ static void scan_segment(struct mpq_rebuild_state *r, struct mpq_segment *segmen
     quarantine_torn(r, segment);
 }
 
-/* Handles the space after a segment's last readable frame. According to the next segment's roll
- * record, this segment held the seqs below `upto`, so those that the scan did not find are counted
- * as missing. */
+/* Counts the items that are missing after a segment's last readable item, and pads the unused space
+ * if necessary. `upto` is the sequence number at which the segment should have ended, according to
+ * the next segment. */
 static void close_segment(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t upto)
 {
     uint64_t end = MPQ_SEGMENT_FIRST;
@@ -420,10 +423,9 @@ static mpq_status check_owner(struct mpq_rebuild_state *r, const struct mpq_gene
         r->queue->path);
 }
 
-/* Returns the index of the segment at which the scan starts if there is no valid cursor slot. That
- * is the segment after the newest detached one, or the first segment if none is detached. Starting
- * earlier would report false losses, because the files between detached segments may have been
- * reclaimed normally. */
+/* Returns the index of the segment at which recovery starts reading if the saved acks are lost. It
+ * skips past the newest segment whose header says that later files may have been freed. Starting
+ * earlier would report those freed files as lost. */
 static uint32_t first_in_ring(struct mpq_rebuild_state *r, const struct mpq_generations *found)
 {
     for (uint32_t i = found->count; i > 0; i--) {
@@ -456,8 +458,8 @@ static void init_scan(struct mpq_rebuild_state *r, const struct mpq_generations 
         r->held_items = r->bounds.held_items;
         r->committed_mark_number = r->bounds.committed_mark_number;
     }
-    /* The segments also record the durable watermark, and may have a newer value than the
-     * cursor. */
+    /* Segment headers also record how far the queue was flushed, and may be more recent than the
+     * cursor file. */
     for (uint32_t i = 0; i < found->count; i++) {
         struct mpq_roll roll;
         struct mpq_segment *segment = mpq_rebuild_borrow(r, found->list[i]);
@@ -488,9 +490,8 @@ static bool all_segments_missing(const struct mpq_rebuild_state *r,
            known < meta->generation_high_water - MPQ_GENERATION_BLOCK;
 }
 
-/* Quarantines the unreadable bytes between the last readable frame and the durable watermark,
- * because padding is about to replace them. Only the segment that contains the watermark is
- * examined. */
+/* Saves in corrupt/ the flushed but unreadable bytes after the last readable item, because padding
+ * is about to replace them. Only the last flushed segment is examined. */
 static void quarantine_end(struct mpq_rebuild_state *r)
 {
     const uint64_t generation = MPQ_POSITION_GEN(r->durable);
@@ -545,16 +546,17 @@ static void count_missing_end(struct mpq_rebuild_state *r, const struct mpq_meta
     r->next += count;
 }
 
-/* Returns the seq at which the segment before `to` ended (its last seq plus 1), according to the
- * roll record of `to`. Returns 0 if that record cannot be read. */
+/* Returns the sequence number that follows the previous segment's last item, as recorded in the
+ * header of segment `to`. Returns 0 if that header cannot be read. */
 static uint64_t previous_end_seq(struct mpq_rebuild_state *r, struct mpq_segment *to)
 {
     struct mpq_roll roll;
     return to != NULL && mpq_roll_read(r->queue, to, &roll) ? roll.previous_seq : 0;
 }
 
-/* Advances r->next to the segment's first seq if all earlier items are accounted for. A new epoch
- * skips some seqs, which were never issued and must not be counted as missing. */
+/* Advances the next expected sequence number to the segment's first one, if all earlier items are
+ * accounted for. An earlier recovery may have skipped some numbers, which must not be counted as
+ * missing items. */
 static void skip_to_base(struct mpq_rebuild_state *r, struct mpq_segment *segment,
                          uint64_t first_seq)
 {
@@ -594,9 +596,9 @@ static mpq_status close_up_to(struct mpq_rebuild_state *r, const struct mpq_gene
     return status;
 }
 
-/* Updates the roll record of segment `to` to say that the preceding items ended at seq `next`. This
- * rebuild has counted the missing items from `next` on as lost or torn, and the update prevents the
- * consumer or a later rebuild from counting them again. */
+/* Rewrites the header of segment `to` to say that the preceding items ended at sequence number
+ * `next`. Recovery has already counted the missing items from there on, and this keeps the consumer
+ * or a later recovery from counting them again. */
 static void resolve_before(struct mpq_rebuild_state *r, struct mpq_segment *to, uint64_t next,
                            uint64_t first_seq)
 {
@@ -686,7 +688,7 @@ mpq_status mpq_rebuild_scan(struct mpq_rebuild_state *r, const struct mpq_genera
         return mpq_rebuild_check(r, error);
     if (status == MPQ_OK)
         status = mpq_rebuild_held(r, found, error);
-    uint32_t open = 0; /* index of the first segment that still needs close_segment() */
+    uint32_t open = 0; /* the first segment not yet checked for missing items at its end */
     while (open < found->count && found->list[open] < MPQ_POSITION_GEN(r->window_position))
         open++;
     for (uint32_t i = open; i < found->count && status == MPQ_OK; i++) {

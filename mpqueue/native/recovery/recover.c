@@ -59,7 +59,8 @@ static bool identity_matches(const struct mpq_queue *queue, const struct mpq_met
 }
 
 /* Returns true if the queue's files were replaced with an earlier copy of themselves. Such files
- * are consistent, but the queue must start a new epoch so that it does not reuse item ids. */
+ * are consistent, but without a full recovery, new items would reuse IDs that were issued after the
+ * copy was made. */
 static bool was_restored(struct mpq_queue *queue)
 {
     const uint64_t recorded = mpq_load(queue->control->files_stamp), now = mpq_files_stamp(queue);
@@ -184,8 +185,8 @@ static uint64_t oldest_needed(struct mpq_queue *queue, const struct mpq_generati
         const struct mpq_cursor_slot *head = (void *)slot;
         oldest = mpq_min64(oldest, rc == 0 ? MPQ_POSITION_GEN(head->window_position) : 0);
         *any_held |= rc == 0 && head->held_items != 0;
-        /* Restore torn_items from the newest cursor slot. That value is up to date, because only a
-         * rebuild changes it. */
+        /* Restore the count of items that power cuts left partly written. The newest saved value is
+         * up to date, because only recovery changes it. */
         if (rc == 0 && head->number >= newest) {
             newest = head->number;
             mpq_store(queue->control->torn_items, head->totals.torn_items);
@@ -240,7 +241,7 @@ static void restore_ring(struct mpq_queue *queue, const struct mpq_generations *
     }
 }
 
-/* Marks the pages between the durable watermark and the tail as dirty and flushes them. The
+/* Marks the pages of all items that are not known to be on disk as dirty, and flushes them. The
  * kernel's background writeback may have failed unnoticed while no process had the queue open. */
 static mpq_status rewrite_unsynced(struct mpq_queue *queue, struct mpq_error *error)
 {
@@ -270,7 +271,7 @@ static mpq_status rewrite_unsynced(struct mpq_queue *queue, struct mpq_error *er
         if (queue->io->msync(queue->io, segment->base, end) != 0) {
             int failed = errno;
             mpq_poison(queue, failed, MPQ_STAGE_SEGMENT);
-            return MPQ_OK; /* The queue opens poisoned and can still be read. */
+            return MPQ_OK; /* The queue still opens. It can be read, but refuses puts. */
         }
     }
     return MPQ_OK;
@@ -290,8 +291,9 @@ static void remove_preallocated(struct mpq_queue *queue, const struct mpq_genera
     mpq_segments_evict_all(queue);
 }
 
-/* Moves the tail past its missing or truncated segment, and removes the preallocated segments. The
- * consumer records the loss when it gets there. */
+/* Called if the segment that producers were appending to is missing or truncated. Makes puts
+ * continue in a new segment, and removes the preallocated ones. The consumer records the loss when
+ * it gets there. */
 static void skip_missing_active(struct mpq_queue *queue, const struct mpq_generations *found)
 {
     struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
@@ -322,8 +324,8 @@ static mpq_status reuse_control(struct mpq_queue *queue, const struct mpq_meta_s
     mpq_status status = MPQ_OK;
     bool any_held;
     const uint64_t oldest = oldest_needed(queue, found, &any_held, &status, error);
-    /* If any item is held, keep the segments below `oldest`. The next consumer reads their marks
-     * and frees the segments that have no held items. */
+    /* If the segments numbered below `oldest` may still have unacked items, keep them all. The next
+     * consumer reads them and frees those that have none. */
     struct mpq_generations held = {.io = queue->io};
     for (uint32_t i = 0; any_held && i < found->count && found->list[i] < oldest; i++)
         if (!mpq_ring_is_kept(queue, found->list[i]) && !mpq_generations_add(&held, found->list[i]))
@@ -353,9 +355,9 @@ static mpq_status reuse_control(struct mpq_queue *queue, const struct mpq_meta_s
         mpq_store(control->poison_stage, meta->poison_stage);
     }
     mpq_config_store(control, &meta->options);
-    /* Raise the incarnation counter to the current time in microseconds, so that no incarnation is
-     * reused even if the counter is corrupt. The time exceeds every earlier incarnation, because
-     * members join less often than once per microsecond. */
+    /* Each open handle takes a unique ID from this counter. Raise it to the current time in
+     * microseconds, so that no ID is reused even if the counter is corrupt. The time exceeds every
+     * earlier ID, because handles are opened less often than once per microsecond. */
     mpq_atomic_max(&control->next_incarnation,
                    mpq_max64(meta->epoch, queue->io->wall_ns(queue->io) / 1000));
     /* No process is waiting for a flush, so the flush counters can restart at 0. */
@@ -422,7 +424,8 @@ static mpq_status reuse_or_rebuild(struct mpq_queue *queue, struct mpq_meta_slot
     struct mpq_repair_report report;
     status = mpq_rebuild(queue, meta, boot_id, &rebuild_options, &report, error);
     if (status == MPQ_FLUSH_FAILED && current && rebuild_options.poisoned) {
-        /* The disk is still failing, so open the queue with its old, poisoned control file. */
+        /* The disk is still failing, so open the queue with its old control file. Items can then be
+         * read, but puts are refused. */
         status = open_control(queue, meta, boot_id, &usable, error);
         if (status == MPQ_OK)
             status = reuse_control(queue, meta, found, active_gone, error);

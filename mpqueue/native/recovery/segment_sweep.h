@@ -4,14 +4,14 @@
 
 #include "log/generations.h"
 
-/* Removes the segment files below `oldest`, except for those in `held` and for up to `keep`
- * that are kept for reuse. */
+/* Removes the segment files numbered below `oldest`. Files listed in `held` are still needed and
+ * stay. Up to `keep` others stay for reuse. */
 void mpq_sweep_segments(struct mpq_queue *queue, const struct mpq_generations *found,
                         const struct mpq_generations *held, uint64_t oldest, uint32_t keep);
 
-/* Computes how many segments' worth of space the segments in `held` below `oldest` occupy, and
- * stores the result in control->held_segments, which counts toward max_segments. For a trimmed
- * segment, only the size after trimming is counted. */
+/* Stores in shared memory how much of max_segments is taken up by old segments that stay on disk
+ * for unacked items. These are the segments in `held` that are numbered below `oldest`. Space that
+ * was already freed inside them does not count. */
 void mpq_count_detached(struct mpq_queue *queue, const struct mpq_generations *held,
                         uint64_t oldest);
 

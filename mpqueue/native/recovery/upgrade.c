@@ -60,7 +60,8 @@ static void update_slot(struct mpq_rebuild_state *r, const struct mpq_control *o
 {
     struct mpq_queue *queue = r->queue;
     struct mpq_cursor_slot *slot = (void *)r->slots[0];
-    /* The consumer may have died before it copied its last ack from the record to the window. */
+    /* Repeat the last committed update of the ack bitmap, because the consumer may have died before
+     * applying it. */
     struct mpq_window_word *last =
         &queue->window[mpq_load(record->word_index) % queue->window_words];
     mpq_store(last->value, mpq_load(record->word_value));
@@ -146,8 +147,8 @@ mpq_status mpq_rebuild_load_format_1(struct mpq_rebuild_state *r, const char *bo
     return status;
 }
 
-/* Writes a mark with the attempt count into each unresolved item of the segment that has been
- * delivered. Returns false on reaching an item beyond the ack window. */
+/* Writes the attempt count into the header of each delivered but unacked item in the segment.
+ * Returns false on reaching an item too new to have been delivered, so that the caller can stop. */
 static bool mark_segment(struct mpq_rebuild_state *r, struct mpq_segment *segment)
 {
     struct mpq_frame_iter iter = {.segment = segment, .limit = UINT64_MAX};

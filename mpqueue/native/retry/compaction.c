@@ -59,9 +59,9 @@ static const struct mpq_held_segment *select_segment(const struct mpq_consumer *
     return ring_short || consumer->held.disk_short ? emptiest : NULL;
 }
 
-/* Returns true if the consumer should roll to a new segment so that an oversized file can be
- * reclaimed. An item larger than segment_size gets a segment of its own size. Even after the ack
- * window has passed that item, the segment cannot be reclaimed while it contains the tail. */
+/* Returns true if the consumer should start a new segment so that an oversized file can be freed.
+ * An item larger than segment_size gets a file of its own size. Even after the item is acked, that
+ * file cannot be freed while it is the queue's last segment. */
 static bool must_roll(const struct mpq_consumer *consumer)
 {
     const uint64_t position = consumer->record.window_position;
@@ -90,9 +90,9 @@ struct copies {
     uint64_t seqs[BATCH_ITEMS];
     uint64_t deadlines[BATCH_ITEMS];
     uint64_t dues[BATCH_ITEMS]; /* in ns since 1970 */
-    /* The attempt count of copy i is kept below limits[i], unless that is 0. This protects a
-     * suspect (see isolation.c). A copy cannot record that it is a suspect, so with max_attempts
-     * attempts it would be dead-lettered without another delivery. */
+    /* The attempt count of copy i is kept below limits[i], unless that is 0. An item that reached
+     * max_attempts through a failure that another item may have caused is owed one more delivery. A
+     * copy cannot record that, so with the full count it would be dead-lettered at once. */
     uint32_t limits[BATCH_ITEMS];
     struct mpq_item_copy *items[BATCH_ITEMS];
     struct mpq_item_in in[BATCH_ITEMS];
@@ -215,7 +215,7 @@ static void move_batch(struct mpq_consumer *consumer, struct copies *copies)
     if (status == MPQ_OK)
         status = note_batch(consumer, copies, &error);
     /* Flush the copies before acking the originals, even under the policy `none`. The ack erases
-     * the due time in the original's mark, so after a power cut only the copy would have it. */
+     * the original's due time, so after a power cut only the copy would have it. */
     if (status == MPQ_OK && mpq_load(queue->control->durability) == MPQ_DURABILITY_NONE)
         status = mpq_flush_now(queue, &error);
     if (status == MPQ_OK)

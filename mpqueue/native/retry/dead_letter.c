@@ -45,7 +45,9 @@ struct mpq_dead_letters {
     /* Seqs that are waiting to be moved. Protected by consumer->mutex. */
     uint64_t *pending;
     uint32_t count, capacity;
-    bool popped; /* One slot is reserved for the seq that is being moved, in case the move fails. */
+    /* An item was taken from `pending` to be dead-lettered. The array keeps room to put it back if
+     * that fails. */
+    bool popped;
     uint64_t after_ns; /* earliest time to retry a failed move */
     bool reported;
 };
@@ -377,8 +379,8 @@ static bool deliver_instead(struct mpq_consumer *consumer, uint64_t seq)
     return deliver;
 }
 
-/* A failed move may still have resolved its item: the item was corrupt, or a SIGBUS interrupted the
- * commit of its ack. */
+/* Returns true if the item still has to be dead-lettered. Even a failed move can remove it from the
+ * queue, if the item was corrupt or a SIGBUS occurred just after its ack. */
 static bool is_moving(struct mpq_consumer *consumer, uint64_t seq)
 {
     mpq_mutex_lock(&consumer->mutex);
@@ -400,7 +402,8 @@ bool mpq_dead_letter_run(struct mpq_consumer *consumer)
     if (!due)
         return false;
     pthread_mutex_lock(&consumer->dead_letters->mutex);
-    /* mpq_dead_letter_close() waits only for a thread that already holds the mutex. */
+    /* Do nothing if the consumer is closing. The dead-letter queue may already be closed, and
+     * moving an item would reopen it. */
     const bool closing = atomic_load(&consumer->closing) != 0;
     while (!closing && pop_pending(consumer, &seq)) {
         const mpq_status status = move(consumer, seq, reason, sizeof reason - 1, &error);

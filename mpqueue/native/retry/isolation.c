@@ -34,12 +34,13 @@
 #include "ack/timer.h"
 
 #define ISOLATION_NS (10000 * MPQ_MS)
-/* Caps time_limit(), the time for which a suspect blocks all other items, at about 43 minutes, even
- * if the suspect's attempts far exceed max_attempts. */
+/* An item that is retried alone blocks the others twice as long with each further attempt. This
+ * caps that time at about 43 minutes. */
 #define DOUBLINGS_MAX 8u
 #define EXCLUSION_FACTOR 6u
 #define POSTPONE_NS (250 * MPQ_MS)
-#define TURN_NS (2000 * MPQ_MS) /* After this time, suspects let unread items have a turn. */
+/* After retrying items alone for this long, the consumer gives unread items a turn. */
+#define TURN_NS (2000 * MPQ_MS)
 
 static bool suspect_in_flight(struct mpq_consumer *consumer)
 {
@@ -103,10 +104,10 @@ static mpq_status postpone(struct mpq_consumer *consumer, struct mpq_entry *entr
     return MPQ_AGAIN;
 }
 
-/* Suspects and unread items take turns at being delivered (I4). Returns the nanoseconds until the
- * suspects' next turn, or 0 if a suspect may be delivered now. For example, after 3 seconds of
- * suspects, unread items get 3 seconds. The two turns together last at most twice ISOLATION_NS, so
- * a suspect that arrives long after the previous one does not wait. */
+/* The consumer alternates between retrying items alone and delivering unread items (I4). Returns
+ * the nanoseconds until the next such retry is allowed, or 0 if it is allowed now. For example,
+ * after 3 seconds of retries, unread items get 3 seconds. The two turns together last at most twice
+ * ISOLATION_NS. */
 static uint64_t time_to_next_turn(struct mpq_consumer *consumer)
 {
     struct mpq_isolation *isolation = &consumer->isolation;
@@ -129,8 +130,8 @@ static bool long_job_in_flight(struct mpq_consumer *consumer)
            mpq_token_is_valid(entry, seq, consumer->isolation.long_job_token);
 }
 
-/* Remembers the oldest delivery in flight as the "long job", which later suspects do not wait for
- * (I5). At least one item must be in flight. */
+/* Remembers the oldest delivery in flight as a slow job, so that items to be retried alone do not
+ * wait for it again (I5). At least one item must be in flight. */
 static void note_long_job(struct mpq_consumer *consumer)
 {
     struct mpq_isolation *isolation = &consumer->isolation;
@@ -156,7 +157,8 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
     const uint64_t period = EXCLUSION_FACTOR * time_limit(consumer, entry);
     const uint64_t period_end =
         consumer->ordered ? UINT64_MAX : isolation->period_began_ns + period;
-    if (mpq_now(consumer) >= period_end) { /* I6 */
+    /* The total time for retrying items alone is used up, so deliver this item normally (I6). */
+    if (mpq_now(consumer) >= period_end) {
         isolation->seq = isolation->wait_end_ns = 0;
         return MPQ_OK;
     }
@@ -166,8 +168,9 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
     if (consumer->in_flight == 0) {
         isolation->wait_end_ns = 0;
     } else if (!long_job_in_flight(consumer)) {
-        /* All suspects share one deadline for the items in flight to finish. A slow item in flight
-         * would otherwise stop all deliveries once for each suspect. */
+        /* Before retrying an item alone, wait for the items in flight to finish. All such retries
+         * share one deadline. Otherwise one slow job would pause delivery again for each of
+         * them. */
         if (isolation->wait_end_ns == 0)
             isolation->wait_end_ns = deadline(consumer, ISOLATION_NS);
         isolation->waiting = mpq_now(consumer) < isolation->wait_end_ns;
@@ -178,8 +181,9 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
         note_long_job(consumer);
     }
     const bool alone = consumer->in_flight == 0;
-    /* This suspect has just failed again, but could not be blamed because other items are still in
-     * flight (I5). Delay it, or it would be retried in a tight loop until they finish. */
+    /* This item has just failed again, but cannot be dead-lettered, because another item in flight
+     * may have been the cause (I5). Delay it, or it would be retried in a tight loop until the
+     * others finish. */
     if (!alone && entry->seq == isolation->seq && entry->attempts > isolation->attempts) {
         isolation->seq = isolation->wait_end_ns = 0;
         return postpone(consumer, entry, time_limit(consumer, entry), error);
@@ -188,9 +192,9 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
         isolation->turn_began_ns = mpq_now(consumer);
     isolation->seq = entry->seq;
     isolation->attempts = entry->attempts;
-    /* If other items are already in flight, the suspect cannot be isolated, so block further
-     * deliveries only for POSTPONE_NS. This short pause still keeps the current reserve_many() from
-     * adding more items to the suspect's batch. */
+    /* If other items are still in flight, this item cannot be retried alone, so block further
+     * deliveries only briefly. That still keeps the current reserve_many() from adding more items
+     * to its batch. */
     isolation->until_ns = deadline(consumer, alone ? time_limit(consumer, entry) : POSTPONE_NS);
     isolation->exclusion_end_ns = period_end;
     return MPQ_OK;

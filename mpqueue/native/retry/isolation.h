@@ -1,4 +1,5 @@
-/* isolation.h - Retry an item alone after a shared failure. The caller holds consumer->mutex. */
+/* isolation.h - After several items have failed together, retry each alone to find the cause. The
+ * caller holds consumer->mutex. */
 #ifndef MPQ_RETRY_ISOLATION_H
 #define MPQ_RETRY_ISOLATION_H
 
@@ -6,23 +7,23 @@
 #include "ack/inflight.h"
 #include "ack/reread.h"
 
-/* Decides what to do with a suspect that is ready and next in line. Returns MPQ_OK if it should be
- * delivered now, MPQ_EMPTY if nothing may be delivered while it waits for the items in flight,
- * MPQ_AGAIN if the suspect was delayed so that other items can be delivered, or MPQ_MEMORY. */
+/* Decides when to deliver an item that must be retried alone. Returns MPQ_OK to deliver it now,
+ * MPQ_EMPTY to deliver nothing until the items in flight have finished, MPQ_AGAIN if it was
+ * postponed so that other items can be delivered, or MPQ_MEMORY. */
 mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
                        struct mpq_error *error);
 
-/* Returns true if `item` must wait for the suspect that is in flight. This applies, for a limited
- * time, if `item` was itself part of a shared failure such as a crash, and so might cause another.
- * The caller then passes `item` to mpq_isolate(), which delays it. */
+/* Returns true if `item` must wait because another item is being retried alone. This applies, for a
+ * limited time, if `item` may itself have caused an earlier crash or batch failure. The caller then
+ * passes `item` to mpq_isolate(), which delays it. */
 bool mpq_isolation_excludes(struct mpq_consumer *consumer, const struct mpq_scan_result *item);
 
-/* Returns true if no item may be delivered now, because a suspect is in flight or is waiting for
- * the items in flight to finish. Returns false once the time limit has passed. */
+/* Returns true if delivery is paused so that one item can be retried alone. The pause includes the
+ * wait for earlier deliveries to finish, and ends at its time limit. */
 bool mpq_isolation_blocks(struct mpq_consumer *consumer);
 
-/* Records whether a reserve is withholding items because of a suspect. If it is, the time limit is
- * stored in the control file. */
+/* Records whether delivery is paused so that one item can be retried alone. The time at which the
+ * pause ends is stored in shared memory for other processes to see. */
 void mpq_isolation_set_blocking(struct mpq_consumer *consumer, bool blocking);
 
 #endif

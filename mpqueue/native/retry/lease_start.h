@@ -11,8 +11,8 @@ void mpq_lease_set(struct mpq_consumer *consumer, struct mpq_entry *entry, uint6
  * mpq_supervise() or mpq_keep_order(). */
 void mpq_lease_begin(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
-/* Returns true if `token` can still settle the item. If the lease has expired but the token is
- * still valid, also puts the item back in flight with a new lease. */
+/* Returns true if the delivery that `token` identifies can still be acked or nacked. If its lease
+ * has expired but the item was not redelivered, the delivery continues with a new lease. */
 bool mpq_delivery_resume(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t seq,
                          uint64_t token);
 

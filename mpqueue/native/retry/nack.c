@@ -57,7 +57,9 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
     if (!mpq_heap_reserve(consumer->queue->io,
                           delay_ns != 0 ? &consumer->delays : &consumer->ready))
         return mpq_fail_memory(consumer, error);
-    const uint64_t rank = mpq_ready_rank(consumer, entry); /* This can raise SIGBUS. */
+    /* This reads the item's file and can raise SIGBUS, so do it before changing the item's
+     * state. */
+    const uint64_t rank = mpq_ready_rank(consumer, entry);
     if (!count_attempt)
         mpq_attempts_refund(entry);
     /* Set `confirmed`, which means that no other item is to blame for this item's latest failure
@@ -70,7 +72,8 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
     if (!exhausted || cause != MPQ_CAUSE_UNKNOWN)
         entry->confirmed = !entry->uncounted || !mpq_attempts_exhausted(consumer, entry->attempts);
     else if (!entry->confirmed)
-        consumer->isolation.period_began_ns = 0; /* Restart the total time for isolation. */
+        /* This item must now be retried alone, so restart the time allowed for such retries. */
+        consumer->isolation.period_began_ns = 0;
     if (count_attempt)
         mpq_fairness_note_failure(consumer, entry);
     /* Clear the token so that a late ack of this delivery fails as stale, even if the item has been
@@ -121,8 +124,7 @@ bool mpq_separate(struct mpq_consumer *consumer, struct mpq_entry *entry)
         !mpq_heap_reserve(consumer->queue->io, &consumer->delays))
         return false;
     mpq_heap_remove(&consumer->ready, entry);
-    /* Set `confirmed`, because a frame's mark can store a due time only for an item that has this
-     * flag. */
+    /* The item's header can store a retry time only if this flag is set (see mpq_mark_held()). */
     entry->confirmed = true;
     mpq_delay_begin(consumer, entry,
                     mpq_deadline_after(consumer,
@@ -137,12 +139,14 @@ static mpq_status nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t tok
                        struct mpq_error *error)
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
-    /* Decide under the mutex, which keeps a concurrent close from unmapping the control file. */
+    /* Read the durability policy while holding the mutex, which keeps a concurrent close from
+     * unmapping the shared memory. */
     const bool sync = delay_ns != 0 && delay_ns != BACKOFF && mpq_ack_needs_sync(consumer);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     if (mpq_delivery_resume(consumer, entry, seq, token)) {
         status = nack_entry(consumer, entry, cause, delay_ns, error);
-        /* A supervisor applies its own backoff to failed attempts. */
+        /* Move an item that keeps failing behind the others, unless the caller (such as a worker
+         * pool) schedules its own retries. */
         if (cause == MPQ_CAUSE_ITEM && !consumer->supervised)
             mpq_fairness_move_back(consumer, entry);
         if (loop_seq != NULL && status == MPQ_OK)
@@ -195,7 +199,8 @@ mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *
 {
     *items = *bytes = 0;
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
-    /* After an expiry, visit the delayed items too, to end their expired deliveries. */
+    /* An item whose lease has expired can still be acked while it waits for its retry. A rewind
+     * must prevent such acks, so visit the delayed items too if any lease has expired. */
     const bool active = consumer->expired_seq == 0;
     for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, active);
          entry != NULL && status == MPQ_OK;

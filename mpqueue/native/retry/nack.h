@@ -1,4 +1,4 @@
-/* nack.h - End a delivery without resolving the item. The caller holds consumer->mutex. */
+/* nack.h - Return a delivered item to the queue. The caller holds consumer->mutex. */
 #ifndef MPQ_RETRY_NACK_H
 #define MPQ_RETRY_NACK_H
 

@@ -27,8 +27,8 @@ static mpq_status copy(struct mpq_consumer *consumer, uint64_t seq, uint64_t tok
                        struct mpq_item_copy **out, struct mpq_error *error)
 {
     struct mpq_item item;
-    /* Only the first item's error is reported, so leave the loss of a later item to the next call.
-     */
+    /* Count a corrupt item as lost only if it is first in the batch, because the caller reports no
+     * other item's error. A later corrupt item ends the batch and comes first in the next call. */
     const bool first = *bytes == 0;
     mpq_status status = mpq_item_reread(consumer, seq, token, first, &item, error);
     if (status != MPQ_OK)
@@ -124,8 +124,8 @@ mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t *seqs, cons
     }
     for (uint32_t i = 0; i < copies.count; i++)
         from->io->free(from->io, copies.items[i]);
-    /* Ack the dead letters that were copied. If an ack is stale, that dead letter remains, and has
-     * the same item id as its copy. */
+    /* Ack the dead letters that were copied. If an ack fails because the delivery has ended, that
+     * dead letter remains, and has the same item id as its copy. */
     if (status == MPQ_OK)
         status = mpq_ack_many(consumer, seqs, tokens, *moved, NULL, error);
     else

@@ -14,7 +14,8 @@ void mpq_move_end(struct mpq_consumer *consumer);
 mpq_status mpq_move_enter(struct mpq_consumer *consumer, struct mpq_error *error);
 void mpq_move_exit(struct mpq_consumer *consumer);
 
-/* Changes an in-flight item to MPQ_ENTRY_MOVING and stops its lease, or returns MPQ_STALE. */
+/* Prepares an in-flight item for being requeued or dead-lettered, and stops its lease. Returns
+ * MPQ_STALE if the delivery has already ended. */
 mpq_status mpq_move_detach(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                            struct mpq_error *error);
 

@@ -7,13 +7,14 @@
 
 /* Returns false only if this thread is certainly not running an asyncio event loop. */
 bool may_run_loop(struct state *state);
-/* Returns the current values of the event counters for this thread and asyncio task. Never
- * raises. */
+/* Returns the current counts of task cancellations, interrupting signals and started puts. A `with`
+ * block saves them on entry, to detect such events when it ends. Never raises. */
 struct block_events block_events(struct state *state);
 enum { BLOCK_INTERRUPTED = 1, BLOCK_CANCELED };
-/* Returns 0 if the block may ack. Returns BLOCK_INTERRUPTED if it caught a request to shut down,
- * and BLOCK_CANCELED if it caught another cancellation, which counts as a failed attempt. Returns
- * -1 with an exception set if a put is unfinished. */
+/* Checks whether a `with` block that ended without an exception may ack its items, and returns 0 if
+ * so. Returns BLOCK_INTERRUPTED if code in the block caught a request to shut down, such as Ctrl-C.
+ * Returns BLOCK_CANCELED if it caught any other task cancellation, which counts as a failed
+ * attempt. Returns -1 with an exception set if it started a put that has not finished. */
 int block_is_unfinished(struct state *state, struct block_events before, unsigned signals);
 /* The number of Batch.append() calls and asynchronous puts that this process has started. */
 extern unsigned long long puts_started;

@@ -19,9 +19,11 @@
 
 static atomic_uint received;
 atomic_uint signals_handled;
-static atomic_bool watching; /* whether the main thread has wrapped the handlers */
-static _Thread_local pid_t tried_in; /* the process in which this thread has called watch() */
-static void (*_Atomic next_handler[2])(int); /* indexed by `number == SIGTERM` */
+static atomic_bool watching; /* whether the main thread has wrapped Python's signal handlers */
+/* The PID at the time when this thread failed to wrap the signal handlers. A forked child has
+ * another PID, so it tries again. */
+static _Thread_local pid_t tried_in;
+static void (*_Atomic next_handler[2])(int); /* the previous C handlers of SIGINT and SIGTERM */
 
 static void note_signal(int number)
 {
@@ -29,7 +31,8 @@ static void note_signal(int number)
     next_handler[number == SIGTERM](number);
 }
 
-/* Returns whether the signal's current Python handler, if it has one, is now wrapped. */
+/* Wraps the Python handler of signal `number`, if it has one, so that mpqueue notices
+ * interruptions. Returns false if that fails, as it does outside the main thread. */
 static bool watch(PyObject *module, int number)
 {
     struct sigaction action;
@@ -41,7 +44,8 @@ static bool watch(PyObject *module, int number)
     Py_XDECREF(result);
     error_ignore();
     if (replaced) {
-        /* Wrapping has reset the C handler and its flags, which another library may have set. */
+        /* Replacing the Python handler also reset the C-level handler and flags. Restore them,
+         * because another library may have set them. */
         (void)sigaction(number, &action, NULL);
     } else if (!wrapped && counted && !next_handler[number == SIGTERM] &&
                sigaction(number, NULL, &action) == 0 && (action.sa_flags & SA_SIGINFO) == 0 &&

@@ -12,8 +12,8 @@ extern atomic_uint signals_handled;
 /* Starts counting the signals that interrupt the main thread (see interrupts.c). This may run
  * Python code, but it never raises. It is cheap enough to call for every item. */
 void interrupts_watch(void);
-/* Returns the number of signals that interrupts_watch() has counted, or 0 if the caller is not the
- * main thread. */
+/* Returns how often SIGINT or SIGTERM has interrupted the main thread since interrupts_watch() was
+ * first called. Returns 0 in any other thread. */
 unsigned interrupts_count(void);
 /* Like is_shutdown(), but also treats the cancellation of a task as an orderly shutdown if the
  * program has handled SIGINT or SIGTERM since the item was delivered. Earlier signals are ignored,
@@ -22,7 +22,9 @@ unsigned interrupts_count(void);
  * `signals` is the value that `signals_handled` had at the delivery. Pass NULL as `error` for a
  * cancellation that the application caught. */
 bool is_shutdown_since(PyObject *error, unsigned signals);
-/* Performs only the check that is_shutdown_since() adds. It runs no Python code. */
+/* Returns true if a signal probably caused the cancellation `error`: the program has handled SIGINT
+ * or SIGTERM since `signals_handled` had the value `signals`. Returns false for an Exception or
+ * SystemExit. This runs no Python code. */
 bool is_canceled_by_signal(PyObject *error, unsigned signals);
 /* Returns whether an uncaught KeyboardInterrupt has ended the main program. The result is always
  * false in the main thread. */

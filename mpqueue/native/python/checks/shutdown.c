@@ -35,7 +35,8 @@ static bool is_orderly_exit(PyObject *error)
     return result;
 }
 
-/* Replace `object` with one of its attributes. NULL is passed through, so calls can be nested. */
+/* Returns an attribute of `object` and releases the reference to `object`. Returns NULL if `object`
+ * is NULL, so calls can be nested. */
 static PyObject *take_attribute(PyObject *object, const char *name)
 {
     PyObject *value = object ? PyObject_GetAttrString(object, name) : NULL;
@@ -60,10 +61,9 @@ static PyObject *frame_local(PyObject *frame, const char *name)
     return value;
 }
 
-/* Returns true if the enclosing asyncio.run() is canceling its tasks in order to stop.
- *
- * A task cannot tell this cancellation from a timeout, and asyncio has no public way to ask, so
- * this inspects the frame of the asyncio.Runner. If that fails, the attempt is counted. */
+/* Returns true if the enclosing asyncio.run() is canceling its tasks in order to stop. A task
+ * cannot tell this cancellation from a timeout, and asyncio has no public way to ask, so this
+ * inspects the stack frame of the asyncio.Runner. Returns false if the inspection fails. */
 static bool asyncio_is_stopping(void)
 {
     bool stopping = false;
