@@ -648,7 +648,8 @@ class Postgres:
         found = dict(zip(names, map(text, self.read(f"SELECT {query}")[0]), strict=True))
         weak = [name for name in names if found[name] == "off"]
         if weak:
-            return found, f"{' and '.join(weak)} is off; enable it with SET or in postgresql.conf"
+            problem = "is off; enable it" if len(weak) == 1 else "are off; enable them"
+            return found, f"{' and '.join(weak)} {problem} with SET or in postgresql.conf"
         return found, ""
 
 
