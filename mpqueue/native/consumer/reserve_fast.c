@@ -88,7 +88,9 @@ static MPQ_INLINE bool is_first_delivery(const struct mpq_queue *queue, uint64_t
 static MPQ_INLINE uint32_t read_items(struct mpq_consumer *consumer, const struct wanted *wanted,
                                       struct mpq_item *items)
 {
-    const uint32_t count = in_window(consumer, wanted->count);
+    /* Only the general path handles a wraparound of the counter that numbers the deliveries. */
+    const uint32_t count =
+        in_window(consumer, (uint32_t)mpq_min64(wanted->count, UINT32_MAX - consumer->next_token));
     const uint64_t first = consumer->read_seq, end = visible_end(consumer);
     const struct mpq_queue *queue = consumer->queue;
     struct mpq_segment *segment = consumer->segment;

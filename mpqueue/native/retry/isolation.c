@@ -135,10 +135,11 @@ static bool long_job_in_flight(struct mpq_consumer *consumer)
 static void note_long_job(struct mpq_consumer *consumer)
 {
     struct mpq_isolation *isolation = &consumer->isolation;
-    isolation->long_job_token = UINT64_MAX;
+    uint32_t age = 0; /* Compare differences, because the tokens wrap around. */
     for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, true); entry != NULL;
          entry = mpq_entry_next(consumer, entry->seq + 1, true))
-        if (entry->state == MPQ_ENTRY_IN_FLIGHT && entry->token < isolation->long_job_token) {
+        if (entry->state == MPQ_ENTRY_IN_FLIGHT && consumer->next_token - entry->token >= age) {
+            age = consumer->next_token - entry->token;
             isolation->long_job_seq = entry->seq;
             isolation->long_job_token = entry->token;
         }
