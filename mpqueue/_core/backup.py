@@ -127,7 +127,8 @@ class _Snapshot:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._meta, _ = read_meta(directory)
-        self._files: dict[int, int] = {}  # The descriptor of each locked segment, by generation.
+        # Maps the number in each locked segment file's name to its descriptor.
+        self._files: dict[int, int] = {}
         self._control: Control
         self._end = self._claimed = self._listed = 0
         self._segments_missing = False
@@ -153,7 +154,8 @@ class _Snapshot:
         self._listed, _ = layout.position_parts(read_tail(self._directory)[0])
         self._lock(number for number in list_segments(self._directory) if number < self._listed)
         control = read_control(self._directory, self._meta)
-        # This process has the queue open, so the control file should be current.
+        # This process has the queue open, so the shared state file `control` should exist and be up
+        # to date.
         if control is None or not control.current:
             reason = "it is missing" if control is None else control.reason
             raise InternalError(f"{self._directory}: the control file cannot be read: {reason}")
@@ -213,7 +215,7 @@ class _Snapshot:
 
     @property
     def owner(self) -> os.stat_result:
-        """The stat result of the original `meta`, whose owner and mode the copy gets."""
+        """The status of the original queue's `meta` file. The copy gets its owner and mode."""
         return (self._directory / "meta").stat()
 
     def write(self, target: Path, with_forward_state: bool) -> None:
@@ -238,8 +240,8 @@ class _Snapshot:
                     # Allocate the whole file, or later puts into it could fail on a full disk.
                     os.posix_fallocate(out, 0, size)
                     _copy(descriptor, out, 0, min(size, offset) if generation == last else size)
-                # Erase the segment's two copies of the durable watermark, because they may
-                # cover items that are not in the copy.
+                # A segment's header stores, in two places, how far the queue has been flushed.
+                # Erase both values, because they may cover items that are not in the copy.
                 for at in (layout.SEGMENT_WATERMARK_A, layout.SEGMENT_WATERMARK_B):
                     if at + layout.WATERMARK.size <= size:
                         os.pwrite(out, bytes(layout.WATERMARK.size), at)
@@ -298,8 +300,8 @@ class _Snapshot:
     ) -> None:
         """Write each item's number of delivery attempts into its header in the copied segment.
 
-        `attempts` maps sequence numbers to the counts in `control`, which is not copied. The
-        entries for this segment are removed from it.
+        `attempts` maps sequence numbers to attempt counts. These counts come from the shared state
+        file `control`, which the backup omits. This segment's entries are removed from `attempts`.
         """
         window, offset = layout.position_parts(self._control.consumer["window_position"])
         start = max(offset if generation == window else 0, layout.SEGMENT_FIRST)
@@ -338,7 +340,7 @@ class _Snapshot:
                 data = data[os.write(descriptor, data) :]
 
     def _newest_meta(self) -> bytes:
-        """Return the newer of the two slots of `meta`, changed to give the copy its own UUID.
+        """Return the latest record in the metadata file `meta`, with a new UUID for the backup.
 
         Item IDs start with the queue's UUID. The original and the copy both continue from the same
         sequence number, so with one UUID they could give different items the same ID. The copy
@@ -366,7 +368,7 @@ class _Snapshot:
         return pack_meta_slot(values)
 
     def _cursor(self, acks: Acks) -> bytes:
-        """Encode the captured acks and counters as a slot of `cursor`, the file of acks."""
+        """Encode the snapshot's acks and counters as a record for `cursor`, the file of acks."""
         control = self._control
         bitmap, values = acks.bitmap(), control.values
         head = {
@@ -445,7 +447,7 @@ def _copy_sparse(source: int, target: int, size: int) -> None:
 
 @contextlib.contextmanager
 def _naming(target: Path) -> Iterator[None]:
-    """Add the destination to an error from a write, which has no file name of its own."""
+    """Add the path `target` to an OSError that has no file name, such as one from os.write()."""
     try:
         yield
     except OSError as error:

@@ -107,7 +107,9 @@ class Batch(Generic[T]):
         """
         self._check_process()
         results: list[range | list[int]] = []
-        with self._committing:  # Another thread's commit may contain this thread's items.
+        # Wait for any other thread's commit, which may be putting the items that this thread
+        # appended.
+        with self._committing:
             count = len(self._entries)
             # This statement makes no call, so a signal handler cannot run in the middle of it.
             entries, self._entries[:count] = self._entries[:count], []
@@ -121,7 +123,9 @@ class Batch(Generic[T]):
                     keys=keys if any(key is not None for key in keys) else None,
                     delay=delays if any(delays) else None,
                 )
-                # Unlike an assignment, extend() saves the result before a signal handler runs.
+                # A signal handler could raise between the put and an assignment of its result, so
+                # the items would seem not to have been put. map() and extend() run in C, and save
+                # the result before a handler can run.
                 results.extend(map(operator.call, [put]))
             except BaseException as error:
                 accepted = count if results else getattr(error, "accepted", 0)
@@ -145,7 +149,8 @@ class Batch(Generic[T]):
                     self.commit()
                 discard = False  # Another thread may have appended during the commit.
             elif kind is GeneratorExit or (isinstance(error, SystemExit) and not error.code):
-                # These exceptions leave no traceback and no failing exit status.
+                # Warn about the discarded items, because these exceptions produce neither a
+                # traceback nor a failing exit status.
                 self._warn_discarded(len(self), f"call commit() before {error!r} ends the block")
         finally:
             if discard:

@@ -126,7 +126,7 @@ class DeadLetters(Generic[T]):
                 with suppress(QueueRemoved):
                     cached.close()
         if owner.closed:
-            # Another thread may have opened the dead-letter queue while the owner was closing.
+            # Another thread may have opened the dead-letter queue while the main queue was closing.
             if owner._dead is not None:
                 owner._dead.close()
         elif owner._dead is None or owner._dead.closed:
@@ -354,7 +354,10 @@ class DeadLetters(Generic[T]):
         return work.done
 
     def _select(self, select: Select, end: int, maximum: int) -> array[int]:
-        """Return the sequence numbers of the first `maximum` selected dead letters below `end`."""
+        """Return the sequence numbers of the first `maximum` dead letters that match `select`.
+
+        Dead letters with a sequence number of `end` or higher are ignored.
+        """
         wanted = _predicate(select)
         found = (each.seq for each in self.letters() if each.seq < end and wanted(each))
         return array("Q", islice(found, maximum))
@@ -399,7 +402,8 @@ class _Pass:
 
     def __init__(self, consumer: Any, target: _RedriveTarget | None) -> None:
         self.done = 0
-        self.too_large: dict[str, str] = {}  # The error for each ID that could not be redriven.
+        # The error message for each dead letter that was too large to move back, by item ID.
+        self.too_large: dict[str, str] = {}
         self._consumer = consumer
         self._target = target
         self._selected: list[Item[Any]] = []
@@ -442,7 +446,7 @@ class _Pass:
         (self._selected if first else self._duplicates).append(item)
 
     def _settle(self) -> None:
-        """Move the collected dead letters to the main queue, or delete them if there is no target.
+        """Move the collected dead letters to the main queue or, for drop(), delete them.
 
         Duplicates are then deleted, unless the dead letter with the same ID was too large to move.
         """
@@ -562,7 +566,7 @@ def _as_container(select: Any) -> Container[int | str]:
 
 
 def letters_of(view: Inspection, cipher: FieldCipher | None = None) -> Iterator[DeadLetter]:
-    """Yield the intact dead letters in an inspection of `dead/`, and log any corrupt ones."""
+    """Yield the intact items in a read-only view of a dead-letter queue. Log any corruption."""
     try:
         for record in view.items():
             yield to_dead_letter(record, record.extension, cipher)

@@ -1,4 +1,6 @@
-"""The `forward` file, which stores the forwarder's progress and its ledger of sent records.
+"""The `forward` file, which records what `mpqueue forward` has sent to its destination.
+
+The destination is called the sink, and the list of sent items is called the ledger.
 
 The queue's acks cannot serve this purpose, because they also cover items that were dead-lettered or
 consumed by another program. The file is in the queue directory so that it is always copied together
@@ -60,13 +62,15 @@ SYNC_S = 1.0
 MAX_SPANS = 1 << 16
 """The number of separate ranges of sent items that the ledger keeps. Older ones are summarized."""
 
-# The journal is rewritten when it grows to twice its size after the last rewrite, plus this margin.
+# The file's list of changes is compacted when it exceeds twice its size after the last compaction,
+# plus this many bytes.
 _REWRITE_BYTES = 1 << 16
-_SYNCED_FIELDS = attrgetter("offered", "offered_time", "lost", "rejected")  # Synced on any change.
+# The fields of `State` whose changes are always flushed to disk at once.
+_SYNCED_FIELDS = attrgetter("offered", "offered_time", "lost", "rejected")
 
 
 def name_of(path: str | os.PathLike[str]) -> str:
-    """Return a queue's default name in a sink, derived from the name of its directory."""
+    """Return the default name under which a queue is forwarded, based on its directory's name."""
     return re.sub(r"[^A-Za-z0-9_-]", "_", os.path.basename(path))[:64] or "queue"
 
 
@@ -80,7 +84,7 @@ def initial_contents(path: str | os.PathLike[str], queue: str) -> bytes:
 
 
 class StateFile:
-    """An open state file. The consumer role ensures that it has only one writer.
+    """The open file that records which items have been forwarded. Only the consumer writes it.
 
     Attributes:
         state: The current state. Changes take effect on disk at the next `save()`.
@@ -110,8 +114,9 @@ class StateFile:
             state = newest(found, read_progress(self._directory), lineage)
         elif name == NAME:
             state = salvage(queue._files_uuid, read_progress(self._directory))
-        # The queue's count of loss events can be below the saved count after a power cut, or in a
-        # backup. A new file starts at 0, so that events are reported even if the old file was lost.
+        # `state.events` counts the losses to corruption that were already reported. Limit it to the
+        # queue's own count of losses, which can be lower after a power cut or in a backup. A new
+        # file starts at 0, so losing the old file cannot hide a loss.
         state = state._replace(events=min(state.events, queue.stats().loss_events))
         self.ledger = Ledger(position_of(state.offset))
         self.bases: Bases = ()
@@ -128,9 +133,9 @@ class StateFile:
         self._saved: State | None = None
         self._pending: list[bytes] = []
         if self._size != state.size or state.running == UNSAVED:
-            # The file may lack some changes, so forget which records count as sent under another
-            # UUID (see ledger.Base). The forwarder may then resend those records, but it cannot
-            # skip any.
+            # The file may be out of date, so forget which items were sent under an earlier identity
+            # of the queue, for example before a restore from a backup. The forwarder may then
+            # resend those items, but it cannot skip any.
             self.rebase(())
         self._rewrite_at = _REWRITE_BYTES + 2 * len(_snapshot(self.ledger))
         self._unsaved = False  # Whether the file lacks a change because the disk was full.
@@ -139,7 +144,10 @@ class StateFile:
         self._name_synced = False
 
     def _replay(self, size: int) -> int:
-        """Apply the journal up to its first invalid entry, and return the valid length."""
+        """Load up to `size` bytes of saved changes, and return how many bytes were valid.
+
+        Loading stops at the first invalid entry.
+        """
         entries, length = parse_journal(os.pread(self._fileno(), size, sector_record.SIZE))
         for entry in entries:
             if isinstance(entry, Change):
@@ -157,18 +165,21 @@ class StateFile:
         return self._file.fileno()
 
     def apply(self, change: Change) -> None:
-        """Change the ledger. The next `save()` commits the change together with the state."""
+        """Update the list of sent items in memory. The next `save()` writes the change."""
         self._pending.append(_entry(change))
         self.ledger.apply(change)
 
     def rebase(self, bases: Bases) -> None:
-        """Replace the `bases` attribute. The next `save()` commits it together with the state."""
+        """Set the ranges of items that were sent under an earlier UUID or name of the queue.
+
+        The next `save()` writes them to the file.
+        """
         if bases != self.bases:
             self._pending.append(_bases_entry(bases))
             self.bases = bases
 
     def annotate(self, notes: str) -> None:
-        """Replace the `notes` attribute. The next `save()` commits it together with the state."""
+        """Set the text that is kept for the destination's own use. The next `save()` writes it."""
         if notes != self.notes:
             self._pending.append(_notes_entry(notes) + _bases_entry(self.bases))
             self.notes = notes
@@ -189,7 +200,7 @@ class StateFile:
         return self._queue.stats().loss_events - self.state.events
 
     def save(self, state: State) -> None:
-        """Write `state` and the pending ledger changes to the file.
+        """Write `state` to the file, with any unsaved changes to the list of sent items.
 
         The file is synced only if the last sync is at least SYNC_S seconds old. A full disk is not
         an error: the changes stay in memory, and a later call tries to write them.
@@ -210,7 +221,11 @@ class StateFile:
             self.sync()
 
     def sync_or_discard_journal(self) -> None:
-        """Make the saved ledger durable. If the disk is full, invalidate the outdated journal."""
+        """Flush the file to disk.
+
+        If a full disk kept a change from being written, the file's list of sent items is out of
+        date. That list is then discarded first.
+        """
         if self._unsaved:
             self._size = 0
             self.save(self.state)
@@ -253,7 +268,7 @@ class StateFile:
             return False
 
     def _rewrite(self) -> None:
-        """Replace the file with one that stores the current ledger without its history of changes.
+        """Replace the file with one that lists the sent items without the history of changes.
 
         Ranges older than the newest MAX_SPANS are summarized first. If the new file cannot be
         written, the old one is kept and no error is raised.
@@ -322,7 +337,8 @@ def _entry(change: Change) -> bytes:
 
 
 def _notes_entry(notes: str) -> bytes:
-    # Earlier versions read this entry as an empty list of bases, so the bases must follow it.
+    # Earlier versions of mpqueue misread this entry as an instruction to clear `StateFile.bases`.
+    # The caller must therefore write `_bases_entry()` after it, which restores that value.
     return journal_line(json.dumps({"position": 0, "notes": notes}).encode()) if notes else b""
 
 

@@ -185,7 +185,8 @@ class _Follow(LoopState[T]):
 class _Drain(_Follow[T]):
     """The iterator for drain(), which makes one pass over the queue in the order of the puts.
 
-    Requeued items get new sequence numbers beyond the end of the pass.
+    An item that is requeued during the pass gets a new, higher sequence number, so the same pass
+    does not deliver it again.
     """
 
     def __init__(self, consumer: IterationMixin[T], ack: AckMode) -> None:
@@ -202,9 +203,9 @@ class _Drain(_Follow[T]):
             item: Item[T] | None = found
             if item is not None or self._dropped or not (incomplete or isolating):
                 return item
-            # There are two reasons to wait. For an unfinished put, wait until the deadline. For an
-            # item that is being retried in isolation, set no deadline here, because the consumer
-            # already limits how long the isolation lasts.
+            # No item is available yet, for one of two reasons. If a producer is in the middle of a
+            # put, wait until the deadline. If an item must be retried with no other item in flight,
+            # set no deadline, because the consumer already limits that wait.
             if not isolating:
                 deadline = deadline or time.monotonic() + _DRAIN_TIMEOUT_S
                 if time.monotonic() >= deadline:
@@ -231,7 +232,9 @@ def ack_on_read(item: Item[T]) -> Item[T]:
         raise
     try:
         item.ack()
-        if not item._acked:  # Returning the item would deliver it twice.
+        # The ack had no effect because the lease expired. Returning the item as well would deliver
+        # it twice.
+        if not item._acked:
             raise StaleItem(
                 f"item {item.seq} lost its lease while it was being decoded; increase lease_timeout"
             )

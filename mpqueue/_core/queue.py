@@ -73,7 +73,7 @@ class _OpenOptions(TypedDict, total=False):
 
 
 _ALLOW_FILESYSTEM = "MPQUEUE_ALLOW_FILESYSTEM"
-_ROLE_TIMEOUT_S = 10.0  # How long checkpoint() waits for another thread to release the role.
+_ROLE_TIMEOUT_S = 10.0  # How long checkpoint() waits for another thread to close its consumer.
 
 
 def absolute_path(path: Path) -> bytes:
@@ -221,7 +221,9 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         if on_loss is not None and not callable(on_loss):
             raise TypeError("on_loss must be None or a callable that accepts a Corrupt error")
         self._codec: Codec[T] | None = None
-        self._bound_codec: Codec[T] | None = None  # `_codec`, bound to this queue's identity.
+        # The codec that is actually called. It differs from `_codec` for encryption, which depends
+        # on the queue's UUID.
+        self._bound_codec: Codec[T] | None = None
         self._named = codec
         self._raw = raw
         if codec is not None:
@@ -279,7 +281,9 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             registry.verify(self._codec, meta, os.fsdecode(path))
 
     def _use_codec(self, name: str) -> None:
-        """Set up encoding and decoding with the requested codec, or else the stored codec `name`.
+        """Set up encoding and decoding with the codec that was passed to `Queue()`.
+
+        If none was passed, use `name`, the codec name that is stored in the queue.
 
         Encryption keys are checked again, in case the queue was replaced since the first check. If
         anything fails, the queue is closed.
@@ -572,7 +576,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         return stats_from_native(now)
 
     def members(self) -> list[Member]:
-        """Read the member table.
+        """List the open handles of this queue.
 
         Returns:
             One entry for each open handle in any process, up to `max_members` entries.
@@ -695,9 +699,9 @@ def _reopen(
 ) -> Queue[T]:
     """Open the queue again for a handle that is being unpickled or copied.
 
-    If the queue exists, only the codec and `key_window` are checked, because set_options() may have
-    changed the other options in `given`. If the queue is missing and `create` is true, it is
-    created with all of those options.
+    `given` has the options with which the original handle was opened. If the queue exists, only the
+    codec and `key_window` are checked, because set_options() may have changed the others. If the
+    queue is missing and `create` is true, it is created with all of those options.
     """
     try:
         queue = kind(path, create=False, key_window=given.get("key_window"), **settings)

@@ -19,21 +19,26 @@ from typing import Any
 from mpqueue._util import log
 
 ADVICE = "Put it with a different key or, if you have an Item, retry it with item.nack(delay=...)"
-"""The end of the message of a refused retry, here and in put_retry.c."""
+"""The advice in the error for a put that reuses the key of the item being processed.
+
+put_retry.c uses it too.
+"""
 
 
 class _PerThread(threading.local):
     # The deduplication key that this thread last read from `StoreItem.key`, and the UUID of the
     # queue that the item belongs to.
     key: tuple[bytes | None, str] = (None, "")
-    attempts = 0  # The attempt count of that item.
+    attempts = 0  # The number of delivery attempts of the item whose key was read last.
 
 
 this_thread = _PerThread()
-# The functions that check_put() calls. An inbox sets them while it processes an item.
+# Functions that raise ValueError if an inbox would discard a new item as a duplicate. The inbox
+# sets them while it processes an item, and check_put() calls them.
 checks: ContextVar[Iterable[Callable[..., None]]] = ContextVar("mpqueue_checks", default=())
-# The result of record_read() for the current item, which is the last item with a deduplication key
-# that this context read. New tasks and asyncio.to_thread() inherit the value.
+# Identifies the item that this thread or task is presumably processing: the last one that it read
+# that has a deduplication key. record_read() sets the value, and new tasks and asyncio.to_thread()
+# inherit it.
 _current: ContextVar[object] = ContextVar("mpqueue_item", default=False)
 # For each queue UUID, the highest seq of an item with a key that this process has read.
 _highest_read: dict[bytes | str, int] = {}
@@ -42,7 +47,10 @@ job_id: Callable[[], str] = lambda: os.environ.get("MPQUEUE_ID", "")  # noqa: E7
 
 
 def record_read(uuid: bytes | str, seq: int) -> object:
-    """Make a keyed item the current item, and return a read ID, which is a unique object."""
+    """Record that this thread or task is now processing an item that has a deduplication key.
+
+    Return a unique object, with which is_current() can tell whether it has since read another one.
+    """
     if seq > _highest_read.get(uuid, 0):
         _highest_read[uuid] = seq
     _current.set(read_id := object())
@@ -50,12 +58,15 @@ def record_read(uuid: bytes | str, seq: int) -> object:
 
 
 def is_current(read_id: object) -> bool:
-    """Return whether `read_id` identifies the current item of this context."""
+    """Return whether `read_id` came from the latest record_read() call in this thread or task."""
     return read_id is _current.get()
 
 
 def check_duplicate(path: str, uuid: bytes | str, seq: int, delayed: bool, read_id: object) -> bool:
-    """Return whether a duplicate of the item `seq` must be refused. Warn if it may be a retry.
+    """Return whether a put that has the same deduplication key as item `seq` must raise an error.
+
+    It must if the put has a delay and the caller is processing that item, because the put is then
+    meant as a retry. If the put only might be a retry, log a warning and return False.
 
     `read_id` is the result of `record_read()` if that item is in flight, and otherwise None.
     """

@@ -85,13 +85,13 @@ def _checksum(data: bytes) -> bytes:
 
 
 def pack_meta_slot(values: dict[str, Any]) -> bytes:
-    """Encode one of the two slots of the file `meta`, with its checksum."""
+    """Encode the queue's metadata with a checksum. The file `meta` holds two such records."""
     slot = layout.META_SLOT.pack(values)[:-8]
     return slot + _checksum(slot)
 
 
 def intact_meta_slots(directory: Path) -> list[dict[str, Any]]:
-    """Read the two slots of the file `meta`, and return those with a valid checksum."""
+    """Read both metadata records in the file `meta`, and return those with a valid checksum."""
     data = read_file(directory / "meta", _META_BYTES)
     slots = (data[: layout.PAGE], data[layout.PAGE :])
     return [layout.META_SLOT.unpack(slot) for slot in slots if slot[-8:] == _checksum(slot[:-8])]
@@ -158,7 +158,8 @@ def _shorten_control(directory: Path) -> None:
 def _write_meta(directory: Path, values: dict[str, Any], segment: os.stat_result) -> None:
     """Write a new `meta` file from `values`, with the owner and mode of the segment.
 
-    Its sequence numbers skip ahead by _SEQ_MARGIN. An existing `meta` is kept under another name.
+    The next sequence number is increased by _SEQ_MARGIN, so that none is issued twice. An existing
+    `meta` is kept under another name.
     """
     slot = pack_meta_slot({**values, "seq_high_water": values["seq_high_water"] + _SEQ_MARGIN})
     temporary = directory / f"making-{secrets.token_hex(8)}"

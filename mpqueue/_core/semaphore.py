@@ -53,7 +53,7 @@ class Semaphore:
 
 
 def _file(name: str) -> str:
-    """Return the backing file, or "" if it does not exist.
+    """Return the path of the semaphore's file in /dev/shm, or "" if it does not exist.
 
     glibc and musl name the file differently, so the same name gives each a separate semaphore.
     """
@@ -98,7 +98,7 @@ def ensure(name: str, directory: str) -> bool:
 
 
 def identity(name: str) -> tuple[int, int]:
-    """Return the device and inode of the backing file, or (0, 0) if it cannot be found.
+    """Return the device and inode of the semaphore's file, or (0, 0) if it cannot be found.
 
     The name alone is ambiguous, because each container can have its own /dev/shm.
     """

@@ -13,9 +13,9 @@ if TYPE_CHECKING:
     from mpqueue._model.stats import Stats
 
 NO_CONSUMER_S = 10.0
-"""The default time limit if no consumer can free space. It allows for a consumer restart."""
+"""How long to wait by default if no consumer can free space. A consumer can restart meanwhile."""
 NO_PROGRESS_S = 300.0
-"""The default time limit if a consumer has items but makes no room. It allows for slow jobs."""
+"""How long to wait by default if a consumer has items but frees no space, as during a slow job."""
 
 
 class Stall:
@@ -42,7 +42,8 @@ class Stall:
     def cause(self) -> str | None:
         """Return the reason to give up, or None to keep waiting. Call this after each Full."""
         stats, now = self._queue.stats(), time.monotonic()
-        removed = stats.items_resolved - stats.items_moved  # Moving an item frees no space.
+        # Exclude the items that were only moved within the queue, because that frees no space.
+        removed = stats.items_resolved - stats.items_moved
         if self._first_new_seq is None:
             self._first_new_seq = stats.next_seq
         remaining = stats.depth, stats.backlog_bytes, max(0, self._first_new_seq - stats.floor)

@@ -57,7 +57,7 @@ def check_delay(delay: float | None) -> None:
 
 
 def progress_of(stats: Stats) -> int:
-    """Return a number that increases whenever an item is put or resolved."""
+    """Return a counter that increases whenever an item enters or leaves the queue."""
     return stats.next_seq + stats.items_resolved
 
 
@@ -67,8 +67,8 @@ class StdlibMixin(Generic[T]):
     _is_shutdown: bool
     # After shutdown(immediate=True), join() does not wait for undelivered items.
     _immediate_shutdown = False
-    # The monotonic times at which _stall() first and last saw the current stall, and the
-    # queue's progress count during that stall.
+    # Describes a put's wait for space during which no item enters or leaves the queue: the
+    # monotonic times of the first and latest checks, and the unchanged value of progress_of().
     _self_blocked = (0.0, 0.0, 0)
     _warned_of_stall = False
 
@@ -176,9 +176,9 @@ class StdlibMixin(Generic[T]):
             )
 
     def _stall(self) -> tuple[float, int]:
-        """Return how long the queue has been stalled, in seconds, and its `progress_of()` value.
+        """Return how many seconds a put has waited without any item entering or leaving the queue.
 
-        The queue is stalled while a put waits for space and no item is put or resolved.
+        The second result is the counter from progress_of(), which increases when an item does so.
         """
         now, progress = time.monotonic(), progress_of(self.stats())
         first, last, before = self._self_blocked

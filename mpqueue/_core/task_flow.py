@@ -32,14 +32,19 @@ _INTERRUPTS = frozenset({"KeyboardInterrupt", "SystemExit", "BaseException"})
 class Verdict(enum.IntEnum):
     """What the bytecode says about a task_done() call, in increasing order of severity."""
 
-    PLAIN = 0  # Like FINISHED, and later calls from the same function need no check.
+    PLAIN = 0  # The item is finished, and later task_done() calls from this function need no check.
     FINISHED = 1  # The item is finished.
-    INTERRUPTED = 2  # The call can be reached only by catching one of _INTERRUPTS.
+    # The call can be reached only by catching KeyboardInterrupt, SystemExit or BaseException.
+    INTERRUPTED = 2
     YIELDS = 3  # The function can yield or return the value to its caller before task_done().
 
 
 def _new_offsets(code: CodeType) -> set[int] | None:
-    """Return an empty set for a function's get() calls, or None if it needs no check."""
+    """Return an empty set in which to record the bytecode offsets of a function's get() calls.
+
+    Return None if the function is not a generator or iterator method, and does not mention an
+    exception that would catch Ctrl-C or sys.exit(). Its calls need not be recorded.
+    """
     flags, name = code.co_flags, code.co_name
     relevant = flags & _GENERATOR or name in _NEXT or not _INTERRUPTS.isdisjoint(code.co_names)
     return set() if relevant else None
@@ -62,7 +67,7 @@ class TaskFlow:
                 gets.add(frame.f_lasti)
 
     def check_done(self, frames: list[FrameType]) -> Verdict:
-        """Return the most severe verdict for the functions on the stack of a task_done() call.
+        """Decide from the bytecode of task_done()'s callers whether the item's work is finished.
 
         Raise UnsettledItem if the call might ack an unprocessed item, because a function can yield
         between get() and this call. The result is therefore PLAIN, FINISHED or INTERRUPTED.

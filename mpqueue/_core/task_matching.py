@@ -13,14 +13,14 @@ class Delivery:
 
     item: Any
     thread: int  # The thread that called get().
-    number: int  # The value of Tasks.delivered after this delivery.
+    number: int  # The number of items that get() had returned, including this one.
 
 
 class Call(NamedTuple):
     """A task_done() call without an argument."""
 
     thread: int
-    delivered: int  # The value of Tasks.delivered at the time of the call.
+    delivered: int  # The number of items that get() had returned before this call.
     failure: str | None  # The type of the ordinary exception that was propagating.
     interrupted: bool = False  # Whether an exit or a cancellation was propagating.
 

@@ -52,14 +52,14 @@ WARN_ITEMS = 1000
 UNACKED_MAX = 32768  # Limits the memory that get() uses if task_done() calls are missing.
 STALL_WARN_SECONDS = 1.0
 SLOW_WARN_SECONDS = 30.0
-# get() pauses when this many acks are deferred, or one has been deferred for this long. A small
-# capacity or a short lease lowers these limits. See Tasks._pause_to_balance().
+# get() pauses to let the items in progress finish once this many acks wait for them, or one has
+# waited this long. A small capacity or short lease lowers both limits; see _pause_to_balance().
 PAUSE_AFTER_ITEMS = 256
 PAUSE_AFTER_SECONDS = 2.0
 PAUSE_SECONDS = 0.5
 PAUSE_MAX_SECONDS = 5.0
-# If items are passed between threads and a pause times out, get() does not pause again for this
-# many times the length of a pause.
+# If items are passed between threads and get() has paused in vain for them to finish, it does not
+# pause again for this many times the length of a pause.
 PAUSE_SPACING = 20
 
 TOO_MANY = "task_done() called too many times: no item from get() is unfinished in this process"
@@ -102,7 +102,7 @@ class _PerThread(threading.local):
     # The application's functions that were on the stack when this thread's last get() raised an
     # exception. It is None if that get() succeeded.
     failed_get: set[int] | None = None
-    interrupts: int | None = None  # The value of interrupts() when the thread's last get() ended.
+    interrupts: int | None = None  # The count of interruptions, such as Ctrl-C, at its last get().
 
 
 def _out_of_space(queue: StdlibMixin[Any]) -> bool:
@@ -113,7 +113,10 @@ class Tasks(FastTasks):
     """The consumer behind get() in one process, and its unacked items. Thread-safe."""
 
     def __init__(self, consumer: Any, options: Any, nowait: CodeType | None = None) -> None:
-        """Take ownership of `consumer`. `nowait` is get_nowait()'s code, for the fast path."""
+        """Take ownership of `consumer`.
+
+        `nowait` is the code object of get_nowait(). If it is None, get() never runs in C.
+        """
         self._nowait = nowait
         self._last_caller: CodeType | None = None  # The function that called get() last.
         self.consumer = consumer
@@ -140,27 +143,27 @@ class Tasks(FastTasks):
         self._this_thread = _PerThread()
         # Items whose work may have been interrupted, by seq. They stay in flight and are not acked.
         self._interrupted: dict[int, Any] = {}
-        # The items in `_interrupted` that could not be dead-lettered yet, and their reasons.
+        # The failed items that could not be dead-lettered yet, each with its failure reason.
         self._failed: dict[Any, str] = {}
         self._retry_failed_at = 0.0
         # The threads that are presumably working on an item, because they got one and have not
-        # called get() again. Each maps to the value that `delivered` had when it got the item.
+        # called get() again. Each maps to the serial number of its get() call.
         self._workers: dict[int, int] = {}
         self._put_blocked_at: dict[int, float] = {}  # When each thread last waited for space.
-        # For each thread, the value of uncommitted.puts_started() at its last get().
+        # For each thread, how many puts the process had started at the thread's last get().
         self._puts_started: dict[int, int] = {}
         # For each asyncio task, the items that it received through `await to_thread(q.get)`. Each
-        # item maps to the value of uncommitted.puts_started() at its get().
+        # item maps to the process's count of started puts at the time of that get().
         self._task_items: WeakKeyDictionary[Any, dict[Any, int]] = WeakKeyDictionary()
         self._handed_off = False  # Whether a thread without an item has ever called task_done().
         self._flow = TaskFlow()
         self._deferred_at = 0.0
         self._pause_scale = 1
         self._pause_until = 0.0
-        # When the most recent pause timed out, as (value of `delivered`, monotonic time).
+        # The delivery count and time when get() last gave up waiting for items to finish.
         self._failed_pause = 0, 0.0
-        # While unacked items block a get() or put(), this is the value of `delivered + finished`
-        # and the time at which that value last changed. Otherwise it is None.
+        # While unacked items block a get() or put(), this is the total number of completed get()
+        # and task_done() calls, and the time at which it last changed. Otherwise it is None.
         self._stall: tuple[int, float] | None = None
         self._warned = False
         self.ended_by_ctrl_c = False  # Whether an uncaught KeyboardInterrupt is ending the process.
@@ -232,7 +235,7 @@ class Tasks(FastTasks):
         return sum(not item.settled for item in self._interrupted.copy().values())
 
     def get(self, queue: StdlibMixin[Any], timeout: float | None) -> Any:
-        """Reserve an item and return its value. Track it for task_done(), or apply `auto_ack`."""
+        """Return the next item's value. Keep the item for task_done(), unless get() must ack it."""
         self._leave_fast_path()
         thread, item = get_ident(), None
         self._workers.pop(thread, None)
@@ -281,8 +284,9 @@ class Tasks(FastTasks):
                 item.release()
                 problem = f"the lease of item {item.seq} expired while acks were deferred"
                 raise UnfinishedTasks(self._explain(problem))
-            # Increment the count first. While it is nonzero, a signal handler that calls get() or
-            # task_done() cannot enable the fast path again.
+            # Count the unfinished item first. While the count is nonzero, a signal handler that
+            # calls get() or task_done() cannot switch back to the C implementation of those
+            # methods.
             self._count += 1
             self._merge_fast_path()
             thread = get_ident()
@@ -317,7 +321,7 @@ class Tasks(FastTasks):
             self._open_fast_path(self.consumer, get_ident(), seen, getter, finisher, self._nowait)
 
     def _leave_fast_path(self) -> None:
-        if self._nowait and not self._count:  # The fast path is closed while _count is nonzero.
+        if self._nowait and not self._count:  # The C code is not in use while items are tracked.
             with self._lock:
                 self._merge_fast_path()
 
@@ -421,12 +425,12 @@ class Tasks(FastTasks):
         interrupted stays unacked.
         """
         stack = call_stack.capture(2)
-        task_groups.repair()  # get() does not make this call when it takes the fast path.
+        task_groups.repair()  # The C version of get() does not apply this asyncio fix.
         in_callback, found = unwinding.done_callback(stack)
         found = found or unwinding.current(stack)
         verdict = Verdict.FINISHED if found else self._flow.check_done(stack.frames)
         caught_ctrl_c = not found and self._this_thread.interrupts not in (None, interrupts())
-        # During the exit, every job that needs an executor fails, and a worker may catch the error.
+        # While exiting after Ctrl-C, executors reject work, so the job may have failed silently.
         if caught_ctrl_c or verdict is Verdict.INTERRUPTED or is_exiting_after_ctrl_c():
             found = unwinding.interruption()
         if self._task_items and found is None:
@@ -501,7 +505,7 @@ class Tasks(FastTasks):
             items.append(self._remove(value))
         if len(calls) == self._count:
             rest = [each for same in self._by_value.values() for each in same]
-            # Any of the remaining items may be the interrupted one, so ack none of them.
+            # An interrupted task_done() without an argument could mean any item, so ack none.
             if value is ... and call.interrupted and len(rest) == 1:
                 self._interrupt(rest[0].item)
             elif any(each.interrupted for each in calls):
@@ -572,7 +576,7 @@ class Tasks(FastTasks):
         self._interrupted.update((item.seq, item) for item in items if not item.settled)
 
     def _retry_interrupted(self) -> None:
-        if is_exiting_after_ctrl_c():  # A retry could not be acked, and would use up an attempt.
+        if is_exiting_after_ctrl_c():  # A redelivery now would only waste an attempt.
             return
         with self._lock:
             items, self._interrupted = self._interrupted, {}
@@ -638,7 +642,7 @@ class Tasks(FastTasks):
             self._warn("some get() calls have no matching task_done() call")
 
     def _slow_job_may_remain(self, now: float) -> bool:
-        """Return whether the job that outlasted the previous pause may still be running.
+        """Return whether a job for which get() has already waited in vain may still be running.
 
         Normally, a job has ended once its thread calls get() again. That test does not work if the
         application passes items to other threads. In that case, assume that the job keeps running
@@ -772,8 +776,8 @@ class Tasks(FastTasks):
     def _others_working(self, since: float = math.inf) -> bool:
         """Return whether another live thread got an item and has not called get() again.
 
-        A thread is ignored if it is waiting for space in this queue, or if it got its latest item
-        after `self.delivered` had reached `since`.
+        A thread is ignored if it is waiting for space in this queue. With `since=100`, for example,
+        it is also ignored unless its item was among the first 100 that get() returned.
         """
         others = {thread for thread, number in self._workers.copy().items() if number <= since}
         recently = time.monotonic() - 2 * STALL_WARN_SECONDS

@@ -45,8 +45,8 @@ class Unwinding(NamedTuple):
 
 
 _forwarded: ContextVar[Unwinding | None] = ContextVar("mpqueue_unwinding", default=None)
-# For each asyncio task: the number of cancellation requests last seen, and an Unwinding for the
-# latest one. The Unwinding is replaced by None when the task has recovered from the cancellation.
+# For each asyncio task, the number of cancellation requests last seen and a description of the
+# latest one. The description becomes None if the task catches the cancellation and continues.
 _cancellations: WeakKeyDictionary[Any, tuple[int, Unwinding | None]] = WeakKeyDictionary()
 # A weak reference to the current task, set once that task has been canceled. asyncio.to_thread()
 # copies context variables, so code in the thread can find the task here.
@@ -102,7 +102,8 @@ def _is_caller(frame: FrameType, error: BaseException, stack: Stack | None) -> b
     """
     if stack is None:
         return any(frame is each for each, _ in walk_stack(sys._getframe()))
-    # The stack omits a task that is waiting through shield() or wait_for().
+    # `stack.frames` omits a task that waits for the caller through shield() or wait_for(), so also
+    # compare `error` with the exception that such a task is handling.
     inherited = getattr(stack.task or calling_task(), "_mpqueue_error", None)
     return frame in stack.frames or error is inherited
 
@@ -156,7 +157,7 @@ def _arguments(frames: Iterable[FrameType]) -> Iterator[Any]:
 
 
 def _failure(error: BaseException | None) -> Unwinding | None:
-    """Return an `Unwinding` for the exception of a future, or None if it has no exception."""
+    """Describe a future's exception as a failure or interruption of the work, or return None."""
     from concurrent.futures import BrokenExecutor
 
     if error is None:
@@ -177,7 +178,7 @@ def job_canceled() -> bool:
 
 
 def interruption() -> Unwinding:
-    """Return an `Unwinding` for a cancellation or Ctrl-C whose exception object is unavailable."""
+    """Describe work that was ended by a cancellation or Ctrl-C whose exception is unavailable."""
     return Unwinding(BaseException, get_ident(), {})
 
 
@@ -223,7 +224,8 @@ def _propagates(code: CodeType, offset: int, level: int) -> bool | None:
     """
     flow = ControlFlow(code)
     exits, starts = flow.named("POP_EXCEPT"), {flow.at(offset)}
-    # Each running handler is protected by cleanup code whose second instruction is POP_EXCEPT.
+    # Count the `except` and `finally` blocks that contain `offset`. The compiler gives each one a
+    # cleanup handler whose second instruction, two bytes in, is POP_EXCEPT.
     if level >= sum(target + 2 in exits for target in flow.handlers_of(offset)):
         return None
     for _ in range(level + 1):

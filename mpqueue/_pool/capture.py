@@ -75,9 +75,10 @@ class Capture:
         self._marker = marker
         self._ended: deque[JobOutput | None] = deque()
         self._current: JobOutput | None = None
-        self._tail = b""  # The last bytes that were read, if they may be the start of a marker.
+        # The last bytes read. They may be the start of the separator that ends a job's output.
+        self._tail = b""
         self.used = False
-        """Whether the child has written anything but markers."""
+        """Whether the child has written anything other than the separators between jobs."""
 
     @property
     def closed(self) -> bool:

@@ -59,7 +59,9 @@ Kind = Literal[
     "rejected",
     "undecodable",
     "missing_key",
-    "blocked",  # The job waits for space in the queue. `position` is progress_of(stats).
+    # The job is waiting for space in the queue. `position` is the queue's activity counter; see
+    # progress_of().
+    "blocked",
     "compressing",  # `cause` is the path of a compressed file that the worker has open, or "".
     "truncated",  # The starting worker has opened a file with mode "w". `cause` is its path.
     "exiting",  # The worker has run its exit steps. `cause` lists those that failed, or is "".
@@ -114,7 +116,8 @@ class WorkerEnd:
     tokens: socket.socket
     batch: Connection
     lifeline: Connection
-    stdout: Connection | None = None  # The pipe of a `Capture`, if output is being collected.
+    # The pipe through which the supervisor collects the worker's stdout, if it does.
+    stdout: Connection | None = None
     marker: bytes = b""
     failed: bool = False  # Whether a job of the current batch has failed.
 
@@ -134,7 +137,9 @@ class WorkerEnd:
             os.write(descriptor, self.marker)
 
     def die_with_supervisor(self) -> None:
-        """Start a process group that the kernel kills when the supervisor closes `lifeline`.
+        """Start a process group that the kernel kills when the supervisor dies.
+
+        The trigger is the closing of the pipe `lifeline`, whose write end only the supervisor has.
 
         PR_SET_PDEATHSIG would not reach the subprocesses of a job, and under the forkserver start
         method the supervisor is not the worker's parent.
@@ -176,8 +181,9 @@ class WorkerEnd:
     def is_deadlocked(self, progress: int) -> bool:
         """Return whether the supervisor has refused this worker's put, which is waiting for space.
 
-        If it has not, tell the supervisor that the put is blocked. `progress` is the queue's
-        `progress_of()` value, so a refusal applies only while the queue has made no progress.
+        If it has not, tell the supervisor that the put is blocked. `progress` is a counter that
+        increases whenever an item enters or leaves the queue. A refusal is ignored if the counter
+        has changed since, because there may be space now.
         """
         if os.pread(self.batch.fileno(), 8, 0) == progress.to_bytes(8):
             os.pwrite(self.batch.fileno(), bytes(8), 0)
@@ -223,7 +229,10 @@ class Channel:
         self._socket.sendall(JOB * len(batch) + END)
 
     def refuse_put(self, progress: int) -> None:
-        """Make the worker's blocked put raise Full. `progress` is the value that it reported.
+        """Make the worker's put, which is waiting for space, raise Full.
+
+        `progress` is the queue's activity counter, as reported by the worker. The worker ignores
+        the refusal if the counter has changed since.
 
         The refusal is written into the shared file that holds the batch. Overwriting the batch is
         safe, because the worker has already loaded it.
@@ -241,7 +250,7 @@ class Channel:
             return b""
 
     def send_tokens(self, tokens: bytes) -> None:
-        """Send the worker the QUIT token, or return some of the tokens that recall() took."""
+        """Send the worker one-byte commands: JOB (run a job), END (end the batch) or QUIT."""
         self._socket.sendall(tokens)
 
     def receive(self) -> list[Report]:

@@ -51,10 +51,12 @@ class StillRunning(RuntimeError):
 def finish(
     result: object, run: Callable[[Coroutine[Any, Any, Any]], object], *, tasks: bool = True
 ) -> object:
-    """Wait for the work in `result`, and raise its first error. `run` runs a coroutine.
+    """Wait for the futures and awaitables in a function's result, and raise the first error.
 
-    If `tasks` is true, the asyncio tasks and executor calls that the work starts are part of it.
-    Return `result`, or its final value if it is an awaitable or a future.
+    `run` is a function that runs a coroutine to completion, like asyncio.run().
+
+    If `tasks` is true, also wait for the asyncio tasks and executor calls that the awaitables
+    start. Return `result`, or its final value if it is an awaitable or a future.
     """
     if not _find_work(result):
         return result
@@ -124,7 +126,10 @@ def _is_work(value: Any, kind: type) -> bool:
 
 
 async def _wait(result: object) -> object:
-    """Wait for all the work, even after an error, so that a retry does not overlap with it."""
+    """Wait for every future and awaitable in `result`, and then raise the first error, if any.
+
+    Raising earlier would let a retry of the job start while part of this attempt is still running.
+    """
     errors: list[BaseException] = []
     work = _find_work(result)
     for value in work:  # The list grows, because a result can contain more work.

@@ -36,6 +36,8 @@ def descriptor_of(file: Any) -> int | None:
 
 def position(file: Any) -> float:
     """Return a value that is 0 for an unmodified file and that differs after every write."""
-    if format_of(type(file)) == "zip":  # The position within an open member is unknown.
+    # A zip file does not reveal how much of an open member was written. Return NaN in that case,
+    # which differs from every earlier result.
+    if format_of(type(file)) == "zip":
         return math.nan if file._writing else int(file._didModify and len(file.filelist))
     return int(file.tell())

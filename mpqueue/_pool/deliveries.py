@@ -98,14 +98,14 @@ class Deliveries:
     def max_attempts(self) -> int:
         """The number of attempts after which an item is dead-lettered.
 
-        It is the lower of the queue's and the policy's limits, or ATTEMPTS if neither is set.
+        It is the lower of the queue's and the supervisor's limits, or ATTEMPTS if neither is set.
         """
         limits = (self._options.max_attempts, self._policy.max_attempts)
         return min((limit for limit in limits if limit is not None), default=ATTEMPTS)
 
     @property
     def strict_order(self) -> bool:
-        """Whether the backoff has no delay, so that no item may overtake a failed one."""
+        """Whether all retry delays are 0, so that a failed item is retried before later items."""
         chosen = self._policy.backoff
         return not any(self._options.backoff if chosen is None else chosen)
 
@@ -127,8 +127,9 @@ class Deliveries:
         rejected = [item for item in items if item.id in self._rejected]
         for item in rejected:
             self.reject(item, self._rejected[item.id], None)
-        # End the caller's loop, which would otherwise run for as long as any rejected item is due.
-        # The consumer's descriptor stays readable, so the supervisor soon calls this again.
+        # If there is still no space to dead-letter any of these items, report that nothing is
+        # ready. The caller would otherwise keep reserving such items without handling other events.
+        # If more items are ready, the consumer's descriptor soon wakes the supervisor.
         if items and all(item.id in self._rejected for item in items):
             return None
         return [item for item in items if item not in rejected]
@@ -166,14 +167,17 @@ class Deliveries:
                 item._count_attempt()
 
     def ack(self, items: Items, outputs: Sequence[JobOutput] = ()) -> None:
-        """Settle items whose jobs succeeded, as soon as their `outputs` have been delivered."""
+        """Ack the items of successful jobs, once any collected stdout has reached its reader."""
         if outputs:
             self._output.submit(items, outputs)
         else:
             self._ack(items)
 
     def settle_deferred(self, signalled: bool) -> bool:
-        """Ack the items whose output has been delivered, and return whether any output remains."""
+        """Ack the jobs whose stdout has reached its reader, and return whether output remains.
+
+        `signalled` is true if a shutdown was requested.
+        """
         try:
             while self._output.pending and (items := self._output.take(signalled)):
                 self._ack(items)

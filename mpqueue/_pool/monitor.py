@@ -19,8 +19,7 @@ _SHOWN_MAX = 1 << 16
 class OutputRelay:
     """Delivers the output of successful jobs, and delays their acks until it has done so.
 
-    With this default implementation, jobs write directly to stdout, so no item is ever awaiting
-    output.
+    With this default implementation, jobs write directly to stdout, so no ack is ever delayed.
     """
 
     captures = False
@@ -41,7 +40,10 @@ class OutputRelay:
         return ()
 
     def submit(self, items: Sequence[Item[Any]], outputs: Sequence[JobOutput]) -> None:
-        """Start to deliver `outputs`. take() returns `items` once the last output is delivered."""
+        """Start to write the collected stdout of successful jobs to this process's stdout.
+
+        `items` are the items of those jobs. take() returns them once all the output is delivered.
+        """
 
     def take(self, signalled: bool) -> Sequence[Item[Any]]:
         """Remove and return the items whose output has been delivered, so they can be acked.
@@ -54,24 +56,25 @@ class OutputRelay:
     def announce_stall(self, uuid: str, progress: int) -> None:
         """Tell the reader of stdout that no item can be acked until it reads more output.
 
-        `progress` is the current progress_of() value of the queue `uuid`.
+        `uuid` identifies the queue. `progress` is a counter that increases whenever an item enters
+        or leaves that queue.
         """
 
     def sync(self) -> None:
         """Make the delivered output durable, or raise OSError."""
 
     def adopt(self, pipe: int) -> None:
-        """Deliver, if possible, what a background process still writes to an exited worker's pipe.
+        """Keep copying an exited worker's stdout, if possible, as a subprocess may still use it.
 
         The caller closes the descriptor.
         """
 
     def suspects(self) -> Sequence[Item[Any]]:
-        """After the reader has exited, return the items whose output it may have rejected."""
+        """Return the items whose output may have made the next command in the pipeline exit."""
         return ()
 
     def abandon(self) -> Sequence[Item[Any]]:
-        """Remove and return all items that are awaiting output."""
+        """Stop waiting for output to be delivered, and return the items that are still unacked."""
         return ()
 
 
@@ -79,7 +82,7 @@ class Monitor:
     """Receives the events of a supervisor. This default implementation only logs messages."""
 
     def output_relay(self) -> OutputRelay:
-        """Return the relay for the job output of one run."""
+        """Return the object that passes the output of jobs on to stdout during one run."""
         return OutputRelay()
 
     def output_stalled(self) -> bool:
@@ -111,5 +114,5 @@ class Monitor:
         """Note that no further job will be started."""
 
     def update(self, summary: Summary) -> float:
-        """Receive the current counts, and return the monotonic time of the next required call."""
+        """Receive the job counts so far. Return the monotonic time at which to be called again."""
         return math.inf

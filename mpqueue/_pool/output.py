@@ -59,7 +59,7 @@ _used_streams: dict[int, Any] = {}
 def _find_files(wanted: Callable[[Any], bool]) -> list[Any]:
     """Search the heap for the open, writable file objects for which `wanted` returns true.
 
-    The objects that a forked worker has inherited are frozen, so they are not found.
+    A forked worker does not find the files that it inherited, because it has called gc.freeze().
     """
     found = []
     for file in [each for each in gc.get_objects() if issubclass(type(each), _FILE)]:
@@ -149,7 +149,8 @@ class OpenFiles:
         self._stdout_references = sys.getrefcount(self._stdout)
         self._compressed: Files = []
         self._positions: weakref.WeakKeyDictionary[Any, float] = weakref.WeakKeyDictionary()
-        self._openers: dict[int, threading.Thread] = {}  # The keys are descriptors.
+        # The thread that opened each file descriptor.
+        self._openers: dict[int, threading.Thread] = {}
         self._flushes = 0
         self.compressed_path = ""
         """The path of a compressed file that was open during the last flush(), or ""."""
@@ -334,7 +335,7 @@ def _is_stateful(kind: type) -> bool:
 
 
 def _find_instances(wanted: Callable[[type], bool]) -> list[Any]:
-    """Search the heap for the objects that are not frozen and whose class is `wanted`."""
+    """Return the objects for whose class `wanted` returns true, unless gc.freeze() hides them."""
     objects = gc.get_objects()
     kinds = {id(type(each)): type(each) for each in objects}  # A class may be unhashable.
     chosen = {key for key, kind in kinds.items() if wanted(kind)}
@@ -398,10 +399,13 @@ def _write_stream(file: Any, data: Any) -> Any:
 def before_fork() -> tuple[Files, list[Any]]:
     """Flush the supervisor's buffered output files, so that a worker inherits empty buffers.
 
-    Return the files that were flushed successfully, and the pipes, sockets and stateful files that
-    must be passed to `after_fork()`. Errors are ignored.
+    Return two lists. The first has the files that were flushed successfully. The second has the
+    pipes, sockets, compressed files, archives and shelves, and must be passed to `after_fork()`.
+    Errors are ignored.
     """
-    gc.unfreeze()  # The search would miss frozen files. The worker freezes its copies again.
+    # The search below would miss the files that gc.freeze() has hidden. The worker calls
+    # gc.freeze() again after the fork.
+    gc.unfreeze()
     with contextlib.suppress(OSError):
         linux.flush_c_stdout()
     flushed, shared = [], []
@@ -421,7 +425,12 @@ def before_fork() -> tuple[Files, list[Any]]:
 
 
 def after_fork(shared: list[Any]) -> None:
-    """Exclude the supervisor's objects, threads and exit functions from `finalize()`."""
+    """Keep a forked worker from cleaning up the supervisor's objects and threads when it exits.
+
+    The supervisor's exit functions are unregistered too. `shared` lists the inherited files that
+    need special care: pipes and sockets are flushed only if the worker writes to them, and
+    compressed files, archives and shelves refuse writes.
+    """
     _freeze()
     # The thread that ran the pool is now the main thread. If it remained a daemon thread, its new
     # threads would be daemon threads too. If it remained in an executor, Python 3.11 would make it
@@ -449,14 +458,17 @@ def after_fork(shared: list[Any]) -> None:
 def prevent_freezing(forked: bool) -> None:
     """Keep the application's gc.freeze() from hiding its files, which would never be flushed."""
     if not forked:
-        gc.unfreeze()  # The main module has already been imported.
+        # The application's main module is already imported, and may have called gc.freeze().
+        gc.unfreeze()
     gc.freeze = lambda: None
 
 
 def finalize(inherited: Files, needed: object) -> list[str]:
     """Wait for threads, run the exit functions and write out all files, as a normal exit does.
 
-    The objects that `needed` refers to stay usable. Return a description of each step that failed.
+    `inherited` lists the buffered files that were open before the fork. `needed` is an object that
+    the caller will still use, so neither it nor the objects that it refers to are finalized. Return
+    a description of each step that failed.
     """
     # Flush regular files first, because the worker is killed if a later step takes too long.
     failures = _flush_each(_find_files(_is_regular))

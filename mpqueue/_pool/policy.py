@@ -21,5 +21,5 @@ class Policy:
     timeout: float | None
     kill_after: float  # The time from SIGTERM to SIGKILL. With 0, SIGKILL is sent directly.
     grace: float | None
-    wait: float  # How long to wait for the consumer role.
+    wait: float  # How long to wait for another consumer of the queue to exit.
     until_empty: bool

@@ -95,9 +95,9 @@ class Scheduler(Supervisor):
             if not worker.lingering:
                 yield worker.exit_descriptor, select.POLLIN, activate
             # Do not poll the stdout pipe of a busy worker whose jobs have never printed anything.
-            # The worker writes a marker to the pipe after every job, and each marker would wake the
-            # supervisor. If a job does fill the pipe, the worker blocks only until its batch is
-            # recalled after RECALL_SECONDS. The pipe is polled from then on.
+            # The worker writes a separator to the pipe after every job, and each one would wake the
+            # supervisor. Polling starts once the batch has run for RECALL_SECONDS, so a job that
+            # does fill the pipe blocks only that long.
             if worker.stdout and (worker.stdout.used or worker.recalled or not worker.working):
                 yield from worker.stdout.poll_targets()
 
@@ -142,8 +142,8 @@ class Scheduler(Supervisor):
         unstarted, ended = worker.recall()
         self.deliveries.release(unstarted)
         started = worker.first + len(worker.items)
-        # Read the worker's reports only after the recall. By then, each failed job before the
-        # running one has been reported, so the finished jobs without a report can be acked.
+        # Read the worker's messages only after taking back the unstarted jobs. By then, the worker
+        # has reported each failure before the running job, so the other finished jobs can be acked.
         self._receive(worker)
         if not worker.working:
             return
@@ -176,7 +176,8 @@ class Scheduler(Supervisor):
             self._start_worker()
 
     def _note_truncation(self, path: str) -> None:
-        # This is not an error, because the file may be disposable, like a heartbeat file.
+        # Only warn when several workers truncate the same file, because its contents may not
+        # matter, as with a heartbeat file.
         self._truncations[path] = self._truncations.get(path, 0) + 1
         if self._truncations[path] == 2:
             self.monitor.report(
@@ -360,9 +361,10 @@ class Scheduler(Supervisor):
 
 
 def _lost_output(worker: Worker, code: int, cause: str, killed: str) -> str:
-    """Return why the output of a reaped worker's acked jobs may be incomplete, or "".
+    """Return why an exited worker may have lost the output of acked jobs, or "" if it has not.
 
-    `cause` describes the exit status `code`. `killed` is the `failure` argument of `_remove()`.
+    `code` is the worker's exit status, and `cause` is that status in words. `killed` is an
+    explanation if the worker or its subprocesses were killed for exiting too slowly, or else "".
     """
     if worker.exit_failure is not None:
         return "; ".join(filter(None, (worker.exit_failure, killed * worker.lingering)))

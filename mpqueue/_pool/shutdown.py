@@ -65,7 +65,7 @@ class Shutdown:
         return self._reader.fileno()
 
     def clear(self) -> None:
-        """Consume the wakeups. The descriptor must be readable."""
+        """Read the bytes that woke the event loop. This blocks unless `fileno()` is readable."""
         self._reader.recv(4096)
 
     def _handle(self, number: int, frame: FrameType | None) -> None:

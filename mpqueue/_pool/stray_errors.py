@@ -31,7 +31,10 @@ thread_failures: list[str] = []
 
 
 def install() -> None:
-    """Start collecting errors. The previous hooks still report them."""
+    """Install hooks that save the errors that Python only prints, such as those of threads.
+
+    The previous hooks are still called, so the errors are still printed.
+    """
     thread_hook, unraisable_hook = threading.excepthook, sys.unraisablehook
 
     def on_thread_error(args: threading.ExceptHookArgs) -> None:

@@ -50,7 +50,7 @@ class Child(ABC):
     canceled = False
     """Whether the process is being terminated because the supervisor is shutting down."""
     blocked_at: int | None = None
-    """The value of progress_of() when the job last reported that its put waits for space."""
+    """The queue's activity counter (see progress_of()) when the job last reported a blocked put."""
 
     @abstractmethod
     def has_exited(self) -> bool:
@@ -66,8 +66,8 @@ class Supervisor(ABC):
     """Runs jobs in child processes until it is stopped or the queue is finished."""
 
     noun = "job"  # The word for a running child in messages.
-    views = False  # Passed to Queue.consumer().
-    deliveries: Deliveries  # Set when the consumer role is taken.
+    views = False  # Whether item bodies are delivered as memoryviews instead of bytes.
+    deliveries: Deliveries  # Set when this process becomes the queue's consumer.
 
     def __init__(
         self, queue: Queue[Any], policy: Policy, monitor: Monitor, shutdown: Shutdown

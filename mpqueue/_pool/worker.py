@@ -43,7 +43,10 @@ class Worker(Child):
     def __init__(
         self, context: Any, application: handler.Application, tasks: float, capture: bool
     ) -> None:
-        """Start a process that may run up to `tasks` jobs. `capture` collects its stdout."""
+        """Start a worker that the pool replaces after `tasks` jobs.
+
+        If `capture` is true, the supervisor collects the worker's stdout.
+        """
         self.channel = Channel()
         self.stdout: Capture | None = None
         end = self.channel.worker_end
@@ -89,16 +92,17 @@ class Worker(Child):
         """The monotonic time at which to kill a process that has been told to quit."""
         self.tasks_left = tasks
         self.free_retry = tasks > 1
-        """Whether the next job that leaves an asyncio task running gets an uncounted retry.
+        """Whether the next job that leaves an asyncio task running is retried without penalty.
 
-        The task may belong to a network client that the process creates on first use, in which case
-        the retry reuses the client and succeeds. If each worker runs only one job, every retry
-        would create a new client, so all retries are counted.
+        Such a retry does not count toward `max_attempts`. The task may belong to a network client
+        that the process creates on first use, in which case the retry reuses the client and
+        succeeds. If each worker runs only one job, every retry would create a new client, so all
+        retries are counted.
         """
         self.items = []
         """The jobs of the batch that are not settled yet, in order."""
         self.first = 0
-        """The position of `items[0]` in the batch."""
+        """The number of jobs that have finished and been removed from the start of the batch."""
         self.working = False
         """Whether the process has a batch that it has not yet reported as finished."""
         self.sent_at = 0.0

@@ -19,19 +19,21 @@ _EXIT_STACKS = ("ExitStack.__exit__", "AsyncExitStack.__aexit__")
 
 
 def is_shutdown_since(error: object, signals: int) -> bool:
-    """Return whether `error` is part of an orderly shutdown, and so uses up no attempt.
+    """Return whether `error` comes from a requested stop, such as Ctrl-C, instead of a failure.
 
-    Besides the cases that is_shutdown() accepts, a cancellation qualifies if the program has
-    handled SIGINT or SIGTERM since signals_handled() returned `signals`, normally at the delivery.
-    An `error` of None stands for a cancellation that was caught. The C function of the same name,
-    in native/python/checks/interrupts.c, applies the same rule.
+    Such a stop does not count toward the item's `max_attempts`.
+
+    `signals` is the number of SIGINT and SIGTERM signals that had been handled when the item was
+    delivered. If another one has arrived since, a cancellation counts as a requested stop.
+    Otherwise, is_shutdown() decides. An `error` of None stands for a cancellation that was caught.
+    The C function of the same name, in native/python/checks/interrupts.c, applies the same rule.
     """
     canceled = not isinstance(error, Exception | SystemExit)
     return (canceled and signals_handled() != signals) or is_shutdown(error)
 
 
 def is_shared(error: object, depth: int = 0) -> bool:
-    """Return whether `error` may be ending the blocks of several items.
+    """Return whether `error` may be ending the `with item:` blocks of several items at once.
 
     This is the case if an `ExitStack` exits the block, because the stack may hold other items.
 
@@ -87,7 +89,7 @@ def report_expiry(path: str, seq: int) -> None:
 
 
 def report_lost_lease(path: str, seq: int) -> None:
-    """Log an attempt to settle a delivery that has lost its lease."""
+    """Log that an ack or nack had no effect, because the item's lease had expired."""
     log.warn(
         "%s: a delivery of item %d ended without an ack or nack, because the item was redelivered "
         "or moved after its lease expired. For slow jobs, increase lease_timeout",
@@ -97,7 +99,7 @@ def report_lost_lease(path: str, seq: int) -> None:
 
 
 def report_suspect(path: str, seq: int) -> None:
-    """Log that a consumer has begun to retry suspects in isolation."""
+    """Log that items which failed together are being retried one at a time, to find the cause."""
     log.warn(
         "%s: item %d reached max_attempts while other items were in flight. Such items are retried "
         "one at a time, so delivery pauses until each is settled or isolation times out",

@@ -19,7 +19,10 @@ _REPLY_TIMEOUT_S = 1.0
 
 
 def is_deadlocked(queue: Any, progress: int) -> bool:
-    """Report that a put into `queue` is blocked, and return whether `exec` has refused it."""
+    """Tell `mpqueue exec` that a put is waiting for space, and return whether the put must fail.
+
+    `progress` is a counter that increases whenever an item enters or leaves `queue`.
+    """
     job_address = os.environb.get(VARIABLE, b"")
     if job_address.startswith(queue.uuid.encode()):
         with contextlib.suppress(OSError), contextlib.closing(_open(b"")) as connection:
@@ -38,7 +41,10 @@ def _open(address: bytes) -> _socket.socket:
 
 
 class Listener:
-    """The socket of `exec`. If a sandbox forbids creating it, deadlocks are not detected."""
+    """The socket on which `mpqueue exec` learns that a command's put is waiting for space.
+
+    If a sandbox forbids creating the socket, deadlocks are not detected.
+    """
 
     def __init__(self, uuid: str) -> None:
         self._name = f"{uuid}.{os.urandom(8).hex()}"
@@ -47,11 +53,15 @@ class Listener:
             self.socket = _open(b"\0" + self._name.encode())
 
     def new_address(self) -> bytes:
-        """Return the value of VARIABLE for a new command."""
+        """Return a unique address for a new command's MPQUEUE_EXEC_JOB environment variable."""
         return f"{self._name}:{os.urandom(8).hex()}".encode()
 
     def answer(self, refuses: Callable[[bytes, int], bool]) -> None:
-        """Answer one report with the result of `refuses(job_address, progress)`."""
+        """Read one message from a command whose put is blocked, and reply whether it must fail.
+
+        The function `refuses` decides. It receives the command's address and the value of the
+        queue's activity counter that the command saw.
+        """
         assert self.socket is not None
         with contextlib.suppress(OSError):
             data, sender = self.socket.recvfrom(256)

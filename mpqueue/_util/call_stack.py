@@ -76,7 +76,9 @@ def capture(depth: int) -> Stack:
 
 
 def discards_result(depth: int) -> bool:
-    """Return whether an executor, `depth` levels above the caller, is serving a canceled task.
+    """Return whether an executor is running this call for an asyncio task that was canceled.
+
+    `depth` is the number of stack frames between this function and the executor.
 
     For example, after `wait_for(to_thread(q.get), 1)` times out, get() keeps running, but nothing
     receives its result.

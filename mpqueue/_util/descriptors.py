@@ -1,4 +1,4 @@
-"""File descriptors and file ownership, under the same rules as in the C core."""
+"""Open, lock and close file descriptors safely, and set the owner and mode of new files."""
 
 from __future__ import annotations
 
@@ -106,7 +106,10 @@ def open_or_create(path: str, flags: int, model: os.stat_result | None, mode: in
 
 
 def open_like(path: str, model: str) -> Descriptor:
-    """Open `path` to read and write. A new file gets the owner, group and mode of `model`."""
+    """Open `path` to read and write, creating it if necessary.
+
+    A new file gets the owner, group and mode of the existing file at the path `model`.
+    """
     reserve_standard_streams()
     flags = os.O_RDWR | os.O_NOFOLLOW
     found = os.stat(model)

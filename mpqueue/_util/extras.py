@@ -5,7 +5,7 @@ from typing import Any
 
 
 def library(module: str, extra: str, feature: str = "this codec") -> Any:
-    """Import `module`, or raise an ImportError that names the extra that `feature` needs."""
+    """Import `module`, or raise an ImportError that suggests `pip install mpqueue[<extra>]`."""
     try:
         return import_module(module)
     except ImportError as error:

@@ -24,7 +24,8 @@ def sleeper() -> Callable[[float], None] | None:
     if monkey is None or hubs is None or not monkey.is_module_patched("time"):
         return None
     hub = hubs.get_hub_if_exists()
-    # A thread without a hub has no other greenlets, and the hub's own callbacks cannot sleep.
+    # The hub is gevent's event loop. A thread without one has no other greenlets, and the hub's own
+    # callbacks cannot sleep.
     if hub is None or hub is sys.modules["greenlet"].getcurrent():
         return None
     # Unless threading is patched, another greenlet could block the whole thread by waiting for a

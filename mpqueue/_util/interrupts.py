@@ -73,7 +73,9 @@ def _run_pending() -> None:
 
 
 def defer_signals(on_raise: Callable[[Any, Any], None] | None = None) -> Callable[[F], F]:
-    """Return a decorator that defers Python signal handlers until the outermost such call ends.
+    """Return a decorator that postpones Python signal handlers until the function has ended.
+
+    If decorated functions call each other, the handlers run when the outermost one ends.
 
     If a deferred handler raises, the caller never receives the function's result. Unless the result
     is None, `on_raise(result, exception)` is then called, for example to undo the call.
@@ -82,7 +84,8 @@ def defer_signals(on_raise: Callable[[Any, Any], None] | None = None) -> Callabl
     def decorate(function: F) -> F:
         @wraps(function)
         def call(*args: Any, **kwargs: Any) -> Any:
-            interrupts()  # The first call wraps the existing handlers.
+            # On first use, this wraps the installed signal handlers so that they can be postponed.
+            interrupts()
             result = None
             _deferral.depth += 1
             try:
@@ -103,7 +106,10 @@ def defer_signals(on_raise: Callable[[Any, Any], None] | None = None) -> Callabl
 
 
 class Condition:
-    """A condition variable whose wait runs signal handlers even within `defer_signals`."""
+    """A condition variable that lets signal handlers run during a wait.
+
+    They run even if the waiting function has postponed them with `defer_signals`.
+    """
 
     def __init__(self, lock: threading.RLock) -> None:
         self._lock = lock

@@ -133,7 +133,9 @@ def has_other_writer(descriptor: int) -> bool:
     if not os.access(link, os.R_OK | os.W_OK, effective_ids=True):
         return False
     try:
-        replace(os.O_RDONLY, signal.SIGURG)  # By default, a new writer would cause a fatal SIGIO.
+        # The kernel signals the lease's holder if a writer opens the file. Request SIGURG, which is
+        # ignored, because the default SIGIO would kill this process.
+        replace(os.O_RDONLY, signal.SIGURG)
         fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
         fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
     except BlockingIOError:  # Network filesystems also refuse leases for other reasons.

@@ -13,7 +13,10 @@ __all__ = ["Array", "DTypeLike", "require_array"]
 
 
 def require_array(value: object, user: str) -> None:
-    """Raise a TypeError that names `user`, unless `value` is a numpy array without a mask."""
+    """Raise TypeError unless `value` is a numpy array without a mask.
+
+    The message starts with `user`, the name of what needs the array, such as "put_array()".
+    """
     import numpy
 
     if isinstance(value, numpy.ma.MaskedArray):

@@ -55,7 +55,7 @@ class ProcessReaper:
     def __init__(self) -> None:
         """Start the reaper in its own session, out of reach of signals to the consumer's group."""
         self.run_id = secrets.token_hex(16).encode()
-        """The value of RUN_ID_VARIABLE that every subprocess must have in its environment."""
+        """A random ID that each subprocess needs in its environment for the helper to find it."""
         self._process = subprocess.Popen(
             [sys.executable, "-I", "-S", "-c", _SCRIPT, RUN_ID_VARIABLE + b"=" + self.run_id],
             stdin=subprocess.PIPE,

@@ -24,7 +24,10 @@ def pack(values: Mapping[str, object]) -> bytes:
 
 
 def unpack(slot: bytes, kind: Callable[..., T]) -> T | None:
-    """Return `kind(**values)`, or None if the sector is corrupt or has different fields."""
+    """Decode a sector's JSON object, and pass its fields to `kind` as keyword arguments.
+
+    Return the result, or None if the sector is corrupt or `kind` does not accept the fields.
+    """
     text, check = slot[: SIZE - 17], slot[SIZE - 17 :]
     if check != b"%016x\n" % _native.xxh64(text):
         return None

@@ -21,7 +21,11 @@ def is_aborting(task: Any) -> bool:
 
 
 def repair() -> None:
-    """Wrap TaskGroup before Python 3.13, if asyncio is imported. Call this before each job."""
+    """Keep a TaskGroup from leaving its parent task marked as canceled after a child fails.
+
+    This has an effect only before Python 3.13, and only once asyncio is imported, so call it before
+    each job.
+    """
     module = sys.modules.get("asyncio.taskgroups") if sys.version_info < (3, 13) else None
     if task_group := getattr(module, "TaskGroup", None):
         _wrap(task_group)
@@ -35,7 +39,8 @@ def _wrap(task_group: Any) -> None:
         requested = group._parent_cancel_requested
         original(group, child)
         if group._exiting and group._parent_cancel_requested and not requested:
-            # Take the request over from the group, so that it cannot be withdrawn twice.
+            # The group has just canceled its parent task. Clear the group's record of that, so that
+            # only the code below calls uncancel().
             group._parent_cancel_requested, group._mpqueue_requested = False, True
         if not group._tasks and vars(group).pop("_mpqueue_requested", False):
             group._parent_task.uncancel()

@@ -38,7 +38,7 @@ _FAILED = "ran a put in a task that failed, and did not retrieve the exception",
 
 
 class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
-    """The puts of one caller, oldest first.
+    """The possibly unfinished puts of one thread or asyncio task, oldest first.
 
     Each entry has the put's serial number, a function that returns whether the put is unfinished,
     and the cause and remedy to quote in the error message. The key is an integer. For the put of a
@@ -46,7 +46,7 @@ class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
     """
 
     prune_at = _PRUNE_MIN
-    block: object = None  # Identifies the caller's latest begin_block() call.
+    block: object = None  # Identifies the job or `with item:` block that the task entered last.
     # The key of a put that was unfinished when the caller acked an item. See
     # record_unchecked_ack().
     unfinished_at_ack: object = 0
@@ -56,13 +56,16 @@ class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
         return bool((entry := self.get(key)) and entry[1]())
 
     def checks_suspended(self) -> bool:
-        """Return whether the put `unfinished_at_ack` is still unfinished. If not, forget it."""
+        """Return whether a put that was unfinished during an earlier ack is still unfinished.
+
+        Until it finishes, later acks are not refused; see record_unchecked_ack().
+        """
         if not self.is_unfinished(self.unfinished_at_ack):
             self.unfinished_at_ack = 0
         return bool(self.unfinished_at_ack)
 
     def add(self, key: object, *entry: Any) -> None:
-        """Add an entry as the newest one."""
+        """Record a put as the newest one, replacing any earlier entry with the same key."""
         if self.pop(key, None) is None and len(self) >= self.prune_at:
             self.prune()
         self[key] = entry
@@ -78,7 +81,8 @@ class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
 # The puts of the current thread, as (thread ID, puts). A thread can inherit a copy of another
 # thread's context, and the ID reveals that the inherited puts are not its own.
 _thread_puts: ContextVar[tuple[int, _Puts] | None] = ContextVar("mpqueue_puts", default=None)
-# The puts of the task that last called begin_block() in this context, and their `block` value.
+# The puts of the task that is processing an item, and the identifier of its job or `with item:`
+# block. Child tasks inherit this variable, and use it to add their puts to the parent's.
 _block: ContextVar[tuple[_Puts, object] | None] = ContextVar("mpqueue_block", default=None)
 
 
@@ -93,7 +97,7 @@ def _own_puts() -> _Puts:
 
 
 def begin_block(number: int = 0) -> int:
-    """Note that the caller starts to process an item, and return `puts_started()`.
+    """Note that the caller starts to process an item. Return the number of puts started so far.
 
     The puts of asyncio tasks that the caller creates from now on belong to that item. The C
     extension passes the serial `number` of the `with` block.
@@ -107,12 +111,15 @@ def begin_block(number: int = 0) -> int:
 
 
 def current_block() -> object:
-    """Return the identifier of the block that this task, or the task that created it, began."""
+    """Return the ID of the job or `with item:` block that this task or its creator entered last."""
     return (found := _block.get()) and found[1]
 
 
 def _share_with_parent(puts: _Puts, key: int) -> None:
-    """Add a put to the parent task's puts too, unless the parent has begun another item."""
+    """Make a child task's unfinished put prevent the ack of its parent task's item.
+
+    Do nothing if the parent has moved on to another item since it created the child.
+    """
     parent, block = _block.get() or (puts, None)
     if parent is not puts and parent.block is block and (task := call_stack.calling_task()):
         number, _, advice = puts[key]
@@ -120,12 +127,18 @@ def _share_with_parent(puts: _Puts, key: int) -> None:
 
 
 def record_append(entries: list[Any]) -> None:
-    """Record an append to a batch, which is unfinished for as long as `entries` is not empty."""
+    """Record an append to a batch, so that the caller's item is not acked before the commit.
+
+    `entries` is the batch's list of pending items. The batch counts as committed once it is empty.
+    """
     _record(id(entries), entries.__len__, _UNCOMMITTED)
 
 
 def record_row(connection_id: int, is_uncommitted: Callable[[], bool]) -> None:
-    """Record the caller's latest outbox row on the connection whose id() is `connection_id`."""
+    """Record an Outbox.add() call, so that the caller's item is not acked before the commit.
+
+    `connection_id` is the id() of the database connection.
+    """
     _record(connection_id, is_uncommitted, _IN_TRANSACTION)
 
 
@@ -136,9 +149,10 @@ def _record(key: int, is_unfinished: Callable[[], object], advice: tuple[str, st
 
 
 class _Call:
-    """An argument of a put's coroutine, whose finalizer notices that the put never started.
+    """Warns if asyncio.run() cancels an async put at exit before the put has started.
 
-    A task that is canceled before its first step runs none of the coroutine's code.
+    A task that is canceled before its first step runs none of its coroutine's code. This object is
+    therefore passed to the coroutine as an argument, and warns when it is freed.
     """
 
     started = False
@@ -167,7 +181,10 @@ def recorded(function: F) -> F:
     import inspect
 
     def own_task() -> Any:
-        """Return the current task if it consists of only the put, and otherwise None."""
+        """Return the current task if it runs only the put, as in `create_task(q.put(x))`.
+
+        Otherwise, return None.
+        """
         task: Any = call_stack.running_loop() and asyncio.current_task()
         code = task and getattr(task.get_coro(), "cr_code", None)
         return task if code is cast(Any, run).__code__ else None
@@ -200,7 +217,8 @@ def recorded(function: F) -> F:
     @functools.wraps(function)
     def start(*args: Any, **options: Any) -> Any:
         puts, number = _own_puts(), count_put()
-        puts[-number] = number, object, _NOT_AWAITED  # A negative key cannot be an id().
+        # Negate the key, so that it cannot collide with the id() of a batch or a connection.
+        puts[-number] = number, object, _NOT_AWAITED
         _share_with_parent(puts, -number)
         return run(_Call(), puts, number, args, options)
 
@@ -223,7 +241,7 @@ def _keep(task: Any, seconds: float = 0.01) -> None:
 
 
 def _is_canceled(number: int) -> bool:
-    """Return whether the put is a task that was canceled but has not ended yet."""
+    """Return whether the put with this serial number is a canceled task that has not ended yet."""
     loop = call_stack.running_loop()
     for task in sys.modules["asyncio"].all_tasks(loop) if loop else ():
         frame = getattr(task.get_coro(), "cr_frame", None)
@@ -233,7 +251,7 @@ def _is_canceled(number: int) -> bool:
 
 
 def record_unchecked_ack() -> None:
-    """Note that the caller acks an item without calling refuse_uncommitted().
+    """Note that the caller acks an item without checking that its own puts have finished.
 
     If one of the caller's puts is unfinished, disable that check until the put finishes. The put
     may contain the work of the acked item. Raising UnsettledItem for a later item would abort the
@@ -245,7 +263,7 @@ def record_unchecked_ack() -> None:
 
 
 def refuse_uncommitted(before: int, exempt: Container[int] = ()) -> None:
-    """Raise UnsettledItem if a put that the caller started since `before` is unfinished.
+    """Raise UnsettledItem if a put that the caller started while handling an item is unfinished.
 
     `before` is the value that `puts_started()` returned when the item was received. `exempt` has
     the id() of each connection whose transaction will be committed before the ack.

@@ -30,7 +30,10 @@ class FieldCipher:
     """Encrypts and decrypts the deduplication keys and failure reasons of a queue. Thread-safe."""
 
     def __init__(self, ring: KeyRing, key_state: KeyState) -> None:
-        """Derive the ciphers. The encryption keys must have been checked against `key_state`."""
+        """Derive the ciphers from the user's encryption keys in `ring`.
+
+        `key_state` is the queue's record of its keys. The caller must have verified `ring` with it.
+        """
         aead = library("cryptography.hazmat.primitives.ciphers.aead", "crypto")
         self._invalid = library("cryptography.exceptions", "crypto").InvalidTag
         self._dedup = aead.AESSIV(ring.dedup_key(key_state))
@@ -53,7 +56,7 @@ class FieldCipher:
     def encrypt_reason(self, reason: str) -> str:
         """Truncate a reason to REASON_MAX bytes, encrypt it and return it as text.
 
-        The reasons in _FIXED_REASONS are returned unchanged.
+        mpqueue's own reasons, such as "parked", reveal no item data and are returned unchanged.
         """
         if reason in _FIXED_REASONS:
             return reason

@@ -1,4 +1,4 @@
-"""Load encryption keys, derive subkeys, and verify keys against a queue's key state.
+"""Load encryption keys, derive subkeys, and check that the keys are the ones that a queue uses.
 
 Invariants:
 
@@ -30,7 +30,11 @@ from mpqueue._util.extras import library
 from mpqueue.exceptions import KeyMismatch
 
 KeyState = tuple[str, str, tuple[tuple[int, bytes], ...], bytes]
-"""A queue's UUID, codec name, (key ID, check value) pairs with the oldest first, and dedup mask."""
+"""What a queue stores about its encryption keys.
+
+The fields are the queue's UUID, its codec name, the ID and fingerprint of each key (oldest first),
+and the encrypted secret that protects deduplication keys. See K2 and K4 above.
+"""
 
 KEY_BYTES = 32
 ID_MAX = (1 << 32) - 1
@@ -123,9 +127,9 @@ class KeyRing(_Unpicklable):
             self._checked_at = now
 
     def is_outdated(self, id: int, key_state: KeyState) -> bool:
-        """Return whether the queue has a key `id` that is missing or different in this ring.
+        """Return whether the queue uses an encryption key `id` that is missing or different here.
 
-        Return False if key `id` is older than all keys in this ring, because the user has then
+        Return False if that key is older than all of this object's keys, because the user has then
         presumably removed it on purpose.
         """
         uuid, _, recorded, _ = key_state
@@ -149,12 +153,15 @@ class KeyRing(_Unpicklable):
         return bytes(self.derive(id, bytes.fromhex(uuid), purpose, CHECK_BYTES))
 
     def dedup_secret(self, key_state: KeyState) -> _Secret:
-        """Return the secret that protects deduplication keys. Key rotation preserves it (K4)."""
+        """Return the secret that protects deduplication keys. Key rotation does not change it."""
         uuid, _, recorded, mask = key_state
         return self._masked(mask, recorded[-1][0] if recorded else self.current, uuid)
 
     def dedup_mask(self, key_state: KeyState) -> bytes:
-        """Return the masked dedup secret to store when the current key becomes the newest one."""
+        """Return the secret that protects deduplication keys, encrypted with the current key.
+
+        The queue stores the result when it is first opened with that key.
+        """
         return bytes(self._masked(self.dedup_secret(key_state), self.current, key_state[0]))
 
     def dedup_key(self, key_state: KeyState) -> _Secret:
@@ -167,7 +174,7 @@ class KeyRing(_Unpicklable):
         return _Secret(a ^ b for a, b in zip(data, pad, strict=True))
 
     def verify(self, key_state: KeyState, path: str) -> bool:
-        """Check the keys against `key_state`. Return whether the current key is already recorded.
+        """Compare these keys with the queue's records. Return whether it knows the current key.
 
         Raise KeyMismatch if a key differs from the recorded key with the same ID, or if the queue's
         newest key is missing.
@@ -191,7 +198,7 @@ class KeyRing(_Unpicklable):
 
 
 def register_keys(queue: Queue[object], ring: KeyRing) -> KeyState:
-    """Verify `ring` against an open queue, and durably record its current key if that is new.
+    """Check the user's encryption keys against a queue, and durably record a new current key.
 
     If another process records a key concurrently, the verification is repeated.
 

@@ -103,7 +103,7 @@ def lookup(name: str) -> Codec[Any]:
 
 
 def is_safe(name: str) -> bool:
-    """Return whether the codec `name` is safe to use without an explicit request (R1)."""
+    """Return whether `name` is a built-in codec that cannot run code while it decodes an item."""
     return name.removesuffix(_ZSTD) in _SAFE
 
 
@@ -153,8 +153,9 @@ def warn_if_key_is_unused(name: str, path: str) -> None:
 def verify(codec: Codec[Any] | None, key_state: KeyState, path: str) -> None:
     """Check, before a handle is opened, that the caller can decode the queue's items.
 
-    If `codec` is None, raise the same exceptions as `recorded`. If it is an `Aes` codec with the
-    recorded name, raise KeyMismatch for a wrong or missing key. Other codecs are not checked here.
+    If `codec` is None, raise an error unless the queue's stored codec can be selected
+    automatically. If it is an `Aes` codec with the stored name, raise KeyMismatch for a wrong or
+    missing key. Other codecs are not checked here.
     """
     name = key_state[1]
     if codec is None:
@@ -194,17 +195,17 @@ class Decoder(NamedTuple):
     path: str
 
     def __call__(self, item: Item[Any]) -> Any:
-        """Return the value of `item`, or raise as `fail` does."""
+        """Return the decoded body of `item`. Raise CodecError if the body is invalid."""
         try:
             return self.decode(item.body)
         except Exception as error:
             self.fail(item, error)
 
     def fail(self, item: Item[Any], error: Exception) -> NoReturn:
-        """Raise CodecError for an exception from `decode`, if the item itself has caused it.
+        """Raise CodecError if an invalid body caused the decoding error, or else raise `error`.
 
-        An exception that a second attempt does not reproduce is raised unchanged. For example, it
-        may come from a signal handler.
+        To find out, decode the body again. If that succeeds, the error had another cause, such as a
+        signal handler. A MemoryError is always raised unchanged.
         """
         if not isinstance(error, MemoryError):
             try:

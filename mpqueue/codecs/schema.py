@@ -11,11 +11,11 @@ from __future__ import annotations
 from typing import Any
 
 DIGITS = 12
-"""The length of a fingerprint, short enough for the codec name "msgpack:...+zstd+aes"."""
+"""The number of hex digits in a type's hash. "msgpack:<hash>+zstd+aes" must fit 31 characters."""
 
 
 def fingerprint(type: Any) -> str:
-    """Return the fingerprint in hexadecimal. Raise TypeError if msgspec rejects the type."""
+    """Return a hex hash of a type's structure. Raise TypeError if msgspec rejects the type."""
     from hashlib import blake2b
 
     import msgspec.inspect

@@ -50,7 +50,9 @@ class _Object(str):
     """An object's str(), with the attributes it shows: `User(id=7)` has the attribute `id`."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return str, (str(self),)  # The receiver of a SocketHandler may not have mpqueue.
+        # Pickle as a plain string, because the server that a SocketHandler sends to may not have
+        # mpqueue installed.
+        return str, (str(self),)
 
 
 def _shown_attributes(value: Any) -> dict[str, Any]:
@@ -64,7 +66,11 @@ def _shown_attributes(value: Any) -> dict[str, Any]:
 
 
 def describe(value: Any) -> Any:
-    """Return the description of `value`, or None if describing it fails, as for a cycle."""
+    """Return the type names that `restore()` needs to rebuild `value` from JSON.
+
+    For example, `(1, Decimal(2))` gives `["tuple", None, "decimal"]`. Return None if there is
+    nothing to restore or the value cannot be examined, as when it contains itself.
+    """
     try:
         return _describe(value)
     except Exception:
@@ -88,7 +94,10 @@ def _describe(value: Any) -> Any:
 
 
 def restore(value: Any, description: Any) -> Any:
-    """Convert a JSON value to the described type. A value that does not fit is left unchanged."""
+    """Convert a JSON value back to its original type, using the result of `describe()`.
+
+    A value that cannot be converted is returned unchanged.
+    """
     try:
         match value, description:
             case str(), str():

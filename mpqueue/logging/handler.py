@@ -122,9 +122,13 @@ class QueueHandler(logging.handlers.QueueHandler):
                 record = records.as_feedback(record)
             self.enqueue(self.prepare(record))
         except mpqueue.Full:
-            if cause:  # An error would make the listener retry, but a retry frees no space.
+            # This queue's own listener is logging, so report no error. It would retry the call,
+            # which cannot succeed until the listener itself frees space.
+            if cause:
                 self._count_drop(report=False)
-            elif watch.current() or self._count_drop(report=True):  # A listener retries the call.
+            # If another queue's listener is calling this handler, the record is not dropped: that
+            # listener sees the error and retries.
+            elif watch.current() or self._count_drop(report=True):
                 self.handleError(record)
         except Exception:
             self.handleError(record)
@@ -154,7 +158,8 @@ class QueueHandler(logging.handlers.QueueHandler):
         """
         timeout = self._timeout
         if timeout and self._is_listener_thread():
-            timeout = 0.0  # Only this thread can free space.
+            # This thread is the queue's consumer, so it would be waiting for itself to free space.
+            timeout = 0.0
         elif self._unreported_drops:
             self._report_drops(timeout)
         self._put(record, timeout)
@@ -181,7 +186,11 @@ class QueueHandler(logging.handlers.QueueHandler):
         return found is not None and found.uuid == self.queue.uuid
 
     def _count_drop(self, *, report: bool) -> bool:
-        """Count a dropped record. Return True if `report` is true and a series of drops begins."""
+        """Count a dropped record, and return whether to pass it to `handleError()`.
+
+        Only the first drop since the last "records were dropped" warning is passed on. If `report`
+        is false, the drop is neither passed on nor included in that warning.
+        """
         with self.lock:
             self.dropped += 1
             if not report:

@@ -133,7 +133,8 @@ class QueueListener(logging.handlers.QueueListener):
         self._watch = watch.Watch(self, queue.uuid)
         self._unsettled: dict[watch.Delivery, watch.Write] = {}
         self._progress_path = pathlib.Path(queue.path, "listener").absolute()
-        # The progress of the records that were returned to the queue, by sequence number and time.
+        # Which handlers have already written each record that was returned to the queue. The key is
+        # the item's sequence number and put time.
         self._progress: dict[tuple[int, float], watch.Write] = {}
         self._renew_at = 0.0
         methods = [getattr(each, "__func__", None) for each in (self.handle, self.prepare)]
@@ -206,7 +207,9 @@ class QueueListener(logging.handlers.QueueListener):
                 busy, stopping = False, stopping or not self._unsettled
                 self._stopping.wait(wait)
             self._commit()
-            # Wait first, because a removed handler's replacement may not have been added yet.
+            # If a failing handler was removed, return the unfinished records to the queue so that
+            # the current handlers receive them. Wait first, because the application may be about to
+            # add a replacement.
             if self._watch.is_rerouted() and not self._stopping.wait(PAUSE_MAX_S):
                 self._release_all()
             started, wait, count = time.monotonic(), 0.0, len(self._unsettled)
@@ -217,7 +220,9 @@ class QueueListener(logging.handlers.QueueListener):
                     self._retry(output, stopping)
             self._commit()
             if stopping and not len(self._unsettled) < BACKLOG_RECORDS <= count:
-                return  # Otherwise, the retries have made room for records that are still unread.
+                # Stop, unless reading was paused by too many unfinished records and the retries
+                # have just made room for more.
+                return
             # A handler can be slow to fail, so give new records as much time as the retries took.
             now = time.monotonic()
             read_until = now + (now - started)
@@ -228,7 +233,10 @@ class QueueListener(logging.handlers.QueueListener):
         return [self._watch.root, *self._watch.outputs.values()]
 
     def _read_batch(self, wait: float) -> bool:
-        """Dispatch records, waiting only for the first. Return whether there were any."""
+        """Pass a batch of records to the handlers, and return whether there were any.
+
+        Wait up to `wait` seconds for the first record, and do not wait for the others.
+        """
         deadline = 0.0
         for _ in range(BATCH_RECORDS):
             if self._is_greenlet:  # A busy listener never waits, so let the other greenlets run.
@@ -236,7 +244,9 @@ class QueueListener(logging.handlers.QueueListener):
             if len(self._unsettled) >= BACKLOG_RECORDS:
                 self._stopping.wait(wait)
                 break
-            if not deadline and self._stopping.is_set():  # An earlier put may be incomplete.
+            # While stopping, wait briefly if records from before the stop() call remain, because a
+            # producer may still be writing one.
+            if not deadline and self._stopping.is_set():
                 wait = POLL_S if self._consumer.queue.stats().floor < self._limit else 0
             try:
                 item = self._consumer.reserve(wait)
@@ -250,7 +260,9 @@ class QueueListener(logging.handlers.QueueListener):
                 break
             deadline, wait = deadline or time.monotonic() + BATCH_S, 0
             self._dispatch(item)
-            if not self._acks_wait:  # Acks are cheap, so ack now to limit repeats after a crash.
+            # If acks do not wait for the disk, ack after each record so that a crash repeats fewer
+            # of them.
+            if not self._acks_wait:
                 self._settle()
             if time.monotonic() >= deadline:
                 break
@@ -282,7 +294,7 @@ class QueueListener(logging.handlers.QueueListener):
         self._watch.root.add(write)
 
     def _commit(self) -> None:
-        """Flush the handlers, settle the finished records, and renew the leases of the others."""
+        """Flush the handlers, ack or dead-letter the finished records, and renew other leases."""
         while (outputs := [x for x in self._outputs() if x.unflushed]) or self._watch.finished:
             for output in outputs:
                 output.flush()
@@ -312,7 +324,10 @@ class QueueListener(logging.handlers.QueueListener):
             return
 
     def _retry(self, output: watch.Output, stopping: bool) -> None:
-        """Write a backlog until the handler fails or, unless `stopping`, BATCH_S has passed."""
+        """Retry the records that one handler has not written yet, until it fails again.
+
+        Unless the listener is `stopping`, also return after BATCH_S seconds.
+        """
         deadline = time.monotonic() + BATCH_S
         while output.backlog or not output.flush():
             write = output.backlog[0]
@@ -320,7 +335,8 @@ class QueueListener(logging.handlers.QueueListener):
             if (alone or len(output.unflushed) >= BATCH_RECORDS) and not output.flush():
                 continue
             if output is self._watch.root and write.delivery.item is not None:
-                write.record = records.from_item(write.delivery.item)  # Undo prepare().
+                # Decode the record again, because prepare() may have modified it.
+                write.record = records.from_item(write.delivery.item)
             if not output.attempt(output.backlog.popleft(), alone):
                 if not alone:
                     continue
@@ -328,7 +344,9 @@ class QueueListener(logging.handlers.QueueListener):
                     raise error
                 output.failures += 1
                 exhausted = stopping or output.failures + 1 >= self._max_attempts
-                if write.delivery.item is None:  # Print the listener's own report to stderr.
+                # This is the listener's own error message. Stop retrying it, so that it is printed
+                # to stderr instead.
+                if write.delivery.item is None:
                     output.finish(output.backlog.popleft(), error)
                 elif _is_caused_by_record(error, output, write.record):
                     if not exhausted:
@@ -358,7 +376,10 @@ class QueueListener(logging.handlers.QueueListener):
         )
 
     def _release(self, delivery: watch.Delivery, delay: float = 0) -> None:
-        """Return an unfinished record to the queue, or print an unfinished report."""
+        """Return a record that some handler has not written to the queue.
+
+        The listener's own error messages are not queued, so they are printed to stderr instead.
+        """
         write, item = self._unsettled.pop(delivery), delivery.item
         if item is not None:
             self._progress[item.seq, item.enqueued_at] = watch.Write.load(write.dump())
@@ -372,7 +393,10 @@ class QueueListener(logging.handlers.QueueListener):
         self._watch.reset()
 
     def _load_progress(self) -> None:
-        """Read the saved progress. Without it, every handler receives the unacked records."""
+        """Read which handlers had written each unacked record when the previous listener stopped.
+
+        If the file cannot be read, every handler receives those records again.
+        """
         with contextlib.suppress(mpqueue.MpqueueError, OSError, ValueError, zlib.error):
             rows = json.loads(zlib.decompress(read_file(self._progress_path)))
             self._progress = {(seq, at): watch.Write.load(saved) for seq, at, saved in rows}
@@ -437,7 +461,7 @@ def _is_connection_error(error: BaseException) -> bool:
 
 
 def _resolve(output: watch.Output, error: BaseException) -> bool:
-    """Write or give up the first record of a backlog. Return False if the handler is unavailable.
+    """Write or give up on the record that a handler keeps failing on. Return False in an outage.
 
     The record is given up if the handler accepts another message but still fails on this one. An
     intermittent connection can do that by chance, so the test is run three times after a connection
@@ -454,7 +478,7 @@ def _resolve(output: watch.Output, error: BaseException) -> bool:
 
 
 def _is_available(output: watch.Output, error: BaseException) -> bool:
-    """Return whether a handler that failed on the first record of its backlog can write another.
+    """Return whether a handler that keeps failing on one record can write a different one.
 
     Try a test message with the same attributes. A working handler may reject that message too, for
     example because an attribute caused the failure. Later records are therefore tried as well,

@@ -143,8 +143,8 @@ def encode(record: logging.LogRecord, formatter: logging.Formatter | None = None
         values["message"] = record.getMessage()
         if record.exc_info and not record.exc_text:
             values["exc_text"] = _plain.formatException(record.exc_info)
-    # msgspec is several times faster than json, but it does not escape text and handles only the
-    # declared types, without their subclasses.
+    # Try msgspec first, because it is several times faster than json. Fall back to json if the text
+    # is not ASCII, which msgspec does not escape, or if msgspec rejects a field's type.
     try:
         body = _encode_fields(msgspec.convert(values, _Fields))
     except (TypeError, ValueError, msgspec.ValidationError):
@@ -222,14 +222,17 @@ def notice(level: int, message: str, created: float | None = None) -> logging.Lo
 
 
 def as_feedback(record: logging.LogRecord) -> logging.LogRecord:
-    """Return a copy of a record that is marked as logged by a handler of the queue's listener."""
+    """Return a copy of a record, flagged as logged while the listener was writing another record.
+
+    The flag lets `QueueHandler` break the loop in which writing each record logs a new one.
+    """
     marked = copy.copy(record)
     marked.mpqueue_feedback = True
     return marked
 
 
 def is_feedback(record: logging.LogRecord) -> bool:
-    """Return whether a record was marked by `as_feedback()` or is a diagnostic from `notice()`."""
+    """Return whether a record comes from `mpqueue.logging` itself or from a listener's handler."""
     return hasattr(record, "mpqueue_feedback") or record.name == _OWN_NAME
 
 
@@ -249,7 +252,7 @@ def placeholder(item: Item, reason: str) -> logging.LogRecord:
 
 
 def from_item(item: Item) -> logging.LogRecord:
-    """Return the item's log record, or a placeholder if the body is not a log record."""
+    """Return the item's log record or, if its body is not one, an ERROR record that quotes it."""
     value = item.value
     body = value if type(value) is bytes else payload(item)
     try:

@@ -32,8 +32,9 @@ def reconnect_if_closed(handler: Any) -> None:
     if isinstance(handler, SocketHandler):
         handler.sock = None
     elif hasattr(old, "do_handshake") and type(handler).createSocket is SysLogHandler.createSocket:
-        # The inherited method would reconnect without encryption. Make the send fail instead, so
-        # that a subclass can reconnect in its own way. SSLSocket.shutdown() would remove TLS.
+        # SysLogHandler.createSocket() would replace this TLS connection with an unencrypted one.
+        # Shut the socket down instead, so that the send fails and a subclass can reconnect in its
+        # own way. Use a duplicate descriptor, because SSLSocket.shutdown() would also turn off TLS.
         with contextlib.suppress(OSError), socket.socket(fileno=os.dup(old.fileno())) as raw:
             raw.shutdown(socket.SHUT_WR)
         return

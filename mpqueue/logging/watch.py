@@ -65,11 +65,11 @@ class AsynchronousMethod(TypeError):
 
 
 class Delivery:
-    """A record and its unacked item. The listener's own reports have no item."""
+    """A log record and its unacked queue item, which is None for the listener's own messages."""
 
     def __init__(self, item: Any, record: Any) -> None:
         self.item, self.record = item, record
-        self.pending = 0  # The number of unfinished writes.
+        self.pending = 0  # The number of handler calls that have yet to write this record.
         self.error: BaseException | None = None  # Why a handler can never write the record.
 
 
@@ -78,37 +78,43 @@ class Write:
 
     def __init__(self, name: str, delivery: Any = None, record: Any = None) -> None:
         self.name, self.delivery, self.record = name, delivery, record
-        self.calls: list[Write] = []  # The writes that the handler passed on to other handlers.
-        self.earlier: list[Write] = []  # The calls of earlier attempts that have not recurred yet.
+        self.calls: list[Write] = []  # The calls that this handler made to other handlers.
+        # The calls to other handlers that were made before a failure, and that the retry has not
+        # made again yet. They are kept so that those handlers do not write the record twice.
+        self.earlier: list[Write] = []
         self.accepted = False  # The handler's filters have accepted the record.
         self.filtered = False  # `record` is the result of the filters, which need not run again.
-        self.repeated = False  # An earlier attempt or an earlier listener did not finish it.
-        self.tracked = False  # An output has finished this write or will do so.
-        self.inline = False  # A failure counts against the calling handler, which repeats it.
+        self.repeated = False  # This call is a retry, possibly of a previous listener's call.
+        self.tracked = False  # This call has succeeded, or will be retried on its own if it fails.
+        self.inline = False  # If this call fails, the handler that made it is retried instead.
         self.done = False
 
     def dump(self) -> list[Any]:
-        """Return the progress of this write and its calls, as a value for `load()`."""
+        """Return JSON data that says which handlers have written the record. `load()` reads it."""
         calls = [x.dump() for x in self.calls + self.earlier if x.tracked or not self.done]
         done = self.done and all(each[2] for each in calls)
         return [self.name, self.accepted, done, calls]
 
     @classmethod
     def load(cls, saved: list[Any], repeat: bool = False) -> Write:
-        """Rebuild a write from the result of `dump()`. `repeat` marks all of it as unfinished."""
+        """Rebuild the state that `dump()` saved.
+
+        If `repeat` is true, treat the record as unwritten by this handler and all that it called.
+        """
         name, accepted, done, calls = saved
         write = cls(name)
         write.accepted = accepted
         write.done = write.tracked = done and not repeat
         for call in calls:
-            # Handlers with the same name may have changed places since the progress was saved.
+            # Handlers with the same name cannot be told apart after a restart. If any of them has
+            # not written the record, pass it to all of them again.
             unsure = any(x is not call and x[0] == call[0] and not x[2] for x in calls)
             write.earlier.append(cls.load(call, repeat or unsure))
         return write
 
 
 class Output:
-    """A handler and the writes that it has not finished."""
+    """A logging handler and the records that it has yet to write or flush."""
 
     def __init__(
         self, watch: Watch, handler: Any, handle: Callable[[Any], Any], policy: _Flush
@@ -116,15 +122,20 @@ class Output:
         self.watch, self.handler, self.policy = watch, handler, policy
         known = (getattr(handler, name, None) for name in _IDENTITY)
         identity = type(handler).__name__, [each for each in known if isinstance(each, str | tuple)]
-        self.name = hashlib.sha256(ascii(identity).encode()).hexdigest()[:12]  # Survives a restart.
-        self.route: list[tuple[Any, Any]] = []  # The (owner, handler) pairs that lead to `handler`.
-        self.wrapper: object = None  # The result of watched_handle() that created this output.
+        # Identifies the handler in saved state, so it must be the same after a restart.
+        self.name = hashlib.sha256(ascii(identity).encode()).hexdigest()[:12]
+        # How records reach the handler, as pairs of a listener, logger or handler and a handler
+        # that is attached to it.
+        self.route: list[tuple[Any, Any]] = []
+        # The replacement for `handler.handle` that created this object.
+        self.wrapper: object = None
         self.unflushed: list[Write] = []
         self.backlog = deque[Write]()
         self.errors: list[BaseException] = []  # The errors of the latest call of the handler.
         self.running = False
         self.nested = False  # Whether the handler has logged to a handler that is already running.
-        self.failures, self.retry_at = 0, 0.0  # These refer to the first write in the backlog.
+        # How often the oldest unwritten record has failed on retry, and when to try it next.
+        self.failures, self.retry_at = 0, 0.0
         self._buffered: list[object] = []  # What the unflushed writes added to `handler.buffer`.
         self._filters_first = getattr(handle, "__func__", None) is logging.Handler.handle
         self._is_file = isinstance(handler, logging.FileHandler)
@@ -133,7 +144,7 @@ class Output:
         self._may_have_fragment = isinstance(handler, logging.StreamHandler)
 
     def add(self, write: Write) -> None:
-        """Attempt a new write, or append it to the backlog if there is one."""
+        """Pass a new record to the handler, or queue it behind any records that await a retry."""
         write.tracked = True
         write.delivery.pending += 1
         if not self.backlog:
@@ -146,9 +157,10 @@ class Output:
             self.backlog.append(write)
 
     def attempt(self, write: Write, alone: bool = False) -> bool:
-        """Pass a record to the handler, and flush it unless it is part of a batch.
+        """Pass a record to the handler, and return whether that succeeded.
 
-        After a failure, move the unflushed writes to the front of the backlog and return False.
+        A handler that is normally flushed once per batch is flushed now only if `alone` is true.
+        After a failure, the unflushed records are queued for a retry, ahead of any others.
         """
         self.unflushed.append(write)
         if self._run(self._write, write):
@@ -164,11 +176,12 @@ class Output:
         return self._fail(self.unflushed)
 
     def flush(self) -> bool:
-        """Flush the handler and finish its unflushed writes. Handle a failure like `attempt()`."""
+        """Flush the handler. If that fails, queue its records for a retry and return False."""
         writes = self.unflushed
         if writes:
-            # The flush may itself log a message. Attribute that message to an ordinary record if
-            # the batch has one, so that it is not mistaken for part of a logging loop.
+            # The flush may itself log a message. To prevent loops, that message is dropped if the
+            # record being written was also logged by a handler. Therefore treat one of the
+            # application's records, if there is one, as the record being written.
             cause = min(writes, key=lambda write: is_feedback(write.delivery.record))
             if not self._run(self._flush, cause):
                 return self._fail(writes)
@@ -178,7 +191,7 @@ class Output:
         return True
 
     def finish(self, write: Write, error: BaseException | None = None) -> None:
-        """Count a write as done, or as given up because of `error`."""
+        """Note that the handler has written a record or, if `error` is given, never will."""
         if write.tracked:
             write.done, delivery = error is None, write.delivery
             if error is not None:
@@ -202,7 +215,10 @@ class Output:
         return False
 
     def _run(self, step: Callable[[Any], None], write: Write) -> bool:
-        """Call `step` with the record, collect its errors, and return whether it had none."""
+        """Run `step`, which filters, writes or flushes a record, and return whether it succeeded.
+
+        Errors are saved in `self.errors`, including those that the handler passes to handleError().
+        """
         watch, outer = self.watch, self.watch.output
         watch.output, self.write, self.errors, self.running = self, write, [], True
         try:
@@ -322,7 +338,10 @@ def _adopt(register: Callable[[logging.Handler], None], handler: logging.Handler
 
 @functools.cache
 def _install_hooks() -> None:
-    """Observe new handlers, and calls of `super().handleError()`, which bypass the wrappers."""
+    """Patch `logging` to notice new handlers and every call of `Handler.handleError()`.
+
+    Wrapping each handler's own method would miss a call of `super().handleError()`.
+    """
     module: Any = logging
     module._addHandlerRef = functools.partial(_adopt, module._addHandlerRef)
     standard = logging.Handler.handleError
@@ -335,15 +354,15 @@ def _install_hooks() -> None:
 
 
 class Watch:
-    """The outputs of one listener, which consumes the queue `uuid`."""
+    """Tracks the handlers that one listener calls. `uuid` identifies the listener's queue."""
 
     def __init__(self, listener: Any, uuid: str) -> None:
         _install_hooks()
         self._listener, self.uuid = listener, uuid
-        # The listener is an output too, because its handle() and prepare() can fail.
+        # Track the listener itself like a handler, because its handle() and prepare() can fail too.
         self.root = Output(self, listener, listener.handle, "never")
-        self.outputs: dict[int, Output] = {}  # The other outputs, by the id() of the handler.
-        self.output: Output | None = None  # The output whose handler is running.
+        self.outputs: dict[int, Output] = {}  # The state of each handler, by the handler's id().
+        self.output: Output | None = None  # The state of the handler that is running, if any.
         self.finished: list[Delivery] = []
         self.adopted: list[int] = []  # The handlers that were created during the current write.
         self._watched: set[int] = set()
@@ -363,7 +382,10 @@ class Watch:
         self._update(with_targets([*handlers, *attached, *(each() for each in registered[:])]))
 
     def fan_out(self, write: Write, handlers: Iterable[Any], respect_level: bool) -> None:
-        """Like `root.add(write)` for a listener with the standard `handle()`, but faster."""
+        """Pass a record to each handler directly, which is faster than the listener's `handle()`.
+
+        Use this only if the listener overrides neither `handle()` nor `prepare()`.
+        """
         self.refresh()
         outputs = []
         for handler in handlers:
@@ -386,21 +408,21 @@ class Watch:
         self.root.finish(write)
 
     def end_call(self) -> None:
-        """Note that no handler is running, and unwrap the handlers that the call created."""
+        """Note that no handler is running, and stop watching handlers created during the call."""
         self.output = None
         while self.adopted:
             with _lock:
                 _unwrap(self.adopted.pop())
 
     def is_rerouted(self) -> bool:
-        """Return whether a handler that has a backlog was removed from one of its owners."""
+        """Return whether the application has removed a handler that still has records to retry."""
         for output in self.outputs.values():
             if output.backlog and not all(_owns(*pair) for pair in output.route):
                 return True
         return False
 
     def reset(self) -> None:
-        """Discard the backlogs, and stop `is_rerouted()` from reporting past removals again."""
+        """Forget the records that await a retry, and forget that any handler was detached."""
         for output in self.root, *self.outputs.values():
             output.backlog.clear()
             output.failures = 0
@@ -464,7 +486,7 @@ def _flush_policy(handler: object) -> _Flush:
 
 
 def watched_handle(handler: Any) -> Callable[[Any], Any]:
-    """Return a wrapper for `handler.handle` that turns a listener's call into a `Write`."""
+    """Wrap `handler.handle`, so that a listener can detect and retry the calls that fail."""
     policy, method, key = _flush_policy(handler), handler.handle, id(handler)
 
     def handle(record: Any) -> Any:
@@ -477,11 +499,14 @@ def watched_handle(handler: Any) -> Callable[[Any], Any]:
             return _handle_nested(caller, method, record)
         if caller.nested:
             if output:
-                output.flush()  # A failure could otherwise discard queued records unnoticed.
+                # Flush first, because if this call fails, the handler may discard the records in
+                # its buffer unnoticed.
+                output.flush()
             return _handle_nested(caller, method, record)
-        # In two cases, write immediately and let a failure count against the calling handler. The
-        # record may combine several buffered records, and so belong to no single item. Or the
-        # handler was created during this write, and may be closed before a retry.
+        # Normally, a handler that fails is retried on its own. In two cases, the handler that
+        # called it is retried instead. First, the record may combine several buffered records, and
+        # so belong to no single item. Second, a handler that was created during this call may be
+        # closed before a retry.
         summary = len(caller.unflushed) > 1 or (caller.policy == "batch" and not same)
         inline = parent.inline or summary or key in watch.adopted
         if inline:
@@ -491,7 +516,9 @@ def watched_handle(handler: Any) -> Callable[[Any], Any]:
             sources = (x for x in caller.unflushed if getattr(x.record, "created", 0) == created)
             parent = next(sources, parent)
             same = created == getattr(parent.record, "created", None)
-        elif not parent.tracked:  # A test message is only for the handler that failed.
+        # The listener is testing whether the calling handler works again. Do not pass its test
+        # message on.
+        elif not parent.tracked:
             return True
         elif output is None:
             output = watch.outputs[key] = Output(watch, handler, method, policy)
@@ -577,7 +604,7 @@ def _inode_if_filled(path: str) -> int:
 
 
 def _handle_nested(caller: Output, method: Callable[..., Any], record: Any) -> Any:
-    """Write a record directly, so that a failure counts against the current write of `caller`."""
+    """Call a handler without tracking it separately. If it fails, `caller` is retried instead."""
     outer, caller.nested = caller.nested, True
     try:
         return method(record)
@@ -610,7 +637,7 @@ def _handle_error(handler: Any, name: str, method: Callable[..., Any], record: A
 
 
 def current() -> Output | None:
-    """Return the output whose handler a listener is calling in this thread."""
+    """Return the state of the handler that a listener is calling in this thread, or None."""
     return watch.output if (watch := listeners.get(threading.get_ident())) else None
 
 

@@ -21,12 +21,16 @@ from mpqueue.stores.base import Op
 from mpqueue.stores.entry import ATTEMPTS, ITEMS, Entry, key_of, scan
 
 SEPARATE_FROM = 3  # From this attempt on, items that fail together get different delays.
-# Set in a stored attempt count if the latest attempt is unconfirmed (see the module docstring).
+# This bit is set in a stored attempt count if a failure of the latest attempt cannot be blamed on
+# the item, as when the consumer crashes with several items in flight.
 _UNCONFIRMED = 1 << 31
 
 
 def load(queue: stores.StoreQueue[Any]) -> tuple[dict[int, int], set[int]]:
-    """Return the attempt counts by seq, and the seqs whose latest attempt is unconfirmed."""
+    """Return the stored attempt counts by sequence number, and a set of sequence numbers.
+
+    The set has the items that are not known to have caused the failure of their latest attempt.
+    """
     values = scan(queue.store, ATTEMPTS) if queue._prefix == ITEMS else ()
     words = {seq: int.from_bytes(value, "little") for seq, value in values}
     # A count outlives its item if one thread stores it while another acks the item. Delete such
@@ -83,7 +87,7 @@ def backoff(queue: stores.StoreQueue[Any], attempts: int) -> float:
 
 
 def separate_backoff(queue: stores.StoreQueue[Any], attempts: int) -> float:
-    """Like `backoff`, for an item that may have failed because of another item in flight.
+    """Return the retry delay, in seconds, of an item whose failure another item may have caused.
 
     From attempt SEPARATE_FROM on, the delay is randomly shortened by up to half, so that items that
     failed together are retried at different times.

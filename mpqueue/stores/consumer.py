@@ -116,15 +116,18 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                 queue._items.wait(max(0.0, min(ends) - now))
 
     def _pop_ready(self, seqs: range | None) -> int | None:
-        """Remove and return the next ready seq. The caller holds the lock."""
+        """Remove the next ready item from the waiting list, and return its sequence number.
+
+        Return None if no item is ready. The caller holds the lock.
+        """
         if seqs is None:
             return self._returned.pop(self._advance, self.queue._written)
         return self._returned.pop_in_pass(self._advance, seqs)
 
     def _advance(self, end: int) -> int | None:
-        """Return the next unread seq below `end` that is not delayed, or None.
+        """Return the next unread sequence number below `end` that is not delayed, or None.
 
-        The read position moves past that seq. The caller holds the lock.
+        That number then counts as read. The caller holds the lock.
         """
         while (seq := self._read_seq) < min(self.queue._written, end):
             self._read_seq += 1
@@ -203,8 +206,8 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         """
         queue = self.queue
         with self._lock:
-            # Reorder only if attempts are unlimited. With max_attempts, reordering is unnecessary,
-            # because an item that keeps crashing the consumer becomes a dead letter.
+            # Let other items go first only if attempts are unlimited. With max_attempts, that is
+            # unnecessary, because an item that keeps crashing the consumer becomes a dead letter.
             if queue.max_attempts is None:
                 if not attempts.failed_repeatedly(queue, count):
                     return False
@@ -237,7 +240,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         return item
 
     def _deliver(self, items: list[StoreItem[T]]) -> None:
-        """Store the attempts of reserved items in one commit, and then start their leases.
+        """Store the attempt counts of reserved items in one commit, and then start their leases.
 
         The stored attempts still count after a crash. If the commit fails for a reason other than
         lack of space, the attempts are undone and the items become ready again.
@@ -272,9 +275,9 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
     def _attempt_writes(self, items: list[StoreItem[T]]) -> list[Op]:
         """Return the store operations that record the attempts of items about to be delivered.
 
-        If an item is on its last attempt and no other item is in flight, it is to blame for any
-        crash. Its attempt is therefore stored as confirmed. If another item is delivered while it
-        is still in flight, the attempt is stored again as unconfirmed. The caller holds the lock.
+        If an item is on its last attempt and no other item is in flight, record that it is to blame
+        for any crash. Withdraw that record if another item is delivered while the first is still in
+        flight. The caller holds the lock.
         """
         queue, seqs = self.queue, [item.seq for item in items]
         joined = self._in_flight.get(self._sole_seq)
@@ -584,7 +587,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             self._closing = False
 
     def _due_time_writes(self) -> list[Op]:
-        """Return the operations that store the due times that have changed only in memory."""
+        """Return the store operations that save the retry times that are so far only in memory."""
         ops: list[Op] = []
         for seq, due in list(self._unstored_due.items()):
             self._guard.check()

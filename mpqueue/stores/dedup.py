@@ -50,14 +50,18 @@ def hash_of(key: bytes) -> bytes:
 
 
 class DedupWindow:
-    """The most recent deduplication keys. Only `hashes` and `seq_of` need no lock."""
+    """The most recent deduplication keys.
+
+    Hold the queue's state lock to call any method except `hashes` and `seq_of`.
+    """
 
     def __init__(self, store: Store, window: int | None) -> None:
         """Load the newest `window` keys and delete the older ones. None disables deduplication."""
         self.window = window
         self._known = OrderedDict[bytes, int]()  # Sequence numbers by key hash, oldest first.
         self._pending: dict[bytes, Put] = {}  # Uncommitted puts by key hash.
-        # The entry of `_known` that each uncommitted key has evicted.
+        # For each uncommitted key, the hash and sequence number of the old key that it displaced.
+        # The old key is restored if the commit fails.
         self._evicted: dict[bytes, tuple[bytes, int]] = {}
         if window is None:
             return
@@ -90,12 +94,12 @@ class DedupWindow:
             del self._known[name]
 
     def restore(self, name: bytes, seq: int) -> None:
-        """Undo `release` after a failed commit. The key becomes the newest one."""
+        """Remember a key hash again, as the newest one, because deleting it has failed."""
         if self.window is not None:
             self._known.setdefault(name, seq)
 
     def fresh(self, hashes: Sequence[bytes | None]) -> list[int]:
-        """Return the indexes of the items that have no key or are the first with a new key."""
+        """Return the indexes of a batch's items that are not duplicates, given their key hashes."""
         seen: set[bytes | None] = set()
         chosen = []
         for at, name in enumerate(hashes):
@@ -111,7 +115,8 @@ class DedupWindow:
     def remember(self, name: bytes, seq: int, put: Put) -> list[Op]:
         """Index a key hash and return the operations to add to its item's commit.
 
-        The operations store the hash, and delete the oldest keys if the window overflows.
+        The operations store the hash, and delete the oldest keys if there are more than
+        `key_window`.
         """
         if self.window is not None and len(self._known) >= self.window:
             oldest = next(iter(self._known))
@@ -122,7 +127,11 @@ class DedupWindow:
         return [(key_of(KEYS, seq), name), *self._trim()]
 
     def written(self, names: Sequence[bytes], accepted: bool) -> None:
-        """Record that the commit of these key hashes has ended. Unless `accepted`, forget them."""
+        """Note that the commit of these key hashes has ended.
+
+        If `accepted` is false, nothing was written, so forget them and restore the keys that they
+        displaced.
+        """
         for name in reversed(names):
             self._pending.pop(name, None)
             oldest, seq = self._evicted.pop(name, (None, 0))

@@ -28,13 +28,13 @@ KEYS = b"\4"
 """Key prefixes. All except META are followed by a big-endian sequence number."""
 
 CIPHERS = META + b"\1"
-"""The store key for the IDs and check values of the encryption keys."""
+"""The store key for the IDs and fingerprints of the queue's encryption keys."""
 
 FLUSHED = META + b"\2"
 """The store key that each flush writes, because a store may skip the sync for an empty commit."""
 
 DEDUP_MASK = META + b"\3"
-"""The store key for the masked secret that protects deduplication keys. See `codecs.keys`."""
+"""The store key for the encrypted secret that protects deduplication keys. See `codecs.keys`."""
 
 CODEC = META + b"\4"
 """The store key for the name of the queue's codec."""
@@ -63,7 +63,7 @@ class Entry(NamedTuple):
 
 
 def is_meta(value: bytes | None) -> bool:
-    """Return whether `value` can be the value of META in this or a newer format."""
+    """Return whether `value` looks like a queue's header record, in this or a newer format."""
     return value is not None and len(value) >= _META.size and 0 < _META.unpack_from(value)[0] < 256
 
 
@@ -108,14 +108,14 @@ def unpack(value: bytes) -> Entry:
 
 
 def pack_headers(headers: Mapping[str, str] | None) -> bytes:
-    """Validate `headers` and return their extension entry, which is empty without headers."""
+    """Validate `headers` and encode them as item metadata. Return b"" if there are none."""
     if not headers:
         return b""
     return extension.pack({layout.EXT_HEADERS: extension.pack_headers(headers)})
 
 
 def pack_delay(delay: float | None) -> bytes:
-    """Validate `delay` and return an extension entry with the due time, or b"" for no delay."""
+    """Validate `delay` and encode the time when it ends as item metadata, or b"" for no delay."""
     check_delay(delay)
     if not delay:
         return b""
@@ -148,7 +148,7 @@ def delayed(entry: Entry, delay: float) -> Entry:
 
 
 def moved(entry: Entry, origin: bytes, metadata: Mapping[int, bytes]) -> Entry:
-    """Return a copy of `entry` for a requeue, a dead-lettering or a redrive.
+    """Return a copy of a stored item, to requeue it or move it to or from the dead-letter queue.
 
     The copy keeps the original item ID. Its delay and failure metadata are replaced by `metadata`.
     """
@@ -182,5 +182,5 @@ def begin_epoch(store: Store) -> tuple[str, int, bool]:
 
 
 def pack_meta(identity: str, epoch: int, sealed: bool) -> bytes:
-    """Return the value of the META key for the queue with the UUID `identity`."""
+    """Encode the queue's header record. `identity` is the queue's UUID in hexadecimal."""
     return _META.pack(FORMAT, sealed, epoch, bytes.fromhex(identity))

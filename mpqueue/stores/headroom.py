@@ -26,7 +26,9 @@ _ITEM_KEYS = (ITEMS, DEAD_LETTERS)
 
 
 class Headroom:
-    """The headroom file of a store. No descriptor is kept open, so daemonizing does not affect it.
+    """A file that reserves disk space, so that items can still be acked when the disk is full.
+
+    No descriptor is kept open, so daemonizing does not affect it.
 
     Args:
         store: The store's file or directory, whose owner and mode the headroom file gets.
@@ -47,9 +49,9 @@ class Headroom:
         return os.path.lexists(self._path)
 
     def create(self) -> None:
-        """Create an empty headroom file if it is missing, and ignore any error in doing so.
+        """Create the empty file in which disk space will be reserved, unless it exists.
 
-        The caller must hold the store's lock.
+        Errors are ignored. The caller must hold the store's lock.
         """
         if not self.exists():
             self._resize(0)
@@ -64,7 +66,7 @@ class Headroom:
         return 1 << 62
 
     def prepare_open(self) -> None:
-        """Shrink the headroom file if the disk lacks the space to open the database.
+        """Release some of the reserved space if the disk is too full to open the database.
 
         The store must be locked.
         """
@@ -74,14 +76,17 @@ class Headroom:
             self.release(missing)
 
     def release(self, size: int) -> bool:
-        """Return up to `size` bytes to the filesystem. Return False if none were left."""
+        """Release up to `size` bytes of the reserved disk space. Return False if none were left."""
         before = self._size
         if before:
             self._resize(max(0, before - size))
         return self._size < before
 
     def is_full(self, reusable: Callable[[], int], needed: int = _SMALL_PUT) -> bool:
-        """Return whether a put that needs `needed` bytes would be refused. See `commit`."""
+        """Return whether the disk is too full for a put of `needed` bytes.
+
+        `reusable` returns the number of unused bytes within the database's own files.
+        """
         needed += max(0, self._base - self._size)
         return self.free_bytes() < needed and reusable() + self.free_bytes() < needed
 
@@ -92,11 +97,11 @@ class Headroom:
         write: Callable[[], None],
         reusable: Callable[[], int],
     ) -> None:
-        """Call `write`. If the disk is full, shrink the headroom file and try again.
+        """Call `write`. If the disk is full, release some of the reserved space and try again.
 
-        The headroom is not for new items. A commit that adds items must first restore the headroom
-        file to its full size, and may not shrink it. Both rules are waived if the database's own
-        files have enough unused pages to replace the missing headroom.
+        The reserved space is not for new items. A commit that adds items must first reserve the
+        full amount again, and may not release any. Both rules are waived if the database's own
+        files have enough unused pages to make up the difference.
 
         Args:
             store: The store, which is read to tell new items from rewritten ones.
@@ -109,18 +114,19 @@ class Headroom:
             NoSpace: The disk is full. Nothing was written.
         """
         size = sum(len(value) for _, value in ops if value is not None)
-        # Reserve additional headroom for a large commit, because the database may write the data a
-        # second time when it copies its write-ahead log to its main files.
+        # Reserve additional disk space for a large commit, because the database may write the data
+        # a second time when it copies its write-ahead log to its main files.
         target = self._base + size // _STEP * _STEP
 
         def fits_in_files(released: int) -> bool:
-            # While the queue is drained, the database may grow into space that the headroom file
-            # released, and it never returns that space. Count the database's unused pages as part
-            # of the headroom.
+            # While a queue is drained on a full disk, the database may grow into the reserved
+            # space, and its files never shrink again. Therefore count their unused pages as
+            # reserved space.
             return reusable() >= max(0, target - self._size) + released + size + _SMALL_PUT
 
         short = self._size < target and _adds_items(store, ops)
-        # Try again after reusable(), which may return space to the filesystem.
+        # Try twice to reserve the space, because the check in between can compact the database and
+        # so free disk space.
         if short and not (self._resize(target) or fits_in_files(0) or self._resize(target)):
             raise disk_full(os.path.dirname(self._path))
         step = _STEP
@@ -155,7 +161,8 @@ class Headroom:
                 os.ftruncate(fd, self._size)  # This also undoes a partial allocation.
                 os.close(fd)
         except OSError as error:
-            # After any other error, such as dropped privileges, the store works without headroom.
+            # After any other error, as when privileges were dropped, continue without reserving
+            # space.
             return error.errno not in (errno.ENOSPC, errno.EDQUOT)
         return True
 

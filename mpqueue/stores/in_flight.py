@@ -52,8 +52,8 @@ class InFlight(Generic[T]):
         self._raised_blocks = 0  # The number of `with item:` blocks that ended with an exception.
         self._returned = ReadyItems()
         self._in_flight: dict[int, Delivery] = {}
-        # The deliveries whose lease has expired. Each stays valid until its item is redelivered,
-        # moved or rewound, as in native/retry/lease.c.
+        # The deliveries whose lease has expired. Each can still be acked until its item is
+        # redelivered or moved, or rewind() is called. native/retry/lease.c has the same rule.
         self._expired: dict[int, Delivery] = {}
         self._expiries: dict[int, int] = {}  # How often each item's lease has expired.
         self._unreported_seq = 0  # An item whose expiry has not been logged yet, or 0.
@@ -69,7 +69,9 @@ class InFlight(Generic[T]):
         self._shared_expiry = 0.0
         # The time and reason of each item's first and latest failure.
         self._failures: dict[int, list[tuple[int, bytes]]] = {}
-        self._move_failed = False  # Whether the last exhausted item could not be dead-lettered.
+        # Whether the latest automatic dead-lettering failed for lack of space. This prevents
+        # repeated warnings.
+        self._move_failed = False
         # The sequence number and `Delivery` object of each item that the application abandoned
         # without settling it.
         self._dropped: deque[tuple[int, Delivery | None]] = deque()
@@ -82,7 +84,7 @@ class InFlight(Generic[T]):
 
     @property
     def _lock(self) -> Any:
-        """The queue's state lock, after checking that the call is not reentrant."""
+        """The queue's state lock. RuntimeError is raised if this thread already holds it."""
         if self._state_lock._is_owned():
             self._guard.refuse()
         return self._state_lock
@@ -147,7 +149,9 @@ class InFlight(Generic[T]):
             self._expiries[seq] = self._expiries.get(seq, 0) + 1
 
     def _resume(self, seq: int, delivery: Delivery | None, wait: bool = True) -> bool:
-        """Return whether a delivery is valid, and put it back in flight if it has expired.
+        """Return whether a delivery can still be acked or nacked.
+
+        If its lease has expired but the item was not redelivered, put it back in flight.
 
         If another thread is loading the item, release the lock until it is known whether that
         thread redelivers the item or only peeks at it. If another thread is settling the delivery,
@@ -206,7 +210,7 @@ class InFlight(Generic[T]):
     def _make_ready(self, due: Iterable[int]) -> None:
         """Make items ready whose delay has ended. The caller holds the lock.
 
-        Items at or after the read position need no action, because the consumer will read them in
+        Items that the consumer has not read yet need no action, because it will reach them in
         order.
         """
         for seq in due:
@@ -234,8 +238,9 @@ class InFlight(Generic[T]):
     def _separate(self, seq: int, count: int) -> None:
         """Return an item to the queue after a failure that another item may have caused.
 
-        Its delay is the result of `attempts.separate_backoff` for `count` attempts. The delay may
-        be 0, and is stored only when the consumer closes. The caller holds the lock.
+        `count` is the item's number of attempts. The retry delay is randomized after repeated
+        failures, so that items that failed together are retried apart. The delay may be 0, and is
+        stored only when the consumer closes. The caller holds the lock.
         """
         if delay := attempts.separate_backoff(self.queue, count):
             self._unstored_due[seq] = time.time_ns() + int(delay * 1e9)
@@ -328,7 +333,7 @@ class InFlight(Generic[T]):
         return text.encode(errors="backslashreplace")[:TEXT_MAX].decode(errors="ignore").encode()
 
     def _refund(self, seq: int) -> None:
-        """Undo the attempt of an item in flight. The caller holds the lock."""
+        """Stop counting an item's current delivery as an attempt. The caller holds the lock."""
         self.queue._counts[seq] = self._in_flight[seq].attempts - 1
         self._set_confirmed(seq, not attempts.exhausted(self.queue, self.queue._counts[seq]))
 

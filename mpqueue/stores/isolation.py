@@ -27,9 +27,9 @@ import time
 from collections.abc import Mapping
 
 LIMIT_S = 10.0
-POSTPONE_S = 0.25  # The delay of an item that must not be in flight together with a suspect.
-# Suspects and unread items take turns. This is the length of the suspects' turn in seconds, after
-# which no further suspect is delivered until the unread items have had their turn.
+POSTPONE_S = 0.25  # The delay of an item that must wait while another one is retried alone.
+# After this many seconds of retrying items one at a time to find the cause of a crash, new items
+# get a turn, so that they are not blocked until all the retries are done.
 _TURN_S = 2.0
 _DOUBLINGS_MAX = 8
 _EXCLUSION_FACTOR = 6
@@ -48,31 +48,38 @@ class Isolation:
 
     def __init__(self, in_flight: Mapping[int, object]) -> None:
         self._in_flight = in_flight
-        self._suspect = 0  # The suspect that was delivered most recently.
+        # The sequence number of the item that was last retried to see whether it causes a crash.
+        self._suspect = 0
         self._extra = 0  # How many attempts beyond max_attempts that suspect had already used.
         # While `_suspect` is in flight, it blocks the other items that were in flight during the
         # crash. The block ends at this monotonic time at the latest.
         self._exclusion_end = 0.0
-        self._wait_end = 0.0  # When suspects stop waiting for the items in flight, or 0.
-        # The seq and delivery of an item that was still in flight when suspects stopped waiting.
+        # When an item that must be retried alone stops waiting for the items in flight, or 0.
+        self._wait_end = 0.0
+        # The sequence number and delivery of a slow item that was still in flight at `_wait_end`.
+        # Later retries do not wait for it again.
         self._long_job: tuple[int, object] = (0, object())
-        self._turn_began = 0.0  # When the suspects' current turn began (see I4), or 0.
-        self._next_turn = 0.0  # Until this time, unread items go before suspects.
-        self._waiting = False  # A suspect is waiting for the items in flight to be settled.
-        self._reported = False  # take_suspect() has returned a suspect.
-        self.period_began = 0.0  # When isolation began after the latest shared failure, or 0.
+        self._turn_began = 0.0  # When the current series of one-at-a-time retries began, or 0.
+        # Until this time, new items go before those that must be retried alone.
+        self._next_turn = 0.0
+        self._waiting = False  # An item is waiting to be retried until no other item is in flight.
+        self._reported = False  # The warning about retrying items alone has been logged.
+        # When one-at-a-time retries began after several items last failed together, or 0.
+        self.period_began = 0.0
         self.refused = False  # The last call to resume() returned False.
-        self.until = 0.0  # The monotonic time at which other items stop waiting for a suspect.
+        # The monotonic time at which deliveries resume, even if the item that is being retried
+        # alone has not finished.
+        self.until = 0.0
 
     def blocks(self) -> bool:
-        """Return whether deliveries are paused so that a suspected item can run alone."""
+        """Return whether deliveries are paused to retry an item that may have caused a crash."""
         active = self._waiting or self._suspect in self._in_flight
         return active and bool(self._in_flight) and time.monotonic() < self.until
 
     def resume(self) -> bool:
-        """Return whether the next item may be reserved, and store the opposite in `refused`.
+        """Return False if deliveries are paused so that one item can be retried alone.
 
-        A true result also clears the flag that says that a suspect is waiting to run alone.
+        Unlike `blocks()`, this records the outcome in `refused`, and ends a wait that is over.
         """
         self.refused = self.blocks()
         if self.refused:
@@ -81,18 +88,21 @@ class Isolation:
         return True
 
     def take_suspect(self) -> int:
-        """Return the current suspect's seq for a warning. After one suspect, always return 0."""
+        """Return the sequence number of the item being retried alone, or 0 if there is none.
+
+        After one nonzero result, always return 0, so that the caller logs only one warning.
+        """
         seq = 0 if self._reported else self._suspect
         self._reported |= seq != 0
         return seq
 
     def has_other_suspect(self, seq: int) -> bool:
-        """Return whether the item `seq` must wait for another suspect that is in flight."""
+        """Return whether item `seq` must wait while another item is being retried alone."""
         other = self._suspect != seq and self._suspect in self._in_flight
         return other and time.monotonic() < self._exclusion_end
 
     def admit(self, seq: int, extra: int, unread: bool) -> float | None:
-        """Decide whether the suspect `seq`, which was just reserved, may be delivered now.
+        """Decide whether to deliver a suspect: a reserved item that may have crashed the consumer.
 
         A suspect that is alone in flight is delivered. Otherwise it waits up to LIMIT_S for the
         other items to be settled, and is then delivered anyway. If it fails again while they are
@@ -110,12 +120,12 @@ class Isolation:
         now = time.monotonic()
         self.period_began = self.period_began or now
         period_end = self.period_began + _EXCLUSION_FACTOR * _time_limit(extra)
-        if now >= period_end:  # See I6.
+        if now >= period_end:  # Retrying items alone has taken too long, so deliver normally (I6).
             self._suspect, self._wait_end = 0, 0.0
             return None
         if self._turn_began and now - self._turn_began >= _TURN_S:
-            # End the suspects' turn. Unread items now go first for as long as that turn lasted, or
-            # for less if it lasted longer than LIMIT_S.
+            # Stop retrying items alone for a while. New items now go first for as long as those
+            # retries took, or for less if they took longer than LIMIT_S.
             self._next_turn = self._turn_began + 2 * min(now - self._turn_began, LIMIT_S)
             self._turn_began = 0.0
         if unread and now < self._next_turn:
@@ -124,22 +134,23 @@ class Isolation:
         if alone:
             self._wait_end = 0.0
         elif self._in_flight.get(self._long_job[0]) is not self._long_job[1]:
-            # All suspects use the same deadline to wait for the items in flight. Otherwise, one
-            # long job would pause all deliveries for LIMIT_S once for each suspect.
+            # All items that must be retried alone share one deadline to wait for the items in
+            # flight. Otherwise, one long job would pause all deliveries for LIMIT_S before each
+            # retry.
             self._wait_end = self._wait_end or now + LIMIT_S
             self._waiting = now < self._wait_end
             if self._waiting:
                 self.until = self._wait_end
                 return 0.0
             self._long_job = next(iter(self._in_flight.items()))
-        # Delay a suspect that has failed again while a long job is still in flight. It would
-        # otherwise be retried in a tight loop until that job is finished.
+        # This item has failed again, but a long job kept it from running alone, so it cannot be
+        # blamed yet. Delay it, or it would be retried in a tight loop until that job is finished.
         if not alone and seq == self._suspect and extra > self._extra:
             self._suspect, self._wait_end = 0, 0.0
             return _time_limit(extra)
         self._suspect, self._extra = seq, extra
-        # If other items are still in flight, the suspect cannot run alone, so pause deliveries only
-        # briefly. The pause keeps reserve_many() from adding more items to the suspect's batch.
+        # If other items are still in flight, this item cannot be retried alone, so pause deliveries
+        # only briefly. The pause keeps reserve_many() from adding more items to its batch.
         self.until = now + (_time_limit(extra) if alone else POSTPONE_S)
         self._turn_began = self._turn_began or now
         self._exclusion_end = period_end

@@ -33,14 +33,18 @@ class Delivery:
     # Whether this delivery was acked. The flag is not in StoreItem, because ack_up_to() has no
     # access to the item objects.
     acked: bool = False
-    ack_refused: bool = False  # An inbox has not yet committed the effect of the item.
-    expired: bool = False  # The lease has expired, and the delivery was not resumed.
+    # An ack raises an error, because the item's `Inbox.once()` transaction is still open.
+    ack_refused: bool = False
+    expired: bool = False  # The lease has expired, and the item has not been put back in flight.
     received: bool = False  # ack_up_to() skips items that the application has not received.
     started: bool = False  # The application has read the item or entered its `with` block.
     signals: int = field(default_factory=signals_handled)
-    read_id: object = None  # The latest result of `retries.record_read()` for the item.
-    key: bytes = b""  # The stored deduplication key, if `read_id` is set.
-    # The item is being committed, so lease expiry and rewind() must skip it.
+    # Identifies the application's latest read of this item, if it has a deduplication key. A put
+    # uses this to tell whether its caller is processing the item.
+    read_id: object = None
+    key: bytes = b""  # The stored deduplication key, once the application has read the item.
+    # An ack, nack or move of the item is being written to the store, so lease expiry and rewind()
+    # must skip it.
     committing: bool = False
 
 
@@ -66,7 +70,8 @@ class StoreItem(Generic[T]):
         self._settled = delivery is None  # A peeked item needs no ack or nack.
         self._on_drop: Callable[[int], bool] | None = None
         self._cancellations = 0  # How often the task was canceled before the `with` block.
-        # The value of uncommitted.puts_started() at the delivery, first read or `with` statement.
+        # The process's count of started puts when work on this item began. The `with` block does
+        # not ack while a later put of its own is unfinished.
         self._puts_started = uncommitted.puts_started()
         self._interrupts = 0  # How often Ctrl-C was pressed before the `with` block.
         self._single = False  # The item was reserved by itself, not by reserve_many().

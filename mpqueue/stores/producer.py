@@ -295,7 +295,11 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         return any(retries.is_current(read_ids.get(seq)) for seq in seqs)
 
     def _read_ids(self) -> dict[int, object]:
-        """Return `Delivery.read_id` for each keyed item in flight, by the seq of its first put."""
+        """Identify the latest read of each item in flight that has a deduplication key.
+
+        The result maps the sequence number of the item's original put to a value for
+        `retries.is_current()`, which tells whether the caller is processing that item.
+        """
         read_ids, consumer = {}, self._own_consumer()
         for seq, delivery in () if consumer is None else consumer._in_flight.copy().items():
             first = self._dedup.seq_of(hash_of(delivery.key)) if delivery.key else None
@@ -342,7 +346,9 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
                 put.seqs[at] = seq
         duplicates = [at for at, seq in enumerate(put.seqs) if seq < put.first]
         read_ids = self._read_ids() if duplicates else {}
-        for at in duplicates:  # Only warn here. The caller raises after the whole put.
+        # Warn about duplicates that may be meant as retries. If one certainly is, the caller raises
+        # an error after the whole put.
+        for at in duplicates:
             seq, delayed = put.seqs[at], layout.EXT_NOT_BEFORE in extension.unpack(bodies[at][1])
             retries.check_duplicate(self.path, self.uuid, seq, delayed, read_ids.get(seq))
         return put.seqs
@@ -358,7 +364,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         bounded: bool = True,
         hashes: Sequence[bytes | None] = (),
     ) -> Put:
-        """Put (body, metadata) pairs and apply the operations `also` in the same commit.
+        """Put (body, metadata) pairs. `also` lists other store writes to make in the same commit.
 
         `enqueued_at` is a Unix time in nanoseconds, and defaults to now. If `bounded` is false, the
         items are accepted even if the queue is full or sealed.

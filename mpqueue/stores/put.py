@@ -15,7 +15,8 @@ class Put:
         self.done = count == 0
         self.error: BaseException | None = None
         self.names: list[bytes] = []  # The hashes of the new deduplication keys.
-        self.seqs: list[int] = []  # In a keyed put, the sequence number for each input item.
+        # If the put has deduplication keys, the sequence number of each item, including duplicates.
+        self.seqs: list[int] = []
         # Maps the index of each duplicate to the put of the original item, if that put is
         # uncommitted.
         self.before: dict[int, Put] = {}

@@ -49,7 +49,7 @@ T = TypeVar("T", default=bytes)
 
 Durability = Literal["sync", "group", "none"]
 
-_CIPHER = struct.Struct("<I16s")  # id, check value
+_CIPHER = struct.Struct("<I16s")  # The ID and fingerprint of an encryption key.
 _OPEN: WeakValueDictionary[int, StoreQueue[Any]] = WeakValueDictionary()  # Keyed by id(store).
 
 
@@ -258,7 +258,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
     def _own_consumer(self) -> StoreConsumer[T] | None:
         """Return the open consumer, or None.
 
-        The queue refers to it weakly, so the application releases the role by dropping it.
+        The queue refers to it weakly, so dropping the consumer allows another one to be opened.
         """
         consumer = self._consumer_ref()
         return None if consumer is None or consumer.closed else consumer

@@ -18,25 +18,31 @@ import bisect
 from collections.abc import Callable, Iterable, Iterator
 
 OTHERS_PER_FAILURE = 1000
-_FIRST_CRASHED_RANK = 1 << 64  # Higher than any due time.
+# Sorts items that may have crashed the consumer after overdue retries, whose sort key is a time in
+# nanoseconds.
+_FIRST_CRASHED_RANK = 1 << 64
 _FIRST_RETRY_RANK = 2 << 64
 
 
 class ReadyItems:
-    """The ready items that the consumer's read position has passed, sorted by rank and seq.
+    """The items that the consumer has already read past and that are ready for delivery again.
 
-    The rank of an ordinary item is 0. Repeated failures follow in three groups: retries that were
+    They are sorted by a number called the rank, and then by sequence number. The rank of an
+    ordinary item is 0. Items that have failed repeatedly follow in three groups: retries that were
     already due when the consumer found them, items that crashed the consumer, and other retries.
     """
 
     def __init__(self) -> None:
         self._sorted: list[tuple[int, int]] = []
-        # The rank of each item, by seq. It is kept until the item is delivered, so that peeking
-        # does not change the delivery order.
+        # The sort key of each item that must let others go first, by sequence number. It is kept
+        # until the item is delivered, so that peeking does not change the delivery order.
         self._ranks: dict[int, int] = {}
         self._next_retry_rank = _FIRST_RETRY_RANK
-        self._pass_end = 0  # The current drain() omits items with this rank or a higher one.
-        self._others_end = 0  # Unread items below this seq go before repeated failures (I1).
+        # Retries with this sort key or a higher one became due during the current drain(), which
+        # omits them.
+        self._pass_end = 0
+        # Unread items below this sequence number go before items that have failed repeatedly (I1).
+        self._others_end = 0
 
     def __len__(self) -> int:
         return len(self._sorted)
@@ -50,7 +56,7 @@ class ReadyItems:
         return self._sorted[index : index + 1] == [key]
 
     def add(self, seq: int) -> None:
-        """Add an item with its current rank."""
+        """Insert an item at its place in the delivery order."""
         bisect.insort(self._sorted, (self._ranks.get(seq, 0), seq))
 
     def remove(self, seqs: Iterable[int]) -> None:
@@ -65,7 +71,7 @@ class ReadyItems:
         self._next_retry_rank += 1
 
     def rank_overdue(self, seq: int, due_ns: int) -> None:
-        """Set the rank of a retry that an earlier consumer delayed and that is now due.
+        """Set the delivery order of a retry that an earlier consumer delayed and that is now due.
 
         Such retries follow the ordinary items, in the order of their due times. Call this before
         adding the item.
@@ -73,10 +79,10 @@ class ReadyItems:
         self._ranks[seq] = due_ns
 
     def rank_crashed(self, seq: int, attempts: int) -> None:
-        """Set the rank of an item that was in flight when the consumer crashed.
+        """Set the delivery order of an item that was in flight when the consumer crashed.
 
-        Such items follow those of `rank_overdue`, and the one with the fewest attempts comes first.
-        Call this before adding the item.
+        Such items follow ordinary items and overdue retries. Among them, the one with the fewest
+        attempts comes first. Call this before adding the item.
         """
         self._ranks[seq] = _FIRST_CRASHED_RANK + attempts
 
@@ -85,7 +91,7 @@ class ReadyItems:
         return seq in self._ranks
 
     def clear_rank(self, seq: int) -> None:
-        """Forget the rank of an item that has been delivered or deleted."""
+        """Forget that an item was moved back in the delivery order."""
         self._ranks.pop(seq, None)
 
     def let_others_go_first(self, end: int) -> None:
@@ -106,7 +112,7 @@ class ReadyItems:
         return self._sorted.pop(0)[1]
 
     def pop_in_pass(self, read: Callable[[int], int | None], seqs: range) -> int | None:
-        """Like `pop`, for one pass over the queue, as made by drain().
+        """Remove and return the next sequence number that drain() should deliver, or None.
 
         `seqs` is the range of sequence numbers that the pass has not visited yet. Items that have
         failed repeatedly are delivered at the end of the pass, except for retries that became due

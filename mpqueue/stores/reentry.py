@@ -17,7 +17,7 @@ class ReentryGuard:
         self._committing: set[int] = set()
 
     def commit(self, ops: Sequence[Op], durable: bool) -> None:
-        """Call `Store.commit`."""
+        """Commit to the store, or raise RuntimeError if this thread is already inside a commit."""
         self.check()
         thread = get_ident()
         try:

@@ -35,8 +35,9 @@ from mpqueue.stores.headroom import Headroom
 _PARENT_EXIT_S = 5.0  # How long a daemon waits for its parent to exit and release the lock.
 _ID_PREFIX = b"mpqueue store lock "
 
-# The latest session of each lock file. SQLite shares descriptors between all connections to a file,
-# and LMDB refuses a second open, so a stale session must be closed before the next one opens.
+# The latest opening of each database, by the path of its lock file. Handles that a fork or
+# daemonizing has made unusable must be closed before the database is opened again, because SQLite
+# shares descriptors between all connections to a file and LMDB refuses a second open.
 _SESSIONS: dict[str, _Session] = {}
 
 
@@ -55,7 +56,10 @@ class _Session:
         return self.pid != os.getpid() or self.lock.lost
 
     def close(self) -> None:
-        """Close the handles and then the lock, unless the session is stale or already closed."""
+        """Close the database and then its lock.
+
+        Do nothing if they are already closed, or if this process has since forked or daemonized.
+        """
         if not (self.stale or self.lock.closed):
             with contextlib.closing(self.lock):
                 while self.handles:
@@ -108,8 +112,8 @@ class Database:
         session = _Session(lock)
         try:
             found = os.pread(lock.fileno(), len(session.id) + 1, 0)
-            # Accept a lock file that contains only NUL bytes, because a power cut can replace the
-            # session ID with zeros.
+            # Accept a lock file that contains only NUL bytes, because a power cut can replace its
+            # contents with zeros.
             blank = found in (b"", bytes(len(session.id)))
             if not blank and not found.startswith(_ID_PREFIX):
                 raise NotAQueue(
@@ -123,8 +127,8 @@ class Database:
                 old.handles = []
             self._headroom.prepare_open()
             self._connect(session.handles)
-            # Truncate first, so that the previous ID is invalid even if the disk is too full to
-            # write a new one.
+            # The lock file holds the ID of whoever opened the store last. Truncate it first, so
+            # that the previous ID is erased even if the disk is too full to write a new one.
             os.ftruncate(lock.fileno(), 0)
             with contextlib.suppress(OSError):
                 os.pwrite(lock.fileno(), session.id, 0)
@@ -137,7 +141,7 @@ class Database:
         weakref.finalize(self, _release, self._lock_path, session)
 
     def handles(self) -> Sequence[Any]:
-        """Return the library's handles, opening the database again if they are stale.
+        """Return the database's handles, reopening it if this process has forked or daemonized.
 
         Raises:
             Closed: The store was closed, or it cannot be used in this process.
@@ -200,10 +204,11 @@ class Database:
 
 
 def _release(lock_path: str, session: _Session) -> None:
-    """Give up a session without closing its database handles.
+    """Stop using an open database, without closing its handles now.
 
-    The handles of a stale session are leaked, because closing them could close descriptors that the
-    application has reused. A valid session closes its handles when it is garbage-collected.
+    If the process has since forked or closed its descriptors, the handles are leaked, because
+    closing them could close descriptors that the application has reused. Otherwise, they are closed
+    when `session` is garbage-collected.
     """
     if session.stale:
         _leak(session.handles)
@@ -243,10 +248,11 @@ def _leak(handles: list[Any]) -> None:
 
 
 def _close_in_isolation(handles: list[Any]) -> bool:
-    """Close stale handles in a thread that has its own, empty descriptor table.
+    """Close database handles whose file descriptors may no longer belong to the database.
 
-    The library frees its memory as usual, but cannot close a descriptor number that the application
-    has reused. Return whether the handles were closed. This requires Linux 5.9.
+    They are closed in a thread that has its own, empty descriptor table. The library frees its
+    memory as usual, but cannot close a descriptor number that the application has reused. Return
+    whether the handles were closed. This requires Linux 5.9.
     """
     caller, done = linux.thread_id(), threading.Event()
 

@@ -69,7 +69,8 @@ class SettleMixin(InFlight[T], Generic[T]):
                 for item in items:
                     self._resume(item.seq, item._delivery)
                 current = [item.seq for item in items if self._has(item)]
-                # While _resume() waited for one item, a thread may have begun to settle another.
+                # _resume() can release the lock, so another thread may have begun to ack or nack
+                # one of these items. If so, repeat the loop to wait for that thread.
                 if len(items) == 1 or not any(self._in_flight[seq].committing for seq in current):
                     break
             self._begin_ack(current)
@@ -126,7 +127,7 @@ class SettleMixin(InFlight[T], Generic[T]):
         return len(below)
 
     def _with_application(self) -> list[int]:
-        """Return the seqs that the application has received and has not begun to settle."""
+        """Return the sequence numbers of delivered items whose ack, nack or move has not begun."""
         in_flight = self._in_flight.items()
         return [seq for seq, delivery in in_flight if delivery.received and not delivery.committing]
 
@@ -271,8 +272,8 @@ class SettleMixin(InFlight[T], Generic[T]):
         queue = self.queue
         if not attempts.exhausted(queue, item.attempts) or item.seq in queue._unconfirmed:
             return
-        # Release the deduplication key first, because the dead-lettering can fail or take place in
-        # another thread.
+        # Forget the deduplication key now, so that the item can be put again even if the
+        # dead-lettering below fails or is left to another thread.
         if released := self._release_key(item):
             with contextlib.suppress(NoSpace):
                 queue._commit_or_raise([(key_of(KEYS, released[1]), None)], None)
@@ -414,7 +415,11 @@ class SettleMixin(InFlight[T], Generic[T]):
                 self.queue._counters["dead_items"] += 1
 
     def _release_key(self, item: StoreItem[T]) -> tuple[bytes, int] | None:
-        """Release an item's deduplication key in memory, and return its stored hash and seq."""
+        """Forget an item's deduplication key in memory, so that a put can use the key again.
+
+        Return the key's hash and the sequence number under which it is stored, or None if it is not
+        stored. The caller must delete it from the store.
+        """
         key = extension.unpack(item._extension).get(layout.EXT_KEY)
         seq = int(item.id.rpartition(":")[2])
         # Compare the hash, because sequence numbers can be reused.
@@ -436,10 +441,10 @@ class SettleMixin(InFlight[T], Generic[T]):
         return 1
 
     def _redrive_skip(self, item: StoreItem[T]) -> None:
-        """Skip a dead letter that was not selected for a redrive.
+        """Skip a dead letter that was not selected to be moved back or deleted.
 
-        It stays in flight until the consumer closes, so that the redrive does not receive it again.
-        The delivery does not count as an attempt.
+        It stays in flight until the consumer closes, so that the same pass does not receive it
+        again. The delivery does not count as an attempt.
         """
         item._settled = True
 
@@ -455,7 +460,8 @@ class SettleMixin(InFlight[T], Generic[T]):
             self._require(item)
             self._begin_commit([item.seq])
         moved = entries.moved(item._entry, extension.pack_origin(item.id), metadata)
-        # An inbox recognizes an item by its ID and put time, so a redrive must restore that time.
+        # A dead letter that is moved back must get its original put time again, because an inbox
+        # detects duplicates by ID and put time.
         original = extension.integer(extension.unpack(item._extension), layout.EXT_ENQUEUED)
         requeued = to is self.queue
         ops, released = self._removal(item.seq), None

@@ -104,7 +104,10 @@ def _refuse_foreign(path: str) -> None:
 
 
 def _connect(path: str, handles: list[Any]) -> None:
-    """Append a connection for writing, one for reading and a `_WalGuard` to `handles`."""
+    """Open the database, and append a write connection and a read connection to `handles`.
+
+    Also append the locks that keep other processes from deleting the write-ahead log.
+    """
     _refuse_foreign(path)
     # Create the file with private permissions. O_EXCL avoids opening an existing file, because
     # closing it would drop the locks of this process's other connections.
