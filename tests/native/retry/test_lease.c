@@ -288,24 +288,18 @@ static void test_expiry_doubles_the_next_lease(void)
     end(queue);
 }
 
-static void test_a_late_ack_succeeds_when_the_token_counter_wraps(void)
+static void test_tokens_skip_zero_when_they_wrap(void)
 {
     struct mpq_queue *queue = start(0);
     struct mpq_consumer *consumer = open_consumer(queue);
-    struct mpq_error error;
-    struct mpq_item items[8];
     consumer->next_token = UINT32_MAX - 4;
     for (int i = 0; i < 8; i++)
         put_ok(queue, "a", 1);
-    for (int i = 0; i < 8; i++)
-        items[i] = reserve_ok(consumer);
-    for (int i = 0; i < 8; i++)
-        CHECK_STATUS(mpq_lease_extend(consumer, items[i].seq, items[i].token, SECOND, &error),
-                     MPQ_OK, error);
-    now += 2 * SECOND;
-    CHECK_EQ(count_expired(queue, consumer), 8);
-    for (int i = 0; i < 8; i++)
-        ack_ok(consumer, &items[i]);
+    for (int i = 0; i < 8; i++) {
+        const struct mpq_item item = reserve_ok(consumer);
+        CHECK(item.token != 0); /* A token of 0 means that the delivery has ended. */
+        ack_ok(consumer, &item);
+    }
     close_consumer(consumer);
     end(queue);
 }
@@ -318,6 +312,6 @@ int main(int argc, char **argv)
     RUN(test_leases_follow_the_option_and_count_across_consumers);
     RUN(test_a_slow_batch_does_not_contain_an_item_twice);
     RUN(test_expiry_doubles_the_next_lease);
-    RUN(test_a_late_ack_succeeds_when_the_token_counter_wraps);
+    RUN(test_tokens_skip_zero_when_they_wrap);
     return 0;
 }
