@@ -180,7 +180,7 @@ def find_lock(descriptor: int, start: int, length: int) -> int | None:
 
 
 def anonymous_file(name: str) -> int:
-    """Create a file without a path, in memory if possible, and return its descriptor."""
+    """Create a file without a path, in memory, and return its descriptor."""
     if hasattr(os, "memfd_create"):  # Some builds of Python lack it, such as those of conda-forge.
         return os.memfd_create(name)
     create, mfd_cloexec = getattr(_libc(), "memfd_create", None), 1
@@ -188,7 +188,7 @@ def anonymous_file(name: str) -> int:
         return descriptor
     import tempfile
 
-    with tempfile.TemporaryFile(prefix=name) as file:
+    with tempfile.TemporaryFile(prefix=name, dir="/dev/shm") as file:
         return os.dup(file.fileno())
 
 
