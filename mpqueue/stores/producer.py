@@ -252,7 +252,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
                 f"keys has length {len(names)}, not {len(bodies)}; pass one key or None per item"
             )
         if not bodies:
-            return range(0) if names is None else []
+            return range(0) if names is None and atomic else []
         if atomic:
             if names is not None:
                 keyed = self._append_keyed(bodies, names, timeout)
