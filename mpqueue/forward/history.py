@@ -187,15 +187,14 @@ def reconstruct(queue: Queue[Any], ledger: Ledger, state: State) -> tuple[Change
     # `unresolved` will be the position of the first item that is not acked. Its initial value is
     # the position after the epoch's last item. Higher sequence numbers in that epoch were never
     # assigned, or their items were lost in the power cut.
-    unresolved = min(
-        [position_of((epoch, queue.stats().next_seq))]
-        + [
-            position_of((epoch, roll.previous_seq))
-            for roll in read_rolls(Path(queue.path))
-            if roll.epoch > epoch
-        ]
-    )
+    unresolved = position_of((epoch, queue.stats().next_seq))
     presumed = Span(start + 1, limit, last_seq, Kind.PRESUMED)
+    for roll in read_rolls(Path(queue.path)):
+        if roll.epoch > epoch:
+            unresolved = min(unresolved, position_of((epoch, roll.previous_seq)))
+        elif 0 < roll.previous_seq < roll.base_seq:  # Recovery skipped these sequence numbers.
+            spans += presumed.clip(start, position_of((epoch, roll.previous_seq - 1)))
+            start = max(start, position_of((epoch, roll.base_seq - 1)))
     in_place = _resolved_in_place(queue, state.seq + 1, limit)
     with reader.inspect(queue.path) as view:
         for found in view.items(state.seq + 1, unacked_only=False):

@@ -45,6 +45,7 @@ from mpqueue._model.ledger import (
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.offsets import Offsets
 from mpqueue._util import descriptors
+from mpqueue._util.plural import count
 from mpqueue.forward import history
 from mpqueue.forward.record import Source
 from mpqueue.forward.sink import Sink, SinkError, SinkRefused
@@ -129,6 +130,7 @@ class Prober:
         # loss that the sink reports concerns only this range. It is empty for a new destination.
         self._sent_range = (0, 0)
         self._sink_asked = False  # Whether the sink needed --acked since probe() last began.
+        self._renaming = False  # Whether probe() found an unused name at the same address.
         self._omissions = Omissions()  # The sink's list of lost and dead-lettered items.
         self._stores_omissions = False
         # The ranges of items that the sink lists as lost or dead-lettered, under the queue's
@@ -145,7 +147,7 @@ class Prober:
             SinkRefused: The sink has records that this queue did not send, or it is not known
                 whether the sink should have the acked items that it lacks.
         """
-        self._sink_asked, self._omitted = False, set()
+        self._sink_asked, self._renaming, self._omitted = False, False, set()
         state, saved = self._destination()
         saved, bases, gaps = self._check_bases(state, saved)
         has_sent = position_of(state.offset) > end_of(saved)
@@ -219,6 +221,7 @@ class Prober:
         Return the ranges that still apply, the parts that the sink has, and the parts that it lost.
 
         With `--acked skip`, stop checking a former name whose records are all gone or unreadable.
+        If that option confirms a new name, however, records that are gone still count as missing.
         """
         verified: dict[Base, Base] = {}  # The intact bases, with their current receipts.
         abandoned: list[Base] = []
@@ -242,10 +245,11 @@ class Prober:
                     error.args = (f"{error} ({_FORMER_NAME.format(base.name)})",)
                 if not may_abandon:
                     raise
-                position = 0
+                abandoned.append(base)
+                return 0
             if position >= base.position:
                 verified[base] = base._replace(receipt=getattr(self._sink, "receipt", base.receipt))
-            elif may_abandon and not position:
+            elif may_abandon and not position and not self._renaming:
                 abandoned.append(base)
             return position
 
@@ -304,13 +308,28 @@ class Prober:
             # A choice to skip acked items applied only to the previous destination.
             bases, receipt = resume(_without_skips(sent), uuid, name, stored)
             return state._replace(receipt=receipt), bases
+        self._renaming = before.sink == state.sink
+        if self._renaming and self._acked() is None:
+            _, _, gaps = self._check_bases(*self._skip_acked(state, sent))
+            if lost := self.ledger.write_off_ranges(gaps).lost:
+                raise SinkRefused(
+                    f"{self._queue.path}: the name has changed, and the sink has lost up to "
+                    f"{count(lost, 'acked item')} under a former name. Pass --acked resend to send "
+                    "all acked items again, or --acked skip to omit those that the sink still has. "
+                    "Items that cannot be resent are counted as lost"
+                )
         choice = self._require_choice(
             f"the {'name' if before.name != name else 'address'} has changed, and the sink has "
             "no items from this queue, so it is either a new sink or one that has lost them"
         )
         if choice == "resend":
             return state._replace(receipt=NO_EVIDENCE), ()
-        skipped = min(confirmed, history.next_to_send(self._queue, state.rejected) - 1)
+        return self._skip_acked(state, sent)
+
+    def _skip_acked(self, state: State, sent: Bases) -> tuple[State, Bases]:
+        """Return the state and the bases for a new destination that omits the acked items."""
+        uuid, name = self._queue.uuid, state.name
+        skipped = min(self.ledger.confirmed, history.next_to_send(self._queue, state.rejected) - 1)
         epoch, seq = offset_of(skipped if offset_of(skipped)[1] else 0)
         state = state._replace(epoch=epoch, seq=seq, receipt=0, offered_epoch=0, offered_seq=0)
         if not (skipped := position_of(state.offset)):

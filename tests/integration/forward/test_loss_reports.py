@@ -16,11 +16,12 @@ import pytest
 import mpqueue
 from brokers import Broker
 from conftest import OpenQueue
-from forward_rig import ForwardOnce, broker, forward_once
+from forward_rig import ForwardOnce, bodies, broker, forward_once
 from mpqueue import metrics
 from mpqueue.cli import main
 from mpqueue.cli.support.exit_codes import Terminated
 from mpqueue.forward import Forwarder, SinkChanged, SinkRefused, SinkUnavailable, open_sink
+from test_forward_model import simulation
 from test_forwarder import MemorySink, PerQueueSink, run
 
 __all__ = ["broker", "forward_once"]  # fixtures
@@ -263,3 +264,54 @@ def test_a_new_sink_is_not_said_to_have_lost_records(open_queue: OpenQueue) -> N
     assert "--acked resend applies because the address has changed" in choice
     assert "the sink lacks" in lost
     assert "missing from the sink and sent again" in resent
+
+
+@pytest.mark.parametrize("broker", ["redis"], indirect=True)
+@pytest.mark.parametrize("renames", [1, 2])
+@pytest.mark.parametrize("stored", [True, False], ids=["resent", "counted"])
+def test_a_new_name_does_not_hide_the_loss_of_every_item(
+    broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce, renames: int, stored: bool
+) -> None:
+    with open_queue() as q:
+        q.put_many([b"1", b"2"])
+    forward_once(broker.url)
+    if renames == 2:
+        forward_once(broker.url, "--name=a", "--acked=skip")
+    if not stored:
+        Path(q.path, "control").unlink()  # Recovery deletes the acked items.
+    q = open_queue()
+    q.put(b"3")
+    with broker.client() as client:
+        client.delete(f"mpq:spool:{q.uuid}")
+    refusal = forward_once(broker.url, "--name=b", code=7)
+    text = forward_once(broker.url, "--name=b", "--acked=skip", code=0 if stored else 5)
+    assert ("2 resent, 0 lost" if stored else "0 resent, 2 lost") in text
+    assert "lost up to 2 acked items" in refusal
+    forward_once(broker.url)
+    assert bodies(broker, q) == ([b"1", b"2", b"3"] if stored else [b"3"])
+
+
+@pytest.mark.parametrize("broker", ["postgres"], indirect=True)
+def test_a_new_name_does_not_hide_a_possible_loss(
+    broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    open_queue().put(b"1")
+    forward_once(broker.url, "--create")
+    with broker.client() as client:
+        client.execute("TRUNCATE mpq_message")
+    assert "truncated" in forward_once(broker.url, "--name=b", code=7)
+    assert "1 resent" in forward_once(broker.url, "--name=b", "--acked=resend")
+
+
+@pytest.mark.parametrize("reboots", [1, 2])
+def test_sequence_numbers_that_a_reboot_skips_are_not_counted_as_lost(reboots: int) -> None:
+    with simulation({"retain": 3600}) as world:
+        world.put(["now"] * 3, 10)
+        world.settle()
+        for _ in range(reboots):
+            world.reboot()
+        world.put(["now"] * 6, 10)
+        world.without_space(True, ("power_cut", 4, 1, "header", False, 0))
+        world.roll_back(1000)
+        world.verify()
+        assert world.lost == 0
