@@ -224,8 +224,10 @@ def test_renaming_the_directory_keeps_the_source_name(
         moved.put(b"2")
         run(moved, sink)
         assert {source.name for source in sink.opened} == {"spool"}
+        sink = MemorySink()
+        sink.name = "another address"
         with pytest.raises(forward.SinkRefused, match="name has changed"):
-            run(moved, sink := MemorySink(), name="given")
+            run(moved, sink, name="given")
         assert run(moved, sink, name="given", acked="skip").resent == 0
         assert sink.opened[-1].name == "given"
         assert sink.opened[-1].confirmed is None
@@ -586,6 +588,7 @@ def test_skipping_to_a_new_sink_counts_a_known_loss(open_queue: OpenQueue, check
         with pytest.raises(forward.SinkLost):
             run(q, sink, strict=True)
     elsewhere = MemorySink()
+    elsewhere.name = "another address"
     with pytest.raises(forward.SinkLost, match="at most 90 items that the previous"):
         run(q, elsewhere, name="other", acked="skip", strict=True)
     assert run(q, elsewhere, name="other", acked="skip").lost == 90
