@@ -59,6 +59,7 @@ from mpqueue._model.offset import Offset
 from mpqueue._sinks.database import Postgres, WeakDurability
 from mpqueue._sinks.database import text as as_text
 from mpqueue.forward.postgres.copy import Copy, check_types
+from mpqueue.forward.postgres.corruption import CORRUPT, read_newest_row
 from mpqueue.forward.postgres.hosts import (
     Hosts,
     Server,
@@ -503,7 +504,12 @@ class PostgresTables:
             row = self._session.execute(query, [self._queue, self._source_name]).fetchone()
             epoch, next_seq = row or (0, 0)
             last = epoch, next_seq - 1
-            replaced = self._table_was_replaced(last)
+            try:
+                read_newest_row(self._session, self._queue)
+                replaced = self._table_was_replaced(last)
+            except errors.DataCorrupted as error:
+                self._acked()  # Asking makes the forwarder require --acked after the repair too.
+                raise SinkRefused(f"{_line(error)}; {CORRUPT}") from error
         if self._in_doubt or (replaced and (epoch or self._has_sent)):
             # _must_resend() may scan the whole queue, so call it outside the watchdog's time limit.
             if resend := bool(epoch and self._must_resend(replaced)):

@@ -14,7 +14,7 @@ from unittest import mock
 import pytest
 
 import mpqueue
-from brokers import Broker
+from brokers import Broker, Postgres
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, broker, forward_once
 from mpqueue import metrics
@@ -315,3 +315,32 @@ def test_sequence_numbers_that_a_reboot_skips_are_not_counted_as_lost(reboots: i
         world.roll_back(1000)
         world.verify()
         assert world.lost == 0
+
+
+@pytest.mark.parametrize("broker", ["postgres"], indirect=True)
+@pytest.mark.parametrize("pages", [0, 1])
+def test_a_truncated_table_file_is_distinguished_from_a_vacuumed_one(
+    broker: Postgres, open_queue: OpenQueue, forward_once: ForwardOnce, pages: int
+) -> None:
+    def execute(*statements: str) -> None:
+        with broker.client() as client:
+            for statement in statements:
+                client.execute(statement)
+
+    q, items = open_queue(), [bytes(1000)] * 10
+    q.put_many(items)
+    execute("TRUNCATE mpq_message")
+    forward_once(broker.url, "--create")
+    execute("VACUUM ANALYZE mpq_message", "CHECKPOINT")
+    with broker.client() as client:
+        (file,) = client.execute("SELECT pg_relation_filepath('mpq_message')").fetchone()
+    broker.kill()
+    os.truncate(broker.server.data / file, pages * 8192)
+    broker.start()
+    assert "REINDEX" in forward_once(broker.url, code=7)
+    execute("REINDEX TABLE mpq_message")
+    forward_once(broker.url, code=7)
+    forward_once(broker.url, "--acked=resend")
+    assert bodies(broker, q) == items
+    execute("DELETE FROM mpq_message", "VACUUM mpq_message")
+    forward_once(broker.url)
