@@ -71,7 +71,6 @@ class Stats:
         lock_wait_max_seconds: The longest wait for the header lock.
         waits: Counter of sleeps for any reason. A long wait consists of several sleeps.
         full: Counter of puts that found the queue or the disk full, even if they then waited.
-            A waiting `AsyncQueue` put is counted again every 0.25 seconds.
         depth: The number of unacked items, which equals `len(q)`.
         backlog_bytes: The frame bytes of unacked items.
         ready_items: The number of items that are ready for delivery.

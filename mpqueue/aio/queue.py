@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import functools
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Generic, Self, Unpack, overload
@@ -265,14 +266,18 @@ class AsyncQueue(Generic[T]):
             coordinator.leave(turn)
 
         try:
-            await turn
+            try:
+                await turn
+            except Full:  # This put failed behind another one, so the core has not counted it.
+                self.queue._count_full()
+                raise
             if (claimed := try_now()) is not None:
                 return claimed
             # Make the first try without waiting, so that report_blocked() below promptly tells the
             # puts behind this one that the queue is full.
-            wait = 0.0
+            attempt, wait = claim, 0.0
             while True:
-                job = self._threads.start(contextvars.copy_context().run, claim, wait)
+                job = self._threads.start(contextvars.copy_context().run, attempt, wait)
                 try:
                     await asyncio.wait([job])  # Unlike `await job`, this never cancels the future.
                     return job.result()
@@ -282,6 +287,7 @@ class AsyncQueue(Generic[T]):
                     coordinator.report_blocked(error)
                     if isinstance(error, LockTimeout):
                         continue
+                attempt = functools.partial(_native.repeat_put, claim)
                 if deadline is None:
                     self.queue._warn_if_stalled()
                 coordinator.refuse_deadlock(turn)

@@ -6,7 +6,10 @@ import argparse
 import os
 
 import mpqueue
+from mpqueue import _native
+from mpqueue._core import semaphore
 from mpqueue._core.dead_letters import DIRECTORY
+from mpqueue._core.queue import absolute_path
 from mpqueue._util.plural import count
 from mpqueue._util.queue_files import has_queue
 from mpqueue.cli.support import arguments, exit_codes
@@ -31,25 +34,21 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Delete the queue without prompting. A queue with items or dead letters requires --yes."""
-    if not args.yes:
-        dead = os.path.join(args.path, DIRECTORY)
-        letters = _depth(dead) if has_queue(dead) else 0
-        numbers = {"item": _depth(args.path), "dead letter": letters}
-        contents = [count(number, noun) for noun, number in numbers.items() if number]
-        if contents:
-            summary = " and ".join(contents)
-            raise exit_codes.UsageError(
-                f"{args.path} holds {summary}; pass --yes to delete it anyway"
-            )
-    mpqueue.destroy(args.path)
+    if args.yes:
+        mpqueue.destroy(args.path)
+    # The check runs while the queue is locked, so that no item can be put before the deletion.
+    elif name := _native.destroy(absolute_path(args.path), lambda: _check_empty(args.path)):
+        semaphore.unlink(name)
     return exit_codes.OK
+
+
+def _check_empty(path: str) -> None:
+    dead = os.path.join(path, DIRECTORY)
+    numbers = {"item": _depth(path), "dead letter": _depth(dead) if has_queue(dead) else 0}
+    if summary := " and ".join(count(number, noun) for noun, number in numbers.items() if number):
+        raise exit_codes.UsageError(f"{path} holds {summary}; pass --yes to delete it anyway")
 
 
 def _depth(path: str) -> int:
     with inspect(path) as view:
-        if view.source.control is not None:
-            return view.source.control.depth
-        depth = view.counts().depth
-    # The scan can take seconds, during which another process may open the queue and put an item.
-    with inspect(path) as view:
-        return depth if view.source.control is None else view.source.control.depth
+        return (view.source.control or view.counts()).depth

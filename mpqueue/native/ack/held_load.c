@@ -11,6 +11,7 @@
 
 #include <errno.h>
 
+#include "base/error.h"
 #include "base/linux.h"
 #include "shm/meta.h"
 #include "log/generations.h"
@@ -117,7 +118,7 @@ static void report_missing(struct mpq_consumer *consumer, uint64_t items)
  * A retry delay must be as durable as an ack, and the next cursor write makes the previous
  * consumer's acks durable. The sync cannot wait until this consumer's scan reaches the delayed
  * items, because the cursor may be written first. */
-static void sync_window_delays(struct mpq_consumer *consumer)
+static mpq_status sync_window_delays(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
     const struct mpq_control *control = queue->control;
@@ -126,11 +127,14 @@ static void sync_window_delays(struct mpq_consumer *consumer)
     const uint64_t end = mpq_min64(read, mpq_load(control->delayed_end));
     uint64_t generation = mpq_max64(MPQ_POSITION_GEN(start), mpq_load(control->oldest_generation));
     for (; start < end && generation <= MPQ_POSITION_GEN(end); generation++) {
-        struct mpq_segment *segment = mpq_segment_acquire(queue, generation, NULL);
+        struct mpq_segment *segment = mpq_segment_acquire(queue, generation, error);
+        if (segment == NULL && mpq_error_is_inconclusive(error))
+            return error->status;
         if (segment != NULL && queue->io->msync(queue->io, segment->base, segment->bytes) != 0)
             mpq_poison(queue, errno, MPQ_STAGE_SEGMENT);
         mpq_segment_release(segment);
     }
+    return MPQ_OK;
 }
 
 mpq_status mpq_held_load(struct mpq_consumer *consumer, struct mpq_error *error)
@@ -138,11 +142,12 @@ mpq_status mpq_held_load(struct mpq_consumer *consumer, struct mpq_error *error)
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     struct mpq_consumer_snapshot *record = &consumer->record;
-    const uint64_t expected = record->held_items;
     const bool read_marks =
-        expected != 0 || consumer->slot_committed_mark_number[0] != record->committed_mark_number ||
+        record->held_items != 0 ||
+        consumer->slot_committed_mark_number[0] != record->committed_mark_number ||
         consumer->slot_committed_mark_number[1] != record->committed_mark_number;
-    sync_window_delays(consumer);
+    if (sync_window_delays(consumer, error) != MPQ_OK)
+        return error->status;
     if (!read_marks && mpq_load(queue->control->held_segments) == 0)
         return MPQ_OK;
     struct mpq_generations found;
@@ -176,6 +181,12 @@ mpq_status mpq_held_load(struct mpq_consumer *consumer, struct mpq_error *error)
         return status;
     mpq_held_count_detached(consumer);
     consumer->held.emptied = consumer->held.unfreed;
+    return MPQ_OK;
+}
+
+void mpq_held_reconcile(struct mpq_consumer *consumer, uint64_t expected)
+{
+    struct mpq_consumer_snapshot *record = &consumer->record;
     if (record->held_items < expected)
         report_missing(consumer, expected - record->held_items);
     else
@@ -185,5 +196,4 @@ mpq_status mpq_held_load(struct mpq_consumer *consumer, struct mpq_error *error)
             mpq_min64(record->held_items - expected, record->totals.resolved_items);
     if (record->held_items != expected)
         mpq_recount_bytes(consumer);
-    return MPQ_OK;
 }

@@ -4,9 +4,11 @@
 
 #include "include/mpq.h"
 
-/* Loads the unacked items that are older than the bitmap of recent acks. If some are missing, saves
- * the loss for the first reserve to report. The caller holds consumer->mutex, has armed a SIGBUS
- * guard and has read the cursor file. */
+/* Loads the unacked items that are older than the bitmap of recent acks. The caller holds
+ * consumer->mutex, has armed a SIGBUS guard and has read the cursor file. */
 mpq_status mpq_held_load(struct mpq_consumer *consumer, struct mpq_error *error);
+/* Corrects the totals if the number of loaded items is not `expected`, and saves any loss for the
+ * first reserve to report. Call this last, because a failed open would discard that report. */
+void mpq_held_reconcile(struct mpq_consumer *consumer, uint64_t expected);
 
 #endif

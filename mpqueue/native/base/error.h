@@ -21,4 +21,10 @@ mpq_status mpq_fail_alloc(struct mpq_error *error, const char *path);
  * file. Returns false if the file is missing, inaccessible or not a regular file. */
 bool mpq_errno_is_inconclusive(int code);
 
+/* Like mpq_errno_is_inconclusive(), for the error from a failed attempt to map a segment. */
+static inline bool mpq_error_is_inconclusive(const struct mpq_error *error)
+{
+    return error->status != MPQ_CORRUPT && mpq_errno_is_inconclusive(error->os_errno);
+}
+
 #endif

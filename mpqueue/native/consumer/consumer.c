@@ -75,11 +75,15 @@ static mpq_status load_state(struct mpq_consumer *consumer, struct mpq_error *er
     mpq_store(control->blocked_on_claim, 0);
     mpq_store(control->isolated_until_ns, 0);
     status = mpq_cursor_attach(consumer, error);
+    const uint64_t held_items = record->held_items;
     if (status == MPQ_OK)
         status = mpq_held_load(consumer, error);
     if (status == MPQ_OK)
         status = mpq_copies_load(consumer, error);
-    if (status == MPQ_OK && recount)
+    if (status != MPQ_OK)
+        return status; /* The next open needs the previous consumer's read position. */
+    mpq_held_reconcile(consumer, held_items);
+    if (recount)
         mpq_recount(consumer);
     mpq_store(control->read_seq, consumer->read_seq);
     mpq_store(control->read_position, consumer->read_position);

@@ -14,6 +14,7 @@
 #include <stdlib.h>
 
 #include "base/array.h"
+#include "base/error.h"
 #include "log/frame.h"
 #include "log/segment.h"
 #include "ack/attempts.h"
@@ -98,7 +99,8 @@ static void find_in_segment(struct mpq_consumer *consumer, struct mpq_frame_iter
     }
 }
 
-static void find_unread(struct mpq_consumer *consumer, struct delayed_copies *copies)
+static mpq_status find_unread(struct mpq_consumer *consumer, struct delayed_copies *copies,
+                              struct mpq_error *error)
 {
     const struct mpq_control *control = consumer->queue->control;
     const uint64_t start =
@@ -107,7 +109,9 @@ static void find_unread(struct mpq_consumer *consumer, struct delayed_copies *co
     for (uint64_t at = start; at < end && at - start < MPQ_POSITION(MPQ_RING, 0);
          at = MPQ_POSITION(MPQ_POSITION_GEN(at) + 1, 0)) {
         struct mpq_segment *segment =
-            mpq_segment_acquire(consumer->queue, MPQ_POSITION_GEN(at), NULL);
+            mpq_segment_acquire(consumer->queue, MPQ_POSITION_GEN(at), error);
+        if (segment == NULL && mpq_error_is_inconclusive(error))
+            return error->status;
         if (segment == NULL)
             continue;
         struct mpq_frame_iter iter = mpq_frames_below(segment, end);
@@ -115,6 +119,7 @@ static void find_unread(struct mpq_consumer *consumer, struct delayed_copies *co
         find_in_segment(consumer, iter, segment, copies);
         mpq_segment_release(segment);
     }
+    return MPQ_OK;
 }
 
 static void find_held(struct mpq_consumer *consumer, struct delayed_copies *copies)
@@ -167,11 +172,12 @@ mpq_status mpq_copies_load(struct mpq_consumer *consumer, struct mpq_error *erro
     if (mpq_load(consumer->queue->control->moved_items) == 0 && consumer->record.held_items == 0)
         return MPQ_OK;
     struct delayed_copies copies = {0};
-    find_unread(consumer, &copies);
+    mpq_status status = find_unread(consumer, &copies, error);
     if (consumer->ready.count != 0)
         find_held(consumer, &copies);
-    const bool done =
-        !copies.incomplete && (copies.count == 0 || delay_originals(consumer, &copies));
+    if (status == MPQ_OK &&
+        (copies.incomplete || (copies.count != 0 && !delay_originals(consumer, &copies))))
+        status = mpq_fail_memory(consumer, error);
     consumer->queue->io->free(consumer->queue->io, copies.list);
-    return done ? MPQ_OK : mpq_fail_memory(consumer, error);
+    return status;
 }

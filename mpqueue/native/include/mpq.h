@@ -242,9 +242,11 @@ bool mpq_producer_blocked(const struct mpq_queue *queue);
 /* Removes the queue's own files, including its dead-letter queue and the data saved in corrupt/,
  * and then removes the directory if it is empty. Returns MPQ_ATTACHED and removes nothing if any
  * handle is open. Stores the name of the queue's semaphore in `semaphore_name`, so that the caller
- * can unlink the semaphore. */
+ * can unlink the semaphore. If `confirm` is not NULL, its callback runs while no process can open
+ * the queue, and can cancel the removal. Its deadline is ignored. */
 MPQ_CHECKED mpq_status mpq_destroy(const char *path, const struct mpq_io *io,
-                                   char semaphore_name[48], struct mpq_error *error);
+                                   const struct mpq_call *confirm, char semaphore_name[48],
+                                   struct mpq_error *error);
 
 struct mpq_repair_report {
     uint64_t items, gaps, lost_items, lost_bytes, torn_items;
@@ -361,6 +363,11 @@ MPQ_CHECKED mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket,
 /* Makes all published items and the acks of this handle's consumer durable, under any policy. */
 MPQ_CHECKED mpq_status mpq_flush(struct mpq_queue *queue, const struct mpq_call *call,
                                  struct mpq_error *error);
+/* Sets whether this thread's next blocking put is a retry that the `full` statistic has already
+ * counted. Unlike a put with MPQ_DEADLINE_REPEAT, that put can wait for space. */
+void mpq_put_set_repeat(bool repeat);
+/* Increments the `full` statistic. */
+void mpq_count_full(struct mpq_queue *queue);
 /* Adds `items` to the dropped_items statistic. Call this after discarding items because the queue
  * was full (on_full="drop"). */
 void mpq_count_dropped(struct mpq_queue *queue, uint64_t items);

@@ -281,7 +281,14 @@ static void record_allocation(struct mpq_queue *queue, mpq_status status, uint64
         (status == MPQ_SYSTEM && error != NULL && error->os_errno == EFBIG))
         mpq_store(queue->control->refused_bytes, status == MPQ_OK ? 0 : bytes);
     if (status == MPQ_NO_SPACE && !counted_full)
-        atomic_fetch_add_explicit(&queue->member->full, 1, memory_order_relaxed);
+        mpq_count_full(queue);
+}
+
+static _Thread_local bool next_put_repeats;
+
+void mpq_put_set_repeat(bool repeat)
+{
+    next_put_repeats = repeat;
 }
 
 static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *items,
@@ -296,7 +303,8 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
     struct attempt attempt;
     attempt.claim.dedup = keyed;
     attempt.claim.kind = claim_kind;
-    const bool repeated = call->deadline_ns == MPQ_DEADLINE_REPEAT;
+    const bool repeated = call->deadline_ns == MPQ_DEADLINE_REPEAT || next_put_repeats;
+    next_put_repeats = false;
     bool counted_full = !mpq_claim_adds_items(claim_kind) || repeated;
     struct mpq_waiter waiter = {0};
     bool slept = false;
@@ -337,7 +345,7 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
             if (error != NULL)
                 full = *error;
             if (!counted_full)
-                atomic_fetch_add_explicit(&queue->member->full, 1, memory_order_relaxed);
+                mpq_count_full(queue);
             counted_full = true;
             const bool armed = waiter.event != NULL;
             status = wait_for_space(queue, &waiter, call, error);
@@ -451,6 +459,12 @@ uint32_t mpq_batch_fit(struct mpq_queue *queue, const struct mpq_item_in *items,
         fit++;
     }
     return fit == 0 ? 1 : fit;
+}
+
+void mpq_count_full(struct mpq_queue *queue)
+{
+    if (queue->member != NULL)
+        atomic_fetch_add_explicit(&queue->member->full, 1, memory_order_relaxed);
 }
 
 void mpq_count_dropped(struct mpq_queue *queue, uint64_t items)

@@ -31,16 +31,34 @@
 
 /* ---- functions ------------------------------------------------------------------------------- */
 
+struct confirmation {
+    PyThreadState *thread;
+    PyObject *check;
+};
+
+static int run_confirmation(void *arg)
+{
+    struct confirmation *confirmation = arg;
+    PyEval_RestoreThread(confirmation->thread);
+    PyObject *result = PyObject_CallNoArgs(confirmation->check);
+    const int failed = result == NULL;
+    Py_XDECREF(result);
+    confirmation->thread = PyEval_SaveThread();
+    return failed;
+}
+
 static PyObject *module_destroy(PyObject *module, PyObject *args)
 {
     const char *path;
-    if (!PyArg_ParseTuple(args, "y:destroy", &path))
+    PyObject *check = NULL;
+    if (!PyArg_ParseTuple(args, "y|O:destroy", &path, &check))
         return NULL;
     char semaphore_name[48] = "";
     struct mpq_error error = {0};
-    PyThreadState *thread = PyEval_SaveThread();
-    mpq_status status = mpq_destroy(path, NULL, semaphore_name, &error);
-    PyEval_RestoreThread(thread);
+    struct confirmation confirmation = {PyEval_SaveThread(), check};
+    const struct mpq_call call = {.check = run_confirmation, .arg = &confirmation};
+    mpq_status status = mpq_destroy(path, NULL, check ? &call : NULL, semaphore_name, &error);
+    PyEval_RestoreThread(confirmation.thread);
     if (status != MPQ_OK)
         return error_raise(PyModule_GetState(module), status, &error);
     return PyUnicode_FromString(semaphore_name);
@@ -113,7 +131,10 @@ static PyObject *module_file_status(PyObject *Py_UNUSED(module), PyObject *file)
 
 static PyMethodDef functions[] = {
     {"destroy", module_destroy, METH_VARARGS,
-     "Delete the queue at a path. Return the name of its semaphore, which the caller removes."},
+     "Delete the queue at a path. Return the name of its semaphore, which the caller removes.\n"
+     "An optional function is called once the queue is locked, and can raise to keep the queue."},
+    {"repeat_put", module_repeat_put, METH_VARARGS,
+     "Call put(timeout) for a put that the `full` statistic has already counted."},
     {"repair", module_repair, METH_VARARGS,
      "Repair the queue at a path. Returns (items, gaps, lost_items, lost_bytes, torn_items,\n"
      "quarantined, cleared_poison, rebuilt)."},

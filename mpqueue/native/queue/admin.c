@@ -274,8 +274,8 @@ static mpq_status check_dead_letters_unused(struct mpq_queue *queue, struct mpq_
     return status == MPQ_NOT_A_QUEUE ? MPQ_OK : status;
 }
 
-static mpq_status destroy(const struct mpq_open_args *args, char semaphore_name[48],
-                          struct mpq_error *error);
+static mpq_status destroy(const struct mpq_open_args *args, const struct mpq_call *confirm,
+                          char semaphore_name[48], struct mpq_error *error);
 
 static mpq_status destroy_dead(struct mpq_queue *queue, struct mpq_error *error)
 {
@@ -283,7 +283,7 @@ static mpq_status destroy_dead(struct mpq_queue *queue, struct mpq_error *error)
     if (!dead_path(queue, name))
         return MPQ_OK;
     const struct mpq_open_args args = {.path = name, .nested = true, .io = queue->io};
-    mpq_status status = destroy(&args, unused_semaphore, error);
+    mpq_status status = destroy(&args, NULL, unused_semaphore, error);
     if (status != MPQ_NOT_A_QUEUE)
         return status;
     /* The dead-letter queue was only partly created. */
@@ -362,8 +362,8 @@ static mpq_status finish_destroy(const struct mpq_open_args *args, const struct 
     return status;
 }
 
-static mpq_status destroy(const struct mpq_open_args *args, char semaphore_name[48],
-                          struct mpq_error *error)
+static mpq_status destroy(const struct mpq_open_args *args, const struct mpq_call *confirm,
+                          char semaphore_name[48], struct mpq_error *error)
 {
     struct exclusive exclusive = {.queue = NULL};
     const struct mpq_call call = {mpq_monotonic_ns() + 1000 * MPQ_MS, NULL, NULL};
@@ -374,6 +374,8 @@ static mpq_status destroy(const struct mpq_open_args *args, char semaphore_name[
         struct mpq_queue *queue = exclusive.queue;
         memcpy(semaphore_name, queue->semaphore_name, sizeof queue->semaphore_name);
         status = check_dead_letters_unused(queue, error);
+        if (status == MPQ_OK && confirm != NULL && confirm->check(confirm->arg) != 0)
+            status = mpq_fail(error, MPQ_INTERRUPTED, "%s: the queue was not deleted", args->path);
         /* The rename must be durable before any file is removed. */
         if (status == MPQ_OK &&
             queue->io->rename(queue->io, mpq_dir_fd(queue), "meta", DESTROYED) != 0)
@@ -390,9 +392,9 @@ static mpq_status destroy(const struct mpq_open_args *args, char semaphore_name[
     return status;
 }
 
-mpq_status mpq_destroy(const char *path, const struct mpq_io *io, char semaphore_name[48],
-                       struct mpq_error *error)
+mpq_status mpq_destroy(const char *path, const struct mpq_io *io, const struct mpq_call *confirm,
+                       char semaphore_name[48], struct mpq_error *error)
 {
     const struct mpq_open_args args = {.path = path, .io = io};
-    return destroy(&args, semaphore_name, error);
+    return destroy(&args, confirm, semaphore_name, error);
 }

@@ -45,6 +45,7 @@ struct pass {
     struct mpq_delay_index *index;
     uint64_t now, ready_since;
     bool listed;
+    bool incomplete; /* An error hid some frames, so the index must not be kept. */
 };
 
 /* ---- reading frames */
@@ -77,7 +78,7 @@ static uint64_t skip_missing(struct pass *pass, uint64_t generation)
     if (!pass->listed) {
         pass->queue->io->free(pass->queue->io, present->list);
         *present = (struct mpq_generations){0};
-        (void)mpq_generations_list(pass->queue, present, NULL);
+        pass->incomplete |= mpq_generations_list(pass->queue, present, NULL) != MPQ_OK;
         pass->listed = true;
     }
     for (uint32_t i = 0; i < present->count; i++)
@@ -95,14 +96,16 @@ static uint64_t visit_frames(struct pass *pass, uint64_t position, uint64_t end,
     for (uint32_t segments = 0; position < end && segments < MPQ_RING; segments++) {
         const uint64_t generation = next_generation(pass, MPQ_POSITION_GEN(position));
         position = mpq_max64(position, MPQ_POSITION(generation, 0));
+        struct mpq_error error;
         struct mpq_frame_iter iter = {
-            .segment = position < end ? mpq_segment_map(pass->queue, generation, NULL) : NULL,
+            .segment = position < end ? mpq_segment_map(pass->queue, generation, &error) : NULL,
             .next = MPQ_POSITION_OFF(position),
             .limit = generation == MPQ_POSITION_GEN(end) ? MPQ_POSITION_OFF(end) : UINT64_MAX};
         while (iter.segment != NULL && mpq_frame_next(pass->queue, &iter))
             if (is_unresolved(pass, &iter.frame) && !visit(pass, &iter))
                 return MPQ_POSITION(generation, iter.offset);
         const bool missing = iter.segment == NULL && position < end;
+        pass->incomplete |= missing && error.status != MPQ_CORRUPT;
         position =
             mpq_min64(missing ? skip_missing(pass, generation) : MPQ_POSITION(generation + 1, 0),
                       end);
@@ -250,10 +253,12 @@ struct mpq_delay_summary mpq_delays_summarize(struct mpq_queue *queue,
     mpq_guarded_lock(queue);
     if (queue->delay_index == NULL)
         queue->delay_index = io->alloc(io, sizeof *queue->delay_index);
-    struct pass pass = {queue, consumer, queue->delay_index, io->wall_ns(io), 0, false};
+    struct pass pass = {queue, consumer, queue->delay_index, io->wall_ns(io), 0, false, false};
     if (pass.index != NULL && validate(&pass, holder)) {
         summary.delayed = summarize(&pass, holder);
         summary.ready_since = pass.ready_since;
+        if (pass.incomplete)
+            clear(io, pass.index);
     }
     mpq_guarded_unlock(queue);
     return summary;

@@ -155,8 +155,7 @@ mpq_status mpq_quarantine_abandoned(struct mpq_queue *queue, const struct mpq_me
         struct mpq_roll roll;
         struct mpq_error local;
         struct mpq_segment *segment = mpq_segment_map(queue, generation, &local);
-        if (segment == NULL && local.status != MPQ_CORRUPT &&
-            mpq_errno_is_inconclusive(local.os_errno)) {
+        if (segment == NULL && mpq_error_is_inconclusive(&local)) {
             if (error != NULL)
                 *error = local;
             return local.status;

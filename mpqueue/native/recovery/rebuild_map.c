@@ -29,7 +29,7 @@ struct mpq_segment *mpq_rebuild_borrow(struct mpq_rebuild_state *r, uint64_t gen
     struct mpq_segment *segment = mpq_segment_map(r->queue, generation, &local);
     /* Save only errors that may be transient. A permanent one, such as a denied permission, is
      * reported by mpq_rebuild_map() if recovery needs the file's items. */
-    if (segment == NULL && local.status != MPQ_CORRUPT && mpq_errno_is_inconclusive(local.os_errno))
+    if (segment == NULL && mpq_error_is_inconclusive(&local))
         r->map_error = local;
     return segment;
 }

@@ -83,15 +83,11 @@ static uint64_t data_end(struct mpq_queue *queue, uint64_t generation, uint64_t 
     return end;
 }
 
-static bool may_have_item(struct mpq_queue *queue, uint64_t generation, uint64_t offset,
-                          uint64_t min_seq)
+static bool has_item(struct mpq_queue *queue, const struct mpq_segment *segment, uint64_t offset,
+                     uint64_t min_seq)
 {
     struct mpq_frame_info info;
-    struct mpq_error error;
-    struct mpq_segment *segment = mpq_segment_map(queue, generation, &error);
-    if (segment == NULL)
-        return error.status != MPQ_CORRUPT && mpq_errno_is_inconclusive(error.os_errno);
-    const uint64_t end = data_end(queue, generation, offset);
+    const uint64_t end = data_end(queue, segment->generation, offset);
     /* Look for frames that start before `end`, but let them extend past it. In a sparse copy of the
      * file, a body that consists of zeros may be stored as a hole. */
     for (; (offset = mpq_frame_next_candidate(segment, offset, end, min_seq)) != 0;
@@ -103,20 +99,27 @@ static bool may_have_item(struct mpq_queue *queue, uint64_t generation, uint64_t
     return false;
 }
 
-/* Returns true if the cursor file may record sequence numbers that the control file has not issued.
- * New items would reuse those numbers, and the next rebuild would discard them as already acked. */
-static bool cursor_is_ahead(struct mpq_queue *queue, uint64_t next_seq)
+/* Returns true if the cursor file records sequence numbers that the control file has not issued.
+ * New items would reuse those numbers, and the next rebuild would discard them as already acked.
+ * Sets *status if the file cannot be read. */
+static bool cursor_is_ahead(struct mpq_queue *queue, uint64_t next_seq, mpq_status *status,
+                            struct mpq_error *error)
 {
     mpq_io *io = queue->io;
     const int fd = io->open(io, mpq_dir_fd(queue), "cursor", O_RDWR, 0);
-    if (fd < 0)
-        return mpq_errno_is_inconclusive(errno); /* oldest_needed() reports the other errors. */
+    if (fd < 0) {
+        if (mpq_errno_is_inconclusive(errno)) /* oldest_needed() reports the other errors. */
+            *status = mpq_fail_errno(error, "%s: cannot open the cursor file", queue->path);
+        return false;
+    }
     void *slot = io->alloc(io, MPQ_CURSOR_SLOT_BYTES(queue->initial_options.window_items));
     const struct mpq_cursor_slot *head = slot;
-    bool ahead = slot == NULL;
+    bool ahead = false;
     for (int i = 0; i < 2 && !ahead; i++) {
-        const int rc = mpq_cursor_read(queue, fd, i, slot);
-        ahead = rc < 0 || (rc == 0 && head->next_seq > next_seq);
+        const int rc = slot == NULL ? -1 : mpq_cursor_read(queue, fd, i, slot);
+        if (rc < 0)
+            *status = mpq_fail_errno(error, "%s: cannot read the cursor file", queue->path);
+        ahead = rc == 0 && head->next_seq > next_seq;
     }
     io->free(io, slot);
     io->close(io, fd);
@@ -126,9 +129,10 @@ static bool cursor_is_ahead(struct mpq_queue *queue, uint64_t next_seq)
 /* Returns true if the control file is valid and up to date, which means that neither the segments
  * nor the cursor file show an item beyond its tail. Sets *active_gone if the tail's segment is
  * missing or truncated. The control file can still be used in that case, because it shows which
- * items were lost. */
+ * items were lost. Sets *status if an error prevents the check. A rebuild is no substitute, because
+ * it would discard the acks and attempts that only the control file records. */
 static bool control_is_current(struct mpq_queue *queue, const struct mpq_generations *found,
-                               bool *active_gone)
+                               bool *active_gone, mpq_status *status, struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
     if (!mpq_tail_is_valid(control) || !mpq_consumer_record_is_valid(control) ||
@@ -139,25 +143,29 @@ static bool control_is_current(struct mpq_queue *queue, const struct mpq_generat
     const uint64_t active = MPQ_POSITION_GEN(tail.position);
     if (consumer.window_start > tail.next_seq || consumer.window_position > tail.position ||
         mpq_load(control->next_incarnation) > MPQ_INCARNATION_MAX / 2 ||
-        cursor_is_ahead(queue, tail.next_seq))
+        cursor_is_ahead(queue, tail.next_seq, status, error) || *status != MPQ_OK)
         return false;
-    bool present = MPQ_POSITION_OFF(tail.position) < MPQ_SEGMENT_FIRST;
+    const uint64_t offset = MPQ_POSITION_OFF(tail.position);
+    *active_gone = offset >= MPQ_SEGMENT_FIRST;
     for (uint32_t i = 0; i < found->count; i++) {
-        if (found->list[i] == active) {
-            struct mpq_error error;
-            const struct mpq_segment *segment = mpq_segment_map(queue, active, &error);
-            /* If a system error prevents checking the segment, do not trust the control file. */
-            if (segment == NULL && error.status != MPQ_CORRUPT)
+        if (found->list[i] < active)
+            continue;
+        const struct mpq_segment *segment = mpq_segment_map(queue, found->list[i], error);
+        if (segment == NULL) {
+            if (mpq_error_is_inconclusive(error))
+                *status = error->status;
+            if (*status != MPQ_OK || (found->list[i] == active && error->status != MPQ_CORRUPT))
                 return false;
-            present |= segment != NULL && segment->bytes >= MPQ_POSITION_OFF(tail.position);
+        } else if (found->list[i] > active) {
+            if (has_item(queue, segment, MPQ_SEGMENT_FIRST, tail.next_seq))
+                return false;
+        } else if (offset >= MPQ_SEGMENT_FIRST && segment->bytes >= offset) {
+            *active_gone = false;
+            if (has_item(queue, segment, offset, tail.next_seq))
+                return false;
         }
-        if (found->list[i] > active &&
-            may_have_item(queue, found->list[i], MPQ_SEGMENT_FIRST, tail.next_seq))
-            return false;
     }
-    *active_gone = !present;
-    return !present || MPQ_POSITION_OFF(tail.position) < MPQ_SEGMENT_FIRST ||
-           !may_have_item(queue, active, MPQ_POSITION_OFF(tail.position), tail.next_seq);
+    return true;
 }
 
 /* ---- reusing the control file */
@@ -415,7 +423,9 @@ static mpq_status reuse_or_rebuild(struct mpq_queue *queue, struct mpq_meta_slot
     if (usable)
         rebuild_options.poisoned |= mpq_load(queue->control->poison_errno) != 0;
     bool active_gone = false;
-    const bool current = usable && control_is_current(queue, found, &active_gone);
+    const bool current = usable && control_is_current(queue, found, &active_gone, &status, error);
+    if (status != MPQ_OK)
+        return status;
     (void)queue->io->list(queue->io, mpq_dir_fd(queue), remove_temporary, queue);
     if (current && !rebuild_options.poisoned && !was_restored(queue))
         return reuse_control(queue, meta, found, active_gone, error);

@@ -466,8 +466,8 @@ BUGS = (
     Bug(
         "a new consumer does not sync the delays within the ack window",
         "ack/held_load.c",
-        "    sync_window_delays(consumer);\n",
-        "",
+        "if (sync_window_delays(consumer, error)",
+        "if (false && sync_window_delays(consumer, error)",
         power_from(499),
     ),
     Bug(

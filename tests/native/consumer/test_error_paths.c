@@ -146,17 +146,10 @@ static void *run_writer(void *argument)
     return NULL;
 }
 
-static void *no_memory(mpq_io *io, size_t bytes)
-{
-    (void)io, (void)bytes;
-    return NULL;
-}
-
-static int spawn_and_exhaust_memory(mpq_io *io, pthread_t *thread, void *(*run)(void *),
-                                    void *argument)
+static int spawn_and_truncate(mpq_io *io, pthread_t *thread, void *(*run)(void *), void *argument)
 {
     writer_main = run;
-    table.alloc = no_memory;
+    resize_first_segment(MPQ_SEGMENT_FIRST);
     return mpq_io_system.spawn(io, thread, run_writer, argument);
 }
 
@@ -173,7 +166,8 @@ static void put_copy(uint64_t seq)
     CHECK_STATUS(mpq_put(queue, &in, &FOREVER, &seq, &ticket, &error), MPQ_OK, error);
 }
 
-/* Counting a held item as lost starts the writer thread. Loading the copies then fails. */
+/* Counting a held item as lost starts the writer thread. The corrupt ack window then causes a
+ * recount, which fails. */
 static void test_a_failed_open_stops_the_cursor_writer(void)
 {
     struct delivery items[3];
@@ -188,15 +182,138 @@ static void test_a_failed_open_stops_the_cursor_writer(void)
         nack(items[i], SECOND + i * 100 * SECOND);
     close_consumer(consumer);
     monotonic += 10 * SECOND;
-    put_copy(items[0].seq);
-    table.spawn = spawn_and_exhaust_memory;
-    CHECK_STATUS(mpq_consumer_open(queue, &FOREVER, &consumer, &error), MPQ_MEMORY, error);
+    PUT(3, 4, 0);
+    mpq_store(queue->window[queue->window_words - 1].complement, 12345);
+    table.spawn = spawn_and_truncate;
+    CHECK_STATUS(mpq_consumer_open(queue, &FOREVER, &consumer, &error), MPQ_SYSTEM, error);
     CHECK(writer_ended);
-    table.alloc = mpq_io_system.alloc;
+    resize_first_segment(args.options.segment_size);
     table.spawn = no_threads;
     consumer = open_consumer(queue);
-    CHECK_EQ(stats().lost_items, 1);
+    CHECK_EQ(stats().lost_items, 3); /* The truncation destroyed the other two held items. */
     end();
+}
+
+static int opens_left;
+static unsigned segment_syncs;
+
+static int failing_open(mpq_io *io, int dirfd, const char *name, int flags, mode_t mode)
+{
+    if (--opens_left != 0)
+        return mpq_io_system.open(io, dirfd, name, flags, mode);
+    errno = EMFILE;
+    return -1;
+}
+
+static int count_msync(mpq_io *io, void *address, size_t bytes)
+{
+    (void)io, (void)address;
+    segment_syncs += bytes == args.options.segment_size;
+    return 0;
+}
+
+/* Runs `scenario` once for each open() that it makes after it sets opens_left to `failing`. */
+static void fail_each_open(void (*scenario)(int failing))
+{
+    for (int failing = 1, reached = 1; reached; failing++) {
+        start(16, 0);
+        table.spawn = no_threads;
+        restart_consumer();
+        table.open = failing_open;
+        table.msync = count_msync;
+        scenario(failing);
+        reached = opens_left <= 0;
+        opens_left = 0;
+        end();
+    }
+}
+
+/* Opens a handle that has not mapped the segment of the items that were put so far. */
+static void reopen_unmapped(void)
+{
+    for (int i = 0; i < 16; i++)
+        PUT(99, 4000, 0);
+    detach();
+    queue = open_queue(&args);
+}
+
+static void open_consumer_with_retry(int failing)
+{
+    opens_left = failing;
+    if (mpq_consumer_open(queue, &FOREVER, &consumer, &error) != MPQ_OK)
+        consumer = open_consumer(queue);
+    table.open = mpq_io_system.open;
+}
+
+static void control_file_is_reused(int failing)
+{
+    const uint64_t epoch = queue->control->epoch;
+    for (int i = 0; i < 12; i++)
+        PUT(0, 4000, 0);
+    detach();
+    opens_left = failing;
+    if (mpq_open(&args, &FOREVER, &queue, &error) != MPQ_OK)
+        queue = open_queue(&args);
+    CHECK_EQ(queue->control->epoch, epoch);
+    table.open = mpq_io_system.open;
+    consumer = open_consumer(queue);
+}
+
+static void delayed_items_are_counted(int failing)
+{
+    PUT(0, 4, SECOND);
+    reopen_unmapped();
+    opens_left = failing;
+    (void)stats();
+    table.open = mpq_io_system.open;
+    CHECK_EQ(stats().delayed_items, 1);
+    consumer = open_consumer(queue);
+}
+
+static void retry_delays_are_synced(int failing)
+{
+    PUT(0, 4, 0);
+    PUT(1, 4, 0);
+    (void)take(0);
+    nack(take(1), SECOND);
+    const uint64_t read_position = consumer->read_position;
+    reopen_unmapped();
+    mpq_store(queue->control->read_position, read_position); /* as if the consumer had died */
+    segment_syncs = 0;
+    open_consumer_with_retry(failing);
+    CHECK_EQ(segment_syncs, 1);
+}
+
+/* Of two held items, one is corrupt and the other has a delayed copy in a later segment. */
+static void copies_and_losses_are_found(int failing)
+{
+    static const uint8_t body[32000];
+    PUT(0, 4, 0);
+    PUT(1, 4, 0);
+    const struct delivery original = take(0), lost = take(1);
+    corrupt(lost, offsetof(struct mpq_frame, seq));
+    nack(original, SECOND);
+    nack(lost, SECOND);
+    close_consumer(consumer);
+    monotonic += 10 * SECOND;
+    for (int i = 0; i < 3; i++) {
+        put_ok(queue, body, sizeof body);
+        if (i == 1)
+            put_copy(original.seq);
+    }
+    close_queue(queue);
+    queue = open_queue(&args);
+    open_consumer_with_retry(failing);
+    CHECK_EQ(consumer->delays.count, 1);
+    CHECK(mpq_take_pending_loss(consumer, &error));
+}
+
+static void test_a_transient_open_failure_has_no_lasting_effect(void)
+{
+    fail_each_open(control_file_is_reused);
+    fail_each_open(delayed_items_are_counted);
+    fail_each_open(retry_delays_are_synced);
+    fail_each_open(copies_and_losses_are_found);
 }
 
 int main(void)
@@ -208,5 +325,6 @@ int main(void)
     RUN(test_a_failed_redrive_reports_no_item_as_moved);
     RUN(test_other_deferred_errors_do_not_hide_a_loss);
     RUN(test_a_failed_open_stops_the_cursor_writer);
+    RUN(test_a_transient_open_failure_has_no_lasting_effect);
     return 0;
 }

@@ -202,14 +202,15 @@ static void rejected_calls_leave_the_queue_unchanged(void)
     struct mpq_item none;
     CHECK_STATUS(reserve(consumer, &none, &error), MPQ_SEALED, error);
     char semaphore_name[48];
-    CHECK_STATUS(mpq_destroy(fixture.path, NULL, semaphore_name, &error), MPQ_ATTACHED, error);
+    CHECK_STATUS(mpq_destroy(fixture.path, NULL, NULL, semaphore_name, &error), MPQ_ATTACHED,
+                 error);
     close_queue(other);
     close_consumer(consumer);
     close_queue(queue);
     args.given |= MPQ_GIVEN_KEY_WINDOW;
     args.options.key_window = 100;
     CHECK_STATUS(mpq_open(&args, &call, &queue, &error), MPQ_MISMATCH, error);
-    CHECK_STATUS(mpq_destroy(fixture.path, NULL, semaphore_name, &error), MPQ_OK, error);
+    CHECK_STATUS(mpq_destroy(fixture.path, NULL, NULL, semaphore_name, &error), MPQ_OK, error);
     CHECK(access(fixture.path, F_OK) != 0);
     fixture_remove(&fixture);
 }

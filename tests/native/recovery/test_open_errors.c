@@ -270,8 +270,8 @@ static void dead_letters_in_destroy(struct mpq_queue *queue, int failing)
     close_queue(open_queue(&args));
     close_queue(queue);
     calls_left = failing;
-    if (mpq_destroy(fixture.path, &table, semaphore, &error) != MPQ_OK)
-        CHECK_STATUS(mpq_destroy(fixture.path, &table, semaphore, &error), MPQ_OK, error);
+    if (mpq_destroy(fixture.path, &table, NULL, semaphore, &error) != MPQ_OK)
+        CHECK_STATUS(mpq_destroy(fixture.path, &table, NULL, semaphore, &error), MPQ_OK, error);
     CHECK(access(fixture.path, F_OK) != 0);
 }
 

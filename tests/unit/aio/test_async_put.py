@@ -263,6 +263,28 @@ def test_later_puts_run_on_the_loop_after_one_put_blocks(spool: Path) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.parametrize("key", [None, "key"])
+def test_each_put_that_finds_the_queue_full_is_counted_once(
+    open_queue: OpenQueue, key: str | None
+) -> None:
+    async def main() -> None:
+        async with AsyncQueue(open_queue(capacity=1, key_window=16)) as q:
+            await q.put(b"first")
+            with pytest.raises(mpqueue.Full):
+                await q.put(b"x", timeout=0.05, key=key)
+            assert q.queue.stats().full == 1
+            ahead = asyncio.create_task(q.put_many([b"x"], keys=key and [key]))
+            await asyncio.sleep(0)
+            with pytest.raises(mpqueue.Full):
+                await q.put(b"behind", timeout=0.05)
+            async with q.consumer() as c:
+                (await c.reserve()).ack()
+                await ahead
+            assert q.queue.stats().full == 3
+
+    asyncio.run(main())
+
+
 def test_cancelling_a_put_that_waits_for_capacity(open_queue: OpenQueue) -> None:
     """The cancelled item is enqueued intact or not at all, and the next put proceeds."""
 

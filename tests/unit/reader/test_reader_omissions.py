@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 import mpqueue
+from mpqueue import _native
 from mpqueue._model import layout
 from mpqueue.cli import main
 from mpqueue.reader import Inspection, QueueRecord, inspect, verify
@@ -175,13 +176,20 @@ def test_verify_escapes_file_names(spool: Path, capfd: Capture) -> None:
     assert "\x1b" not in capfd.readouterr().out
 
 
-def test_destroy_notices_a_put_during_its_scan(
-    spool: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("reboot", [False, True])
+def test_destroy_notices_a_put_just_before_it_locks_the_queue(
+    spool: Path, monkeypatch: pytest.MonkeyPatch, reboot: bool
 ) -> None:
     fill(spool, 0)
-    monkeypatch.setenv("MPQ_BOOT_ID", "another")
-    counts = Inspection.counts
-    monkeypatch.setattr(Inspection, "counts", lambda view: (counts(view), fill(spool, 1))[0])
+    destroy = _native.destroy
+
+    def put_and_destroy(*args: Any) -> str:
+        fill(spool, 1)
+        if reboot:
+            monkeypatch.setenv("MPQ_BOOT_ID", "another")
+        return destroy(*args)
+
+    monkeypatch.setattr(_native, "destroy", put_and_destroy)
     assert main(["destroy", str(spool)]) == 2
     assert len(records(spool)) == 1
 

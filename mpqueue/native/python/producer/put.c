@@ -305,6 +305,26 @@ PyObject *queue_claim(PyObject *object, PyObject *args)
     return result;
 }
 
+PyObject *module_repeat_put(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    PyObject *put, *timeout;
+    if (!PyArg_ParseTuple(args, "OO:repeat_put", &put, &timeout))
+        return NULL;
+    mpq_put_set_repeat(true);
+    PyObject *result = UNLOCKED(PyObject_CallFunctionObjArgs(put, timeout, NULL));
+    mpq_put_set_repeat(false);
+    return result;
+}
+
+PyObject *queue_count_full(PyObject *object, PyObject *Py_UNUSED(ignored))
+{
+    struct queue_object *self = (struct queue_object *)object;
+    if (!handle_if_open(self))
+        return NULL;
+    mpq_count_full(self->handle->queue);
+    Py_RETURN_NONE;
+}
+
 PyObject *queue_await_flush(PyObject *object, PyObject *number)
 {
     struct queue_object *self = (struct queue_object *)object;
