@@ -146,10 +146,11 @@ static void *run_writer(void *argument)
     return NULL;
 }
 
-static int spawn_and_truncate(mpq_io *io, pthread_t *thread, void *(*run)(void *), void *argument)
+static int spawn_and_start_closing(mpq_io *io, pthread_t *thread, void *(*run)(void *),
+                                   void *argument)
 {
     writer_main = run;
-    resize_first_segment(MPQ_SEGMENT_FIRST);
+    queue->close_started = 1;
     return mpq_io_system.spawn(io, thread, run_writer, argument);
 }
 
@@ -166,8 +167,7 @@ static void put_copy(uint64_t seq)
     CHECK_STATUS(mpq_put(queue, &in, &FOREVER, &seq, &ticket, &error), MPQ_OK, error);
 }
 
-/* Counting a held item as lost starts the writer thread. The corrupt ack window then causes a
- * recount, which fails. */
+/* Counting a held item as lost starts the writer thread. The handle then starts to close. */
 static void test_a_failed_open_stops_the_cursor_writer(void)
 {
     struct delivery items[3];
@@ -182,15 +182,13 @@ static void test_a_failed_open_stops_the_cursor_writer(void)
         nack(items[i], SECOND + i * 100 * SECOND);
     close_consumer(consumer);
     monotonic += 10 * SECOND;
-    PUT(3, 4, 0);
-    mpq_store(queue->window[queue->window_words - 1].complement, 12345);
-    table.spawn = spawn_and_truncate;
-    CHECK_STATUS(mpq_consumer_open(queue, &FOREVER, &consumer, &error), MPQ_SYSTEM, error);
+    table.spawn = spawn_and_start_closing;
+    CHECK_STATUS(mpq_consumer_open(queue, &FOREVER, &consumer, &error), MPQ_CLOSED, error);
     CHECK(writer_ended);
-    resize_first_segment(args.options.segment_size);
+    queue->close_started = 0;
     table.spawn = no_threads;
     consumer = open_consumer(queue);
-    CHECK_EQ(stats().lost_items, 3); /* The truncation destroyed the other two held items. */
+    CHECK_EQ(stats().lost_items, 1);
     end();
 }
 
