@@ -314,10 +314,7 @@ class Forwarder:
             raise ValueError(f"check() cannot apply acked={self._acked!r}; omit it or call run()")
         with self._queue.consumer(wait=self._wait), closing(self._sink):
             with closing(StateFile(self._queue)) as file, _checking(self._sink):
-                # --allow-weak disables some checks. Keep the old receipt in that case, so that a
-                # later run without the option can still detect a loss.
-                weak = getattr(getattr(self._sink, "_options", None), "allow_weak", False)
-                found, self.missing = self._reconciler(file).check(renew=not weak)
+                found, self.missing = self._reconciler(file).check(renew=False)
                 self.lost = self._reported_lost + file.state.unreported
             self._restored, self._lag = found.restored, self._await_replicas(nullcontext)
             inherited = found.bases and found.bases[-1].uuid
@@ -331,7 +328,7 @@ class Forwarder:
         reconciler.limit = lambda: self._interrupt_at(deadline)
         try:
             with closing(self._sink):
-                reconciler.confirm_interrupted(reconciler.check()[0])
+                reconciler.confirm_interrupted(reconciler.check(renew=True)[0])
                 self._report_replication_lag(reconciler.limit)
             self._verified = True
         except (SinkUnavailable, LoginFailed) as error:

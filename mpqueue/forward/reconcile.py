@@ -137,7 +137,7 @@ class Reconciler(Prober):
 
     # ---- Connecting
 
-    def check(self, *, renew: bool = True) -> tuple[Probe, int]:
+    def check(self, *, renew: bool) -> tuple[Probe, int]:
         """Probe the sink, and return the result and the number of acked items that the sink lacks.
 
         The state file describes the sink of the last run, so it is updated only for that address

@@ -17,6 +17,7 @@ from bisect import bisect
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from mpqueue.forward.nats import marker
 from mpqueue.forward.nats.retention import stores_subject
 
 # The oldest version that was tested to support consumer resets, and never to move a consumer back
@@ -127,6 +128,8 @@ def with_reason(subject: str, reason: str, text: str) -> str:
 
 def filters_for(consumer: Any, subject: str) -> list[str]:
     """Return a listed consumer's filters, or [] if it does not receive the subject."""
+    if consumer["name"] == marker.NAME:
+        return []
     config = consumer["config"]
     filters = config.get("filter_subjects") or [config.get("filter_subject") or ">"]
     return filters if stores_subject({"subjects": filters}, subject) else []

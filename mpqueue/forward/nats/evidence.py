@@ -148,8 +148,9 @@ def _find_fault(seen: Evidence) -> str:
         return f"the stream was limited to {seen.lowered} after the last check"
     if saved.has_survivor(seen.running):
         return ""
-    who = "replicas have" if len(seen.running) > 1 else "server has"
-    return f"the {who} restarted since the last check"
+    if len(seen.running) > 1:
+        return "the replicas have restarted since the last check"
+    return "the server has restarted since the last check, or the stream may have been restored"
 
 
 def _describe_doubt(unproven: Sequence[Finding], elected: bool) -> str:

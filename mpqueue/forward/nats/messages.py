@@ -22,7 +22,7 @@ from nats.js import errors as js_errors
 
 from mpqueue import _native
 from mpqueue._model.offset import Offset
-from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, Link, NextLink, last_between
+from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, Link, NextLink, find_break, last_between
 from mpqueue.forward.nats.errors import WRONG_LAST_SEQUENCE, describe_rejection
 from mpqueue.forward.nats.timeout import unless_stalled
 from mpqueue.forward.record import Record
@@ -152,6 +152,29 @@ class Messages:
                 seq = confirmed_seq
         return links, numbers, contiguous
 
+    async def find_gap(
+        self, deleted: set[int] | None, whole: bool, reordered: bool, until: Offset
+    ) -> tuple[Offset, int] | None:
+        """Return the last message before the subject's first gap, or None if there is no gap.
+
+        `deleted` is the server's list of removed messages. Without it, all messages are read, and
+        the chain must reach the offset `until`. If `whole` is true, it also counts as a gap if the
+        queue's first messages are missing. If `reordered` is true, they may follow later ones.
+        """
+        holes = None if deleted is None else sorted(n for n in deleted if n - 1 not in deleted)
+        while True:
+            first = await self.next_link(1)
+            if whole and (first is None or first.after != NO_OFFSET):
+                if first and reordered:
+                    return await find_break(self.scan(), (NO_OFFSET, 0), None, until)
+                return NO_OFFSET, 0
+            next_link = self.scan() if holes is None else self.next_link
+            gap = first and await find_break(next_link, (first.offset, first.seq), holes, until)
+            # Accept the gap only if the message before it still exists. Otherwise a reader removed
+            # the oldest messages during the search, so search again.
+            if not gap or await self.get(seq=gap[1]):
+                return gap
+
     def read_back(
         self, first: Offset, last: Offset, run: Callable[[Any], Any]
     ) -> Iterator[tuple[Offset, Offset]]:
@@ -185,9 +208,19 @@ class Messages:
 
         async def time_of(seq: int) -> datetime | None:
             found = await self._reader(">").next(seq)
-            return datetime.fromisoformat(found["time"][:19]) if found else None
+            in_range = found and found["seq"] <= last
+            return datetime.fromisoformat(found["time"][:19]) if in_range else None
 
-        seq, high, newest = max(first, 1), last, await time_of(last)
+        # If `last` is gone, measure from the message before it. The next one can be much newer.
+        low, high, newest = max(first, 1), last, await time_of(last)
+        if not newest:
+            while low < high:
+                middle = (low + high) // 2
+                if time := await time_of(middle):
+                    low, newest = middle + 1, time
+                else:
+                    high = middle
+        seq, high = max(first, 1), last
         while newest and seq < high:
             middle = (seq + high) // 2
             if (time := await time_of(middle)) and time < newest - _UNSYNCED:

@@ -7,14 +7,16 @@ import contextlib
 import math
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
-from nats.js.errors import APIError
+from nats.js.errors import APIError, NotFoundError, ServiceUnavailableError
 
+from mpqueue.forward.nats import marker
 from mpqueue.forward.nats.errors import FORBIDDEN
 from mpqueue.forward.sink import SinkRefused, SinkUnavailable
 
-_ACCOUNT, _CONSUMERS = "$JS.API.INFO", "CONSUMER.LIST"
+_ACCOUNT, _CONSUMERS, _CREATE = "$JS.API.INFO", "CONSUMER.LIST", "CONSUMER.DURABLE.CREATE"
 _CONSUMER_WAIT_S = 2.0  # The server waits longer than this for a consumer that is offline.
 # The oldest version that was tested to rewind its consumers when their stream is rolled back.
 _REWINDS_CONSUMERS = (2, 15)
@@ -75,6 +77,33 @@ class OptionalChecks:
                 "whether removed messages were processed; start its server or delete the consumer"
             )
         return found.get("consumers") or ()
+
+    async def ensure_marker(self, settings: Any, allow_weak: bool) -> str:
+        """Create the restore marker unless it exists, and return its creation time.
+
+        If it cannot be created, raise SinkRefused, or return "" if `allow_weak` is true.
+        """
+        stream, config = settings["name"], marker.config_for(settings)
+        cause = f"the user has no permission to publish to $JS.API.{_CREATE}.{stream}.{marker.NAME}"
+        listed = (await self._unless_denied(_CONSUMERS, self._list_all)).get("consumers") or ()
+        found = next((each for each in listed if each["name"] == marker.NAME), None)
+        create = partial(self._request, _CREATE, consumer=marker.NAME, stream_name=stream)
+        try:
+            # The request is idempotent, so several forwarders can send it at once.
+            found = found or await self._unless_denied(_CREATE, partial(create, config=config))
+        except (NotFoundError, ServiceUnavailableError):
+            raise
+        except APIError as error:
+            cause = str(error.description)
+        if found and found["config"].get("mem_storage"):
+            return str(found["created"])
+        if allow_weak:
+            return ""
+        raise SinkRefused(
+            f"a restore of the stream {stream} could go unnoticed, because the in-memory consumer "
+            f"{marker.NAME} cannot be created ({'it is stored on disk' if found else cause}); "
+            "correct this, upgrade to NATS 2.15, or pass --allow-weak"
+        )
 
     async def free_bytes(self, js: Any, replicas: int) -> float:
         """Return the size of the messages that the account can still store, or infinity."""

@@ -17,9 +17,7 @@ After a power cut on the queue's machine, the saved receipt can be older than th
 message. This is safe: the sink then compares the stream with an earlier check. `undrained` applies
 only to `offset`, so an old receipt cannot hide the loss of a later message.
 
-Restoring a snapshot into a running NATS 2.9 server changes neither the server's id nor the stream's
-creation time. Other publishers could then reuse the lost sequence numbers and hide the loss. A
-stream with `workqueue` retention must therefore receive only this queue's subject.
+A snapshot that is restored into a running server counts as a restart (see `nats.marker`).
 """
 
 from __future__ import annotations

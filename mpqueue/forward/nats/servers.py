@@ -58,6 +58,7 @@ class Servers:
         self._inbox = ""
         self._asked_at = -math.inf
         self._denied = False
+        self.marker = ""  # Extends a single server's id, to reveal a restore. See `nats.marker`.
 
     @property
     def ids(self) -> list[str]:
@@ -67,7 +68,7 @@ class Servers:
         lack confirmed messages. However, the majority with the least lag is always included.
         """
         if not self._names:
-            return [self._client._server_info["server_id"]]
+            return [self._client._server_info["server_id"] + self.marker]
         names = sorted(
             self._names & self._replies.keys(),
             key=lambda n: (n != self._leader, self._stalled.get(n, -1), n),

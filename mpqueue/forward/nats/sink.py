@@ -28,7 +28,7 @@ from nats.js import errors as js_errors
 
 from mpqueue._model.ledger import NO_EVIDENCE
 from mpqueue._model.offset import Offset
-from mpqueue.forward.nats import consumers, retention
+from mpqueue.forward.nats import consumers, marker, retention
 from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, find_break
 from mpqueue.forward.nats.consumers import Baseline
 from mpqueue.forward.nats.create import create_stream
@@ -345,9 +345,9 @@ class NatsSubject:
             raise self._refusal(f"{text}; {RESTART}")
         self._has_written = True
 
-    async def _request(self, operation: str, **arguments: Any) -> Any:
+    async def _request(self, operation: str, consumer: str = "", **arguments: Any) -> Any:
         """Return a raw JetStream response. Older clients omit creation times when they parse it."""
-        subject = f"{api.DEFAULT_PREFIX}.{operation}.{self._stream}"
+        subject = f"{api.DEFAULT_PREFIX}.{operation}.{self._stream}.{consumer}".removesuffix(".")
         body = json.dumps(arguments).encode() if arguments else b""
         return await self._js._api_request(subject, body, timeout=self._options.timeout_s)
 
@@ -408,12 +408,15 @@ class NatsSubject:
         The offset is None if there is no such message.
         """
         await self._rollout.wait(self._check_settings)
+        if (current := await self._read_marker()) != self._running.marker:
+            self._running.marker, self._offset_read = current, False
+            await self._check_settings()
         saved = Receipt.unpack(self.receipt)
         if not self._offset_read:
             await self._read_lost()
         if self._evidence().suspect:
             await self._running.await_all()  # The server that kept running may answer last.
-        if self._state.consumer_count and not self._offset_read:
+        if self._has_consumers() and not self._offset_read:
             await self._optional.check_consumers(self._running.version, self._options.allow_weak)
         seen, before = self._evidence(), self._baselines[self._subject]
         seen.earlier_reason = before.reason
@@ -440,6 +443,8 @@ class NatsSubject:
         at_end = last and found == self._messages.offset(last) and not self._readers_remove
         self._offset_is_exact = at_end or self._state.messages == self._state.last_seq
         gaps = last and await self._find_older_gaps(last, saved, seen)
+        if await self._read_marker() != current:
+            raise SinkUnavailable(f"the stream {self._stream} was changed during a check")
         verdict, reason = classify(seen)
         if verdict is Verdict.UNVERIFIED:
             self._warn_once(
@@ -455,6 +460,19 @@ class NatsSubject:
         offset, seq = min((found or NO_OFFSET, Receipt.unpack(receipt).seq), *gaps)
         self._repair_until = max(self._repair_until, end, found or end, self._messages.offset(last))
         return None if offset == NO_OFFSET else offset, self._receipt_for(seq, offset)
+
+    async def _read_marker(self) -> str:
+        """Return the creation time of the stream's restore marker, or "" if it cannot have one."""
+        settings, weak = self._settings, self._options.allow_weak
+        if not marker.is_needed(settings, self._subject, self._running.version):
+            return ""
+        created = "" if self._clustered else await self._optional.ensure_marker(settings, weak)
+        if not created and marker.UNVERIFIED not in self.unverified:
+            self.unverified += (marker.UNVERIFIED,)
+        return created
+
+    def _has_consumers(self) -> bool:
+        return bool(self._state.consumer_count > (1 if self._running.marker else 0))
 
     async def _read_lost(self) -> None:
         while await self._removals.read_lost(self._state):
@@ -485,8 +503,8 @@ class NatsSubject:
         weak = retention.find_weakness(settings, self._subject, version, clustered=False)
         same_leader = not self._clustered or saved.has_leader(self._running.ids[:1])
         seen.elected = changed and not (same_leader or weak or seen.suspect)
-        listed = await self._optional.list_consumers(seen.elected) if state.consumer_count else ()
-        if state.consumer_count and not listed:
+        listed = await self._optional.list_consumers(seen.elected) if self._has_consumers() else ()
+        if self._has_consumers() and not listed:
             self.unverified += (_UNLISTED,)
             if listed is None or before.consumers:
                 if changed:
@@ -614,7 +632,13 @@ class NatsSubject:
                 # Resent messages are stored out of order, so all messages must be read.
                 read_all |= seen.suspect and bool(saved.repaired or self.receipt < 0)
                 until = end if saved.reordered and last.seq >= saved.seq else NO_OFFSET
-                gap = await self._find_gap(last, seen.suspect or undone, read_all, until)
+                deleted = None if read_all else (await self._removals.deleted(self._state))[1]
+                whole, reordered = seen.suspect or undone, read_all and not self._readers_remove
+                gap = await self._messages.find_gap(deleted, whole, reordered, until)
+                # _follow_chain() detects that the subject ends too early only if readers do not
+                # remove messages.
+                if not gap and self._readers_remove and self._messages.offset(last) < end:
+                    gap = self._messages.offset(last), last.seq
         if undone and not seen.displaced:
             seen.displaced = f"the subject ends at message {last.seq}, but had reached {saved.seq}"
         weak = self._options.allow_weak and not self._in_doubt
@@ -628,37 +652,6 @@ class NatsSubject:
             if pending or self._must_resend(seen, gap):
                 gaps.append(gap)
         return gaps
-
-    async def _find_gap(
-        self, last: Any, whole: bool, read_all: bool, until: Offset
-    ) -> tuple[Offset, int] | None:
-        """Return the last message before the subject's first gap, or None if there is no gap.
-
-        If `whole` is true, it also counts as a gap if the queue's first messages are missing. If
-        `read_all` is true, the search does not rely on the server's list of removed messages, and
-        the chain must reach the offset `until`.
-        """
-        deleted = None if read_all else (await self._removals.deleted(self._state))[1]
-        holes = None if deleted is None else sorted(n for n in deleted if n - 1 not in deleted)
-        while True:
-            first = await self._messages.next_link(1)
-            if whole and (first is None or first.after != NO_OFFSET):
-                if first and read_all and not self._readers_remove:
-                    # The queue's first items may have been resent, and so follow later ones.
-                    return await find_break(self._messages.scan(), (NO_OFFSET, 0), None, until)
-                return NO_OFFSET, 0
-            next_link = self._messages.scan() if holes is None else self._messages.next_link
-            gap = first and await find_break(next_link, (first.offset, first.seq), holes, until)
-            # Accept the gap only if the message before it still exists. Otherwise a reader removed
-            # the oldest messages during the search, so search again.
-            if not gap or await self._messages.get(seq=gap[1]):
-                break
-        # If the subject ends before the confirmed message, report a gap at its end. This is needed
-        # only if readers remove messages. Otherwise _follow_chain() detects that loss.
-        behind = self._messages.offset(last) < (self._confirmed or NO_OFFSET)
-        if not gap and self._readers_remove and behind:
-            return self._messages.offset(last), last.seq
-        return gap
 
     def _must_resend(self, seen: Evidence, gap: tuple[Offset, int] | None) -> bool:
         """Return whether the operator chose to resend the items whose messages have disappeared.

@@ -5,7 +5,6 @@ The tests share one server. Each creates a stream and consumes, trims, rolls bac
 
 from __future__ import annotations
 
-import json
 import math
 import os
 import shutil
@@ -328,41 +327,6 @@ def test_a_stream_that_discards_old_messages_is_refused(
     open_queue().put(b"1")
     assert f"{limit}=10000" in forward_once(nats.url, code=7)
     assert "1 sent" in forward_once(nats.url, "--allow-weak")
-
-
-def test_snapshot_that_is_restored_into_a_running_server_and_purged_causes_a_resend(
-    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
-) -> None:
-    async def take_snapshot(js: Any) -> tuple[Any, list[bytes]]:
-        subscription, chunks = await js._nc.subscribe("chunks"), []
-        found = await js._api_request(
-            "$JS.API.STREAM.SNAPSHOT.mpq", b'{"deliver_subject":"chunks"}'
-        )
-        while (message := await subscription.next_msg(30)).data:
-            chunks.append(message.data)
-            if message.reply:
-                await message.respond(b"")
-        return {"config": found["config"], "state": found["state"]}, chunks
-
-    async def restore(js: Any) -> None:
-        await js.delete_stream("mpq")
-        found = await js._api_request("$JS.API.STREAM.RESTORE.mpq", json.dumps(stream).encode())
-        for chunk in (*chunks, b""):
-            await js._nc.request(found["deliver_subject"], chunk, 30)
-
-    async def version(js: Any) -> tuple[int, int]:
-        return js._nc.connected_server_version.major, js._nc.connected_server_version.minor
-
-    create_stream(nats, 1)
-    if nats.call(version) < (2, 15):
-        pytest.skip("NATS before 2.15 may not show that a stream was restored")
-    stream, chunks = nats.call(take_snapshot)
-    open_queue().put_many([b"1", b"2"])
-    forward_once(nats.url)
-    nats.call(restore)
-    create_stream(nats, 3)
-    nats.call(lambda js: js.purge_stream("mpq"))
-    assert "2 resent, 0 lost" in forward_once(nats.url)
 
 
 def restart_without(nats: Nats, *numbers: int) -> None:

@@ -1,0 +1,128 @@
+"""The NATS sink notices a snapshot that is restored into a running server."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from brokers import Nats
+from conftest import OpenQueue
+from forward_rig import ForwardOnce, bodies, forward_once, run_server
+from mpqueue.cli import main
+from mpqueue.forward import Forwarder, SinkRefused, open_sink
+from test_nats_removals import create_stream, nats, server
+
+__all__ = ["forward_once", "nats", "server"]  # fixtures
+
+
+def take_snapshot(nats: Nats) -> Callable[[], None]:
+    """Take a snapshot of the stream, and return a function that restores it."""
+
+    async def take(js: Any) -> tuple[Any, list[bytes]]:
+        subscription, chunks = await js._nc.subscribe("chunks"), []
+        found = await js._api_request(
+            "$JS.API.STREAM.SNAPSHOT.mpq", b'{"deliver_subject":"chunks"}'
+        )
+        while (message := await subscription.next_msg(30)).data:
+            chunks.append(message.data)
+            if message.reply:
+                await message.respond(b"")
+        return {"config": found["config"], "state": found["state"]}, chunks
+
+    async def restore(js: Any) -> None:
+        await js.delete_stream("mpq")
+        found = await js._api_request("$JS.API.STREAM.RESTORE.mpq", json.dumps(stream).encode())
+        for chunk in (*chunks, b""):
+            await js._nc.request(found["deliver_subject"], chunk, 30)
+
+    stream, chunks = nats.call(take)
+    return lambda: nats.call(restore)
+
+
+@pytest.mark.parametrize("when", ["between runs", "before a check", "before a batch"])
+def test_other_queues_and_a_purge_do_not_hide_a_restore(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, when: str
+) -> None:
+    def lose_item() -> None:
+        if not restores:
+            return
+        restores.pop()()
+        create_stream(nats, 3)
+        nats.call(lambda js: js.purge_stream("mpq"))
+        if when == "before a batch":
+            q.put(b"3")
+
+    q = open_queue()
+    create_stream(nats)
+    q.put(b"1")
+    forward_once(nats.url)
+    restores = [take_snapshot(nats)]
+    q.put(b"2")
+    forwarder = Forwarder(q, open_sink(nats.url, on_warning=print), on_warning=print)
+    if when == "between runs":
+        forwarder.run(once=True)
+        lose_item()
+    try:
+        forwarder.run(once=True, heartbeat=lambda: lose_item() if forwarder.sent else None)
+    except SinkRefused:  # NATS 2.15 reports a new stream, so the items are resent without a choice.
+        assert "restored" in forward_once(nats.url, code=7)
+        assert "0 lost" in forward_once(nats.url, "--acked=resend")
+    assert nats.call(lambda js: js.stream_info("mpq")).state.messages >= 2
+    assert {b"1", b"2"} <= {each.body for each in nats.stored(q.uuid)}
+
+
+def test_a_restore_that_loses_nothing_needs_no_choice(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    q = open_queue()
+    q.put(b"1")
+    forward_once(nats.url, "--create")
+    take_snapshot(nats)()
+    assert "0 resent, 0 lost" in forward_once(nats.url)
+    assert bodies(nats, q) == [b"1"]
+
+
+@pytest.mark.parametrize("obstacle", ["permission", "limit"])
+def test_a_stream_is_refused_if_a_restore_would_go_unnoticed(
+    open_queue: OpenQueue, forward_once: ForwardOnce, monkeypatch: pytest.MonkeyPatch, obstacle: str
+) -> None:
+    rules = "permissions: {publish: {deny: ['$JS.API.CONSUMER.DURABLE.>']}}"
+    users = f"{{user: permission, password: x, {rules}}}, {{user: limit, password: x}}"
+    monkeypatch.setattr(Nats, "settings", f"authorization {{users: [{users}]}}")
+    monkeypatch.setattr(Nats, "credentials", "limit:x")
+    monkeypatch.setattr("mpqueue.forward.nats.marker._REVEALS_RESTORES", (99,))
+    open_queue().put(b"1")
+    for own in run_server("nats"):
+        create_stream(own, max_consumers=1)
+        own.call(lambda js: js.add_consumer("mpq", durable_name="reader"))
+        url = own.url.replace("//", f"//{obstacle}:x@")
+        assert obstacle in forward_once(url, "--timeout=1h", code=7)
+        assert "1 sent" in forward_once(url, "--timeout=1h", "--allow-weak")
+
+
+def test_a_check_does_not_use_up_the_warning_about_a_removal(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    q = open_queue()
+    q.put(b"1")
+    forward_once(nats.url, "--create")
+    nats.call(lambda js: js.purge_stream("mpq"))
+    assert main(["forward", str(q.path), nats.url, "--check"]) == 0
+    assert "cannot verify" in forward_once(nats.url)
+
+
+def test_a_later_message_does_not_shorten_the_search_for_corruption() -> None:
+    times = {1: "09:00", 2: "10:00", 4: "10:01", 6: "11:00"}
+
+    async def read(seq: int) -> Any:
+        seq = min(each for each in times if each >= seq)
+        return {"seq": seq, "time": f"2026-01-01T{times[seq]}:00Z"}
+
+    messages = pytest.importorskip("mpqueue.forward.nats.messages").Messages(None, "", "", "", 1)
+    messages._reader = lambda subject: SimpleNamespace(next=read)
+    assert asyncio.run(messages.find_unreadable(1, 5, print)) == [(3, 4), (5, 6)]
