@@ -41,7 +41,7 @@ def pytest_pycollect_makeitem() -> Generator[None, object, object]:
         unused = {
             case: {(name, repr(value)) for name, value in case.callspec.params.items()}
             for case in cases
-            if not case.get_closest_marker("exhaustive")
+            if all(mark.name != "exhaustive" for mark in case.own_markers)
         }
         while any(unused.values()):
             used = unused.pop(max(unused, key=lambda case: len(unused[case])))

@@ -19,6 +19,8 @@ from mpqueue.cli import main
 from mpqueue.forward.redis.receipt import Receipt
 from test_final_checks import RedisPair, after_the_first_batch
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["forward_once"]  # a fixture
 
 

@@ -30,6 +30,8 @@ from mpqueue.forward import Forwarder, SinkUnavailable, forwarder, open_sink
 from test_forwarder import MemorySink
 from test_topologies import DeposedPrimary
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["forward_once"]  # a fixture
 
 

@@ -16,6 +16,8 @@ from forward_rig import ForwardOnce, bodies, broker, forward_once, run_server
 from mpqueue.forward import Forwarder, SinkRefused, SinkUnavailable, open_sink
 from test_final_checks import after_the_first_batch
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["broker", "forward_once"]  # fixtures
 
 server = contextmanager(run_server)

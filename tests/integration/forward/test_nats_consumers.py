@@ -15,6 +15,8 @@ from conftest import OpenQueue
 from mpqueue.forward import Forwarder, SinkRefused, open_sink
 from test_nats_removals import clustered, create_stream, nats, server
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["clustered", "nats", "server"]  # fixtures
 
 
@@ -286,7 +288,7 @@ def test_a_workqueue_warns_once_that_its_removals_cannot_be_verified(
     assert sum("cannot verify" in text for text in stream.warnings) == 1
 
 
-@pytest.mark.parametrize("unrelated", [0, pytest.param(256, marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("unrelated", [0, 256])
 def test_other_subjects_and_consumers_do_not_hide_a_temporary_limit(
     nats: Nats, open_queue: OpenQueue, unrelated: int
 ) -> None:

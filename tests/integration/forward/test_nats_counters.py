@@ -18,6 +18,8 @@ from mpqueue.forward.nats import consumers
 from mpqueue.forward.nats.evidence import Evidence, Verdict, classify
 from mpqueue.forward.nats.receipt import Receipt, hash_servers
 
+pytestmark = pytest.mark.exhaustive
+
 SUBJECT = "mpq.spool.uuid"
 READS = ["send", "fetch", "fetch", "ack", "ack", "exhaust", "trim"]
 EVENTS = [*READS, "redeliver", "check", "recreate", "reset", "view"]

@@ -22,6 +22,8 @@ from mpqueue.forward import Forwarder, SinkRefused, open_sink
 from mpqueue.forward.reconcile import Reconciler
 from test_nats_removals import clustered, create_stream, server
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["clustered", "server"]  # fixtures
 
 

@@ -25,6 +25,8 @@ from mpqueue.cli import main
 from mpqueue.forward import Forwarder, SinkError, SinkUnavailable, Source, open_sink
 from mpqueue.forward.reconcile import Reconciler
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["forward_once"]  # a fixture
 
 
@@ -345,8 +347,8 @@ FIVE = [b"1", b"2", b"3", b"4", b"5"]
     ("retention", "gone", "resent"),
     [
         ("limits", [3], 3),
-        pytest.param("limits", [1], 5, marks=pytest.mark.exhaustive),
-        pytest.param("limits", [2, 5], 4, marks=pytest.mark.exhaustive),
+        ("limits", [1], 5),
+        ("limits", [2, 5], 4),
         ("workqueue", [4, 5], 2),
     ],
 )
@@ -370,7 +372,6 @@ def test_messages_that_disappear_at_a_restart_require_a_choice(
     assert stored_bodies(nats) == {*FIVE, b"6"}
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("restarts", [1, 2])
 def test_a_message_file_that_lost_its_end_is_detected_although_the_next_file_is_intact(
     nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, restarts: int
@@ -619,7 +620,6 @@ def test_a_receipt_from_before_a_power_cut_does_not_hide_the_loss_of_a_later_bat
         assert "--acked resend" in forward_once(nats.url, code=7)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("size", [1 << 18, 16], ids=["headers", "one body"])
 def test_corruption_that_the_server_finds_only_on_reading_is_detected(
     nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, size: int

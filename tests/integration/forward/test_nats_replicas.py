@@ -27,6 +27,8 @@ from test_nats_removals import (
     stored_bodies,
 )
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["clustered", "forward_once", "nats", "server"]  # fixtures
 
 MORE = [b"6", b"7", b"8"]

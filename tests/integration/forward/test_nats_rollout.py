@@ -18,6 +18,8 @@ from mpqueue.forward import Forwarder, SinkUnavailable, open_sink
 from mpqueue.forward.reconcile import Reconciler
 from test_nats_removals import FIVE, clustered, create_stream, nats, restart_without, server
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["clustered", "forward_once", "nats", "server"]  # fixtures
 
 WAITING = "the replica follower is down or behind"

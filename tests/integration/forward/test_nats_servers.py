@@ -18,6 +18,8 @@ from forward_rig import ForwardOnce, bodies, forward_once, run_server
 from mpqueue.forward import Forwarder, SinkRefused, open_sink
 from test_nats_removals import FIVE, clustered, create_stream, nats, server, stored_bodies
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["clustered", "forward_once", "nats", "server"]  # fixtures
 
 
@@ -70,7 +72,6 @@ def test_a_sequence_number_before_the_start_of_the_stream_confirms_nothing(
     assert len(q) == 1
 
 
-@pytest.mark.exhaustive
 def test_every_recent_message_is_read_after_a_restart(nats: Nats, open_queue: OpenQueue) -> None:
     q, heartbeat = open_queue(), mock.Mock()
     q.put_many([b"<%d>" % n + bytes(800) for n in range(20_000)], atomic=False)

@@ -16,6 +16,8 @@ from mpqueue._util.backoff import Backoff
 from mpqueue.codecs import Aes
 from mpqueue.forward import Forwarder, SinkLost, SinkUnavailable, open_sink
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["forward_once"]  # a fixture
 
 ITEMS = [b"%d" % number for number in range(6)]

@@ -14,11 +14,12 @@ import pytest
 from clusters import PASSWORD, PostgresPair, RedisSentinel, hosts, poll
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, forward_once, run_server
-from instruments import exhaustive
 from mpqueue.forward import forwarder
 from mpqueue.forward.nats.receipt import Receipt, hash_servers
 from mpqueue.forward.sink import SinkChanged
 from test_final_checks import RedisPair, after_the_first_batch
+
+pytestmark = pytest.mark.exhaustive
 
 __all__ = ["forward_once"]  # a fixture
 
@@ -138,7 +139,7 @@ def test_a_canceled_wait_for_a_synchronous_standby_is_not_a_confirmation(
     assert len(q) == 1
 
 
-@pytest.mark.parametrize("remedy", ["restore", *exhaustive("reset")])
+@pytest.mark.parametrize("remedy", ["restore", "reset"])
 def test_a_promotion_does_not_silently_undo_a_repair(
     postgres: Any, open_queue: OpenQueue, forward_once: ForwardOnce, remedy: str
 ) -> None:
@@ -222,7 +223,6 @@ def test_forwarding_does_not_return_to_a_former_primary(
     assert bodies(old, q) == [*reclaimed, b"2", b"3"]
 
 
-@pytest.mark.exhaustive
 def test_nothing_is_sent_during_a_planned_sentinel_failover(
     open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:

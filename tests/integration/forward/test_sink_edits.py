@@ -11,9 +11,10 @@ import pytest
 from brokers import Nats
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once, run_server
-from instruments import exhaustive
 from mpqueue.cli import main
 from mpqueue.forward import Forwarder, SinkRefused, SinkUnavailable, open_sink
+
+pytestmark = pytest.mark.exhaustive
 
 __all__ = ["forward_once"]  # a fixture
 
@@ -164,11 +165,11 @@ def postgres() -> Iterator[Any]:
         (["+c", "-a", "-c +d"], False, True),
         (["-b +b"], True, False),
         (["~b +c", "-b =b"], True, False),
-        pytest.param(["~b +c", "-b", "=b"], True, False, marks=pytest.mark.exhaustive),
-        pytest.param(["~b +c", "-a -b =b"], True, False, marks=pytest.mark.exhaustive),
-        pytest.param(["-a", "+a"], True, True, marks=pytest.mark.exhaustive),
-        pytest.param(["+c", "-c +c"], True, True, marks=pytest.mark.exhaustive),
-        pytest.param(["-a -b +b"], True, False, marks=pytest.mark.exhaustive),
+        (["~b +c", "-b", "=b"], True, False),
+        (["~b +c", "-a -b =b"], True, False),
+        (["-a", "+a"], True, True),
+        (["+c", "-c +c"], True, True),
+        (["-a -b +b"], True, False),
     ],
     ids=[
         *("rotated", "restored", "old copy", "old copy in two steps", "old copy and a drop"),
@@ -324,7 +325,7 @@ def test_no_statement_is_prepared_because_a_pooler_can_share_the_session(
     Forwarder(open_queue(), sink).run(once=True, heartbeat=check)
 
 
-@pytest.mark.parametrize("moment", ["between batches", *exhaustive("during a batch")])
+@pytest.mark.parametrize("moment", ["between batches", "during a batch"])
 def test_another_stream_cannot_confirm_items(
     nats: Nats, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, moment: str
 ) -> None:

@@ -19,6 +19,8 @@ from test_forward_model import simulation
 from test_forwarder import MemorySink, run
 from test_loss_reports import put_and_forward
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["forward_once"]  # a fixture
 
 

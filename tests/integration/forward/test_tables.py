@@ -17,6 +17,8 @@ from mpqueue.forward.reconcile import Reconciler
 from test_forwarder import MemorySink
 from test_refusals import Schema, postgres, schema
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["forward_once", "postgres", "schema"]  # fixtures
 
 
