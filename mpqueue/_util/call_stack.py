@@ -84,6 +84,8 @@ def discards_result(depth: int) -> bool:
     receives its result.
     """
     frame = sys._getframe(depth).f_back
+    if frame and frame.f_code.co_qualname == "WorkerContext.run":  # Python 3.14 adds this call.
+        frame = frame.f_back
     if frame is None or frame.f_code.co_qualname != "_WorkItem.run":
         return False
     wrapper = _wrapper(frame.f_locals["self"].future)
