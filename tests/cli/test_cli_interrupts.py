@@ -21,6 +21,7 @@ import pytest
 
 import forked
 import mpqueue
+from instruments import size
 from mpqueue._util import linux
 
 MPQUEUE = [sys.executable, "-P", "-m", "mpqueue"]
@@ -78,7 +79,7 @@ def test_a_signal_at_any_import_is_silent(path: str, subcommand: str) -> None:
 
     imports = int(run(signal.SIGINT, 0).stderr.split()[-1])
     assert imports > 10
-    for at in range(1, imports + 1, 19):
+    for at in range(1, imports + 1, size(41, full=19)):
         for number in SIGNALS:
             done = run(number, at)
             assert (done.returncode, done.stderr) in (

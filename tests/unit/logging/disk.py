@@ -69,6 +69,8 @@ class Disk:
             self._names = self._live_names()
             self._pending.clear()
         if dies:
+            if name == "open":
+                os.close(result)  # The kernel closes the descriptors of a killed process.
             raise SimulatedCrash
         return result
 
