@@ -53,7 +53,7 @@ from mpqueue._model.forward_file import (
     read_progress,
     salvage,
 )
-from mpqueue._model.ledger import Base, Bases, Change, Ledger, position_of
+from mpqueue._model.ledger import Base, Bases, Change, Departures, Ledger, position_of
 from mpqueue._util import descriptors, sector_record
 from mpqueue.exceptions import MpqueueError
 from mpqueue.reader.files import read_meta
@@ -91,6 +91,7 @@ class StateFile:
         ledger: The current ledger. Change its contents only through `apply()`.
         bases: The records that count as sent although the sink does not store them under this
             queue's UUID. Change it only through `rebase()`.
+        departures: The bases of earlier destinations. Change it only through `set_departures()`.
         notes: The text for `Source.notes`. Change it only through `annotate()`.
         corrupt: Whether the file had contents that could not be used.
         incomplete: Whether the ledger that was loaded may lack records up to `state.offered`.
@@ -120,6 +121,7 @@ class StateFile:
         state = state._replace(events=min(state.events, queue.stats().loss_events))
         self.ledger = Ledger(position_of(state.offset))
         self.bases: Bases = ()
+        self.departures: Departures = {}
         self.notes = ""
         self.corrupt = found is None and bool(os.pread(self._fileno(), 1, 0))
         self._size = self._replay(state.size)
@@ -154,6 +156,8 @@ class StateFile:
                 self.ledger.apply(entry)
             elif isinstance(entry, str):
                 self.notes = entry
+            elif isinstance(entry, dict):
+                self.departures = entry
             else:
                 self.bases = entry
         return length
@@ -178,6 +182,12 @@ class StateFile:
             self._pending.append(_bases_entry(bases))
             self.bases = bases
 
+    def set_departures(self, departures: Departures) -> None:
+        """Set the bases of earlier destinations. The next `save()` writes them."""
+        if departures or self.departures:
+            self._pending.append(_departures_entry(departures) + _bases_entry(self.bases))
+            self.departures = departures
+
     def annotate(self, notes: str) -> None:
         """Set the text that is kept for the destination's own use. The next `save()` writes it."""
         if notes != self.notes:
@@ -188,6 +198,7 @@ class StateFile:
         """Forget which records were sent, but keep the counters. The next `save()` commits this."""
         self.apply(Change(0, self.ledger.end))
         self.rebase(())
+        self.set_departures({})
         self.ledger.confirmed = self.ledger.sink = 0
         self.incomplete = False
         old = self.state
@@ -274,7 +285,8 @@ class StateFile:
         written, the old one is kept and no error is raised.
         """
         self.ledger.summarize(MAX_SPANS)
-        journal = _snapshot(self.ledger) + _notes_entry(self.notes) + _bases_entry(self.bases)
+        journal = _departures_entry(self.departures) if self.departures else b""
+        journal += _snapshot(self.ledger) + _notes_entry(self.notes) + _bases_entry(self.bases)
         state = self.state._replace(size=len(journal))
         data = state.pack() + journal
         temporary = self._directory / f"making-{os.urandom(8).hex()}"
@@ -340,6 +352,11 @@ def _notes_entry(notes: str) -> bytes:
     # Earlier versions of mpqueue misread this entry as an instruction to clear `StateFile.bases`.
     # The caller must therefore write `_bases_entry()` after it, which restores that value.
     return journal_line(json.dumps({"position": 0, "notes": notes}).encode()) if notes else b""
+
+
+def _departures_entry(departures: Departures) -> bytes:
+    # As with `_notes_entry()`, the caller must write `_bases_entry()` after this entry.
+    return journal_line(json.dumps({"position": 0, "departures": [*departures.items()]}).encode())
 
 
 def _bases_entry(bases: Bases) -> bytes:

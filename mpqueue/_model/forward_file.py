@@ -9,7 +9,7 @@ from collections.abc import Container
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from mpqueue._model.ledger import Base, Bases, Change, Span
+from mpqueue._model.ledger import Base, Bases, Change, Departures, Span
 from mpqueue._model.offset import Offset
 from mpqueue._native import xxh64
 from mpqueue._util import sector_record
@@ -215,9 +215,9 @@ def journal_line(text: bytes) -> bytes:
     return b"%016x %b\n" % (xxh64(text), text)
 
 
-def parse_journal(journal: bytes) -> tuple[list[Bases | Change | str], int]:
+def parse_journal(journal: bytes) -> tuple[list[Bases | Change | Departures | str], int]:
     """Return the entries before the first invalid one, and their total length in bytes."""
-    entries: list[Bases | Change | str] = []
+    entries: list[Bases | Change | Departures | str] = []
     length = 0
     for line in journal.splitlines(keepends=True):
         if line != journal_line(line[17:-1]):
@@ -225,6 +225,9 @@ def parse_journal(journal: bytes) -> tuple[list[Bases | Change | str], int]:
         entry = json.loads(line[17:])
         if "notes" in entry:
             entries.append(entry["notes"])
+        elif "departures" in entry:
+            rows = entry["departures"]
+            entries.append({tuple(key): tuple(map(Base._make, bases)) for key, bases in rows})
         elif isinstance(entry, dict):
             earlier = [Base(*base) for base in entry.pop("earlier", ())]
             entries.append((*earlier, Base(**entry)) if entry["position"] else ())

@@ -19,6 +19,7 @@ Every decision of the forwarder follows from this invariant:
   lost. Before the sink offset moves past such a record, the record is therefore either resent or
   counted.
 - If the forwarder switches to another destination, the ledger is kept and only `Bases` changes.
+  The bases of the previous destination are saved, and apply again if the forwarder returns to it.
 
 Rolling the queue's disk back to a snapshot breaks the invariant, because the ledger regains the
 records that were lost or dead-lettered since then. The queue cannot distinguish this from a power
@@ -31,7 +32,7 @@ import enum
 import json
 import operator
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import pairwise, takewhile
 from typing import NamedTuple
 
@@ -166,6 +167,9 @@ class Base(NamedTuple):
 Bases = tuple[Base, ...]
 """A queue's `Base` ranges, oldest first. Each restore and each decision to skip adds one."""
 
+Departures = dict[tuple[str, str], Bases]
+"""The bases of each (address, name) when the forwarder last left it, oldest departure first."""
+
 NO_EVIDENCE = -1
 """The receipt for a destination about which nothing is known. It equals `invalidated(0)`."""
 
@@ -220,6 +224,52 @@ def resume(sent: Bases, uuid: str, name: str, stored: Position) -> tuple[Bases, 
     return relative_to(kept, name), receipt
 
 
+def depart(departures: Departures, address: str, name: str, bases: Bases) -> Departures:
+    """Return `departures` with the bases that were checked at the destination that is left."""
+    named = tuple(base._replace(name=base.name or name) for base in checked(bases))
+    others = {key: each for key, each in departures.items() if key != (address, name)}
+    return {**others, (address, name): named} if named or others else {}
+
+
+def recall(departures: Departures, address: str, bases: Bases, own: Base) -> Bases:
+    """Add to `bases` the ranges on which a previously used destination depends.
+
+    `own` has the destination's UUID, name and last position. A sink offset does not show where the
+    records under a name begin, so every name depends on the bases that it had when it was left.
+    Two addresses may lead to the same sink. A departure from another address therefore applies too,
+    unless the forwarder has left the same name at this address since then.
+    """
+
+    def saved_for(name: str) -> Iterator[Base]:
+        for key in reversed(departures):
+            if key[1] == name:
+                yield from departures[key]
+                if key[0] == address:
+                    return
+
+    def add(base: Base) -> None:
+        key = base.position, base.uuid, base.name or own.name
+        if key not in seen and key[1:] != (own.uuid, own.name):
+            seen.add(key)
+            for each in saved_for(base.name) if base.name != own.name else ():
+                add(each._replace(position=min(each.position, base.position)))
+            # If two ranges end together, keep the one on which the other depends.
+            recalled = base._replace(receipt=invalidated(base.receipt))
+            result.setdefault(base.position, current.get(key, recalled))
+
+    current = {(base.position, base.uuid, base.name or own.name): base for base in bases}
+    seen: set[tuple[Position, str, str]] = set()
+    result: dict[Position, Base] = {}
+    for base in *(each for each in saved_for(own.name) if each.position < own.position), *bases:
+        add(base)
+    return tuple(sorted(result.values()))
+
+
+def checked(bases: Bases) -> Bases:
+    """Return the bases that follow the operator's last choice to skip."""
+    return tuple(takewhile(lambda base: base.uuid, reversed(bases)))[::-1]
+
+
 def relative_to(bases: Iterable[Base], name: str) -> Bases:
     """Clear the name of each range of sent records, unless it was sent under a former name.
 
@@ -253,7 +303,7 @@ def check_bases(
         The bases without the records that the sink has lost, and the ascending ranges
         (after, until] of those records.
     """
-    first = max((number + 1 for number, base in enumerate(bases) if not base.uuid), default=0)
+    first = len(bases) - len(checked(bases))
     kept, gaps, start = bases[:first], [], end_of(bases[:first])
     for base in bases[first:]:
         stored = max(start, sink_offset(base))

@@ -128,6 +128,7 @@ class Forwarder:
     # Whether check() found that the queue was just restored from a backup. The next run then needs
     # `trust_backup` or `acked="resend"`.
     _restored = False
+    _unverified: tuple[str, ...] = ()  # What check() could not verify.
     # The exception types that mean a requested stop, such as Ctrl-C. run() checks the sink once
     # more before it raises one of them. After one of these or SinkLost, the caller of run() tells
     # the user how many items were lost. After any other exception, that count stays in the state
@@ -314,7 +315,9 @@ class Forwarder:
             raise ValueError(f"check() cannot apply acked={self._acked!r}; omit it or call run()")
         with self._queue.consumer(wait=self._wait), closing(self._sink):
             with closing(StateFile(self._queue)) as file, _checking(self._sink):
-                found, self.missing = self._reconciler(file).check(renew=False)
+                reconciler = self._reconciler(file)
+                found, self.missing = reconciler.check(renew=False)
+                self._unverified = tuple(reconciler.unverified)
                 self.lost = self._reported_lost + file.state.unreported
             self._restored, self._lag = found.restored, self._await_replicas(nullcontext)
             inherited = found.bases and found.bases[-1].uuid

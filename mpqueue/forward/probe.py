@@ -30,14 +30,18 @@ from mpqueue._model.ledger import (
     NO_EVIDENCE,
     Base,
     Bases,
+    Departures,
     Omissions,
     Position,
     at_new_address,
     check_bases,
+    checked,
+    depart,
     end_of,
     invalidated,
     offset_of,
     position_of,
+    recall,
     relative_to,
     resume,
     skip_until,
@@ -138,6 +142,8 @@ class Prober:
         self._omitted: set[tuple[Position, Position]] = set()
         self.limit: Callable[[], AbstractContextManager[object]] = nullcontext
         """Returns a context that limits the time to open the sink and read its offset."""
+        self.unverified: dict[str, None] = {}
+        """An ordered set of what the sink could not verify under any of the names and UUIDs."""
         self.ledger = file.ledger
 
     def probe(self) -> Probe:
@@ -148,6 +154,7 @@ class Prober:
                 whether the sink should have the acked items that it lacks.
         """
         self._sink_asked, self._renaming, self._omitted = False, False, set()
+        self.unverified = {}
         state, saved = self._destination()
         saved, bases, gaps = self._check_bases(state, saved)
         has_sent = position_of(state.offset) > end_of(saved)
@@ -206,6 +213,8 @@ class Prober:
         """
         for base in saved:
             problem = f"items that were sent under the former name {base.name} are gone"
+            if base.uuid != self._queue.uuid:
+                problem += " (they were sent before the queue was restored)"
             if base.name and base.position in damaged and self._choice(problem) is None:
                 raise SinkRefused(
                     f"{self._queue.path}: {problem}. To send them again, pass --acked resend with "
@@ -257,6 +266,9 @@ class Prober:
         if abandoned:
             base = abandoned[-1]
             self._on_choice(f"no items can be found under the former name {base.name}")
+            if any(each.position < base.position for each in checked(bases)):
+                # The sink has items under an earlier name, to which the choice does not apply.
+                return self._check_bases(state, tuple(each for each in saved if each != base))
             return self._check_bases(state, skip_until(saved, base.position, self._queue.uuid))
         return saved, tuple(verified.get(base, base) for base in bases), gaps
 
@@ -307,6 +319,7 @@ class Prober:
         if stored := max(found.values()):
             # A choice to skip acked items applied only to the previous destination.
             bases, receipt = resume(_without_skips(sent), uuid, name, stored)
+            bases = recall(self._departures(), state.sink, bases, Base(stored, uuid, name=name))
             return state._replace(receipt=receipt), bases
         self._renaming = before.sink == state.sink
         if self._renaming and self._acked() is None:
@@ -325,6 +338,11 @@ class Prober:
         if choice == "resend":
             return state._replace(receipt=NO_EVIDENCE), ()
         return self._skip_acked(state, sent)
+
+    def _departures(self) -> Departures:
+        """Return the bases of the earlier destinations, including that of the last run."""
+        file = self._file
+        return depart(file.departures, file.state.sink, file.state.name, file.bases)
 
     def _skip_acked(self, state: State, sent: Bases) -> tuple[State, Bases]:
         """Return the state and the bases for a new destination that omits the acked items."""
@@ -422,6 +440,7 @@ class Prober:
             self._sink.open(source)
             last = self._sink.last_offset()
             text = getattr(self._sink, "_load_omissions", lambda: None)()
+        self.unverified.update(dict.fromkeys(getattr(self._sink, "unverified", ())))
         self._stores_omissions = text is not None
         try:
             self._omissions = Omissions.parse(text) if text else Omissions()

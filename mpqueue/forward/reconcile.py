@@ -283,6 +283,8 @@ class Reconciler(Prober):
         for after, until in omitted:
             if spans := [span._replace(kind=Kind.SUMMARY) for span in ledger.between(after, until)]:
                 file.apply(Change(after, until, spans))
+        if (file.state.sink, file.state.name) != (state.sink, state.name):
+            file.set_departures(self._departures())
         file.rebase(found.bases)
         if self._omissions.lost > state.lost:  # Adopt the sink's total, to report the loss once.
             state = state._replace(lost=self._omissions.lost - forgotten)

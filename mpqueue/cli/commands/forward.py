@@ -166,7 +166,7 @@ def _check(forwarder: Forwarder, sink: Sink, queue: mpqueue.Queue, allow_weak: b
     if forwarder.lost:
         offset += f" (an earlier run lost up to {count(forwarder.lost, 'item')})"
     incomplete = forwarder.missing or forwarder.lost
-    unverified = list(getattr(sink, "unverified", ()))
+    unverified = list(forwarder._unverified)
     if (risk := getattr(sink, "_rollback_risk", "")) and not queue.options.retain:
         unverified.append(
             f"whether the newest items survive {risk}; to let the forwarder resend them, run "

@@ -317,6 +317,19 @@ class RedisStream:
             )
             raise SinkRefused(f"{problem if unread else IN_DOUBT}. {_RECOVERY}")
         self._receipt, self._in_doubt = now, False
+        removed = not intact if "entries-added" in stream else self._sent(0, trimmed)
+        if removed and not self._was_read(stream, max(trimmed, deleted)):
+            self.unverified.append(
+                "whether removed entries were read, because no consumer group shows that they were"
+            )
+
+    def _was_read(self, stream: dict[str, Any], seq: int) -> bool:
+        """Return whether a consumer group is known to have read the entries up to `seq`."""
+        with suppress(errors.NoPermissionError):
+            groups = self._client.xinfo_groups(self._key) if stream["groups"] else ()
+            ends = (_seq(group["last-delivered-id"]) for group in filter(_may_have_read, groups))
+            return any(end >= seq or not self._sent(end, seq) for end in ends)
+        return False
 
     def _count_removed_unread(self, stream: dict[str, Any], known: Receipt) -> int:
         """Return a lower bound on the newly removed entries that no consumer group has processed.

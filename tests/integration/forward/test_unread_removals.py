@@ -110,3 +110,27 @@ def test_acked_option_without_effect_is_reported(
     assert "no effect" not in forward_once(f"file:{tmp_path}/a")
     assert "--acked resend has no effect" in forward_once(f"file:{tmp_path}/a", "--acked=resend")
     assert "no effect" not in forward_once(f"file:{tmp_path}/b", "--acked=resend")
+
+
+@pytest.mark.parametrize("broker", ["redis"], indirect=True)
+@pytest.mark.parametrize("group", ["none", "unused", "reader"])
+def test_check_lists_removals_without_evidence_of_a_reader_as_unknown(
+    broker: Redis, open_queue: OpenQueue, capfd: pytest.CaptureFixture[str], group: str
+) -> None:
+    def is_unknown(*options: str) -> bool:
+        for mode in (["--once", *options], ["--check"]):
+            assert main(["forward", str(q.path), broker.url, *mode]) == 0
+        return "whether removed entries were read" in "".join(capfd.readouterr())
+
+    q = open_queue()
+    q.put_many([b"x"] * 10)
+    assert not is_unknown()
+    with broker.client() as client:
+        (key,) = client.keys(f"mpq:*:{q.uuid}")
+        if group != "none":
+            client.xgroup_create(key, group, "$" if group == "unused" else "0")
+        if group == "reader":
+            client.xreadgroup(group, "reader", {key: ">"}, noack=True)
+        client.xtrim(key, 1, approximate=False)
+    assert is_unknown() == (group != "reader")
+    assert is_unknown("--name=new", "--acked=skip") == (group != "reader")

@@ -1,0 +1,121 @@
+"""No sequence of names and brokers hides the loss of a single stream, such as a failed shard's."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from random import Random
+from typing import Any
+
+import pytest
+from hypothesis import Phase, given, settings
+from hypothesis import strategies as st
+
+from instruments import size
+from mpqueue._core.forward_state import StateFile
+from mpqueue.forward import Forwarder, SinkRefused
+from test_forward_model import Broker, simulation
+from test_storage_model import StorageWorld
+
+
+class NamesWorld(StorageWorld):
+    """A broker without receipts, in which each stream can be lost independently."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.broker = Broker(self)
+        self.addresses = ["first", "second"]
+        self.skipped: list[set[bytes]] = [set(), set()]  # What each server is allowed to lack.
+
+    def lacking(self) -> set[bytes]:
+        server, streams = self.broker.server, self.broker.streams
+        stored = {each.body for key in streams if key[0] == server for each in streams[key]}
+        return set(self.accepted) - stored - self.skipped[server]
+
+    def forwarder(self, **options: Any) -> Forwarder:
+        options.update(name=self.name, trust_backup=True, on_warning=len)
+        return Forwarder(self.queue, self.broker, **options)
+
+    def visit(self, server: int, name: str, answer: str = "skip", items: int = 2) -> None:
+        moved = self.broker.name != self.addresses[server]
+        self.broker.server, self.broker.name, self.name = server, self.addresses[server], name
+        try:
+            (forwarder := self.forwarder()).run(once=True)
+        except SinkRefused as error:
+            self.questions += 1
+            if answer == "skip" and (moved or "are gone" in str(error)):
+                self.skipped[server] |= set(self.accepted) if moved else self.broker.removed
+            (forwarder := self.forwarder(acked=answer)).run(once=True)
+        self.lost += forwarder.lost
+        self.put(["now"] * items, 0)
+        self.forwarder().run(once=True)
+        assert len(self.lacking()) <= self.lost, "a loss was not counted"
+
+    def lose(self, name: str) -> None:
+        stream = self.broker.streams.pop((self.broker.server, self.queue.uuid, name), [])
+        self.broker.removed.update(each.body for each in stream)
+
+    def move(self, server: int) -> None:
+        self.addresses[server] += "x"
+
+    def rewrite(self) -> None:
+        file = StateFile(self.queue)
+        file._rewrite()
+        file.close()
+
+    def verify(self) -> None:
+        """Lose each stream in turn. If that loses an item, a check must report it."""
+        streams = self.broker.streams
+        for key in list(streams):
+            stream = streams.pop(key)
+            if len(self.lacking()) > self.lost:
+                try:
+                    (forwarder := self.forwarder()).check()
+                    assert forwarder.missing, f"the loss of {key} was not detected"
+                except SinkRefused:
+                    pass
+            streams[key] = stream
+
+
+def play(events: list[tuple[Any, ...]]) -> Any:
+    with simulation({"retain": 3600}, NamesWorld) as world:
+        for name, *arguments in [("visit", 0, "a", "resend"), *events]:
+            getattr(world, name)(*arguments)
+        world.verify()
+    return world
+
+
+def random_events(random: Random) -> Iterator[tuple[Any, ...]]:
+    pick = random.choice
+    servers, names = pick([[0], [0, 0, 1]]), pick(["ab", "abc"])
+    for _ in range(random.randint(3, 8)):
+        if random.random() < 0.3:
+            yield pick([("lose", pick(names))] * 3 + [("move", pick(servers)), ("use_backup",)])
+        yield "visit", pick(servers), pick(names), pick(["skip", "skip", "resend"]), pick([0, 2, 2])
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(900)
+@settings(max_examples=size(60, full=500), phases=[Phase.generate])
+@given(st.randoms(use_true_random=True).map(random_events).map(list))
+def test_the_loss_of_any_stream_is_detected(events: list[tuple[Any, ...]]) -> None:
+    play(events)
+
+
+A, B, C = (("visit", 0, name) for name in "abc")
+CASES = {  # The events, and how often they require --acked.
+    "return": ([B, A, ("rewrite",), B], 1),
+    "repair": ([B, ("lose", "a"), (*A, "resend"), B], 2),
+    "detour": ([B, ("visit", 1, "b"), B], 2),
+    "detour and new address": ([B, ("visit", 1, "b", "resend"), ("move", 0), B], 2),
+    "restore and detour": ([("use_backup",), A, ("visit", 1, "a", "resend"), A], 1),
+    "reused name": ([B, ("lose", "a"), (*C, "resend"), A, B], 3),
+    "abandon a later name": ([B, C, ("lose", "b"), C], 3),
+    "abandon and return": ([B, ("lose", "a"), B, C, B], 3),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_earlier_streams_are_checked_until_they_are_abandoned(case: str) -> None:
+    events, questions = CASES[case]
+    world = play(events)
+    assert (world.lost, world.questions) == (0, questions)
