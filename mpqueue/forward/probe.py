@@ -355,7 +355,8 @@ class Prober:
         bases = tuple(base for base in sent[:-1] if base.position <= skipped)
         if skipped > end_of(bases):
             bases += (sent[-1]._replace(position=skipped),)
-        if bases[-1].name == name:  # The sink has no records under this name.
+        # The sink has no records under this name. At an unchanged address, it has lost them.
+        if bases[-1].name == name and not self._renaming:
             bases = skip_until(bases, skipped, uuid)
         return state, relative_to(bases, name)
 

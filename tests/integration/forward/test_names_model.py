@@ -108,6 +108,7 @@ CASES = {  # The events, and how often they require --acked.
     "detour": ([B, ("visit", 1, "b"), B], 2),
     "detour and new address": ([B, ("visit", 1, "b", "resend"), ("move", 0), B], 2),
     "restore and detour": ([("use_backup",), A, ("visit", 1, "a", "resend"), A], 1),
+    "return to a lost name": ([(*B, "skip", 0), ("lose", "a"), A], 2),
     "reused name": ([B, ("lose", "a"), (*C, "resend"), A, B], 3),
     "abandon a later name": ([B, C, ("lose", "b"), C], 3),
     "abandon and return": ([B, ("lose", "a"), B, C, B], 3),
