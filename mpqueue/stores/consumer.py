@@ -121,7 +121,8 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         Return None if no item is ready. The caller holds the lock.
         """
         if seqs is None:
-            return self._returned.pop(self._advance, self.queue._written)
+            unread_first = self._isolation.is_turn_of_others()
+            return self._returned.pop(self._advance, self.queue._written, unread_first)
         return self._returned.pop_in_pass(self._advance, seqs)
 
     def _advance(self, end: int) -> int | None:
@@ -225,9 +226,12 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                 return False
             elif self._isolation.has_other_suspect(seq):
                 self._postpone(seq, isolation.POSTPONE_S)
-            elif (extra := count - queue.max_attempts) >= 0 and (
-                delay := self._isolation.admit(seq, extra, self._read_seq < queue._written)
-            ) is not None:
+            elif count < queue.max_attempts:
+                return False
+            elif self._isolation.others_go_first(self._returned.has_rank(seq)):
+                self._returned.rank_suspect(seq)
+                self._return(seq)
+            elif (delay := self._isolation.admit(seq, count - queue.max_attempts)) is not None:
                 self._postpone(seq, delay)
             else:
                 return False

@@ -12,7 +12,7 @@ I2  The time limit doubles with each attempt, at most _DOUBLINGS_MAX times. An i
 I3  Items that were in flight during a crash wait _EXCLUSION_FACTOR times as long as other items
     before they are delivered alongside a suspect, because they are likely to cause another crash.
 I4  Suspects and unread items take turns. Unread items therefore do not have to wait until every
-    suspect has been retried.
+    suspect has been retried. A suspect stays ready while it waits for its turn.
 I5  A suspect waits up to LIMIT_S for the items in flight, and delivery pauses meanwhile. An item
     that is still in flight after that is a "long job". No suspect can be alone until the long job
     ends, so later suspects do not pause delivery to wait for it.
@@ -101,7 +101,27 @@ class Isolation:
         other = self._suspect != seq and self._suspect in self._in_flight
         return other and time.monotonic() < self._exclusion_end
 
-    def admit(self, seq: int, extra: int, unread: bool) -> float | None:
+    def is_turn_of_others(self) -> bool:
+        """Return whether unread items currently go before suspects (I4)."""
+        return self._next_turn != 0 and time.monotonic() < self._next_turn
+
+    def others_go_first(self, moved_back: bool) -> bool:
+        """Return whether the suspect that is next should be moved behind the unread items.
+
+        Args:
+            moved_back: Whether the suspect was already behind them, which means that their turn
+                is over.
+        """
+        elapsed = time.monotonic() - self._turn_began
+        if self._turn_began and elapsed >= _TURN_S:
+            # Both turns are equally long, unless the suspects took more than LIMIT_S.
+            self._next_turn = self._turn_began + 2 * min(elapsed, LIMIT_S)
+            self._turn_began = 0.0
+        elif moved_back:
+            self._next_turn = 0.0
+        return self.is_turn_of_others()
+
+    def admit(self, seq: int, extra: int) -> float | None:
         """Decide whether to deliver a suspect: a reserved item that may have crashed the consumer.
 
         A suspect that is alone in flight is delivered. Otherwise it waits up to LIMIT_S for the
@@ -112,7 +132,6 @@ class Isolation:
         Args:
             seq: The suspect's sequence number.
             extra: The number of attempts that it has had beyond max_attempts.
-            unread: Whether the queue has items that the consumer has not read yet.
 
         Returns:
             None to deliver the suspect, or else the delay in seconds with which to return it.
@@ -123,13 +142,6 @@ class Isolation:
         if now >= period_end:  # Retrying items alone has taken too long, so deliver normally (I6).
             self._suspect, self._wait_end = 0, 0.0
             return None
-        if self._turn_began and now - self._turn_began >= _TURN_S:
-            # Stop retrying items alone for a while. New items now go first for as long as those
-            # retries took, or for less if they took longer than LIMIT_S.
-            self._next_turn = self._turn_began + 2 * min(now - self._turn_began, LIMIT_S)
-            self._turn_began = 0.0
-        if unread and now < self._next_turn:
-            return self._next_turn - now
         alone = len(self._in_flight) == 1
         if alone:
             self._wait_end = 0.0

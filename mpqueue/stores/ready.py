@@ -86,6 +86,10 @@ class ReadyItems:
         """
         self._ranks[seq] = _FIRST_CRASHED_RANK + attempts
 
+    def rank_suspect(self, seq: int) -> None:
+        """Order a suspect directly after the ordinary items. Call this before adding the item."""
+        self._ranks[seq] = 1
+
     def has_rank(self, seq: int) -> bool:
         """Return whether an item was moved back in the delivery order since its last delivery."""
         return seq in self._ranks
@@ -98,16 +102,18 @@ class ReadyItems:
         """Deliver the unread items below the seq `end` before items that failed repeatedly."""
         self._others_end = max(self._others_end, end)
 
-    def pop(self, read: Callable[[int], int | None], end: int) -> int | None:
+    def pop(self, read: Callable[[int], int | None], end: int, unread_first: bool) -> int | None:
         """Remove and return the next seq to deliver, or return None.
 
         Args:
             read: Advances the read position, and returns the next ready seq below its argument.
             end: The end of the readable sequence numbers.
+            unread_first: Whether all unread items go before the items that were moved back.
         """
         if not self._sorted:
             return read(end)
-        if self._sorted[0][0] and (seq := read(self._others_end)) is not None:
+        others_end = end if unread_first else self._others_end
+        if self._sorted[0][0] and (seq := read(others_end)) is not None:
             return seq
         return self._sorted.pop(0)[1]
 

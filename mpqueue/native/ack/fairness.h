@@ -5,10 +5,12 @@
 #include "include/mpq.h"
 #include "ack/inflight.h"
 #include "ack/reread.h"
+#include "ack/timer.h"
 
 /* The heap consumer->ready delivers the item with the lowest rank first. The rank is normally a
  * seq. An item that has failed at least twice usually gets a higher rank in one of three ranges,
- * which start at these values. fairness.c lists the exceptions. */
+ * which start at these values. fairness.c lists the exceptions. The first range also holds the
+ * suspects that are waiting for their turn (see retry/isolation.c). */
 #define MPQ_RANK_OVERDUE (1ULL << 62) /* a retry left by an earlier consumer, already due */
 #define MPQ_RANK_CRASHED (2ULL << 62) /* an item that was in flight when a consumer crashed */
 #define MPQ_RANK_RETRY (3ULL << 62) /* any other retry */
@@ -37,11 +39,12 @@ void mpq_fairness_note_failure(struct mpq_consumer *consumer, const struct mpq_e
  * number, and the item just returned goes behind the other ready items. */
 uint64_t mpq_fairness_note_release(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
-/* Returns true if the next unread item should overtake an item that has failed repeatedly. `rank`
- * is the waiting item's sort key in the heap of ready items. */
+/* Returns true if the next unread item should overtake an item that has failed repeatedly, or a
+ * suspect. `rank` is the waiting item's sort key in the heap of ready items. */
 static inline bool mpq_scan_goes_first(const struct mpq_consumer *consumer, uint64_t rank)
 {
-    return rank >= MPQ_RANK_OVERDUE && consumer->read_seq < consumer->fairness.others_end;
+    return rank >= MPQ_RANK_OVERDUE && (consumer->read_seq < consumer->fairness.others_end ||
+                                        mpq_now(consumer) < consumer->isolation.next_turn_ns);
 }
 
 #endif

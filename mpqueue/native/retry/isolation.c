@@ -17,7 +17,8 @@
  *     EXCLUSION_FACTOR times the limit of I2. One of them may crash the consumer again, and the
  *     cause would then still be unknown.
  * I4. Suspects and unread items take turns at being delivered, so that the time for which unread
- *     items wait does not grow with the number of suspects.
+ *     items wait does not grow with the number of suspects. A suspect stays ready while it waits
+ *     for its turn, so it is delivered as soon as no other item is ready.
  * I5. Before a suspect is delivered, delivery pauses for up to ISOLATION_NS so that the items in
  *     flight can finish. If some do not, the oldest is recorded as a "long job". As long as that
  *     job stays in flight, there is no further pause: suspects are delivered alongside it, and
@@ -31,6 +32,7 @@
 
 #include "shm/control.h"
 #include "ack/attempts.h"
+#include "ack/fairness.h"
 #include "ack/timer.h"
 
 #define ISOLATION_NS (10000 * MPQ_MS)
@@ -104,22 +106,21 @@ static mpq_status postpone(struct mpq_consumer *consumer, struct mpq_entry *entr
     return MPQ_AGAIN;
 }
 
-/* The consumer alternates between retrying items alone and delivering unread items (I4). Returns
- * the nanoseconds until the next such retry is allowed, or 0 if it is allowed now. For example,
- * after 3 seconds of retries, unread items get 3 seconds. The two turns together last at most twice
- * ISOLATION_NS. */
-static uint64_t time_to_next_turn(struct mpq_consumer *consumer)
+/* Returns true if unread items should be delivered before this suspect (I4). For example, after
+ * 3 seconds of suspects, unread items get up to 3 seconds. The two turns together last at most
+ * twice ISOLATION_NS. */
+static bool others_go_first(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
     struct mpq_isolation *isolation = &consumer->isolation;
     const uint64_t now = mpq_now(consumer), began = isolation->turn_began_ns;
     if (began != 0 && now - began >= TURN_NS) {
         isolation->next_turn_ns = began + 2 * mpq_min64(now - began, ISOLATION_NS);
         isolation->turn_began_ns = 0;
+    } else if (mpq_heap_rank(&consumer->ready, entry) >= MPQ_RANK_OVERDUE) {
+        /* The suspect was already behind the unread items, so their turn is over. */
+        isolation->next_turn_ns = 0;
     }
-    const bool unread = consumer->read_position < mpq_tail_position(consumer->queue->control);
-    return unread && !consumer->ordered && now < isolation->next_turn_ns
-               ? isolation->next_turn_ns - now
-               : 0;
+    return !consumer->ordered && now < isolation->next_turn_ns;
 }
 
 static bool long_job_in_flight(struct mpq_consumer *consumer)
@@ -163,9 +164,10 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
         isolation->seq = isolation->wait_end_ns = 0;
         return MPQ_OK;
     }
-    const uint64_t pause = time_to_next_turn(consumer);
-    if (pause != 0)
-        return postpone(consumer, entry, pause, error);
+    if (others_go_first(consumer, entry)) {
+        mpq_heap_set(&consumer->ready, entry, MPQ_RANK_OVERDUE | entry->seq);
+        return MPQ_AGAIN;
+    }
     if (consumer->in_flight == 0) {
         isolation->wait_end_ns = 0;
     } else if (!long_job_in_flight(consumer)) {

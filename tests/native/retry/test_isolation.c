@@ -296,6 +296,23 @@ static void slow_suspects_take_turns_with_other_items(void)
     end();
 }
 
+static void suspects_resume_as_soon_as_no_other_item_is_ready(void)
+{
+    prepare(4);
+    ack(take(0));
+    monotonic += 3 * SECOND;
+    ack(take(4));
+    CHECK_EQ(stats().delayed_items, 0);
+    ack(take(5));
+    ack(take(1));
+    PUT(6, 8, 0);
+    ack(take(2));
+    monotonic += 3 * SECOND;
+    ack(take(6));
+    ack(take(3));
+    end();
+}
+
 static void all_suspects_share_one_period(void)
 {
     struct delivery batch[20];
@@ -331,6 +348,7 @@ int main(void)
     RUN(a_lease_that_expires_alone_needs_no_isolation);
     RUN(items_whose_leases_keep_expiring_together_are_separated);
     RUN(slow_suspects_take_turns_with_other_items);
+    RUN(suspects_resume_as_soon_as_no_other_item_is_ready);
     RUN(all_suspects_share_one_period);
     return 0;
 }

@@ -276,6 +276,21 @@ def test_slow_suspects_take_turns_with_other_items(clock: Clock) -> None:
         assert [consumer.take(0).body for _ in range(2)] == [b"1", b"3"]
 
 
+@pytest.mark.parametrize("drain", [False, True])
+def test_suspects_resume_as_soon_as_no_other_item_is_ready(clock: Clock, drain: bool) -> None:
+    queue = StoreQueue(FaultyStore(), max_attempts=1)
+    queue.put_many([b"0", b"1", b"2", b"3"])
+    in_flight = queue.consumer().reserve_many(3)
+    with crash(queue) as queue, queue.consumer() as consumer:
+        del in_flight
+        bodies = []
+        for item in consumer.drain() if drain else iter(lambda: consumer.reserve(0), None):
+            with item:
+                bodies.append(item.body)
+                clock.ahead += 0 if item.body == b"3" else 3
+        assert bodies == [b"0", b"3", b"1", b"2"]
+
+
 def test_blocked_dead_letters_are_reported_once(caplog: pytest.LogCaptureFixture) -> None:
     store = FullStore()
     with StoreQueue(store, max_attempts=1) as queue, queue.consumer() as consumer:
