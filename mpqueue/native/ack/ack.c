@@ -48,7 +48,7 @@ void mpq_resolve_commit(struct mpq_consumer *consumer)
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     struct mpq_control *control = queue->control;
-    /* Ignore a failure to move the bitmap of recent acks past an unacked item. The bitmap then
+    /* Ignore a failure to move the bitmap of recent acks past an unresolved item. The bitmap then
      * still starts at that item, and the next call tries again. */
     (void)mpq_window_advance(consumer, 0, NULL);
     if (!consumer->record_open && !consumer->record_changed)
@@ -115,10 +115,10 @@ static MPQ_NOINLINE void resolve_entry_slow(struct mpq_consumer *consumer, struc
 
 static MPQ_NOINLINE void resolve_mark(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
-    /* Acking a held item (one too old for the bitmap of recent acks) overwrites its attempt count,
-     * so the count is backed up until the ack is committed. There is room for only one such backup,
-     * so commit any earlier ack first (see I2 in attempts.c). The next mpq_resolve_commit() wakes
-     * the waiters, because record_changed stays set. */
+    /* Resolving a held item (one too old for the bitmap of recent acks) overwrites its attempt
+     * count, so the count is backed up until the change is committed. There is room for only one
+     * such backup, so commit any earlier change first (see I2 in attempts.c). The next
+     * mpq_resolve_commit() wakes the waiters, because record_changed stays set. */
     if (entry->held && consumer->record_changed)
         write_record(consumer);
     mpq_attempts_save(consumer, entry);

@@ -1,5 +1,5 @@
-/* ack.h - Record that items are finished ("resolved"), for example because they were acked. The
- * caller holds consumer->mutex. */
+/* ack.h - Record that items are finished ("resolved"), because they were acked, dead-lettered, lost
+ * or skipped. The caller holds consumer->mutex. */
 #ifndef MPQ_ACK_ACK_H
 #define MPQ_ACK_ACK_H
 
@@ -18,7 +18,7 @@ void mpq_resolve(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
 void mpq_resolve_commit(struct mpq_consumer *consumer);
 
 /* Advances the ack window (the fixed-size bitmap of recent acks) until it is empty or has a bit for
- * item `seq`, and stores the change in shared memory. Unacked items that leave the bitmap are
+ * item `seq`, and stores the change in shared memory. Unresolved items that leave the bitmap are
  * tracked individually (see held.c). Fails if that is impossible, because memory ran out or an
  * item's segment file could not be mapped. */
 mpq_status mpq_window_make_room(struct mpq_consumer *consumer, uint64_t seq,

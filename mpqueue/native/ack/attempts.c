@@ -18,7 +18,7 @@
  *     calls mpq_count_attempt().
  * I2. Writing a resolved mark overwrites the attempt count in the item's frame. The count is first
  *     saved in the control file, so that it can be restored if the consumer dies before the commit.
- *     All held items use the same field for this, control->held_attempts. One held item's ack must
+ *     All held items use the same field for this, control->held_attempts. One held item's mark must
  *     therefore be committed before the next held item is resolved. */
 #include "ack/attempts.h"
 
@@ -92,8 +92,8 @@ void mpq_attempts_save(struct mpq_consumer *consumer, const struct mpq_entry *en
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     /* The process can be killed at any instruction, so the compiler must not reorder this backup of
-     * the attempt count. It must follow the commit of the previous ack, and precede the write that
-     * erases the count from this item's header (see I2). */
+     * the attempt count. It must follow the commit of the previously resolved item, and precede the
+     * write that erases the count from this item's header (see I2). */
     atomic_signal_fence(memory_order_seq_cst);
     mpq_store(*saved_word(consumer, entry->seq),
               MPQ_ATTEMPTS_TAG(entry->seq) | entry->attempts |

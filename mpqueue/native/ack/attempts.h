@@ -20,13 +20,13 @@ static inline uint64_t mpq_attempts_word(const struct mpq_queue *queue, uint64_t
     return mpq_attempts_decode(mpq_load(queue->attempts[mpq_window_index(queue, seq)]), seq);
 }
 
-/* Stores the item's attempt count in shared memory. Call this before recording an ack in the item's
- * header, because that overwrites the count stored there. */
+/* Stores the item's attempt count in shared memory. Call this before marking the item as resolved
+ * in its header, because that overwrites the count stored there. */
 void mpq_attempts_save(struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
-/* Undoes an ack that a previous consumer wrote into an item's header but did not commit before it
- * died. The item gets back the attempt count that mpq_attempts_save() stored. Both the stored
- * header at `position` and the caller's copy, `header`, are updated. */
+/* Undoes a resolved mark that a previous consumer wrote into an item's header but did not commit
+ * before it died. The item gets back the attempt count that mpq_attempts_save() stored. Both the
+ * stored header at `position` and the caller's copy, `header`, are updated. */
 void mpq_attempts_restore(struct mpq_consumer *consumer, struct mpq_frame *header,
                           uint64_t position);
 

@@ -368,7 +368,7 @@ mpq_status mpq_cursor_sync_on_close(struct mpq_consumer *consumer, struct mpq_er
     const uint64_t older_position =
         mpq_min64(consumer->slot_position[0], consumer->slot_position[1]);
     /* A segment file can be freed only when both snapshots in the cursor file show that its items
-     * are acked. Write the second snapshot too if it lacks acks that could free a file. */
+     * are resolved. Write the second snapshot too if it lacks acks that could free a file. */
     if (status == MPQ_OK &&
         (MPQ_POSITION_GEN(consumer->record.window_position) > MPQ_POSITION_GEN(older_position) ||
          consumer->slot_committed_mark_number[0] != consumer->slot_committed_mark_number[1]))
@@ -392,8 +392,8 @@ static uint64_t window_generation(const struct mpq_consumer *consumer)
 #define DELAY_CHECK_MAX_NS (1000 * MPQ_MS)
 #define FOREVER_NS (3600000 * MPQ_MS)
 
-/* Returns true if an earlier cleanup could not free all the disk space of acked items, for example
- * because the `retain` option keeps them or a system call failed. */
+/* Returns true if an earlier cleanup could not free all the disk space of resolved items, for
+ * example because the `retain` option keeps them or a system call failed. */
 static bool has_unreclaimed(const struct mpq_consumer *consumer)
 {
     return mpq_load(consumer->queue->control->oldest_generation) < consumer->reclaimed ||

@@ -39,7 +39,7 @@ struct mpq_entry {
      * freed. */
     bool copied : 1;
     /* The bitmap of recent acks has moved past this item, so the item's own header records whether
-     * it is acked. This implies `marked`. */
+     * it is resolved. This implies `marked`. */
     bool held : 1;
 };
 _Static_assert(sizeof(struct mpq_entry) == 32, "an entry and its heap node take 48 bytes");

@@ -1,5 +1,5 @@
-/* held.h - Track held items: slow, delayed or failing items that are still unacked after the bitmap
- * of recent acks has moved past them. Unless noted, the caller holds consumer->mutex. */
+/* held.h - Track held items: slow, delayed or failing items that are still unresolved after the
+ * bitmap of recent acks has moved past them. Unless noted, the caller holds consumer->mutex. */
 #ifndef MPQ_ACK_HELD_H
 #define MPQ_ACK_HELD_H
 
@@ -23,16 +23,16 @@ struct mpq_held_segment {
     uint32_t active; /* entries that are neither resolved nor delayed */
     uint64_t *active_bits; /* one bit per entry, so that a search can skip the delayed entries */
     uint32_t words_capacity;
-    uint64_t bytes; /* total stored size of the unacked items in `entries` */
+    uint64_t bytes; /* total stored size of the unresolved items in `entries` */
     /* The byte range in which item headers were modified since the last sync. It is empty if
      * dirty_to is 0. */
     uint64_t dirty_from, dirty_to;
-    /* The serial number of the latest ack that was written into an item's header in this
+    /* The serial number of the latest resolved mark that was written into an item's header in this
      * segment. */
     uint64_t last_mark_number;
     uint64_t freed_at; /* start of the `retain` period in ns since 1970, or 0 if not started */
     /* How many bytes of this segment count toward max_segments now that the disk blocks of its
-     * acked items are freed, or 0 if they have not been freed. See trim.c. */
+     * resolved items are freed, or 0 if they have not been freed. See trim.c. */
     uint64_t trimmed_bytes;
     enum mpq_holes holes;
     bool touched; /* Pages of `mapping` may have been added to the resident set. */
@@ -46,11 +46,12 @@ struct mpq_held {
     /* Every item whose header the consumer has modified starts before this position. */
     uint64_t marks_end;
     uint32_t reads; /* uses of the mappings since their pages were last released */
-    /* The number of old segments that stay on disk for unacked items while newer ones are freed. */
+    /* The number of old segments that stay on disk for unresolved items while newer ones are
+     * freed. */
     uint32_t detached;
     bool disk_short; /* The disk is low on free space. See mpq_held_check_disk(). */
-    /* Enough items of an old segment were acked that the background thread can free some or all of
-     * its disk space. */
+    /* Enough items of an old segment were resolved that the background thread can free some or all
+     * of its disk space. */
     bool emptied;
     bool unfreed; /* An old segment still occupies disk space that should be freed. */
 };
@@ -83,13 +84,13 @@ struct mpq_held_segment *mpq_held_segment_add(struct mpq_consumer *consumer, uin
                                               uint64_t seq, struct mpq_error *error);
 void mpq_held_segment_remove(struct mpq_consumer *consumer, struct mpq_held_segment *segment);
 
-/* Recounts the old segments that stay on disk for unacked items, and stores their total size in
+/* Recounts the old segments that stay on disk for unresolved items, and stores their total size in
  * shared memory for producers. Also notes whether any of their space can be freed. */
 void mpq_held_count_detached(struct mpq_consumer *consumer);
 
-/* Checks whether old segments that are kept for unacked items must give up disk space, and stores
- * the answer in held.disk_short. They must if the free space is less than their total size plus
- * DISK_MARGIN segments. */
+/* Checks whether old segments that are kept for unresolved items must give up disk space, and
+ * stores the answer in held.disk_short. They must if the free space is less than their total size
+ * plus DISK_MARGIN segments. */
 void mpq_held_check_disk(struct mpq_consumer *consumer);
 
 /* Returns the segment's mapping without adding a reference, or NULL if it has none. Periodically
@@ -110,7 +111,7 @@ void mpq_held_write(struct mpq_consumer *consumer, uint64_t position, uint64_t m
  * before its next commit, the next consumer undoes this write (see held.c). */
 void mpq_held_write_resolved(struct mpq_consumer *consumer, uint64_t position);
 
-/* Moves an unacked item's state from the fixed-size table of recent items to its segment's list.
+/* Moves an unresolved item's state from the fixed-size table of recent items to its segment's list.
  * Items must be added in sequence order, and must have entry->marked set. Returns the new address
  * of the state, or NULL if out of memory. */
 struct mpq_entry *mpq_held_add(struct mpq_consumer *consumer, struct mpq_entry *entry);
@@ -122,8 +123,8 @@ void mpq_held_update(struct mpq_consumer *consumer, const struct mpq_entry *entr
 
 struct mpq_entry *mpq_held_find(struct mpq_consumer *consumer, uint64_t seq);
 
-/* Returns the first unacked item from sequence number `seq` on that the consumer has read, or NULL.
- * If `active` is true, delayed items are skipped. */
+/* Returns the first unresolved item from sequence number `seq` on that the consumer has read, or
+ * NULL. If `active` is true, delayed items are skipped. */
 struct mpq_entry *mpq_entry_next(struct mpq_consumer *consumer, uint64_t seq, bool active);
 
 /* Returns the lowest-ranked ready entry among those whose rank is at least `rank`, or NULL. Items

@@ -51,8 +51,8 @@ static mpq_status load_item(struct mpq_consumer *consumer, struct mpq_scan_resul
     return mpq_held_add(consumer, &found) != NULL ? MPQ_OK : mpq_fail_memory(consumer, error);
 }
 
-/* Loads the items that previous consumers left unacked in this segment, and sets *next_seq to the
- * sequence number after the last one. */
+/* Loads the items that previous consumers left unresolved in this segment, and sets *next_seq to
+ * the sequence number after the last one. */
 static mpq_status load_segment(struct mpq_consumer *consumer, struct mpq_held_segment *segment,
                                uint64_t *next_seq, struct mpq_error *error)
 {
@@ -83,7 +83,7 @@ static mpq_status load_segment(struct mpq_consumer *consumer, struct mpq_held_se
     return status;
 }
 
-/* Counts as lost the unacked items that the previous consumer recorded but that cannot be found.
+/* Counts as lost the unresolved items that the previous consumer recorded but that cannot be found.
  * Saves any corrupt data that may have contained them in corrupt/. */
 static void report_missing(struct mpq_consumer *consumer, uint64_t items)
 {
@@ -166,7 +166,7 @@ mpq_status mpq_held_load(struct mpq_consumer *consumer, struct mpq_error *error)
             break;
         }
         segment->trimmed_bytes = mpq_segment_trimmed_bytes(queue, generation);
-        /* The segment header can say that the blocks of acked items were freed although they are
+        /* The segment header can say that the blocks of resolved items were freed although they are
          * still allocated, because a crash interrupted the work or the file was copied. Trust the
          * header only if the file is sparse. Otherwise the blocks are freed again. */
         if (segment->trimmed_bytes != 0 && mpq_segment_is_sparse(queue, generation))
@@ -190,8 +190,9 @@ void mpq_held_reconcile(struct mpq_consumer *consumer, uint64_t expected)
     if (record->held_items < expected)
         report_missing(consumer, expected - record->held_items);
     else
-        /* If more unacked items were found than expected, corruption has erased some acks. Those
-         * items will be delivered again, so subtract them from the total of finished items. */
+        /* If more unresolved items were found than expected, corruption has erased some resolved
+         * marks. Those items will be delivered again, so subtract them from the total of finished
+         * items. */
         record->totals.resolved_items -=
             mpq_min64(record->held_items - expected, record->totals.resolved_items);
     if (record->held_items != expected)

@@ -1,10 +1,11 @@
-/* held_load.h - Find the slow, delayed and failing items that previous consumers left unacked. */
+/* held_load.h - Find the slow, delayed and failing items that previous consumers left
+ * unresolved. */
 #ifndef MPQ_ACK_HELD_LOAD_H
 #define MPQ_ACK_HELD_LOAD_H
 
 #include "include/mpq.h"
 
-/* Loads the unacked items that are older than the bitmap of recent acks. The caller holds
+/* Loads the unresolved items that are older than the bitmap of recent acks. The caller holds
  * consumer->mutex, has armed a SIGBUS guard and has read the cursor file. */
 mpq_status mpq_held_load(struct mpq_consumer *consumer, struct mpq_error *error);
 /* Corrects the totals if the number of loaded items is not `expected`, and saves any loss for the

@@ -102,7 +102,7 @@ struct mpq_consumer {
 
     struct mpq_entry *entries; /* the entries in the ack window, indexed by seq & entry_mask */
     uint64_t entry_mask;
-    struct mpq_held held; /* unacked items that the bitmap of recent acks has moved past */
+    struct mpq_held held; /* unresolved items that the bitmap of recent acks has moved past */
     struct mpq_heap ready; /* the entries in state MPQ_ENTRY_READY; see fairness.h for the ranks */
     struct mpq_heap leases; /* the in-flight entries that have a lease, by expiry */
     struct mpq_heap delays; /* the entries in state MPQ_ENTRY_DELAYED, by deadline */

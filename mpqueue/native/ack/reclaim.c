@@ -165,8 +165,8 @@ static bool is_durably_resolved(const struct mpq_consumer *consumer,
     return segment->items == 0 && segment->last_mark_number <= mpq_min64(slots[0], slots[1]);
 }
 
-/* Returns true if the segment's file must be kept, because it has an item whose ack is not yet in
- * both snapshots of the cursor file. Otherwise frees the consumer's in-memory state for the
+/* Returns true if the segment's file must be kept, because it has an item that is not yet resolved
+ * in both snapshots of the cursor file. Otherwise frees the consumer's in-memory state for the
  * segment. */
 static bool is_needed(struct mpq_consumer *consumer, uint64_t generation)
 {
@@ -179,9 +179,9 @@ static bool is_needed(struct mpq_consumer *consumer, uint64_t generation)
     return needed;
 }
 
-/* Durably records in a segment's header that the file is kept for unacked items while later files
- * are freed, so that recovery does not report those files as lost. If the sync fails, disables puts
- * and returns false. */
+/* Durably records in a segment's header that the file is kept for unresolved items while later
+ * files are freed, so that recovery does not report those files as lost. If the sync fails,
+ * disables puts and returns false. */
 static bool detach(struct mpq_consumer *consumer, uint64_t generation)
 {
     struct mpq_queue *queue = consumer->queue;
@@ -201,7 +201,7 @@ static bool detach(struct mpq_consumer *consumer, uint64_t generation)
 }
 
 /* Frees the segment files numbered below `end`, oldest first, but keeps those that still have
- * unacked items. Stops at the first segment that the `retain` option keeps, or at the first
+ * unresolved items. Stops at the first segment that the `retain` option keeps, or at the first
  * failure. */
 static void advance_ring(struct mpq_consumer *consumer, uint64_t end)
 {
@@ -228,7 +228,7 @@ static void advance_ring(struct mpq_consumer *consumer, uint64_t end)
     }
 }
 
-/* Among the old segments that were kept for unacked items, returns the number of the first one
+/* Among the old segments that were kept for unresolved items, returns the number of the first one
  * above `after` that can be freed now, or 0. */
 static uint64_t next_to_free(struct mpq_consumer *consumer, uint64_t after)
 {
@@ -246,8 +246,8 @@ static uint64_t next_to_free(struct mpq_consumer *consumer, uint64_t after)
     return found;
 }
 
-/* Frees the old segments that were kept for unacked items, once those items are durably acked and
- * any `retain` period has ended. */
+/* Frees the old segments that were kept for unresolved items, once those items are durably resolved
+ * and any `retain` period has ended. */
 static void free_detached(struct mpq_consumer *consumer)
 {
     struct mpq_queue *queue = consumer->queue;

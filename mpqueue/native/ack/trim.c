@@ -46,7 +46,7 @@ static bool next_held(const struct trim *trim, struct mpq_frame_iter *iter)
     return false;
 }
 
-/* Calls `visit` for each byte range that has no unacked items and is large enough to be worth
+/* Calls `visit` for each byte range that has no unresolved items and is large enough to be worth
  * freeing. */
 static void visit_holes(const struct trim *trim,
                         void (*visit)(const struct trim *trim, uint64_t from, uint64_t to))
@@ -89,7 +89,7 @@ static bool is_private(const struct trim *trim)
     return result;
 }
 
-/* Frees the disk blocks of a segment's acked items. Returns how many bytes of the segment still
+/* Frees the disk blocks of a segment's resolved items. Returns how many bytes of the segment still
  * count toward max_segments. Returns 0 if a zero-copy view, backup or hard link may need the
  * blocks, so that the caller must try again later. */
 static uint64_t trim_segment(const struct trim *trim, const struct mpq_held_segment *segment)

@@ -1,4 +1,5 @@
-/* trim.h - Free the disk blocks of acked items in an old segment that still has unacked items. */
+/* trim.h - Free the disk blocks of resolved items in an old segment that still has unresolved
+ * items. */
 #ifndef MPQ_ACK_TRIM_H
 #define MPQ_ACK_TRIM_H
 

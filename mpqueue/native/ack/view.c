@@ -94,7 +94,7 @@ bool mpq_item_intact(struct mpq_consumer *consumer, const struct mpq_item *item)
     if (MPQ_LIKELY(mpq_load(consumer->queue->control->oldest_generation) <= generation))
         return true;
     /* The segment is old enough to have been freed in whole or in part, so the body is certain to
-     * be intact only if the item is still unacked. */
+     * be intact only if the item is still unresolved. */
     const bool local = mpq_consumer_lock_if_local(consumer);
     const struct mpq_entry *entry = mpq_held_find(consumer, item->seq);
     const bool intact = entry != NULL && entry->state != MPQ_ENTRY_RESOLVED;

@@ -79,7 +79,7 @@ static uint32_t in_window(const struct mpq_consumer *consumer, uint32_t count)
     return consumer->read_seq < end ? (uint32_t)mpq_min64(count, end - consumer->read_seq) : 0;
 }
 
-/* Returns true if shared memory records neither an ack nor a delivery attempt for the item. */
+/* Returns true if the item is unresolved and shared memory records no delivery attempt for it. */
 static MPQ_INLINE bool is_first_delivery(const struct mpq_queue *queue, uint64_t seq)
 {
     return !mpq_is_acked(queue, seq) && (uint16_t)mpq_attempts_word(queue, seq) == 0;

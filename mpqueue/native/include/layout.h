@@ -639,9 +639,9 @@ struct mpq_control {
     _Atomic uint64_t expired_leases; /* written only by the consumer */
     _Atomic uint64_t dead_items; /* items moved to dead/; written only by the consumer */
     _Atomic uint64_t moved_items; /* items moved to the tail; written only by the consumer */
-    /* Acking a held item overwrites the attempt count in its frame. The count is first saved here,
-     * so that it can be restored if the consumer dies before it commits the ack. The encoding is
-     * that of the attempts table. */
+    /* Resolving a held item overwrites the attempt count in its frame. The count is first saved
+     * here, so that it can be restored if the consumer dies before it commits the change. The
+     * encoding is that of the attempts table. */
     _Atomic uint64_t held_attempts;
     _Alignas(MPQ_LINE) struct mpq_consumer_record consumer_record[2];
     _Alignas(MPQ_LINE) _Atomic uint64_t delivered_items; /* written only by the consumer */

@@ -1,5 +1,5 @@
 /* mark.h - Encode and decode marks. A mark is a word in an item's header that stores either its
- * attempt count and retry time, or the fact that it was acked. */
+ * attempt count and retry time, or the fact that it was resolved. */
 #ifndef MPQ_LOG_MARK_H
 #define MPQ_LOG_MARK_H
 
@@ -10,24 +10,24 @@ struct mpq_mark {
     bool confirmed; /* no other item can have caused the last failure; see ack/attempts.c */
     uint16_t attempts;
     uint64_t due; /* due time of a retry, in ns since 1970, or 0 */
-    uint64_t number; /* the serial number of the item's ack (see ack/held.c), or 0 */
+    uint64_t number; /* the serial number of a resolved mark (see ack/held.c), or 0 */
 };
 
 /* Returns the MPQ_MARK_* code in a state word, correcting a single-bit error, or 0 for no mark. */
 unsigned mpq_mark_code(uint64_t state);
 struct mpq_mark mpq_mark_decode(uint64_t state);
 
-/* Return the header word for an unacked item and for an acked item, respectively. The retry time
- * `due` is stored only if `confirmed` is true. */
+/* Return the header word for an unresolved item and for a resolved item, respectively. The retry
+ * time `due` is stored only if `confirmed` is true. */
 uint64_t mpq_mark_held(uint16_t attempts, bool confirmed, uint64_t due);
 uint64_t mpq_mark_resolved(uint64_t number);
 
-/* Returns true if the header word `state` shows that an item is unacked. This is valid only for
- * items older than the bitmap of recent acks. An ack in a header counts only if its serial number
- * is at most `committed_mark_number`, which must come from the same snapshot as that bitmap. */
+/* Returns true if the header word `state` shows that an item is unresolved. This is valid only for
+ * items older than the bitmap of recent acks. A resolved mark counts only if its serial number is
+ * at most `committed_mark_number`, which must come from the same snapshot as that bitmap. */
 bool mpq_mark_is_held(uint64_t state, uint64_t committed_mark_number);
 
-/* When the disk blocks of consecutive acked items are freed, the first item's header stores the
+/* When the disk blocks of consecutive resolved items are freed, the first item's header stores the
  * size of the range. These functions convert between that size in bytes and the header word.
  * Decoding returns 0 for any other word. */
 uint64_t mpq_hole_encode(uint64_t bytes);

@@ -569,8 +569,8 @@ mpq_status mpq_claim_publish(struct mpq_queue *queue, const struct mpq_item_in *
         offset -= extent_of(&items[i]);
         struct mpq_frame *frame = (void *)(claim->segment->base + offset);
         uint64_t expected = MPQ_STATE(queue->incarnation, MPQ_CLAIMED);
-        /* Flag a delayed item as unacked in its own header. The consumer can then move on to later
-         * items without having to write that flag itself. */
+        /* Flag a delayed item as unresolved in its own header. The consumer can then move on to
+         * later items without having to write that flag itself. */
         const unsigned code = MPQ_UNLIKELY(items[i].delayed) ? MPQ_MARK_DELAYED : MPQ_READY;
         /* SYNC publish: this release pairs with the acquire in load_header and mpq_frame_read_fast.
          * The operation is sequentially consistent, so that it happens before mpq_wake checks for

@@ -35,7 +35,7 @@ struct mpq_rebuild_state {
     uint64_t unresolved, unresolved_bytes;
     uint64_t delayed_end; /* All delayed items are stored before this position. */
     uint64_t held_items, first_held, committed_mark_number; /* see struct mpq_consumer_record */
-    /* old segments that must be kept, mainly for their unacked items */
+    /* old segments that must be kept, mainly for their unresolved items */
     struct mpq_generations held;
     uint64_t torn, lost, lost_bytes, lost_segments;
     /* The number of unresolved sequence numbers that the scan has accounted for so far, either by
@@ -95,9 +95,9 @@ void mpq_rebuild_pad(struct mpq_rebuild_state *r, struct mpq_segment *segment, u
 void mpq_rebuild_quarantine(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
                             uint64_t to);
 
-/* Counts the unacked items that are older than the bitmap of recent acks, and lists their segments
- * in r->held. The list also includes segments with corrupt data, which may have contained such
- * items. */
+/* Counts the unresolved items that are older than the bitmap of recent acks, and lists their
+ * segments in r->held. The list also includes segments with corrupt data, which may have contained
+ * such items. */
 mpq_status mpq_rebuild_held(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                             struct mpq_error *error);
 

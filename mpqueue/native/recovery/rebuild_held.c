@@ -15,7 +15,7 @@
 #include "log/segment.h"
 #include "recovery/rebuild.h"
 
-/* Saves a corrupt unacked item in corrupt/ and durably removes it from the queue.
+/* Saves a corrupt unresolved item in corrupt/ and durably removes it from the queue.
  * mpq_rebuild_held() then counts it as lost. A dry run only updates the counts. */
 static mpq_status discard(struct mpq_rebuild_state *r, struct mpq_segment *segment,
                           const struct mpq_frame_iter *iter, struct mpq_error *error)
@@ -72,7 +72,7 @@ static mpq_status scan_segment(struct mpq_rebuild_state *r, struct mpq_segment *
 }
 
 /* Saves the corrupt parts of old segments in corrupt/. A repair calls this when it finds fewer
- * unacked items there than expected, because those parts may have contained them. */
+ * unresolved items there than expected, because those parts may have contained them. */
 static void quarantine_corrupt(struct mpq_rebuild_state *r)
 {
     for (uint32_t i = 0; i < r->held.count; i++) {

@@ -130,7 +130,7 @@ static void count_frame(struct mpq_rebuild_state *r, const struct mpq_frame_info
 }
 
 /* Keeps batches atomic after a crash. Called for each item that may not have been flushed, this
- * discards the item's whole batch if part of it is missing. A batch with an acked item is always
+ * discards the item's whole batch if part of it is missing. A batch with a resolved item is always
  * kept, because the consumer could have received that item only after the whole batch was
  * written. */
 static void track_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t offset,
@@ -169,7 +169,7 @@ static void track_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment
     }
 }
 
-/* Counts the unacked items from the next expected sequence number up to `upto` as missing, and
+/* Counts the unresolved items from the next expected sequence number up to `upto` as missing, and
  * returns their number. If `guaranteed` is false, they may never have been flushed, and count as
  * puts that a power cut interrupted. Otherwise a repair counts them as lost, and normal recovery
  * leaves them for the consumer to report. */
@@ -282,8 +282,8 @@ static uint64_t read_ahead(const struct mpq_segment *segment, uint64_t offset)
     return to;
 }
 
-/* Quickly counts consecutive items that are complete, flushed and unacked, which make up most of a
- * backlog. Stops at any other item or at offset `end`, and returns the offset after the last
+/* Quickly counts consecutive items that are complete, flushed and unresolved, which make up most of
+ * a backlog. Stops at any other item or at offset `end`, and returns the offset after the last
  * counted item. */
 static uint64_t scan_fast(struct mpq_rebuild_state *r, const struct mpq_segment *segment,
                           uint64_t from, uint64_t end)

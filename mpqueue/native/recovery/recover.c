@@ -332,8 +332,8 @@ static mpq_status reuse_control(struct mpq_queue *queue, const struct mpq_meta_s
     mpq_status status = MPQ_OK;
     bool any_held;
     const uint64_t oldest = oldest_needed(queue, found, &any_held, &status, error);
-    /* If the segments numbered below `oldest` may still have unacked items, keep them all. The next
-     * consumer reads them and frees those that have none. */
+    /* If the segments numbered below `oldest` may still have unresolved items, keep them all. The
+     * next consumer reads them and frees those that have none. */
     struct mpq_generations held = {.io = queue->io};
     for (uint32_t i = 0; any_held && i < found->count && found->list[i] < oldest; i++)
         if (!mpq_ring_is_kept(queue, found->list[i]) && !mpq_generations_add(&held, found->list[i]))

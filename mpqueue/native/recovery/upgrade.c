@@ -147,7 +147,7 @@ mpq_status mpq_rebuild_load_format_1(struct mpq_rebuild_state *r, const char *bo
     return status;
 }
 
-/* Writes the attempt count into the header of each delivered but unacked item in the segment.
+/* Writes the attempt count into the header of each delivered but unresolved item in the segment.
  * Returns false on reaching an item too new to have been delivered, so that the caller can stop. */
 static bool mark_segment(struct mpq_rebuild_state *r, struct mpq_segment *segment)
 {
