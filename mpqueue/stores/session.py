@@ -127,7 +127,7 @@ class Database:
                 old.handles = []
             self._headroom.prepare_open()
             self._connect(session.handles)
-            # The lock file holds the ID of whoever opened the store last. Truncate it first, so
+            # The lock file holds the ID of the store's most recent session. Truncate it first, so
             # that the previous ID is erased even if the disk is too full to write a new one.
             os.ftruncate(lock.fileno(), 0)
             with contextlib.suppress(OSError):
