@@ -158,8 +158,10 @@ class Headroom:
                     os.posix_fallocate(fd, 0, size)
                 self._size = size
             finally:
-                os.ftruncate(fd, self._size)  # This also undoes a partial allocation.
-                os.close(fd)
+                try:
+                    os.ftruncate(fd, self._size)  # This also undoes a partial allocation.
+                finally:
+                    os.close(fd)
         except OSError as error:
             # After any other error, as when privileges were dropped, continue without reserving
             # space.

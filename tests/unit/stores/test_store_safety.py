@@ -16,6 +16,7 @@ from conftest import OpenQueue, RunPython
 from mpqueue import NoSpace, NotAQueue, OptionsMismatch, QueueRemoved, stores
 from mpqueue.aio import AsyncQueue
 from mpqueue.stores import MemoryStore, StoreQueue
+from mpqueue.stores.headroom import Headroom
 
 
 def test_put_many_copies_a_reused_buffer() -> None:
@@ -284,3 +285,9 @@ def test_rocksdb_pauses_compactions_that_may_not_fit(tmp_path: Path) -> None:
                 store.commit([(b"key", None)], False)
             options = max((tmp_path / "store").glob("OPTIONS-*")).read_text()
             assert f"disable_auto_compactions={paused}" in options
+
+
+def test_a_failed_resize_closes_the_headroom_file(tmp_path: Path) -> None:
+    with mock.patch("os.ftruncate", side_effect=OSError(errno.EIO, "failed")) as truncate:
+        Headroom(str(tmp_path), str(path := tmp_path / "headroom"), 4096).create()
+    assert Path(f"/proc/self/fd/{truncate.call_args.args[0]}").resolve() != path
