@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import errno
 import operator
 import os
 import threading
 import warnings
 from functools import partial
+from time import monotonic
 from typing import Any, Generic, Self, overload
 
 from typing_extensions import Buffer, TypeVar
@@ -15,11 +17,14 @@ import mpqueue
 from mpqueue import _native
 from mpqueue._core.stdlib_compat import check_delay
 from mpqueue._util.uncommitted import record_append
-from mpqueue.exceptions import Closed, Poisoned, TooLarge
+from mpqueue.exceptions import Closed, LockTimeout, Poisoned, TooLarge
 
 T = TypeVar("T", default=bytes)
 # A pending item: its body, deduplication key and delay.
 _Entry = tuple[bytes, bytes | str | None, float | None]
+# The wait for another thread's commit may exceed the timeout by this much. Otherwise, brief
+# contention would make a commit fail if its timeout is 0, or hide the fact that the queue is full.
+_LOCK_GRACE_S = 0.25
 
 
 class Batch(Generic[T]):
@@ -93,7 +98,8 @@ class Batch(Generic[T]):
         Durability, limits and errors are those of `Queue.put_many()`. If the call fails or is
         interrupted before it puts the items, they stay in the batch for another attempt. However,
         the batch is always empty after TooLarge, Poisoned and FlushFailed. If another thread is
-        committing the batch, this call first waits for that commit to end.
+        committing the batch, this call first waits for that commit to end. The wait counts toward
+        the batch's timeout, and can exceed it by up to 250 ms.
 
         Returns:
             The sequence numbers as a range, or as a list if any item has a deduplication key. A
@@ -101,15 +107,28 @@ class Batch(Generic[T]):
 
         Raises:
             Full: No space became available in time.
+            LockTimeout: Another thread's commit did not end in time. It may still put the items.
             TooLarge: An item or the whole batch exceeds a size limit. Nothing is added.
             Sealed: The queue is sealed or its handle is shut down.
             Closed: The handle is closed, or the batch belongs to the parent process.
         """
         self._check_process()
         results: list[range | list[int]] = []
-        # Wait for any other thread's commit, which may be putting the items that this thread
-        # appended.
-        with self._committing:
+        locked: list[bool] = []
+        timeout, started = self._timeout, monotonic()
+        wait = -1 if timeout is None else min(float(timeout) + _LOCK_GRACE_S, threading.TIMEOUT_MAX)
+        try:
+            # Wait for any other thread's commit, which may be putting the items that this thread
+            # appended. As with the put below, the result is saved before a signal handler can run.
+            locked.extend(map(self._committing.acquire, [True], [wait]))
+            if locked != [True]:
+                raise LockTimeout(
+                    errno.ETIMEDOUT,
+                    f"{self._queue.path}: another thread was still committing this batch after "
+                    f"{wait:g} s; commit again, or use a separate batch in each thread",
+                )
+            if timeout is not None:
+                timeout = max(0.0, float(timeout) - (monotonic() - started))
             count = len(self._entries)
             # This statement makes no call, so a signal handler cannot run in the middle of it.
             entries, self._entries[:count] = self._entries[:count], []
@@ -119,7 +138,7 @@ class Batch(Generic[T]):
                 put = partial(
                     self._queue._put_encoded,
                     [body for body, _, _ in entries],
-                    timeout=self._timeout,
+                    timeout=timeout,
                     keys=keys if any(key is not None for key in keys) else None,
                     delay=delays if any(delays) else None,
                 )
@@ -133,6 +152,9 @@ class Batch(Generic[T]):
                     self._entries[:0] = entries
                 raise
             self.seqs = results[0]
+        finally:
+            if locked == [True]:
+                self._committing.release()
         return results[0]
 
     def __len__(self) -> int:

@@ -1,7 +1,9 @@
 """After a failed commit, a batch contains its items only if they were not put."""
 
+import math
 import signal
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import cached_property, partial
 from pathlib import Path
@@ -71,6 +73,7 @@ def test_a_signal_at_any_time_neither_loses_nor_repeats_items(spool: Path) -> No
                     while True:
                         pass
                 assert len(q) + len(batch) == number
+                assert not batch._committing._is_owned()
     finally:
         signal.signal(signal.SIGALRM, previous)
 
@@ -90,6 +93,35 @@ def test_a_commit_does_not_return_while_another_thread_is_putting_its_items(q: A
     batch.commit()
     other.join()
     assert depths == [1]
+
+
+def test_a_commit_times_out_behind_another_thread_and_keeps_its_items(q: Any) -> None:
+    (batch := q.batch(timeout=0)).append(b"a")
+
+    def stalled_put(*args: Any, **options: Any) -> Any:
+        del q._put_encoded
+        batch.append(b"b")
+        with pytest.raises(mpqueue.LockTimeout, match="another thread"):
+            other.submit(batch.commit).result()
+        return q._put_encoded(*args, **options)
+
+    q._put_encoded = stalled_put
+    with ThreadPoolExecutor() as other:
+        assert batch.commit() == range(1, 2)
+        assert other.submit(batch.commit).result() == range(2, 3)
+
+
+@pytest.mark.parametrize(("timeout", "left"), [(10, 6), (3, 0), (math.inf, math.inf), (None, None)])
+def test_the_wait_for_another_commit_counts_toward_the_timeout(
+    q: Any, timeout: float | None, left: float | None
+) -> None:
+    (batch := q.batch(timeout)).append(b"x")
+    with (
+        mock.patch("mpqueue._core.batch.monotonic", side_effect=[100, 104], create=True),
+        mock.patch.object(q, "_put_encoded", wraps=q._put_encoded) as put,
+    ):
+        batch.commit()
+    assert (put.call_args.kwargs["timeout"], len(q)) == (left, 1)
 
 
 def test_overlapping_commits_neither_lose_nor_repeat_items(q: Any) -> None:
