@@ -1,5 +1,6 @@
 /* test_isolation.c - Test which items become dead letters after the consumer crashes. */
 #include "shm/control.h"
+#include "ack/inflight.h"
 
 #include "timed.h"
 
@@ -167,6 +168,23 @@ static void a_long_job_pauses_delivery_only_once(void)
         CHECK_EMPTY();
         monotonic += (LIMIT << (id - 1)) + SECOND;
     }
+    end();
+}
+
+static void the_oldest_delivery_is_the_long_job_when_tokens_wrap(void)
+{
+    start(4, 1);
+    for (uint32_t id = 0; id < 3; id++)
+        PUT(id, 8, 0);
+    consumer->next_token = UINT32_MAX - 1;
+    const struct delivery older = take(0), newer = take(1);
+    CHECK(newer.token < older.token);
+    fail_as_batch(take(2));
+    CHECK_EMPTY();
+    monotonic += LIMIT;
+    (void)take(2);
+    CHECK_EQ(consumer->isolation.long_job_seq, older.seq);
+    CHECK_EQ(consumer->isolation.long_job_token, older.token);
     end();
 }
 
@@ -341,6 +359,7 @@ int main(void)
     RUN(a_slow_suspect_gets_more_time_until_it_fails_alone);
     RUN(a_suspect_that_fails_next_to_a_long_job_is_delayed);
     RUN(a_long_job_pauses_delivery_only_once);
+    RUN(the_oldest_delivery_is_the_long_job_when_tokens_wrap);
     RUN(an_item_from_the_same_crash_does_not_join_a_suspect);
     RUN(closing_the_consumer_does_not_show_which_item_failed);
     RUN(a_hung_suspect_blocks_other_suspects_for_a_limited_time);

@@ -10,6 +10,7 @@ import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -18,6 +19,7 @@ import mpqueue
 import pool_jobs
 from instruments import exhaustive
 from mpqueue._pool.scheduler import Scheduler
+from mpqueue._util import linux
 from mpqueue.codecs import Aes
 from pool_rig import Rig
 from pool_rig import rig as rig
@@ -231,6 +233,20 @@ def test_a_failed_start_charges_no_item(rig: Rig, options: dict[str, Any], messa
 def test_invalid_arguments_are_named(rig: Rig, options: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=next(iter(options))):
         rig.run(**options)
+
+
+@pytest.mark.parametrize("libc", [{}, {"memfd_create": lambda *_: -1}], ids=["missing", "failing"])
+def test_an_anonymous_file_falls_back_to_dev_shm(
+    monkeypatch: pytest.MonkeyPatch, libc: dict[str, Any]
+) -> None:
+    monkeypatch.delattr("os.memfd_create", raising=False)
+    monkeypatch.setattr(linux, "_libc", lambda: SimpleNamespace(**libc))
+    with open(descriptor := linux.anonymous_file("test"), "wb", buffering=0) as file:
+        file.write(b"data")
+        assert os.pread(descriptor, 9, 0) == b"data"
+        found = os.fstat(descriptor)
+        assert (found.st_dev, found.st_nlink) == (os.stat("/dev/shm").st_dev, 0)
+        assert not os.get_inheritable(descriptor)
 
 
 def test_the_pool_works_without_memfd_create(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:

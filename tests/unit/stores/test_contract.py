@@ -791,3 +791,9 @@ def test_isolation_is_logged_once(open_one: Open, caplog: pytest.LogCaptureFixtu
         for _ in batch:
             c.reserve(0).ack()
     assert caplog.text.count("retried one at a time") == 1
+
+
+def test_an_empty_non_atomic_put_returns_an_empty_list(open_one: Open) -> None:
+    q = open_one()
+    assert q.put_many([], atomic=False) == []
+    assert q.put(b"first") == 1
