@@ -6,6 +6,7 @@ import os
 import select
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -63,6 +64,7 @@ def test_concurrent_writers_keep_items_whole(tmp_path: Path, command: str) -> No
     with mpqueue.Queue(tmp_path / "b") as queue:
         while not queue.stats().reserved_items:
             assert second.poll() is None
+            time.sleep(0.001)
     os.close(writing)
     with first, second, open(reading, "rb", buffering=0) as pipe:
         data = b"".join(iter(lambda: pipe.read(8), b""))  # Small reads keep both writers waiting.

@@ -320,11 +320,11 @@ class Nats(Broker):
         try:
             # Probe first, because the NATS client pauses for seconds after a refused connection.
             self.upstream()().close()
-            return self.call(lambda js: js.account_info()) is not None
+            return self.call(lambda js: js.account_info(), timeout=5) is not None
         except OSError:
             return False
 
-    def call(self, function: Callable[[Any], Any], timeout: float = 5) -> Any:
+    def call(self, function: Callable[[Any], Any], timeout: float = 60) -> Any:
         """Call an async function with a JetStream context and return its result.
 
         Raises OSError if the server or JetStream is unavailable.

@@ -304,10 +304,9 @@ def test_other_subjects_and_consumers_do_not_hide_a_temporary_limit(
 
     stream = Stream(nats, open_queue(), "limits", "mpq.>")
     nats.call(share, timeout=60)
-    with mock.patch("mpqueue.forward.nats.optional._CONSUMER_WAIT_S", 60):
-        stream.check()
-        stream.limit_briefly(26)
-        stream.check("the consumer reader missed at least 4")
+    stream.check()
+    stream.limit_briefly(26)
+    stream.check("the consumer reader missed at least 4")
 
 
 @pytest.mark.usefixtures("clustered")

@@ -36,7 +36,9 @@ def server() -> Iterator[Nats]:
 
 
 @pytest.fixture
-def nats(server: Nats) -> Iterator[Nats]:
+def nats(server: Nats, monkeypatch: pytest.MonkeyPatch) -> Iterator[Nats]:
+    # The sink would skip its comparison of the consumers if a busy server responded late.
+    monkeypatch.setattr("mpqueue.forward.nats.optional._CONSUMER_WAIT_S", 60)
     yield server
     server.call(lambda js: js.delete_stream("mpq"))
 
