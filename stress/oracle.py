@@ -263,7 +263,10 @@ def _check_progress(
             timeouts = reserves.timeouts
             missed = bisect_right(timeouts, delivery.at) - bisect_right(timeouts, since)
             if missed > TIMEOUTS_ALLOWED:
-                verdict.report(f"seq {delivery.seq}: was ready, but {missed} reserves timed out")
+                verdict.report(
+                    f"seq {delivery.seq}: was ready, but {missed} reserves timed out in the "
+                    f"{(delivery.at - since) / 1e9:.2f} s before attempt {delivery.attempts}"
+                )
         while peaks and peaks[-1].origin <= delivery.origin:
             peaks.pop()
         peaks.append(delivery)

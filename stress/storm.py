@@ -426,7 +426,7 @@ def run_storm(plan: Plan, arguments: argparse.Namespace) -> int:
     print(f"storm: seed {plan.seed}, {storm.scenario}")
     print("  " + ", ".join(f"{name} {value}" for name, value in counts.items()))
     for text in violations[:20]:
-        print(f"  VIOLATION: {text}")
+        print(f"  VIOLATION in seed {plan.seed}: {text}")
     if violations:
         amount = f"--seconds {plan.seconds}" if plan.seconds else f"--kills {plan.kills}"
         print(f"  {len(violations)} violation(s); files kept in {directory}")
