@@ -410,6 +410,7 @@ class _Pass:
         # Dead letters that duplicate an earlier one in this pass. They are acked without being
         # moved, once the earlier one has been redriven.
         self._duplicates: list[Item[Any]] = []
+        self._unmoved: set[str] = set()  # The IDs of dead letters that were too large or corrupt.
 
     def run(self, wanted: array[int] | None, end: int, maximum: int) -> None:
         """Redrive or delete the selected dead letters.
@@ -448,13 +449,13 @@ class _Pass:
     def _settle(self) -> None:
         """Move the collected dead letters to the main queue or, for drop(), delete them.
 
-        Duplicates are then deleted, unless the dead letter with the same ID was too large to move.
+        Duplicates are then deleted, unless a dead letter with the same ID could not be moved.
         """
         if self._target is None:
             self.done += self._ack(self._selected)
         else:
             self._move(self._selected, self._target)
-        for item in [each for each in self._duplicates if each.id in self.too_large]:
+        for item in [each for each in self._duplicates if each.id in self._unmoved]:
             self._duplicates.remove(item)
             self._consumer._redrive_skip(item)
         self._ack(self._duplicates)
@@ -473,11 +474,14 @@ class _Pass:
             except TooLarge as error:
                 if size == 1:
                     self.too_large[items[0].id] = str(error)
+                    self._unmoved.add(items[0].id)
                     self._consumer._redrive_skip(items.pop(0))
                 size = 1  # Move the rest of the batch singly, to find the items that do not fit.
                 continue
             self.done += number
-            del items[: number or 1]  # If no item was moved, the first one was corrupt, so skip it.
+            del items[:number]
+            if not number:  # The first item was corrupt.
+                self._unmoved.add(items.pop(0).id)
 
     def release(self) -> None:
         """Leave the dead letters that were selected but not processed in the dead-letter queue.

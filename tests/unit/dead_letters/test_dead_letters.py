@@ -22,7 +22,7 @@ import pytest
 import forked
 import mpqueue
 from conftest import OpenQueue
-from mpqueue._core.dead_letters import DeadLetter, parked
+from mpqueue._core.dead_letters import DeadLetter, _Pass, parked
 from mpqueue.reader import verify
 
 if TYPE_CHECKING:
@@ -278,6 +278,29 @@ def test_verify_and_repair_cover_the_dead_letters(spool: Path) -> None:
         assert bodies(q) == [b"whole", b"whole too"]
         with mpqueue.Queue(spool / "dead"), pytest.raises(mpqueue.QueueInUse):
             mpqueue.repair(spool)
+
+
+def test_redrive_keeps_the_duplicate_of_a_dead_letter_that_becomes_corrupt(
+    open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def corrupt_and_settle(work: _Pass) -> None:
+        with min((before / "dead").glob("segment-*")).open("r+b") as file:
+            file.seek(file.read(1 << 16).index(b"harmed"))
+            file.write(b"H")
+        settle(work)
+
+    q, settle = open_queue(), _Pass._settle
+    q.put(b"harmed")
+    before = shutil.copytree(q.path, tmp_path / "before")
+    with q.consumer() as c:
+        c.reserve(0).dead_letter()
+    shutil.copytree(Path(q.path, "dead"), before / "dead")
+    monkeypatch.setattr(_Pass, "_settle", corrupt_and_settle)
+    with mpqueue.Queue(before) as copy:
+        with copy.consumer() as c:
+            c.reserve(0).dead_letter()
+        assert (copy.dead.redrive(), bodies(copy)) == (0, [b"harmed"])
+    mpqueue.destroy(before)
 
 
 def test_corrupt_dead_letter_does_not_block_the_others(
