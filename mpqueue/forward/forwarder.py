@@ -136,7 +136,7 @@ class Forwarder:
     _reported_after: tuple[type[BaseException], ...] = ()
     # Called just before run() collects its results and clears the counts that it reports.
     _before_reporting: Callable[[], object] = staticmethod(lambda: None)
-    _stop_timeout_s = 3.0  # The time limit for the check in an orderly shutdown.
+    _stop_timeout_s = 3.0  # The time limit for the check in a shutdown, per 512 records in flight.
     # Given a time.monotonic() deadline, returns a context manager that raises SinkUnavailable at
     # that time. It limits the last check of the sink during a shutdown.
     _interrupt_at: Callable[[float], AbstractContextManager[object]] = nullcontext
@@ -327,7 +327,10 @@ class Forwarder:
         """Save the number of records that the sink lacks, without resending or retrying."""
         file.save(file.state)  # close() can reset the saved loss counts only after a save.
         reconciler = self._reconciler(file)
-        deadline = time.monotonic() + self._stop_timeout_s
+        # The sink may have to read an interrupted write back. NATS writes up to 4,096 records.
+        spans = file.ledger.between(file.ledger.confirmed, file.ledger.end)
+        unconfirmed = min(sum(span.records for span in spans), self._batch, 4096)
+        deadline = time.monotonic() + self._stop_timeout_s * max(1, unconfirmed / 512)
         reconciler.limit = lambda: self._interrupt_at(deadline)
         try:
             with closing(self._sink):

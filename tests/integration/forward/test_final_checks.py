@@ -9,6 +9,7 @@ import shlex
 import shutil
 import socket
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -121,6 +122,17 @@ def test_the_check_after_sigterm_runs_in_the_calling_thread_with_a_time_limit(
         text = forward_once("memory:", code=143)
     assert threads == [threading.current_thread()]
     assert ("the final check failed: the sink did not answer in time" in text) == hangs
+
+
+def test_the_check_after_sigterm_has_time_to_read_a_large_batch_back(open_queue: OpenQueue) -> None:
+    q, sink, began = open_queue(), MemorySink(), time.monotonic()
+    q.put_many([b"x"] * 4096)
+    running = Forwarder(q, sink, batch=4096)
+    running._reported_after = (Terminated,)
+    running._interrupt_at = limit = mock.MagicMock()
+    with mock.patch.object(sink, "write", terminate), pytest.raises(Terminated):
+        running.run()
+    assert limit.call_args.args[0] >= began + 24
 
 
 @pytest.mark.parametrize("kind", ["redis", "postgres"])
