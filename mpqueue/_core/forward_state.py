@@ -54,6 +54,7 @@ from mpqueue._model.forward_file import (
     salvage,
 )
 from mpqueue._model.ledger import Base, Bases, Change, Departures, Ledger, position_of
+from mpqueue._native import xxh64
 from mpqueue._util import descriptors, sector_record
 from mpqueue.exceptions import MpqueueError
 from mpqueue.reader.files import read_meta
@@ -91,6 +92,8 @@ class StateFile:
         ledger: The current ledger. Change its contents only through `apply()`.
         bases: The records that count as sent although the sink does not store them under this
             queue's UUID. Change it only through `rebase()`.
+        bases_lost: Whether the journal lacks the bases or departures that the header describes.
+            The flag is saved, so clear it when the operator has chosen how to continue.
         departures: The bases of earlier destinations. Change it only through `set_departures()`.
         notes: The text for `Source.notes`. Change it only through `annotate()`.
         corrupt: Whether the file had contents that could not be used.
@@ -134,10 +137,10 @@ class StateFile:
             self.synced = found if same and found.sent < state.sent else None
         self._saved: State | None = None
         self._pending: list[bytes] = []
-        if self._size != state.size or state.running == UNSAVED:
-            # The file may be out of date, so forget which items were sent under an earlier identity
-            # of the queue, for example before a restore from a backup. The forwarder may then
-            # resend those items, but it cannot skip any.
+        self.bases_lost = state.bases not in (0, self._checksum_bases())
+        outdated = self._size != state.size or state.running == UNSAVED
+        if self.bases_lost or (outdated and not state.bases):
+            # Outdated bases could make the forwarder skip items.
             self.rebase(())
         self._rewrite_at = _REWRITE_BYTES + 2 * len(_snapshot(self.ledger))
         self._unsaved = False  # Whether the file lacks a change because the disk was full.
@@ -161,6 +164,16 @@ class StateFile:
             else:
                 self.bases = entry
         return length
+
+    def _checksum_bases(self) -> int:
+        if not self.departures and not any(base.uuid for base in self.bases):
+            return 0
+        return xxh64(_departures_entry(self.departures) + _bases_entry(self.bases)) >> 32 | 1
+
+    def _header(self, size: int) -> State:
+        """Return the current state as the header of a journal of `size` bytes."""
+        bases = -1 if self.bases_lost else self._checksum_bases()
+        return self.state._replace(size=size, bases=bases)
 
     def _fileno(self) -> int:
         # Reopen the file if other code closed its descriptor, as a daemonizing process does.
@@ -223,7 +236,7 @@ class StateFile:
             else:
                 self._unsaved = True
         self.state = state
-        self._commit(state._replace(size=self._size))
+        self._commit(self._header(self._size))
         self._pending.clear()
         due = time.monotonic() - self._synced >= SYNC_S
         if self._size > self._rewrite_at or (self._unsaved and due):
@@ -287,7 +300,7 @@ class StateFile:
         self.ledger.summarize(MAX_SPANS)
         journal = _departures_entry(self.departures) if self.departures else b""
         journal += _snapshot(self.ledger) + _notes_entry(self.notes) + _bases_entry(self.bases)
-        state = self.state._replace(size=len(journal))
+        state = self._header(len(journal))
         data = state.pack() + journal
         temporary = self._directory / f"making-{os.urandom(8).hex()}"
         self._rewrite_at = _REWRITE_BYTES + 2 * self._size

@@ -26,6 +26,7 @@ UNSAVED = -1
 _OUTDATED = -2
 _DECIMAL_RECEIPT_BITS = 104
 _OFFERED = ("offered_epoch", "offered_seq", "offered_time")
+_JOURNAL = ("origin", "running", "size", "bases")
 _LOSSES = ("lost", "unreported", "missing", "in_doubt")
 
 
@@ -61,6 +62,8 @@ class State(NamedTuple):
             have been neither resent nor counted in `lost` yet.
         in_doubt: 1 if the sink may have lost records and the operator has not yet chosen whether to
             resend them, or else 0.
+        bases: A checksum of the bases and departures, which shows whether an incomplete journal
+            still has them. It is 0 if there are none to check, and -1 if they were lost.
     """
 
     queue: str
@@ -83,6 +86,7 @@ class State(NamedTuple):
     events: int = 0
     missing: int = 0
     in_doubt: int = 0
+    bases: int = 0
 
     def pack(self) -> bytes:
         """Return the encoded header.
@@ -94,11 +98,15 @@ class State(NamedTuple):
         fields = self._asdict()
         if not self.since:
             del fields["since"]
-        if self.events or self.missing or self.in_doubt:
+        if self.bases:
+            fields["journal"] = [fields.pop(name) for name in _JOURNAL]
+        else:
+            del fields["bases"]
+        if self.bases or self.events or self.missing or self.in_doubt:
             fields["offered"] = [fields.pop(name) for name in _OFFERED]
         else:
             del fields["events"]
-        if self.missing or self.in_doubt:
+        if self.bases or self.missing or self.in_doubt:
             fields["losses"] = [fields.pop(name) for name in _LOSSES]
         else:
             del fields["missing"], fields["in_doubt"]
@@ -126,6 +134,7 @@ def unpack_header(data: bytes) -> State | None:
 
 def _decode(receipt: int | str = 0, **fields: Any) -> State:
     fields.update(zip(_OFFERED, fields.pop("offered", ()), strict=False))
+    fields.update(zip(_JOURNAL, fields.pop("journal", ()), strict=False))
     fields.update(zip(_LOSSES, fields.pop("losses", ()), strict=False))
     if isinstance(receipt, str) and receipt.startswith(("=", "~")):
         value = int.from_bytes(base64.b64decode(receipt[1:]), "big")

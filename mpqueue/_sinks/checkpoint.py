@@ -1,6 +1,6 @@
 """Read and write F.mark, the checkpoint file of `mpqueue._sinks.rotating_file`.
 
-The file has two slots. The file sink's omissions may follow them, as checksummed entries of which
+The file has two slots. The sink's omissions may follow them, as checksummed entries of which
 the last valid one is current. See `mpqueue._model.ledger.Omissions`.
 """
 
@@ -77,9 +77,6 @@ class CheckpointFile:
             raise OSError(error.errno, error.strerror, path) from error
         self.file = descriptors.Descriptor(fd, self._path)
         self._written: tuple[int, bytes] | None = None  # The last slot's offset and contents.
-        # A JSON list of the items that the data file lacks, which the next write() saves and
-        # flushes before it writes the checkpoint.
-        self.unsaved_omissions = ""
 
     def lock(self) -> None:
         """Lock the file. The kernel releases the lock when the process exits."""
@@ -117,8 +114,6 @@ class CheckpointFile:
         offset, slot = SLOT * (saved.turn % 2), sector_record.pack(values)
         try:
             fd, self._written = self.file.fileno(), None  # A failed write may be torn.
-            if self.unsaved_omissions:
-                self._write_omissions(fd)
             self._written = offset, slot[: os.pwrite(fd, slot, offset)]
             if flush:
                 os.fdatasync(fd)
@@ -133,20 +128,24 @@ class CheckpointFile:
                 return text.decode()
         return ""
 
-    def _write_omissions(self, fd: int) -> None:
+    def write_omissions(self, text: str) -> None:
         """Durably append the list of the items that the data file lacks.
 
         If the list fits in the space of its older versions, then copy it there and shorten the
-        file.
+        file. A stale file is left unchanged, because the next batch is refused in that case.
         """
-        entry = _SEPARATOR + journal_line(self.unsaved_omissions.encode())
-        end = max(2 * SLOT, os.fstat(fd).st_size)
-        for offset in (end, 2 * SLOT) if 2 * SLOT + len(entry) <= end else (end,):
-            if os.pwrite(fd, entry, offset) < len(entry):
-                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-            os.fdatasync(fd)
-        os.ftruncate(fd, offset + len(entry))
-        self.unsaved_omissions = ""
+        if self.is_stale():
+            return
+        fd, entry = self.file.fileno(), _SEPARATOR + journal_line(text.encode())
+        try:
+            end = max(2 * SLOT, os.fstat(fd).st_size)
+            for offset in (end, 2 * SLOT) if 2 * SLOT + len(entry) <= end else (end,):
+                if os.pwrite(fd, entry, offset) < len(entry):
+                    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+                os.fdatasync(fd)
+            os.ftruncate(fd, offset + len(entry))
+        except OSError as error:
+            raise OSError(error.errno, error.strerror, self._path) from error
 
 
 def is_corrupt_checkpoint(data: bytes) -> bool:

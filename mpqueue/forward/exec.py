@@ -98,6 +98,12 @@ class Command:
         """Implement `Sink.last_offset`."""
         return self._confirmed
 
+    def _load_omissions(self) -> str:
+        return ""
+
+    def _save_omissions(self, text: str) -> None:
+        """Do nothing, because this sink's offset is rolled back together with the queue."""
+
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`."""
         while True:

@@ -204,7 +204,8 @@ class LinesFile:
             if (file := self._file) is None:
                 file = self._open_file()
                 self._verify(file.position)
-            file._checkpoints.unsaved_omissions = self._unsaved_omissions
+            if self._unsaved_omissions:
+                file._checkpoints.write_omissions(self._unsaved_omissions)
             file.write(
                 (each.offset, line(self._queue, each, self._decrypted_from)) for each in batch
             )

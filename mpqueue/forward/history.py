@@ -31,13 +31,14 @@ def oldest_queued(queue: Queue[Any]) -> Position:
     return position_of((stats.epoch, stats.next_seq))
 
 
-def queued_until(queue: Queue[Any], until: Position) -> Iterator[Position]:
-    """Yield the positions of the unresolved items up to `until`."""
+def queued_until(queue: Queue[Any], until: Position, since: float = 0) -> Iterator[Position]:
+    """Yield the positions of the unresolved items up to `until` that were put after `since`."""
     with reader.inspect(queue.path) as view:
         for found in view.items():
             if (position := position_of((found.epoch, found.seq))) > until:
                 return
-            yield position
+            if not since or found.enqueued_at > since:
+                yield position
 
 
 def next_to_send(queue: Queue[Any], rejected: int, until: Position = 0) -> Position:

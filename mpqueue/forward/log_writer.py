@@ -129,6 +129,14 @@ class LogFile:
             raise
         return len(entries)
 
+    def _load_omissions(self) -> str:
+        assert self._file is not None
+        return self._file._checkpoints.read_omissions()
+
+    def _save_omissions(self, text: str) -> None:
+        assert self._file is not None
+        self._file._checkpoints.write_omissions(text)
+
     def close(self) -> None:
         """Implement `Sink.close`. The file stays locked between connections."""
 

@@ -68,8 +68,8 @@ _SINK_IS_UNSURE = "the sink may have lost items that were not read"
 _FORMER_NAME = "this concerns the former name {}; if its items were all read, pass --acked skip"
 _FOREIGN = "the sink has an item that is not in the ledger of sent items"
 _NO_LEDGER = (
-    "the `forward` file was deleted or is corrupt, so the items that were sent under a former name "
-    "or before a restore, if any, can no longer be checked"
+    "the `forward` file was deleted or is corrupt or outdated, so the items that were sent under a "
+    "former name or before a restore, if any, can no longer be checked"
 )
 
 NO_END: Position = 1 << 128
@@ -183,7 +183,7 @@ class Prober:
                 last = self._open(self._queue.uuid, own, (end_of(bases), NO_END))
             else:
                 self._refuse_loss_under_former_name(saved, {until for _, until in gaps})
-        unrecorded = 0
+        unrecorded, bases_lost = 0, self._file.bases_lost
         restored = self._file.state.origin < state.origin and bool(bases and bases[-1].uuid)
         if not self._file.state.sink:
             resolved = history.newest_resolved(self._queue)
@@ -196,12 +196,16 @@ class Prober:
                 unrecorded = resolved if choice == "resend" else 0
                 if last and self._file.name == NAME:
                     self._on_choice(_NO_LEDGER)
-            elif last and self._file.name == NAME and self._choice(_NO_LEDGER) != "skip":
-                raise SinkRefused(
-                    f"{self._queue.path}: {_NO_LEDGER}. If the sink has lost no acked items, pass "
-                    "--acked skip. Otherwise, pass --acked resend and use another --name (for a "
-                    "file sink, another file)"
-                )
+            else:
+                bases_lost = bool(last) and self._file.name == NAME
+        # The acked items can be resent only if the sink has no later ones.
+        choices = ["skip"] if last else ["skip", "resend"]
+        if bases_lost and self._choice(_NO_LEDGER) not in choices:
+            raise SinkRefused(
+                f"{self._queue.path}: {_NO_LEDGER}. If the sink has lost no acked items, pass "
+                "--acked skip. Otherwise, pass --acked resend and use another --name (for a file "
+                "sink, another file)"
+            )
         return Probe(state, bases, last, gaps, unrecorded, restored)
 
     def _refuse_loss_under_former_name(self, saved: Bases, damaged: set[Position]) -> None:

@@ -34,6 +34,7 @@ from mpqueue._model.ledger import (
     Change,
     Kind,
     Ledger,
+    Omissions,
     Position,
     Span,
     check_bases,
@@ -65,9 +66,9 @@ _NOT_IN_BACKUP = (
     "this queue was restored from a backup, which omits acked items even if retain is set; the "
     "original queue may still be able to resend them"
 )
-_ROLLED_BACK = (
-    "the loss was found before the queue was rolled back to a snapshot; if the snapshot retains "
-    "the items, pass --acked resend with another --name to send them again"
+_ROLLED_BACK = "the loss was found before the queue was rolled back to a snapshot"
+_RESEND = (
+    "if the snapshot retains the items, pass --acked resend with another --name to send them again"
 )
 _RESTORED = (
     "the queue was restored from a backup, so it does not know whether the original queue later "
@@ -150,6 +151,7 @@ class Reconciler(Prober):
             found = self.probe()
         missing = self.count_missing(found) + self._count_forgotten()
         if current:
+            self._note_lost_lines(found.position)
             behind = found.position < position_of(saved.offset)
             receipt = invalidated(saved.receipt) if behind else saved.receipt
             if renew and found.last and found.last == saved.offset and not missing:
@@ -197,24 +199,28 @@ class Reconciler(Prober):
         checked.
 
         A sink that keeps its own list of such items needs no check. For other sinks, the records
-        are read back if possible. A record that is not found counts as stored only if the sink had
-        confirmed it. logd is exempt, or every power cut would repeat lines in the log.
+        are read back if possible. A record that is not found may be missing even if the sink had
+        confirmed it, because the sink may have lost it after the snapshot.
         """
-        if self._stores_omissions or not found.last or self._file.name != NAME:
+        if self._stores_omissions or not found.last:
             return
         until = min(found.position, position_of((self._queue.stats().epoch, 0)))
         first = history.next_to_send(self._queue, found.state.rejected, until)
         if (end := max(first - 1, end_of(found.bases))) >= until:
             return
-        links = {found.position: found.position}
-        read_back = getattr(self._sink, "_read_back", lambda first: ())
-        for offset, previous in read_back(offset_of(end + 1)):
-            links[position_of(offset)] = position_of(previous)
+        if latest := found.state.offered_time:
+            # Refuse reused positions as count_stored() does, before a move can reorder the items.
+            for position in history.queued_until(self._queue, until, latest):
+                if position <= self.ledger.confirmed and self.ledger.was_sent(position):
+                    raise self._never_sent(offset_of(position))
+        # An inexact sink offset can come from the saved state, so it does not prove anything.
+        stored = {found.position} if getattr(self._sink, "_offset_is_exact", True) else set()
+        for offset in getattr(self._sink, "_read_back", lambda first: ())(offset_of(end + 1)):
+            stored.add(position_of(offset))
             self._heartbeat()
-        for position, before in sorted(links.items()):
-            after = max(end, min(before, position_of(found.state.offset)))
-            if after < (last := min(position - 1, until)):
-                yield after, last
+        for position in sorted({*stored, until + 1}):
+            if end < (last := min(position - 1, until)):
+                yield end, last
             end = max(end, position)
 
     def connect(self) -> None:
@@ -263,7 +269,7 @@ class Reconciler(Prober):
                     overtaken = overtaken._replace(lost=overtaken.lost + hidden)
         if forgotten := self._count_forgotten():
             overtaken = overtaken._replace(lost=overtaken.lost + forgotten, exact=False)
-            self._advice = _ROLLED_BACK
+            self._advice = f"{_ROLLED_BACK}; {_RESEND}" if file.name == NAME else _ROLLED_BACK
         if overtaken.lost and self._strict:
             overtaken = self._diagnose(overtaken)
             raise SinkLost(self._describe_loss(overtaken.lost, overtaken.exact))
@@ -286,6 +292,7 @@ class Reconciler(Prober):
         if (file.state.sink, file.state.name) != (state.sink, state.name):
             file.set_departures(self._departures())
         file.rebase(found.bases)
+        file.bases_lost = False
         if self._omissions.lost > state.lost:  # Adopt the sink's total, to report the loss once.
             state = state._replace(lost=self._omissions.lost - forgotten)
             for after, until in self._omitted:
@@ -297,6 +304,7 @@ class Reconciler(Prober):
             self._apply(overtaken)
         file.save(file.state)
         file.sync()
+        self._note_lost_lines(position)
         self.has_connected, self._sent_range = True, (end_of(file.bases), NO_END)
 
     def verify(self) -> None:
@@ -308,6 +316,7 @@ class Reconciler(Prober):
         self.verify_bases()
         file = self._file
         position = position_of(self._sink.last_offset()) or end_of(file.bases)
+        self._note_lost_lines(position)
         if position != self.ledger.sink:
             self.save_missing(position)
             raise SinkUnavailable(_MOVED)
@@ -422,6 +431,7 @@ class Reconciler(Prober):
             for span in spans
             for part in span.clip(ledger.confirmed, ledger.end)
         )
+        self._note_lost_lines(ledger.sink)
         self._apply(ledger.offer(spans))
         if fills_gap:  # The journal on disk says that one of these records was not sent.
             file.save(file.state)
@@ -470,8 +480,19 @@ class Reconciler(Prober):
             if len(saved) > MAX_OMISSIONS and sink >= self.ledger.confirmed:
                 with suppress(MpqueueError):
                     self._queue.checkpoint()
-            self._omissions = self._omissions.extended(sink, ranges, state.lost)
-            self._sink._save_omissions(json.dumps(self._omissions))  # type: ignore[attr-defined]
+            self._save_omissions(self._omissions.extended(sink, ranges, state.lost))
+
+    def _note_lost_lines(self, position: Position) -> None:
+        """If logd has counted a new loss, list every record up to `position` as possibly missing.
+
+        Lines have no IDs, so logd can count lost lines without knowing which records they were.
+        """
+        if self._file.name != NAME and (lost := self._file.state.lost) > self._omissions.lost:
+            self._save_omissions(Omissions(lost, [(0, position)]))
+
+    def _save_omissions(self, omissions: Omissions) -> None:
+        self._omissions = omissions
+        self._sink._save_omissions(json.dumps(omissions))  # type: ignore[attr-defined]
 
     def confirm(self, last: Offset) -> None:
         """Record that the sink has stored the offered records up to `last`."""

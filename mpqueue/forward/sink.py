@@ -17,8 +17,8 @@ write survives a crash or failover, the text must survive too. See
 `mpqueue._model.ledger.Omissions`.
 
 A sink that cannot store the text omits these methods or returns None from the second one, and
-may define `_read_back(first)`. That method yields a pair for each remaining record from the offset
-`first` on: the record's offset, and an upper bound on the offset of the record before it.
+may define `_read_back(first)`. That method yields the offset of each remaining record from the
+offset `first` on.
 
 The `exec:` sink does not follow these rules. It cannot store an offset, and may receive a batch
 twice.

@@ -175,10 +175,8 @@ class Messages:
             if not gap or await self.get(seq=gap[1]):
                 return gap
 
-    def read_back(
-        self, first: Offset, last: Offset, run: Callable[[Any], Any]
-    ) -> Iterator[tuple[Offset, Offset]]:
-        """Yield the offsets of the newest messages, each with the offset of its predecessor.
+    def read_back(self, first: Offset, last: Offset, run: Callable[[Any], Any]) -> Iterator[Offset]:
+        """Yield the offsets of the newest messages.
 
         Reading stops when the chain from `last` has passed `first`, or well before `first` if the
         chain is broken. `run` executes a coroutine in the event loop.
@@ -189,7 +187,7 @@ class Messages:
         while until > 1 and last >= first and older < GAP_SEARCH_LIMIT:
             at = start = max(1, until - 64 - (newest.seq - until) // 4)
             while (link := run(next_link(at))) and link.seq < until:
-                yield link.offset, link.after
+                yield link.offset
                 links[link.offset], at = link.after, link.seq + 1
                 older += link.offset < first
             while last in links:

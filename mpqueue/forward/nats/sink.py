@@ -177,7 +177,7 @@ class NatsSubject:
         self._thread = None
         self._loop.close()
 
-    def _read_back(self, first: Offset) -> Iterator[tuple[Offset, Offset]]:
+    def _read_back(self, first: Offset) -> Iterator[Offset]:
         return self._messages.read_back(first, self._last, self._run)
 
     def _run(self, work: Coroutine[Any, Any, T]) -> T:

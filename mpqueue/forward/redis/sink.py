@@ -241,13 +241,13 @@ class RedisStream:
         except FAILURES as error:
             raise sink_error(error, reached=True, key=key) from None
 
-    def _read_back(self, first: Offset) -> Iterator[tuple[Offset, Offset]]:
+    def _read_back(self, first: Offset) -> Iterator[Offset]:
         end, start = self._last_id, b"%d-%d" % (first[0], first[1] + 1)
         try:
             while entries := self._client.xrevrange(self._key, end, start, count=16):
                 for entry_id, _ in entries:
                     offset = _offset(entry_id) or (0, 0)
-                    yield offset, offset
+                    yield offset
                 end = b"%d-%d" % offset
         except errors.NoPermissionError:
             self._options.on_warning(

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import importlib.util
+import shutil
 import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -82,6 +85,19 @@ def forward_once(spool: Path, capfd: pytest.CaptureFixture[str]) -> ForwardOnce:
         return text
 
     return run
+
+
+@contextmanager
+def snapshot_before_an_ack(queue: mpqueue.Queue) -> Iterator[Path]:
+    """When the sink has confirmed a batch, copy the queue to the yielded path and stop the run."""
+
+    def stop(*_: object) -> None:
+        shutil.copytree(queue.path, snapshot)
+        raise KeyboardInterrupt
+
+    snapshot = Path(queue.path).with_name("snapshot")
+    with mock.patch.object(mpqueue.Consumer, "ack_many", stop), pytest.raises(KeyboardInterrupt):
+        yield snapshot
 
 
 def wait_for_exit(process: subprocess.Popen[str], code: int = 0) -> str:

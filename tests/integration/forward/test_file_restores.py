@@ -187,7 +187,7 @@ def test_the_checkpoint_file_keeps_only_the_newest_omissions(tmp_path: Path) -> 
     marks = CheckpointFile(f"{tmp_path}/F", 0o600)
     with closing(marks.file):
         for turn, size in enumerate([5, 100, 1, 200, 200, 3] * 3):
-            marks.unsaved_omissions = text = f"{turn:{size}}"
+            marks.write_omissions(text := f"{turn:{size}}")
             marks.write(Checkpoint(turn, "", 0, 0, 0, 0, 0, True, ""), flush=False)
             assert marks.read_omissions() == text
         assert (tmp_path / "F.mark").stat().st_size < 2 * SLOT + 100

@@ -342,7 +342,9 @@ def test_items_put_after_a_restore_are_forwarded(
             except forward.SinkRefused:  # Refusing is safe; skipping the item is not.
                 assert body in [item.body for item in q.consumer().drain(ack="on_read")]
             else:
-                assert sink.bodies()[-1] == body
+                # The restored item is sent again if it is queued, because it cannot be read back.
+                tail = [body] if forwarded or body == b"2" else [body, b"1"]
+                assert sink.bodies()[-len(tail) :] == tail
         shutil.copytree(tmp_path / "copy", spool, dirs_exist_ok=True)
 
 

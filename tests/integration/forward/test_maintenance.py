@@ -83,7 +83,7 @@ def test_a_disk_snapshot_sends_the_items_that_the_sink_later_lost(
 
 @pytest.mark.parametrize("purged", [False, True])
 @pytest.mark.parametrize("broker", ["nats"], indirect=True)
-def test_only_unconfirmed_messages_that_were_removed_are_repeated_after_a_power_cut(
+def test_only_messages_that_were_removed_are_repeated_after_a_power_cut(
     broker: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path, purged: bool
 ) -> None:
     q, values, copy = open_queue(), [b"%d" % number for number in range(600)], tmp_path / "copy"
@@ -95,7 +95,7 @@ def test_only_unconfirmed_messages_that_were_removed_are_repeated_after_a_power_
         broker.call(lambda js: js.purge_stream("mpq", subject=f"mpq.spool.{q.uuid}", keep=80))
     forward_once(broker.url, "--strict", path=copy)
     mpqueue.destroy(copy)
-    assert bodies(broker, q) == (values[520:] + values[512:520] if purged else values)
+    assert bodies(broker, q) == (values[520:] + values[:520] if purged else values)
 
 
 @pytest.mark.parametrize(

@@ -120,3 +120,23 @@ def test_earlier_streams_are_checked_until_they_are_abandoned(case: str) -> None
     events, questions = CASES[case]
     world = play(events)
     assert (world.lost, world.questions) == (0, questions)
+
+
+@pytest.mark.parametrize("case", ["older name", "same name", "no journal", "torn journal"])
+def test_an_outdated_state_file_does_not_drop_a_former_name(case: str) -> None:
+    with simulation({}, NamesWorld) as world:
+        world.visit(0, "b" if case == "same name" else "a", items=0)
+        data = world.state_file.read_bytes()
+        world.visit(0, "a")
+        world.visit(0, "b")
+        if "journal" in case:
+            data = world.state_file.read_bytes()[: 512 if case == "no journal" else -1]
+        world.state_file.write_bytes(data)
+        world.verify()
+        if case != "torn journal":  # The intact part of that journal has the former name.
+            for _ in range(2):
+                with pytest.raises(SinkRefused, match=r"former name.*--acked"):
+                    world.forwarder().run(once=True)
+                world.rewrite()
+            world.forwarder(acked="skip").run(once=True)
+        world.forwarder().run(once=True)

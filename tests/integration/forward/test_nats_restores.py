@@ -7,12 +7,14 @@ import json
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 
+import mpqueue
 from brokers import Nats
 from conftest import OpenQueue
-from forward_rig import ForwardOnce, bodies, forward_once, run_server
+from forward_rig import ForwardOnce, bodies, forward_once, run_server, snapshot_before_an_ack
 from mpqueue.cli import main
 from mpqueue.forward import Forwarder, SinkRefused, open_sink
 from test_nats_removals import create_stream, nats, server
@@ -71,9 +73,33 @@ def test_other_queues_and_a_purge_do_not_hide_a_restore(
         forwarder.run(once=True, heartbeat=lambda: lose_item() if forwarder.sent else None)
     except SinkRefused:  # NATS 2.15 reports a new stream, so the items are resent without a choice.
         assert "restored" in forward_once(nats.url, code=7)
-        assert "0 lost" in forward_once(nats.url, "--acked=resend")
+        # Only the check after the batch finds the restore, so that batch is resent too.
+        summary = "3 resent, 0 lost" if when == "before a batch" else "2 resent, 0 lost"
+        assert summary in forward_once(nats.url, "--acked=resend")
+    else:
+        assert (forwarder.resent, forwarder.lost) == (2, 0)
     assert nats.call(lambda js: js.stream_info("mpq")).state.messages >= 2
     assert {b"1", b"2"} <= {each.body for each in nats.stored(q.uuid)}
+
+
+@pytest.mark.parametrize("keep", [0, 1])
+def test_a_purge_and_a_rollback_of_the_queue_do_not_hide_a_loss(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, keep: int
+) -> None:
+    q = open_queue()
+    q.put_many([b"1", b"2", b"3", b"4"])
+    with snapshot_before_an_ack(q) as snapshot:
+        Forwarder(q, open_sink(nats.url, create=True), batch=2).run(once=True)
+    with q.consumer() as consumer:
+        consumer.ack_many(consumer.reserve_many(2))
+    if keep:
+        nats.call(lambda js: js.delete_msg("mpq", 2))
+        with mock.patch("mpqueue.forward.history.missing_records", return_value=()):
+            assert "1 lost" in forward_once(nats.url, code=5)
+    nats.call(lambda js: js.purge_stream("mpq", keep=keep))
+    forward_once(nats.url, path=snapshot)
+    mpqueue.destroy(snapshot)
+    assert sorted(bodies(nats, q)) == [b"1", b"2", b"3", b"4"]
 
 
 def test_a_restore_that_loses_nothing_needs_no_choice(

@@ -7,13 +7,16 @@ from __future__ import annotations
 
 import itertools
 import shutil
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from hypothesis import Phase, example, given, settings
 from hypothesis import strategies as st
 
+from forward_rig import snapshot_before_an_ack
 from instruments import size
 from mpqueue._model.ledger import MAX_OMISSIONS
 from mpqueue.forward import Forwarder, SinkLost, SinkRefused
@@ -25,6 +28,7 @@ from test_forward_model import (
     ROUND,
     SMALL,
     Broker,
+    LogWorld,
     World,
     event,
     simulation,
@@ -126,6 +130,44 @@ def test_a_custom_sink_receives_the_unconfirmed_items_again(dead: int, records: 
         assert world.stored() != world.accepted
         world.verify()
         assert (set(world.stored()), world.lost) == (set(world.accepted), 0)
+
+
+def test_a_custom_sink_receives_the_confirmed_items_that_it_later_lost() -> None:
+    with simulation(SMALL, SnapshotWorld) as world:
+        world.broker = Broker(world)
+        world.put(*TWELVE[1:])
+        world.revert_disk(5, 512, 0, 11)
+        assert len(world.stored()) < len(world.queue) == 12
+        world.verify()
+        assert (set(world.stored()), world.lost) == (set(world.accepted), 0)
+
+
+@pytest.mark.parametrize("damage", ["end", "middle", "emptied twice"])
+def test_logd_writes_the_queued_items_that_the_log_later_lost(damage: str) -> None:
+    with simulation({}, LogWorld) as world:
+        world.exact = False
+        world.put(["now"] * 5, 0)
+        with snapshot_before_an_ack(world.queue) as snapshot:
+            world.write()
+        assert (len(world.lines()), len(world.queue)) == (3, 5)
+        if damage == "end":
+            world.consume(["ack"] * 3)
+            world.log.write_bytes(world.accepted[0] + b"\n")
+        elif damage == "middle":
+            world.write()
+            world.log.write_bytes(world.log.read_bytes().replace(world.accepted[1] + b"\n", b""))
+        else:
+            world.empty(with_mark=False)
+            world.empty(with_mark=False)
+        reclaimed = mock.patch("mpqueue.forward.history.missing_records", return_value=())
+        with reclaimed if damage == "end" else nullcontext():
+            world.write()
+        assert world.lost
+        world.paths.append(snapshot)
+        world.lost = 0
+        world.reboot()
+        world.write()
+        assert (set(world.lines()), world.lost) == (set(world.accepted), 0)
 
 
 def test_a_forgotten_loss_of_acked_items_is_reported_once() -> None:
