@@ -92,14 +92,7 @@ class Acks:
 
     def resolved_in_window(self) -> int:
         """Return the number of resolved items in the ack window."""
-        first = self.window_start >> 5
-        total = 0
-        for index, bits in self._words.items():
-            if index == first:
-                bits >>= self.window_start & 31
-            if index >= first:
-                total += bits.bit_count()
-        return total
+        return (int.from_bytes(self.bitmap(), "little") >> self.window_start % 32).bit_count()
 
     def bitmap(self) -> bytes:
         """Return the ack window as a bitmap in the format of the cursor file.

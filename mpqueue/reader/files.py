@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterator, Mapping
+from operator import itemgetter
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -201,7 +202,7 @@ def read_meta(directory: Path) -> tuple[Meta, list[Finding]]:
         ) from None
     good: list[dict[str, Any]] = []
     findings: list[Finding] = []
-    ours = False
+    has_magic = False
     for index in range(2):
         offset = index * layout.PAGE
         slot = data[offset : offset + layout.PAGE]
@@ -209,7 +210,7 @@ def read_meta(directory: Path) -> tuple[Meta, list[Finding]]:
         if len(slot) == layout.PAGE:
             values = layout.META_SLOT.unpack(slot)
             problem = "fails its checksum"
-            ours |= values["magic"] == layout.META_MAGIC
+            has_magic |= values["magic"] == layout.META_MAGIC
             if values["magic"] != layout.META_MAGIC:
                 problem = "has the wrong magic number"
             elif values["hash"] == xxh64(slot[:-8], 0):
@@ -220,15 +221,14 @@ def read_meta(directory: Path) -> tuple[Meta, list[Finding]]:
                 problem = "has an unknown durability policy"
         text = f"slot {'AB'[index]} {problem}; the other slot is used"
         findings.append(Finding("warning", "meta", offset, -1, text))
-    if not ours:
+    if not has_magic:
         raise NotAQueue(f"{path}: not an mpqueue file; check the path")
     if not good:
         raise FormatError(
             f"{path}: neither slot is valid, so the queue cannot be opened; nothing was changed. "
             "Run `mpqueue repair` to restore the file"
         )
-    best = max(good, key=lambda values: int(values["number"]))
-    return _meta(best), findings
+    return _meta(max(good, key=itemgetter("number"))), findings
 
 
 def _meta(values: dict[str, Any]) -> Meta:
@@ -303,9 +303,8 @@ def read_cursor(directory: Path, meta: Meta) -> tuple[Cursor | None, list[Findin
     try:
         data = read_file(directory / "cursor")
     except FileNotFoundError:
-        return None, [
-            Finding("warning", "cursor", -1, -1, "is missing: every item will be delivered again")
-        ]
+        text = "is missing: every item will be delivered again"
+        return None, [Finding("warning", "cursor", -1, -1, text)]
     size = layout.cursor_slot_bytes(meta.window_items)
     best: Cursor | None = None
     findings: list[Finding] = []

@@ -6,6 +6,7 @@ import errno
 import os
 import struct
 from array import array
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple, Self
@@ -129,7 +130,6 @@ class Inspection:
         # Read the cursor first, so that it is never newer than the control snapshot.
         self.cursor, findings = read_cursor(self.path, self.meta)
         self.control = read_control(self.path, self.meta)
-        self._liveness = Liveness(self.path)
         self.findings += findings
         trusted = self.control if self.control is not None and self.control.current else None
         self.acks = Acks(trusted, self.cursor)
@@ -140,7 +140,7 @@ class Inspection:
             meta=self.meta,
             cursor=self.cursor,
             control=trusted,
-            liveness=self._liveness,
+            liveness=Liveness(self.path),
             acks=self.acks,
             loss_bounds=read_loss_bounds(self.control, self.meta),
         )
@@ -157,7 +157,7 @@ class Inspection:
 
     def close(self) -> None:
         """Release the file descriptor. Later checks of member liveness raise `Closed`."""
-        self._liveness.close()
+        self.source.liveness.close()
 
     @property
     def trusted(self) -> bool:
@@ -172,7 +172,7 @@ class Inspection:
     @property
     def members(self) -> list[Member]:
         """The handles that are open or whose process died. The list is empty unless `trusted`."""
-        return list(members(self.source.control, self._liveness))
+        return list(members(self.source.control, self.source.liveness))
 
     @property
     def counters(self) -> dict[str, int]:
@@ -244,14 +244,12 @@ class Inspection:
         """
         seen = array("q")  # Hashes of the IDs take far less memory than the IDs.
         earlier: set[int] = set()
-        unbounded = not self.trusted
-        for record in self._records(
-            self.scan(resolved=not unacked_only), from_seq or 0, unacked_only
-        ):
+        scan = self.scan(resolved=not unacked_only)
+        for record in self._records(scan, from_seq or 0, unacked_only):
             if record.state == "ready":
                 # Without a valid control file, the scan does not know where the queue ended. It can
                 # then meet an item twice if a consumer starts and moves it to the end.
-                if unbounded and record.epoch > self.meta.epoch:
+                if record.epoch > self.meta.epoch and not self.trusted:
                     earlier = earlier or set(seen)
                     if hash(record.id) in earlier:
                         continue
@@ -358,19 +356,13 @@ class Inspection:
         origin = entries.get(layout.EXT_ORIGIN, b"")
         found = mark.decode(frame.state)
         due = (found and found.due) or extension.integer(entries, layout.EXT_NOT_BEFORE)
-        return QueueRecord(
-            plain.seq,
-            plain.epoch,
-            extension.unpack_origin(origin) if len(origin) == 32 else plain.id,
-            plain.enqueued_at,
-            due / 1e9 if due else None,
-            self._attempts(frame, entries),
-            extension.unpack_headers(entries.get(layout.EXT_HEADERS, b"")),
-            plain.body[frame.ext_length :],
-            plain.state,
-            plain.generation,
-            plain.offset,
-            entries,
+        return plain._replace(
+            id=extension.unpack_origin(origin) if len(origin) == 32 else plain.id,
+            due_at=due / 1e9 if due else None,
+            attempts=self._attempts(frame, entries),
+            headers=extension.unpack_headers(entries.get(layout.EXT_HEADERS, b"")),
+            body=plain.body[frame.ext_length :],
+            extension=entries,
         )
 
     def _attempts(self, frame: Frame, entries: Mapping[int, bytes]) -> int:
@@ -422,8 +414,7 @@ class Tally:
     def __init__(self, acks: Acks) -> None:
         """Start with all counts at zero."""
         self._acks = acks
-        kinds = ITEM, GAP, CLAIMED, CORRUPT, LOST, LOST_HELD, TORN, SKIPPED
-        self._pending = dict.fromkeys(kinds, 0)
+        self._pending = Counter[str]()
         self.backlog_bytes = 0
         self.resolved = 0
         self.epoch = 0
@@ -449,8 +440,7 @@ class Tally:
 
     def include(self, other: Tally) -> None:
         """Add the counts of another tally to this one."""
-        for kind, pending in other._pending.items():
-            self._pending[kind] += pending
+        self._pending.update(other._pending)
         self.backlog_bytes += other.backlog_bytes
         self.resolved += other.resolved
 
@@ -470,6 +460,6 @@ class Tally:
             lost=pending[LOST] + pending[LOST_HELD],
             torn=pending[TORN],
             resolved=resolved,
-            depth=sum(pending.values()) - pending[TORN],
+            depth=pending.total() - pending[TORN],
             backlog_bytes=self.backlog_bytes,
         )

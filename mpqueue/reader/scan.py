@@ -117,6 +117,7 @@ class Scan:
             self._current.skip_below = seq
 
     def _scan(self, segment: SegmentFile, last_seq: int, window_at: int, limit: int) -> SegmentScan:
+        """Prepare the scan of one segment. See `SegmentScan` for the arguments."""
         self.segment = segment
         self._current = SegmentScan(self._source, segment, last_seq, window_at, limit, self._deep)
         self._current.skip_below = self._skip_below
@@ -125,7 +126,7 @@ class Scan:
         return self._current
 
     def __iter__(self) -> Iterator[Frame]:
-        """Yield the frames in order, and then any placeholder for missing old, unacked items."""
+        """Yield the frames in order, followed by a placeholder if any held items are missing."""
         acks = self._source.acks
         pending = held = 0
         unreadable: Frame | None = None
@@ -198,9 +199,8 @@ class Scan:
             if roll is not None:
                 epoch = roll.epoch
                 if 0 <= expected < roll.previous_seq and end < roll.previous_end:
-                    yield from self._lost(
-                        expected, roll.previous_seq, end, roll.previous_end, epoch
-                    )
+                    until, stop = roll.previous_seq, roll.previous_end
+                    yield from self._lost(expected, until, end, stop, epoch)
                 # A new epoch skips sequence numbers, which must not count as lost.
                 expected = max(expected, roll.base_seq)
                 end = layout.position(generation, layout.SEGMENT_FIRST)

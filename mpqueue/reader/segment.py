@@ -121,41 +121,29 @@ class SegmentFile:
 
     def _pread(self, offset: int, length: int) -> bytes:
         parts = []
-        while length > 0:
-            part = os.pread(self._file.fileno(), length, offset)
-            if not part:
-                break
+        while length > 0 and (part := os.pread(self._file.fileno(), length, offset)):
             parts.append(part)
             offset += len(part)
             length -= len(part)
         return b"".join(parts)
 
     def _read_static(self, path: Path, head: bytes, meta: Meta) -> bool:
-        uuid = bytes.fromhex(meta.files_uuid)
+        identity = layout.SEGMENT_MAGIC, bytes.fromhex(meta.files_uuid), self.generation
         stated: int | None = None
         for letter, offset in (("A", layout.SEGMENT_HEADER_A), ("B", layout.SEGMENT_HEADER_B)):
-            raw = head[offset : offset + layout.SEGMENT_HEADER.size]
-            if len(raw) == layout.SEGMENT_HEADER.size:
-                values = layout.SEGMENT_HEADER.unpack(raw)
-                if (
-                    values["magic"] == layout.SEGMENT_MAGIC
-                    and values["uuid"] == uuid
-                    and values["generation"] == self.generation
-                    and values["hash"] == xxh64(raw[:-8], meta.hash_seed)
-                ):
-                    check_version(path, values["version"])
-                    stated = values["bytes"]
-                    continue
-            self.findings.append(
-                Finding("warning", self.name, offset, -1, f"static header {letter} is corrupt")
-            )
+            values = _read_record(layout.SEGMENT_HEADER, head, offset, meta.hash_seed)
+            if values and (values["magic"], values["uuid"], values["generation"]) == identity:
+                check_version(path, values["version"])
+                stated = values["bytes"]
+            else:
+                self._warn(offset, f"static header {letter} is corrupt")
         self.intact = stated is not None and stated <= self.size
         self.exact_size = stated == self.size
         if stated is not None and stated != self.size:
             text = f"is {self.size} bytes long, but its header says {stated}"
             if stated < self.size:
                 text += "; the extra bytes are ignored"
-            self.findings.append(Finding("warning", self.name, -1, -1, text))
+            self._warn(-1, text)
             self.size = min(self.size, stated)
         return stated is not None
 
@@ -164,13 +152,9 @@ class SegmentFile:
         if len(head) < layout.SEGMENT_FIRST:
             return best
         for offset in (layout.SEGMENT_WATERMARK_A, layout.SEGMENT_WATERMARK_B):
-            raw = head[offset : offset + layout.WATERMARK.size]
-            values = layout.WATERMARK.unpack(raw)
-            if (
-                values["hash"] == xxh64(raw[:-8], meta.hash_seed)
-                and layout.position_parts(values["position"])[0] == self.generation
-                and values["position"] > best.position
-            ):
+            values = _read_record(layout.WATERMARK, head, offset, meta.hash_seed)
+            position = values["position"] if values else 0
+            if position > best.position and layout.position_parts(position)[0] == self.generation:
                 best = Watermark(*(values[name] for name in Watermark._fields))
         return best
 
@@ -178,23 +162,28 @@ class SegmentFile:
         best: Roll | None = None
         seed = (meta.hash_seed + self.generation * layout.SEED_GENERATION) & layout.MASK64
         for letter, offset in (("A", layout.SEGMENT_ROLL_A), ("B", layout.SEGMENT_ROLL_B)):
-            raw = head[offset : offset + layout.ROLL.size]
-            if len(raw) < layout.ROLL.size:
+            if len(head) < offset + layout.ROLL.size:
                 continue
-            values = layout.ROLL.unpack(raw)
-            if (
-                values["magic"] == layout.ROLL_MAGIC
-                and values["generation"] == self.generation
-                and values["hash"] == xxh64(raw[:-8], seed)
-            ):
+            values = layout.ROLL.unpack(head, offset)
+            if values["generation"] != self.generation or not values["magic"]:
+                continue  # The record is unwritten, or is left over from a reused file.
+            valid = _read_record(layout.ROLL, head, offset, seed)
+            if valid and values["magic"] == layout.ROLL_MAGIC:
                 best = Roll(*(values[name] for name in Roll._fields))
-            elif values["generation"] == self.generation and values["magic"] != 0:
-                text = (
-                    f"roll record {letter} is corrupt; the other copy or the frames are used "
-                    "instead"
-                )
-                self.findings.append(Finding("warning", self.name, offset, -1, text))
+            else:
+                remedy = "the other copy or the frames are used instead"
+                self._warn(offset, f"roll record {letter} is corrupt; {remedy}")
         return best
+
+    def _warn(self, offset: int, text: str) -> None:
+        self.findings.append(Finding("warning", self.name, offset, -1, text))
+
+
+def _read_record(record: layout.Layout, head: bytes, offset: int, seed: int) -> dict[str, Any]:
+    """Return the fields of the record at `offset`, or {} if it is truncated or corrupt."""
+    raw = head[offset : offset + record.size]
+    values = record.unpack(raw) if len(raw) == record.size else {}
+    return values if values and values["hash"] == xxh64(raw[:-8], seed) else {}
 
 
 def open_segment(directory: Path, generation: int, meta: Meta) -> SegmentFile | None:
@@ -229,6 +218,5 @@ def read_roll(directory: Path, generation: int, meta: Meta) -> Roll | None:
 def read_rolls(directory: Path) -> Iterator[Roll]:
     """Yield the `Roll` header record of each segment that has a valid one, oldest first."""
     meta, _ = read_meta(directory)
-    for generation in list_segments(directory):
-        if roll := read_roll(directory, generation, meta):
-            yield roll
+    segments = open_segments(directory, list_segments(directory), meta)
+    yield from (segment.roll for segment in segments if segment.roll)

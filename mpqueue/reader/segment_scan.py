@@ -83,8 +83,7 @@ class SegmentScan:
         self.expected = -1  # The next sequence number, or -1 before the first frame.
         self.epoch = 0
         self.end = layout.SEGMENT_FIRST
-        self.first_gap = 0
-        self.frames = 0
+        self.first_gap = 0  # The number of unreadable bytes before the first frame.
         # The sequence number of the first frame that proves that producers have written to this
         # segment, such as a valid item or a gap. It is -1 until the scan finds such a frame.
         self.first_valid_seq = -1
@@ -197,9 +196,8 @@ class SegmentScan:
                 offset += extent
                 self.end = hole = offset
                 continue
-            if hole != offset and self.frames == 0:
+            if hole != offset and self.expected < 0:
                 self.first_gap = offset - hole
-            self.frames += 1
             if 0 <= self.expected < seq and hole != offset:
                 yield self.lost(self.expected, seq, hole, offset)
             self.expected = seq + 1
@@ -235,7 +233,6 @@ class SegmentScan:
             end, until = self._follow_lengths(offset, first, limit)
         if until == first:
             return None
-        self.frames += 1
         self.expected, self.last_seq, self.end = until, until - 1, end
         if self._recovering and offset >= self._start:
             self.tail, self.padded = end, False
@@ -320,7 +317,6 @@ class SegmentScan:
             expected = roll.base_seq if roll is not None else until
         if expected < until:
             yield self.lost(expected, until, hole, end)
-        self.frames += 1
         self.expected = until
         self.last_seq = max(self.last_seq, until - 1)
 
@@ -504,8 +500,7 @@ class SegmentScan:
             return
         import numpy
 
-        usable = len(data) - len(data) % 8
-        words = numpy.frombuffer(data[:usable], dtype="<u8")
+        words = numpy.frombuffer(data, "<u8", len(data) // 8)
         count = min((length + 31) // 32, (len(words) - 6) // 4 + 1)
         if count <= 0:
             return
@@ -515,8 +510,7 @@ class SegmentScan:
         total = (sizes & 0xFFFFFFFF) + ((sizes >> 32) & 0xFFFF)
         fits = seqs >= numpy.uint64(self.last_seq + 1)
         fits &= (seqs <= numpy.uint64(max_seq)) & (total < numpy.uint64(self._segment.size))
-        for index in numpy.nonzero(fits)[0]:
-            yield int(index) * 32
+        yield from (numpy.flatnonzero(fits) * 32).tolist()
 
     def _ends_search(self, offset: int) -> bool:
         header = self._header_at(offset)

@@ -72,17 +72,17 @@ def read_stats(view: Inspection) -> stats.Stats | None:
     member_stats = _member_stats(view, control)
     # Values that the consumer maintains, such as reserved_items, are stale once it has died. Treat
     # them as zero in that case.
-    gauges = values if member_stats["consumer_attached"] else dict.fromkeys(values, 0)
+    attached = member_stats["consumer_attached"]
+    gauges = values if attached else dict.fromkeys(values, 0)
     now = time.time_ns()
-    delayed, ready_since = 0, 0
-    if depth:
-        delayed, ready_since = read_delays(
-            view.source, control, member_stats["consumer_attached"], now
-        )
+    delayed, ready_since = read_delays(view.source, control, attached, now) if depth else (0, 0)
     delayed = min(depth, delayed)
     floor = consumer["first_held"] or consumer["window_start"]
     live, kept = _files(control)
     capacity = sizing.segment_capacity(values["segment_size"], values["max_segments"])
+    free_on_disk = sizing.free_on_disk(
+        view.path, values["segment_size"], allocated_free_bytes(control), len(kept), not depth
+    )
     numbers: dict[str, Any] = {
         **control.totals,
         **values,  # Both mappings have `torn_items`, and this one takes precedence.
@@ -103,16 +103,7 @@ def read_stats(view: Inspection) -> stats.Stats | None:
         "segments": len(live) + values["held_segments"],
         "kept_segments": len(kept),
         "capacity_bytes": min(values["max_bytes"] or capacity, capacity),
-        "free_bytes": min(
-            *free_bytes_by_limit(control, backlog, depth).values(),
-            sizing.free_on_disk(
-                view.path,
-                values["segment_size"],
-                allocated_free_bytes(control),
-                len(kept),
-                not depth,
-            ),
-        ),
+        "free_bytes": min(free_on_disk, *free_bytes_by_limit(control, backlog, depth).values()),
         "disk_bytes": _disk_bytes(view.path),
         "read_seq": max(consumer["window_start"], gauges["read_seq"]),
         "reserved_items": gauges["reserved_items"],
@@ -308,17 +299,13 @@ def _files(control: Control) -> tuple[Files, Files]:
     oldest = int(control.values["oldest_generation"])
     live = range(oldest, layout.position_parts(control.tail["position"])[0] + 2)[: layout.RING]
     freed = range(max(0, oldest - _KEPT_MAX), oldest)
-    return (
-        list(_ring(control, live, layout.RING_PREPARED)),
-        list(_ring(control, freed, layout.RING_KEPT)),
-    )
+    return _ring(control, live, layout.RING_PREPARED), _ring(control, freed, layout.RING_KEPT)
 
 
-def _ring(control: Control, generations: range, code: int) -> Iterator[tuple[int, int]]:
-    """Yield the generation and size of each segment in `generations` whose state is `code`."""
-    for generation in generations:
-        if entry := ring_entry(control, generation, code):
-            yield generation, entry["bytes"]
+def _ring(control: Control, generations: range, code: int) -> Files:
+    """Return the generation and size of each segment in `generations` whose state is `code`."""
+    entries = (ring_entry(control, generation, code) for generation in generations)
+    return [(entry["generation"], entry["bytes"]) for entry in entries if entry]
 
 
 def read_detached(view: Inspection) -> Iterator[tuple[int, int]]:

@@ -7,6 +7,7 @@ after the scan, and only items that are still unresolved are reported as lost.
 from __future__ import annotations
 
 import os
+from collections import defaultdict
 from collections.abc import Container, Iterator, Mapping
 from contextlib import suppress
 from itertools import pairwise
@@ -172,24 +173,18 @@ def _check(
     path: str | bytes | os.PathLike[str] | os.PathLike[bytes], deep: bool, sample: bool
 ) -> tuple[Report, int]:
     with Inspection(path) as inspection:
-        had_dead_letters = inspection.counters.get("dead_items")
         findings, skipped = _dead_letters(inspection.path / "dead", deep, sample)
         findings = inspection.findings + findings
-        if had_dead_letters and not (inspection.path / "dead").exists():
+        if inspection.counters.get("dead_items") and not (inspection.path / "dead").exists():
             text = "is missing although items were dead-lettered; any dead letters it had are lost"
             findings.append(Finding("warning", "dead", -1, -1, text))
         findings += _check_files(inspection)
         findings += forward_check.check(inspection.path, inspection.meta.files_uuid)
         scan = inspection.scan(deep=deep)
-        tallies: dict[int, Tally] = {}
-        tally = Tally(inspection.acks)
-        generation = -1
+        tallies = defaultdict[int, Tally](lambda: Tally(inspection.acks))
         bad: list[tuple[Frame, int]] = []
         for frame in _sampled(scan, inspection.acks) if sample else scan:
-            if frame.generation != generation:
-                generation = frame.generation
-                tally = tallies.setdefault(generation, Tally(inspection.acks))
-            pending = tally.add(frame)
+            pending = tallies[frame.generation].add(frame)
             if frame.kind in (CORRUPT, LOST, LOST_HELD, TORN, GAP):
                 bad.append((frame, pending))
         for segment in scan.segments:
@@ -203,8 +198,8 @@ def _check(
             still = pending and frame.still_unresolved(inspection.source, later)
             if still != pending:
                 tallies[frame.generation].correct(frame, still)
-            if still or not pending:
-                findings += _frame_finding(frame, still, absent)
+            if still or (not pending and frame.kind != GAP):
+                findings.append(_frame_finding(frame, still, absent))
         total = Tally(inspection.acks)
         for tally in tallies.values():
             total.include(tally)
@@ -220,24 +215,22 @@ def _check(
             deep=deep,
             findings=tuple(findings),
             counts=counts,
-            segments=_per_segment(scan, tallies, inspection.acks),
+            segments=tuple(_per_segment(scan, tallies)),
             stated=stated,
         )
         return report, skipped + total.skipped
 
 
-def _frame_finding(frame: Frame, pending: int, absent: Mapping[int, int]) -> list[Finding]:
+def _frame_finding(frame: Frame, pending: int, absent: Mapping[int, int]) -> Finding:
     name = layout.segment_name(frame.generation)
     last = frame.seq + frame.span - 1
     items = f"items {frame.seq} to {last} are" if frame.span > 1 else f"item {frame.seq} is"
     if frame.kind == GAP:
-        if not pending:
-            return []
         text = (
             "the producer died or failed before publishing this item; the put never succeeded, "
             "and the consumer will skip the item"
         )
-        return [Finding("note", name, frame.offset, frame.seq, text)]
+        return Finding("note", name, frame.offset, frame.seq, text)
     if frame.kind == LOST_HELD:
         cause = "data is unreadable" if frame.generation else "segment file is missing or corrupt"
         name = name if frame.generation else "cursor"
@@ -270,7 +263,7 @@ def _frame_finding(frame: Frame, pending: int, absent: Mapping[int, int]) -> lis
             f"; {pending} lost. The consumer will report the loss once and continue. "
             "Alternatively, run `mpqueue repair` to record it now and quarantine the data"
         )
-    return [Finding(severity, name, frame.offset, frame.seq, text)]
+    return Finding(severity, name, frame.offset, frame.seq, text)
 
 
 def _missing_segments(scan: Scan) -> dict[int, int]:
@@ -311,9 +304,8 @@ def _check_files(inspection: Inspection) -> Iterator[Finding]:
         )
         yield Finding("error", "meta", -1, -1, text)
     for name in sorted(os.listdir(inspection.path)):
-        if name in ("corrupt", "dead") or QUEUE_FILE_NAME.fullmatch(name):
-            continue
-        yield Finding("note", name, -1, -1, "is not a queue file and is ignored")
+        if name not in ("corrupt", "dead") and not QUEUE_FILE_NAME.fullmatch(name):
+            yield Finding("note", name, -1, -1, "is not a queue file and is ignored")
     with suppress(OSError):
         if saved := os.listdir(inspection.path / "corrupt"):
             files = count(len(saved), "file")
@@ -333,10 +325,8 @@ def _check_bounds(inspection: Inspection, scan: Scan) -> Iterator[Finding]:
         ahead = scan.tail_generation is not None and generation > scan.tail_generation
         if segment is None:
             if os.path.lexists(inspection.path / name):
-                text = "is not a regular file; " + (
-                    _PREALLOCATED if ahead else "it is treated as missing"
-                )
-                yield Finding("warning", name, -1, -1, text)
+                effect = _PREALLOCATED if ahead else "it is treated as missing"
+                yield Finding("warning", name, -1, -1, f"is not a regular file; {effect}")
             continue
         if ahead and not segment.exact_size:
             text = "was truncated or overwritten; " + _PREALLOCATED
@@ -357,27 +347,23 @@ def _check_bounds(inspection: Inspection, scan: Scan) -> Iterator[Finding]:
         yield Finding("error", "cursor", -1, inspection.acks.window_start, text)
 
 
-def _per_segment(scan: Scan, tallies: Mapping[int, Tally], acks: Acks) -> tuple[SegmentCount, ...]:
+def _per_segment(scan: Scan, tallies: defaultdict[int, Tally]) -> Iterator[SegmentCount]:
     sizes = {segment.generation: segment.size for segment in scan.segments}
-    result = []
     for generation in sorted(sizes.keys() | (tallies.keys() - {0})):
-        tally = tallies.get(generation, Tally(acks))
+        tally = tallies[generation]
         counts = tally.counts(tally.resolved)
-        result.append(
-            SegmentCount(
-                generation=generation,
-                size=sizes.get(generation, 0),
-                epoch=tally.epoch,
-                items=counts.ready + counts.claimed,
-                resolved=counts.resolved,
-                gaps=counts.gaps,
-                corrupt=counts.corrupt,
-                lost=counts.lost,
-                torn=counts.torn,
-                backlog_bytes=counts.backlog_bytes,
-            )
+        yield SegmentCount(
+            generation=generation,
+            size=sizes.get(generation, 0),
+            epoch=tally.epoch,
+            items=counts.ready + counts.claimed,
+            resolved=counts.resolved,
+            gaps=counts.gaps,
+            corrupt=counts.corrupt,
+            lost=counts.lost,
+            torn=counts.torn,
+            backlog_bytes=counts.backlog_bytes,
         )
-    return tuple(result)
 
 
 def _reread_acks(inspection: Inspection) -> tuple[Acks, bool]:
@@ -427,8 +413,6 @@ def _compare(counts: Counts, stated: Mapping[str, int]) -> Iterator[Finding]:
             severity = "warning"
             if name == "depth" and counted < value:
                 severity = "error"
-                text += (
-                    f": {count(value - counted, 'unacked item', 'are')} missing from the "
-                    "segment files"
-                )
+                items = count(value - counted, "unacked item", "are")
+                text += f": {items} missing from the segment files"
             yield Finding(severity, "control", -1, -1, text)
