@@ -80,11 +80,9 @@ class Zstd(Base, Generic[T]):
             raise ValueError(
                 f"the item has {size} bytes before compression, but max_size is {self._max}"
             )
-        try:
-            compressor = self._local.compressor
-        except AttributeError:
-            compressor = self._local.compressor = self._zstd.ZstdCompressor(level=self._level)
-        compressed: bytes = compressor.compress(plain)
+        if not hasattr(self._local, "compressor"):
+            self._local.compressor = self._zstd.ZstdCompressor(level=self._level)
+        compressed: bytes = self._local.compressor.compress(plain)
         return compressed
 
     def decode(self, body: bytes, /) -> T:
@@ -106,8 +104,6 @@ class Zstd(Base, Generic[T]):
             raise ValueError(
                 f"the item has {size} bytes when decompressed, but max_size is {self._max}"
             )
-        try:
-            decompressor = self._local.decompressor
-        except AttributeError:
-            decompressor = self._local.decompressor = self._zstd.ZstdDecompressor()
-        return self._inner.decode(decompressor.decompress(body, allow_extra_data=False))
+        if not hasattr(self._local, "decompressor"):
+            self._local.decompressor = self._zstd.ZstdDecompressor()
+        return self._inner.decode(self._local.decompressor.decompress(body, allow_extra_data=False))

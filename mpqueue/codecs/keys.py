@@ -56,6 +56,10 @@ class _Secret(_Unpicklable, bytes):
     __str__ = __repr__
 
 
+def _format_ids(keys: Mapping[int, object]) -> str:
+    return ", ".join(map(str, sorted(keys)))
+
+
 class KeyRing(_Unpicklable):
     """A set of encryption keys by ID. The key with the ID `current` encrypts new items."""
 
@@ -82,31 +86,19 @@ class KeyRing(_Unpicklable):
                     f"than a password; generate one with secrets.token_bytes({KEY_BYTES})"
                 )
         if current is None and len(keys) > 1:
-            raise ValueError(
-                f"current= is required to choose among the keys {self._format_ids(keys)}"
-            )
+            raise ValueError(f"current= is required to choose among the keys {_format_ids(keys)}")
         self.current = next(iter(keys)) if current is None else current
         if self.current not in keys:
-            raise ValueError(f"current is {current!r}, but the keys are {self._format_ids(keys)}")
+            raise ValueError(f"current is {current!r}, but the keys are {_format_ids(keys)}")
         self._keys = {id: _Secret(key) for id, key in keys.items()}
 
-    @staticmethod
-    def _format_ids(keys: Mapping[int, object]) -> str:
-        return ", ".join(map(str, sorted(keys)))
-
     def __repr__(self) -> str:
-        return f"<keys {self._format_ids(self._keys)}; current {self.current}>"
+        return f"<keys {_format_ids(self._keys)}; current {self.current}>"
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, KeyRing):
             return NotImplemented
         return self.current == other.current and self._keys == other._keys
-
-    def _find(self, id: int) -> _Secret | None:
-        """Return key `id`, which may have been added to the key file since the file was read."""
-        if id not in self._keys and (key := self.reloaded()._keys.get(id)):
-            self._keys.setdefault(id, key)
-        return self._keys.get(id)
 
     def reloaded(self) -> KeyRing:
         """Read the key file again and return its keys. Return `self` if it cannot be read."""
@@ -138,12 +130,14 @@ class KeyRing(_Unpicklable):
 
     def derive(self, id: int, salt: bytes, purpose: bytes, length: int) -> _Secret:
         """Derive `length` bytes from key `id`. Raise KeyMismatch if that key is missing."""
-        key = self._find(id)
+        # The key may have been added to the key file since the file was read.
+        key = self._keys.get(id) or self.reloaded()._keys.get(id)
         if key is None:
             raise KeyMismatch(
                 f"the item was encrypted with key {id}, but the available keys are "
-                f"{self._format_ids(self._keys)}"
+                f"{_format_ids(self._keys)}"
             )
+        key = self._keys.setdefault(id, key)
         kdf = self._hkdf(algorithm=self._hashes.SHA256(), length=length, salt=salt, info=purpose)
         return _Secret(kdf.derive(key))
 
@@ -192,7 +186,7 @@ class KeyRing(_Unpicklable):
         if recorded and recorded[-1][0] not in self._keys:
             raise KeyMismatch(
                 f"{path}: the queue's newest key is {recorded[-1][0]}, but the keys given are "
-                f"{self._format_ids(self._keys)}; nothing was changed. Add the newest key"
+                f"{_format_ids(self._keys)}; nothing was changed. Add the newest key"
             )
         return any(id == self.current for id, _ in recorded)
 
@@ -215,7 +209,7 @@ def register_keys(queue: Queue[object], ring: KeyRing) -> KeyState:
             return key_state
 
 
-def read_keys(path: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> KeyRing:
+def read_keys(path: str) -> KeyRing:
     """Read a key file, in which each line has a key ID, a space and 64 hexadecimal digits.
 
     The last key is the current one. Blank lines and lines that start with # are ignored.
@@ -224,7 +218,6 @@ def read_keys(path: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> KeyR
         OSError: The file cannot be read.
         ValueError: The file is invalid. The message never includes the contents of a line.
     """
-    name = os.fsdecode(path)
     keys: dict[int, bytes] = {}
     with open(path, encoding="ascii", errors="replace") as file:
         for number, line in enumerate(file, 1):
@@ -234,15 +227,15 @@ def read_keys(path: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> KeyR
             match = re.fullmatch(r"(\d{1,10})\s+([0-9a-fA-F]{64})", text)
             if match is None:
                 raise ValueError(
-                    f"{name}: line {number} must contain a key id and 64 hex digits; generate a "
+                    f"{path}: line {number} must contain a key id and 64 hex digits; generate a "
                     "line with `python -c 'import secrets; print(1, secrets.token_hex(32))'`"
                 )
             id = int(match[1])
             if id in keys:
                 raise ValueError(
-                    f"{name}: line {number} repeats key id {id}; each id must be unique"
+                    f"{path}: line {number} repeats key id {id}; each id must be unique"
                 )
             keys[id] = bytes.fromhex(match[2])
     if not keys:
-        raise ValueError(f"{name}: the file contains no keys; add a line of the form 'ID HEX'")
-    return KeyRing(keys, list(keys)[-1], name)
+        raise ValueError(f"{path}: the file contains no keys; add a line of the form 'ID HEX'")
+    return KeyRing(keys, list(keys)[-1], path)

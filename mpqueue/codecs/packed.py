@@ -94,11 +94,8 @@ class Msgspec(Base, Generic[T]):
         if format not in ("json", "msgpack"):
             raise ValueError(f"format must be 'json' or 'msgpack', got {format!r}")
         part = getattr(msgspec, format)
-        if schema is True:
-            label = f":{fingerprint(type)}"
-        else:
-            label = "" if schema is None or schema is False else f":{schema}"
-        self.name = format + label
+        label = fingerprint(type) if schema is True else schema
+        self.name = format if label is None or label is False else f"{format}:{label}"
         self._arguments = type, format, schema
         self._loose_equality = has_loose_equality(type)
         self._is_json = format == "json"

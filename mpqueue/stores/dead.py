@@ -10,7 +10,6 @@ from typing_extensions import TypeVar
 
 from mpqueue import stores
 from mpqueue._core.dead_letters import DeadLetter, DeadLetters, to_dead_letter
-from mpqueue._model import extension
 from mpqueue.stores import entry as entries
 from mpqueue.stores.entry import DEAD_LETTERS
 from mpqueue.stores.item import StoreItem
@@ -36,7 +35,7 @@ class StoreDeadLetters(DeadLetters[T], Generic[T]):
         consumer: Any = SimpleNamespace(queue=self._dead_queue)
         for seq, value in entries.scan(self._dead_queue.store, DEAD_LETTERS):
             item = StoreItem(consumer, seq, entries.unpack(value), 0, None)
-            yield to_dead_letter(item, extension.unpack(item._extension), self._queue._cipher)
+            yield to_dead_letter(item, item._metadata(), self._queue._cipher)
 
     def _open_consumer(self, queue: Any) -> Any:
         return queue.consumer()

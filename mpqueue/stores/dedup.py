@@ -83,36 +83,36 @@ class DedupWindow:
     def __len__(self) -> int:
         return len(self._known)
 
-    def seq_of(self, name: bytes | None) -> int | None:
+    def seq_of(self, digest: bytes | None) -> int | None:
         """Return the sequence number for a key hash, or None if the key is not remembered."""
-        return None if name is None else self._known.get(name)
+        return None if digest is None else self._known.get(digest)
 
-    def release(self, name: bytes, seq: int) -> None:
+    def release(self, digest: bytes, seq: int) -> None:
         """Remove a key hash from the index, unless an item other than `seq` now has that key."""
-        self._evicted = {new: old for new, old in self._evicted.items() if old != (name, seq)}
-        if self._known.get(name) == seq:
-            del self._known[name]
+        self._evicted = {new: old for new, old in self._evicted.items() if old != (digest, seq)}
+        if self._known.get(digest) == seq:
+            del self._known[digest]
 
-    def restore(self, name: bytes, seq: int) -> None:
+    def restore(self, digest: bytes, seq: int) -> None:
         """Remember a key hash again, as the newest one, because deleting it has failed."""
         if self.window is not None:
-            self._known.setdefault(name, seq)
+            self._known.setdefault(digest, seq)
 
     def fresh(self, hashes: Sequence[bytes | None]) -> list[int]:
         """Return the indexes of a batch's items that are not duplicates, given their key hashes."""
         seen: set[bytes | None] = set()
         chosen = []
-        for at, name in enumerate(hashes):
-            if name is None or (name not in self._known and name not in seen):
+        for at, digest in enumerate(hashes):
+            if digest is None or (digest not in self._known and digest not in seen):
                 chosen.append(at)
-            seen.add(name)
+            seen.add(digest)
         return chosen
 
-    def find(self, name: bytes) -> tuple[int, Put | None]:
+    def find(self, digest: bytes) -> tuple[int, Put | None]:
         """Return the sequence number for a key hash, and its put if that is not committed yet."""
-        return self._known[name], self._pending.get(name)
+        return self._known[digest], self._pending.get(digest)
 
-    def remember(self, name: bytes, seq: int, put: Put) -> list[Op]:
+    def remember(self, digest: bytes, seq: int, put: Put) -> list[Op]:
         """Index a key hash and return the operations to add to its item's commit.
 
         The operations store the hash, and delete the oldest keys if there are more than
@@ -121,22 +121,22 @@ class DedupWindow:
         if self.window is not None and len(self._known) >= self.window:
             oldest = next(iter(self._known))
             if oldest not in self._pending:
-                self._evicted[name] = oldest, self._known[oldest]
-        self._known[name] = seq
-        self._pending[name] = put
-        return [(key_of(KEYS, seq), name), *self._trim()]
+                self._evicted[digest] = oldest, self._known[oldest]
+        self._known[digest] = seq
+        self._pending[digest] = put
+        return [(key_of(KEYS, seq), digest), *self._trim()]
 
-    def written(self, names: Sequence[bytes], accepted: bool) -> None:
+    def written(self, digests: Sequence[bytes], accepted: bool) -> None:
         """Note that the commit of these key hashes has ended.
 
         If `accepted` is false, nothing was written, so forget them and restore the keys that they
         displaced.
         """
-        for name in reversed(names):
-            self._pending.pop(name, None)
-            oldest, seq = self._evicted.pop(name, (None, 0))
+        for digest in reversed(digests):
+            self._pending.pop(digest, None)
+            oldest, seq = self._evicted.pop(digest, (None, 0))
             if not accepted:
-                self._known.pop(name, None)
+                self._known.pop(digest, None)
                 if oldest is not None and oldest not in self._known:
                     self._known[oldest] = seq
                     self._known.move_to_end(oldest, last=False)

@@ -141,12 +141,6 @@ def with_due(entry: Entry, due: int) -> Entry:
     return entry._replace(extension=extension.pack(kept))
 
 
-def delayed(entry: Entry, delay: float) -> Entry:
-    """Return a copy of `entry` that is due `delay` seconds from now."""
-    check_delay(delay)
-    return with_due(entry, time.time_ns() + int(delay * 1e9))
-
-
 def moved(entry: Entry, origin: bytes, metadata: Mapping[int, bytes]) -> Entry:
     """Return a copy of a stored item, to requeue it or move it to or from the dead-letter queue.
 

@@ -33,7 +33,7 @@ class Delivery:
     # Whether this delivery was acked. The flag is not in StoreItem, because ack_up_to() has no
     # access to the item objects.
     acked: bool = False
-    # An ack raises an error, because the item's `Inbox.once()` transaction is still open.
+    # Whether an ack must raise an error, because the item's `Inbox.once()` transaction is open.
     ack_refused: bool = False
     expired: bool = False  # The lease has expired, and the item has not been put back in flight.
     received: bool = False  # ack_up_to() skips items that the application has not received.
@@ -107,7 +107,7 @@ class StoreItem(Generic[T]):
     @property
     def id(self) -> str:
         """The ID assigned by the original put, in the form ``uuid:epoch:seq``."""
-        origin = extension.unpack(self._extension).get(layout.EXT_ORIGIN)
+        origin = self._metadata().get(layout.EXT_ORIGIN)
         if origin is None:
             return f"{self._consumer.queue.uuid}:{self._entry.epoch}:{self.seq}"
         return extension.unpack_origin(origin)
@@ -127,9 +127,7 @@ class StoreItem(Generic[T]):
 
     @property
     def _stored_headers(self) -> dict[str, str]:
-        return extension.unpack_headers(
-            extension.unpack(self._extension).get(layout.EXT_HEADERS, b"")
-        )
+        return extension.unpack_headers(self._metadata().get(layout.EXT_HEADERS, b""))
 
     @property
     def key(self) -> bytes | None:
@@ -161,6 +159,9 @@ class StoreItem(Generic[T]):
     def _extension(self) -> bytes:
         return self._entry.extension
 
+    def _metadata(self) -> dict[int, bytes]:
+        return extension.unpack(self._entry.extension)
+
     def _start(self, entering: bool = False) -> Entry:
         """Return the stored entry, and record that the application has read the item.
 
@@ -171,7 +172,7 @@ class StoreItem(Generic[T]):
                 self._puts_started = uncommitted.puts_started()
             delivery.started = True
             if self._entry.extension and not self._settled and (entering or not self._blocks):
-                delivery.key = extension.unpack(self._entry.extension).get(layout.EXT_KEY, b"")
+                delivery.key = self._metadata().get(layout.EXT_KEY, b"")
                 if delivery.key:
                     delivery.read_id = retries.record_read(self._consumer.queue.uuid, self.seq)
         return self._entry
@@ -222,7 +223,7 @@ class StoreItem(Generic[T]):
         """Make the lease expire `seconds` from now. Without `lease_timeout`, only 0 has an effect.
 
         Args:
-            seconds: The new remaining time. 0 gives the item up, which ends this delivery.
+            seconds: The new remaining time. 0 ends this delivery immediately.
 
         Raises:
             StaleItem: The reservation has ended.

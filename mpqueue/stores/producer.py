@@ -408,7 +408,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
                 if self._sealed:
                     raise Sealed(f"{self.path}: the queue is sealed; nothing was put")
                 if self._is_shutdown:
-                    raise Sealed(f"{self.path}: this handle was shut down: open the queue again")
+                    raise Sealed(f"{self.path}: this handle was shut down; open the queue again")
                 if self.capacity is None or self._depth + len(values) <= self.capacity:
                     break
                 self._counters["full"] += not full
@@ -449,15 +449,15 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         keys = self._dedup
         seqs = {at: put.first + number for number, at in enumerate(fresh)}
         own = {hashes[at]: seq for at, seq in seqs.items()}
-        for at, name in enumerate(hashes):  # Look up duplicates before new keys evict old ones.
-            if at not in seqs and name is not None:
-                seqs[at], other = (own[name], None) if name in own else keys.find(name)
+        for at, digest in enumerate(hashes):  # Look up duplicates before new keys evict old ones.
+            if at not in seqs and digest is not None:
+                seqs[at], other = (own[digest], None) if digest in own else keys.find(digest)
                 if other is not None:
                     put.before[at] = other
-        for name, seq in own.items():
-            if name is not None:
-                put.ops += keys.remember(name, seq, put)
-                put.names.append(name)
+        for digest, seq in own.items():
+            if digest is not None:
+                put.ops += keys.remember(digest, seq, put)
+                put.digests.append(digest)
         put.seqs = [seqs[at] for at in range(len(hashes))]
         self._counters["duplicate_items"] += len(hashes) - len(fresh)
 
@@ -479,8 +479,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
                 put.error = error
                 put.done = True
                 self._written = put.first + put.count
-                if put.names:
-                    self._dedup.written(put.names, not isinstance(error, NOT_WRITTEN))
+                self._dedup.written(put.digests, not isinstance(error, NOT_WRITTEN))
                 if isinstance(error, NOT_WRITTEN):
                     self._depth -= put.count
                     self._space.notify_all()

@@ -14,7 +14,7 @@ class Put:
         self.due_times: list[int] = []  # The due time of each new item, or 0.
         self.done = count == 0
         self.error: BaseException | None = None
-        self.names: list[bytes] = []  # The hashes of the new deduplication keys.
+        self.digests: list[bytes] = []  # The hashes of the new deduplication keys.
         # If the put has deduplication keys, the sequence number of each item, including duplicates.
         self.seqs: list[int] = []
         # Maps the index of each duplicate to the put of the original item, if that put is

@@ -119,7 +119,6 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         self.uuid, self.epoch, self._sealed = entries.begin_epoch(store)
         self._poison = []  # Holds an error once a commit fails. The dead-letter queue shares it.
         self._start(ITEMS, auto_ack)
-        self._key_window = key_window
         self._dedup = DedupWindow(store, key_window)
         self._set_codec(codec)
         dead = copy(self)  # The dead-letter queue uses the same store.
@@ -379,7 +378,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
                 _, self.epoch, sealed = entries.begin_epoch(self.store)
                 if self._prefix == ITEMS:
                     self._sealed = sealed
-                    self._dedup = DedupWindow(self.store, self._key_window)
+                    self._dedup = DedupWindow(self.store, self._dedup.window)
                 self._load()
                 self._pid = os.getpid()
 
@@ -497,14 +496,14 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         with self._state_lock:
             if self._closed:
                 return
-            poisoned = self._poison or self._pid != os.getpid()
+            can_flush = not self._poison and self._pid == os.getpid()
             consumers = self._own_consumer(), self._dead_queue._own_consumer()
         self._retry_dead_letters()
         for consumer in filter(None, consumers):
             consumer.close()
         self._tasks.clear()
         try:
-            if not poisoned:
+            if can_flush:
                 self.flush()
         finally:
             for queue in (self, self._dead_queue):

@@ -79,9 +79,9 @@ class SettleMixin(InFlight[T], Generic[T]):
         if durable and not current:  # An earlier ack of these items may not be on disk yet.
             self.queue.flush()
         for item in items:
-            item._settled |= item._consumer is self
+            item._settled |= self._owns(item)
         for item in others:
-            if item._delivery is None or not item._delivery.acked:
+            if not item._acked:
                 with self._tolerating_lost_lease(item):
                     self._raise_stale(item)
 
@@ -221,12 +221,12 @@ class SettleMixin(InFlight[T], Generic[T]):
             delay = 0  # The item becomes a dead letter now.
         ops: list[Op] = []
         if delay:
-            delayed = entries.delayed(item._entry, delay)
+            delayed = entries.with_due(item._entry, time.time_ns() + int(delay * 1e9))
             ops.append((key_of(queue._prefix, item.seq), entries.pack(delayed)))
         with self._lock:
             self._check()
             if not self._resume(item.seq, item._delivery):
-                item._settled |= item._consumer is self
+                item._settled |= self._owns(item)
                 self._raise_stale(item)
             self._record_failure(item.seq, reason)
             queue._counters["nacked_items"] += 1
@@ -276,7 +276,7 @@ class SettleMixin(InFlight[T], Generic[T]):
         # dead-lettering below fails or is left to another thread.
         if released := self._release_key(item):
             with contextlib.suppress(NoSpace):
-                queue._commit_or_raise([(key_of(KEYS, released[1]), None)], None)
+                queue._commit_or_raise([(key_of(KEYS, released[1]), None)])
         with self._lock:
             if self.closed or item.seq not in self._returned:
                 return
@@ -420,21 +420,21 @@ class SettleMixin(InFlight[T], Generic[T]):
         Return the key's hash and the sequence number under which it is stored, or None if it is not
         stored. The caller must delete it from the store.
         """
-        key = extension.unpack(item._extension).get(layout.EXT_KEY)
+        key = item._metadata().get(layout.EXT_KEY)
         seq = int(item.id.rpartition(":")[2])
         # Compare the hash, because sequence numbers can be reused.
-        if key is None or self.queue.store.get(key_of(KEYS, seq)) != (name := hash_of(key)):
+        if key is None or self.queue.store.get(key_of(KEYS, seq)) != (digest := hash_of(key)):
             return None
         with self._lock:
-            self.queue._dedup.release(name, seq)
-        return name, seq
+            self.queue._dedup.release(digest, seq)
+        return digest, seq
 
     @defer_signals()
     def _redrive(
         self, items: tuple[StoreItem[T], ...], queue: stores.StoreQueue[Any], timeout: float | None
     ) -> int:
         """Move the first of `items` back to `queue`, and return the number moved, which is 1."""
-        metadata = extension.unpack(items[0]._extension)
+        metadata = items[0]._metadata()
         was_parked = metadata.get(layout.EXT_REASON) == PARKED.encode()
         kept = {layout.EXT_ATTEMPTS: metadata[layout.EXT_ATTEMPTS]} if was_parked else {}
         self._move(items[0], queue, kept, timeout)
@@ -462,7 +462,7 @@ class SettleMixin(InFlight[T], Generic[T]):
         moved = entries.moved(item._entry, extension.pack_origin(item.id), metadata)
         # A dead letter that is moved back must get its original put time again, because an inbox
         # detects duplicates by ID and put time.
-        original = extension.integer(extension.unpack(item._extension), layout.EXT_ENQUEUED)
+        original = extension.integer(item._metadata(), layout.EXT_ENQUEUED)
         requeued = to is self.queue
         ops, released = self._removal(item.seq), None
         try:

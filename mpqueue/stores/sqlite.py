@@ -32,12 +32,9 @@ class _Connection:
     def __init__(self, path: str) -> None:
         self._connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
         self.execute = self._connection.execute
+        self.rollback = self._connection.rollback
         self.lock = threading.Lock()
         self.durable: bool | None = None  # The current `synchronous` setting.
-
-    def roll_back(self) -> None:
-        if self._connection.in_transaction:
-            self.execute("ROLLBACK")
 
     def close(self) -> None:
         with self.lock:
@@ -252,14 +249,11 @@ class SqliteStore:
                         writer.execute("REPLACE INTO pairs VALUES (?, ?)", (key, value))
                 writer.execute("COMMIT")
             except BaseException as error:
-                writer.roll_back()
+                writer.rollback()
                 code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # The primary result code.
                 if code == sqlite3.SQLITE_BUSY:
-                    text = (
-                        f"{self.path}: another connection has locked the database; nothing was "
-                        "written"
-                    )
-                    raise LockTimeout(errno.ETIMEDOUT, text) from error
+                    text = "another connection has locked the database; nothing was written"
+                    raise LockTimeout(errno.ETIMEDOUT, f"{self.path}: {text}") from error
                 if code == sqlite3.SQLITE_FULL:
                     raise disk_full(self.path) from error
                 raise
