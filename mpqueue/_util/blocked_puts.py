@@ -1,4 +1,4 @@
-"""Let a command of `mpqueue exec` ask whether its put into the same queue would wait forever.
+"""Detect a deadlock in which a command run by `mpqueue exec` puts into its own, full queue.
 
 Commands inherit no descriptors from `exec`, so they send a datagram to an abstract Unix socket. An
 environment variable holds the job's address, of the form "QUEUE_UUID.RUN:JOB", where the part

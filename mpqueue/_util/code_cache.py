@@ -19,14 +19,13 @@ def code_cache(function: F) -> F:
     """Cache the results of `function(code, *args)` for as long as the code object exists."""
     entries: dict[tuple[int, tuple[Any, ...]], tuple[Any, weakref.ref[CodeType]]] = {}
 
-    def compute(code: CodeType, args: tuple[Any, ...]) -> tuple[Any, object]:
-        key = id(code), args
-        # Remove the entry before another code object can receive the same id().
-        reference = weakref.ref(code, lambda _: entries.pop(key, None))
-        return entries.setdefault(key, (function(code, *args), reference))
-
     @functools.wraps(function)
     def cached(code: CodeType, *args: Any) -> Any:
-        return (entries.get((id(code), args)) or compute(code, args))[0]
+        key = id(code), args
+        if (entry := entries.get(key)) is None:
+            # Remove the entry before another code object can receive the same id().
+            reference = weakref.ref(code, lambda _: entries.pop(key, None))
+            entry = entries.setdefault(key, (function(code, *args), reference))
+        return entry[0]
 
     return cast(F, cached)

@@ -13,7 +13,7 @@ import struct
 import termios
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple
+from typing import Any, NamedTuple
 
 _FLOCK = struct.Struct("hhqqi4x")  # struct flock: type, whence, start, length and pid.
 _SYS_CLOSE_RANGE, _CLOSE_RANGE_UNSHARE = 436, 2  # The same on every architecture.
@@ -97,12 +97,7 @@ def descriptor_link(fd: int) -> str:
 
 def descriptor_path(descriptor: int) -> str:
     """Return the path of an open file."""
-    return os.readlink(f"/proc/self/fd/{descriptor}")
-
-
-def reopen_for_reading(descriptor: int) -> BinaryIO:
-    """Open the file of a descriptor again, with its own offset, even if it has been renamed."""
-    return open(f"/proc/self/fd/{descriptor}", "rb")
+    return os.readlink(descriptor_link(descriptor))
 
 
 def process_exists(pid: int) -> bool:
@@ -113,7 +108,7 @@ def process_exists(pid: int) -> bool:
 def reopen(descriptor: int) -> int:
     """Open a descriptor's file again. The new descriptor shares no locks with the old one."""
     mode = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE
-    return os.open(f"/proc/self/fd/{descriptor}", mode)
+    return os.open(descriptor_link(descriptor), mode)
 
 
 def has_other_writer(descriptor: int) -> bool:
@@ -208,7 +203,7 @@ def unread_bytes(descriptor: int) -> int:
 
 
 def unacknowledged_bytes(descriptor: int) -> int:
-    """Return the number of bytes written to a TCP socket that the peer has not acknowledged."""
+    """Return the size of a socket's output that the peer has not acknowledged (TCP) or read."""
     return int(struct.unpack("i", fcntl.ioctl(descriptor, termios.TIOCOUTQ, bytes(4)))[0])
 
 

@@ -25,11 +25,9 @@ _SCRIPT = """
 import os, signal, sys, time
 for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
     signal.signal(number, signal.SIG_IGN)
-groups, rest = set(), b""
-while chunk := os.read(0, 4096):
-    *lines, rest = (rest + chunk).split(b"\\n")
-    for line in lines:
-        groups ^= {int(line)}
+groups = set()
+for line in sys.stdin.buffer:
+    groups ^= {int(line)}
     if 0 in groups:
         sys.exit()
 

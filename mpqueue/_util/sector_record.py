@@ -12,14 +12,15 @@ T = TypeVar("T")
 
 SIZE = 512
 """The size of a sector record in bytes. Disks write a sector of this size atomically."""
+_TEXT_SIZE = SIZE - 17  # A checksum of 16 hexadecimal digits and a newline follow the text.
 _ENCODER = json.JSONEncoder(separators=(",", ":"))
 
 
 def pack(values: Mapping[str, object]) -> bytes:
     """Encode `values` as one line of SIZE bytes. Raise ValueError if they do not fit."""
-    text = _ENCODER.encode(values).encode().ljust(SIZE - 17)
-    if len(text) != SIZE - 17:
-        raise ValueError(f"the record has {len(text)} bytes, but the limit is {SIZE - 17}")
+    text = _ENCODER.encode(values).encode().ljust(_TEXT_SIZE)
+    if len(text) != _TEXT_SIZE:
+        raise ValueError(f"the record has {len(text)} bytes, but the limit is {_TEXT_SIZE}")
     return text + b"%016x\n" % _native.xxh64(text)
 
 
@@ -28,7 +29,7 @@ def unpack(slot: bytes, kind: Callable[..., T]) -> T | None:
 
     Return the result, or None if the sector is corrupt or `kind` does not accept the fields.
     """
-    text, check = slot[: SIZE - 17], slot[SIZE - 17 :]
+    text, check = slot[:_TEXT_SIZE], slot[_TEXT_SIZE:]
     if check != b"%016x\n" % _native.xxh64(text):
         return None
     try:

@@ -158,12 +158,11 @@ def _print_line(letter: DeadLetter) -> None:
 
 def _print_all(letter: DeadLetter) -> None:
     """Print every field, followed by a blank line."""
-    rows: dict[str, Any] = {}
+    rows = []
     for name, value in _as_json(letter).items():
-        rows[name] = "-" if value is None else value
-        if name.endswith("_at") and value is not None:
-            rows[name] = output.utc_time(value)
-    render.print_table([(name, output.printable(str(value))) for name, value in rows.items()])
+        show = output.utc_time if name.endswith("_at") else str
+        rows.append((name, "-" if value is None else output.printable(show(value))))
+    render.print_table(rows)
     print()
 
 

@@ -53,12 +53,11 @@ def configure(parser: argparse.ArgumentParser) -> None:
     arguments.add_time(
         parser, "--timeout", "how long to wait for a response before reconnecting", default="10s"
     )
-    parser.add_argument(
+    arguments.add_time(
+        parser,
         "--retry-timeout",
-        type=arguments.duration,
-        metavar="TIME",
-        help="how long to retry an unavailable sink (default: forever, unless the first "
-        "connection fails)",
+        "how long to retry an unavailable sink (default: forever, unless the first connection "
+        "fails)",
     )
     # This is the option's former name, which installed service units may still use.
     parser.add_argument(

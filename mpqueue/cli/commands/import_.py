@@ -186,7 +186,7 @@ class _Importer:
         self._allow_plaintext = allow_plaintext
         # The _identity() of each stored item that has a deduplication key, loaded on first use.
         self._ids: set[bytes] | None = None
-        self._ticket: int | None = None
+        self._ticket: int | None = None  # The number of the flush that the puts so far need.
         self._skip, self._expected = skip
         self._skipped = 0
         self._checksum = 0  # The CRC of the first `done` entries.

@@ -296,7 +296,6 @@ def _keys(args: argparse.Namespace) -> tuple[str | None, bytes | None]:
     key = None if args.key is None else os.fsencode(args.key)
     if key is not None and not 1 <= len(key) <= KEY_MAX:
         raise exit_codes.UsageError(f"--key has {len(key)} bytes (must be 1 to {KEY_MAX:,})")
-    key_from = args.key_from
-    if key_from is not None and args.format != "jsonl":
-        key_from = key_from.replace("\\t", "\t")
-    return key_from, key
+    if args.key_from is not None and args.format != "jsonl":
+        return args.key_from.replace("\\t", "\t"), key
+    return args.key_from, key

@@ -33,7 +33,7 @@ def run(args: argparse.Namespace) -> int:
     """Repair a queue that no other process has open. Return exit code 5 if items are lost."""
     with progress_bar.busy("Checking items"):
         repaired = mpqueue.repair(args.path, dry_run=args.dry_run)
-    report = dict(vars(repaired))
+    report = vars(repaired)
     lost = repaired.lost_items
     code = exit_codes.CORRUPT if lost else exit_codes.OK
     if args.json:

@@ -14,14 +14,7 @@ from typing import Any
 import mpqueue
 from mpqueue._pool.pool import GRACE_SECONDS, WorkerPool
 from mpqueue._pool.summary import Summary
-from mpqueue.cli.support import (
-    arguments,
-    exit_codes,
-    key_file,
-    output,
-    progress_bar,
-    supervision,
-)
+from mpqueue.cli.support import arguments, exit_codes, key_file, output, progress_bar, supervision
 from mpqueue.codecs import Aes, registry
 
 EXAMPLES = """
@@ -66,9 +59,7 @@ def add_pool_options(parser: argparse.ArgumentParser) -> None:
         type=arguments.int_range(1, 1024),
     )
     supervision.add_options(
-        parser,
-        on_timeout="kill a job's worker and its subprocesses",
-        grace=f"{GRACE_SECONDS:g}s",
+        parser, on_timeout="kill a job's worker and its subprocesses", grace=f"{GRACE_SECONDS:g}s"
     )
     parser.add_argument(
         "--initializer",

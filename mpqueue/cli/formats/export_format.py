@@ -235,9 +235,11 @@ def _attempts(value: Mapping[str, Any]) -> int:
 
 
 def _used_attempts(attempts: int, codec: object, checksum: object) -> int:
-    """Exclude the delivery to `get` or `exec`, so that moving an item does not use up an attempt.
+    """Return the number of attempts to store for an imported line.
 
-    Their lines have a checksum but, unlike the lines of an export, no `codec` field.
+    In a line from `get` or `exec`, `attempts` includes the delivery to that command. It is
+    subtracted, so that moving an item does not use up an attempt. Such a line has a checksum but,
+    unlike a line of an export, no `codec` field.
     """
     return attempts - 1 if attempts and checksum and codec is None else attempts
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import time
+from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import accumulate
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -152,12 +154,8 @@ def _subtract(old: mpqueue.Histogram, new: mpqueue.Histogram) -> mpqueue.Histogr
 
 def quantile(histogram: mpqueue.Histogram, fraction: float) -> float:
     """Return the upper bound of the bucket containing the quantile, or 0 if there is no data."""
-    total, reached = sum(histogram.counts), 0
-    for bound, size in zip(histogram.bounds, histogram.counts, strict=True):
-        reached += size
-        if total and reached >= fraction * total:
-            return bound
-    return 0.0
+    totals = list(accumulate(histogram.counts))
+    return histogram.bounds[bisect_left(totals, fraction * totals[-1])] if any(totals) else 0.0
 
 
 def histogram_json(histogram: mpqueue.Histogram) -> dict[str, Any]:

@@ -10,7 +10,6 @@ import sys
 import termios
 import time
 import tty
-from collections import deque
 from collections.abc import Iterator, Sequence
 
 from rich.console import Group, RenderableType
@@ -139,7 +138,7 @@ def _segment_map(now: sampling.Snapshot) -> Text:
 
 
 def _members(change: sampling.Change) -> Table:
-    """List live members before dead ones, with the consumer first and then by falling put rate."""
+    """List the consumer and then the producers, fastest first. Dead members come last."""
     table = Table(box=None, pad_edge=False, header_style="dim")
     for name in ("pid", "command", "role", "state"):
         table.add_column(name, overflow="crop", no_wrap=name == "pid")
@@ -184,22 +183,22 @@ def show(paths: Sequence[str], interval: float) -> None:
     """Refresh the display every `interval` seconds until the user quits or interrupts it."""
     # A signal handler can interrupt a write to stdout, so only the main loop redraws the screen.
     with SignalPipe(signal.SIGWINCH, signal.SIGTSTP) as signals, _Screen() as screen:
-        before = [sampling.try_snapshot(path) for path in paths]
-        changes = [sampling.change(old, old) for old in before]
-        history = [deque[int](maxlen=_HISTORY_MAX) for _ in paths]
+        changes = [sampling.change(first, first) for first in map(sampling.try_snapshot, paths)]
         due = time.monotonic() + min(interval, 0.2)  # Show the first rates quickly.
         while True:
             screen.draw(changes, interval)
             if screen.wait(signals, due - time.monotonic()):
                 return
             if time.monotonic() >= due:
-                now = [sampling.try_snapshot(path) for path in paths]
-                changes = []
-                for old, new, depths in zip(before, now, history, strict=True):
-                    depths.append(new.stats.depth if new.stats is not None else 0)
-                    changes.append(sampling.change(old, new)._replace(depths=tuple(depths)))
-                before = now
+                changes = list(map(_updated, changes, paths))
                 due = time.monotonic() + interval
+
+
+def _updated(previous: sampling.Change, path: str) -> sampling.Change:
+    """Read a queue again, and append its depth to the history in `previous`."""
+    now = sampling.try_snapshot(path)
+    depths = (*previous.depths, now.stats.depth if now.stats is not None else 0)
+    return sampling.change(previous.now, now)._replace(depths=depths[-_HISTORY_MAX:])
 
 
 class _Screen:

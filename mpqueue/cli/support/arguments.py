@@ -130,17 +130,9 @@ class Option(NamedTuple):
 
 OPTIONS: Mapping[str, Option] = {
     "segment_size": Option(
-        size,
-        "size of each segment file, a multiple of 4096 from 64K to 1G",
-        "SIZE",
-        "16M",
+        size, "size of each segment file, a multiple of 4096 from 64K to 1G", "SIZE", "16M"
     ),
-    "max_segments": Option(
-        positive_int,
-        "maximum number of segments, 4 to 8192",
-        "N",
-        "64",
-    ),
+    "max_segments": Option(positive_int, "maximum number of segments, 4 to 8192", "N", "64"),
     "keep_segments": Option(
         int_range(0, COUNT_MAX), "number of freed segments to keep for reuse, 0 to 64", "N", "4"
     ),

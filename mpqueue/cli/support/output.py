@@ -88,7 +88,7 @@ def prepare_stdout() -> None:
             os.dup2(1, 2)  # After `>file 2>file`, each descriptor would have its own offset.
 
 
-def _require_stdout_name() -> None:
+def _refuse_deleted_stdout() -> None:
     if _stdout_had_name and not os.fstat(1).st_nlink:
         text = "the file was deleted, so further output would be lost; run the command again"
         raise OSError(errno.ESTALE, text, "stdout")
@@ -99,7 +99,7 @@ def sync_stdout() -> None:
     sys.stdout.flush()
     if stdout_is_file():
         os.fsync(sys.stdout.fileno())
-        _require_stdout_name()
+        _refuse_deleted_stdout()
 
 
 def append_to_stdout(chunks: Iterable[bytes]) -> None:
@@ -114,7 +114,7 @@ def append_to_stdout(chunks: Iterable[bytes]) -> None:
             before = done
             while done < before + len(chunk):
                 done += os.write(descriptor, memoryview(chunk)[done - before :])
-        _require_stdout_name()
+        _refuse_deleted_stdout()
     except OSError:
         with contextlib.suppress(OSError):
             if os.fstat(descriptor).st_size == os.lseek(descriptor, 0, os.SEEK_CUR) == start + done:
@@ -135,7 +135,7 @@ def would_extend_partial_item(form: str) -> bool:
     if not (stdout_is_file() and fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_APPEND):
         return False
     # The file cannot be checked if it is not readable.
-    with contextlib.suppress(OSError), linux.reopen_for_reading(descriptor) as file:
+    with contextlib.suppress(OSError), open(linux.descriptor_link(descriptor), "rb") as file:
         size = file.seek(0, os.SEEK_END)
         if form == "u32":
             end = file.seek(0)

@@ -90,7 +90,8 @@ def comes_from(descriptor: int, uuid: str) -> bool:
 def announce_stall(descriptor: int, uuid: str, progress: int) -> None:
     """Announce that no item of the queue `uuid` can be acked until the pipe is read.
 
-    The announcement applies only while the queue's progress_of() value equals `progress`.
+    `progress` is a counter that increases whenever an item enters or leaves the queue. The
+    announcement applies only until that counter changes.
     """
     with contextlib.suppress(OSError):
         fcntl.lockf(descriptor, fcntl.LOCK_UN, _STALLS, _STALLS)
@@ -98,7 +99,7 @@ def announce_stall(descriptor: int, uuid: str, progress: int) -> None:
 
 
 def is_stalled(descriptor: int, uuid: str, progress: int) -> bool:
-    """Return whether the writer of the pipe has called announce_stall() with these values."""
+    """Return whether the pipe's writer cannot ack until the pipe is read. See announce_stall()."""
     return _locked(descriptor, _STALLS + int(uuid[:12], 16) + progress, 1)
 
 

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import select
 import stat
-import struct
 import sys
-import termios
 import time
 
 from mpqueue._util import linux
@@ -64,7 +61,7 @@ class Reader:
         """
         if not self._socket:
             return linux.unread_bytes(self.descriptor)
-        (size,) = struct.unpack("i", fcntl.ioctl(self.descriptor, termios.TIOCOUTQ, bytes(4)))
+        size = linux.unacknowledged_bytes(self.descriptor)
         # When the reader closes a socket, its unread data is discarded and the size drops to 0. The
         # kernel first sets POLLERR on this end, so treat POLLERR as unread output.
         return sys.maxsize if size or _events() & select.POLLERR else 0

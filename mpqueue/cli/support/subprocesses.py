@@ -11,9 +11,10 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from multiprocessing.connection import wait
 from multiprocessing.process import BaseProcess
+from pathlib import Path
 from typing import Any
 
-from mpqueue.cli.support import exit_codes, output
+from mpqueue.cli.support import exit_codes, output, queues
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
@@ -27,12 +28,17 @@ def start(target: Callable[..., None], *args: Any) -> BaseProcess:
 
 
 @contextmanager
-def work_directory(prefix: str) -> Iterator[str]:
-    """Yield a temporary directory. A signal during its creation leaves no files behind."""
+def work_directory(prefix: str, path: str | None) -> Iterator[tuple[Path, str]]:
+    """Yield a temporary directory and the path for a new queue, which is `path` if that is given.
+
+    A signal during the creation of the directory leaves no files behind.
+    """
+    if path and queues.exists(path):
+        raise exit_codes.UsageError(f"{path} already contains a queue; choose another path")
     with ExitStack() as stack:
         with _signals_masked():
-            name = stack.enter_context(tempfile.TemporaryDirectory(prefix=prefix))
-        yield name
+            work = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=prefix)))
+        yield work, path or str(work / "queue")
 
 
 @contextmanager

@@ -68,10 +68,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Benchmark a new queue, delete it and print the results."""
     load = round(os.getloadavg()[0], 1)
-    with subprocesses.work_directory("mpqueue-bench-") as name:
-        path = args.path or str(Path(name) / "queue")
-        if queues.exists(path):
-            raise exit_codes.UsageError(f"{path} already contains a queue; choose another path")
+    with subprocesses.work_directory("mpqueue-bench-", args.path) as (work, path):
         if os.path.isdir(path):  # Use a subdirectory, so that cleanup keeps the user's files.
             path = tempfile.mkdtemp(prefix="mpqueue-bench-", dir=path)
         with queues.create(path, {"durability": args.durability}) as queue:
@@ -81,7 +78,7 @@ def run(args: argparse.Namespace) -> int:
                 raise exit_codes.UsageError(
                     f"--size {args.size} exceeds the max_item limit of {max_item} bytes"
                 )
-            result = _measure(path, Path(name), args)
+            result = _measure(path, work, args)
             result["load_before"] = load
             result["filesystem"] = filesystem(Path(path))
             result["flush_us"] = round(report.flush_us(path), 1)
@@ -176,9 +173,8 @@ def _produce(
             times.append(clock() - now)
             items += batch
     step = len(times) // 20000 + 1
-    kept = times[::step]
-    kept.append(max(times, default=0))
-    out.write_text(json.dumps({"items": items, "times": kept}))
+    sample = [*times[::step], max(times, default=0)]
+    out.write_text(json.dumps({"items": items, "times": sample}))
 
 
 def _consume(path: str) -> None:

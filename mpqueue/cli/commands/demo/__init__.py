@@ -64,18 +64,13 @@ def run(args: argparse.Namespace) -> int:
     for file in files:
         if not file.is_file():
             raise exit_codes.UsageError(f"{file} does not exist or is not a regular file")
-    with subprocesses.work_directory("mpqueue-demo-") as name:
-        work = Path(name)
-        path = args.path or str(work / "queue")
-        if queues.exists(path):
-            raise exit_codes.UsageError(f"{path} already contains a queue; choose another path")
+    with subprocesses.work_directory("mpqueue-demo-", args.path) as (work, path):
         queues.create(path, {"durability": args.durability}).close()
         shares = [files[index::PRODUCERS] for index in range(PRODUCERS)]
         try:
-            oracle = [workers.digests_of(share) for share in shares]
-            digests = [table for table, _ in oracle]
+            digests, sizes = zip(*map(workers.digests_of, shares), strict=True)
             job = Job(path, work, shares, [len(table) for table in digests], args.batch)
-            result = Demo(job, digests, sum(size for _, size in oracle)).run()
+            result = Demo(job, list(digests), sum(sizes)).run()
             result["durability"] = args.durability[0]
         finally:
             subprocesses.kill_all()
@@ -170,13 +165,12 @@ class Demo:
         """Compute the demo's results by comparing the consumer's log with the input lines."""
         seen = [bytearray(total) for total in self._job.totals]
         seqs: set[int] = set()
-        delivered = repeated = twice = altered = 0
+        twice = altered = 0
         data = self._job.log.read_bytes()
-        data = data[: len(data) - len(data) % workers.LOG_ENTRY.size]
+        delivered = len(data) // workers.LOG_ENTRY.size
+        data = data[: delivered * workers.LOG_ENTRY.size]
         for seq, number, producer, intact in workers.LOG_ENTRY.iter_unpack(data):
-            delivered += 1
             if seq in seqs:
-                repeated += 1
                 continue
             seqs.add(seq)
             if not intact:
@@ -196,7 +190,7 @@ class Demo:
             "accepted_unheard": twice,
             "delivered": delivered,
             "redelivered": stats.items_redelivered,
-            "checked_again": repeated,
+            "checked_again": delivered - len(seqs),
             "gaps": stats.claim_gaps,
             "lost": lost,
             "altered": altered,

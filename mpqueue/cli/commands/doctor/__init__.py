@@ -25,7 +25,7 @@ from mpqueue.cli.support import arguments, exit_codes, output, render
 from mpqueue.exceptions import FormatError, NotAQueue
 from mpqueue.reader import Inspection, QueueRecord, Report, inspect
 from mpqueue.reader.segment import SegmentFile, allocated_bytes, list_segments
-from mpqueue.reader.stats import allocated_free_bytes, read_stats
+from mpqueue.reader.stats import allocated_free_bytes, read_detached, read_stats
 from mpqueue.reader.verify import verify_sample
 
 EXAMPLES = """\
@@ -144,10 +144,9 @@ def _dead_letters(view: Inspection) -> Iterator[Advice]:
         yield _stuck_item(view, waiting, room, counts.backlog_bytes)
     for text in problems:
         yield Advice("warning", "blocked", f"{cannot_store}: {text}")
-    number = counts.ready
-    if number:
+    if counts.ready:
         remedy = shlex.join(["mpqueue", "dead", "list", str(view.path)])
-        text = f"{count(number, 'dead letter')}; review with `{remedy}`"
+        text = f"{count(counts.ready, 'dead letter')}; review with `{remedy}`"
         yield Advice("warning", "dead", text)
     else:
         yield Advice("ok", "dead", "no dead letters")
@@ -173,9 +172,8 @@ def _stuck_item(view: Inspection, item: QueueRecord, room: int, backlog: int) ->
     name = f"item {item_name(item.id)}"
     if frame > room:
         need = space.for_dead_letter(view, frame, backlog)
-        if cause := space.shortage(view.path, need) or blockage.try_allocation(
-            view.path, need.size
-        ):
+        cause = space.shortage(view.path, need) or blockage.try_allocation(view.path, need.size)
+        if cause:
             if limit := view.options["max_attempts"]:
                 remedy = blockage.command(view, "set", f"max_attempts={limit + 1}")
                 cause += f", or run {remedy} and restart the consumer to deliver the item again"
@@ -397,7 +395,7 @@ def _disk_space(view: Inspection, report: Report) -> Iterator[Advice]:
     limit = options["segment_size"] * options["max_segments"]
     # The files can exceed max_bytes by three segments: the oldest and the newest are only partly
     # used, and one more is empty. Detached segments are only partly used too.
-    extra = 3 * options["segment_size"] + sum(blockage.detached_segments(view))
+    extra = 3 * options["segment_size"] + sum(size for _, size in read_detached(view))
     if options["max_bytes"]:
         limit = min(limit, options["max_bytes"] + extra)
     growth = max(0, limit - used)
@@ -414,8 +412,8 @@ def _disk_space(view: Inspection, report: Report) -> Iterator[Advice]:
         text += ". Puts fail when the disk is full, so free some space"
         # Do not suggest lower limits if old segments are kept for a few unacked items, because
         # lowering the limits would not free those segments.
-        if blockage.detached_segments(view):
-            text += f"; {blockage.describe_detached(view)}"
+        if detached := blockage.describe_detached(view):
+            text += f"; {detached}"
         elif changes:
             text += f" or run {blockage.command(view, 'set', *changes)}"
     yield Advice("warning" if free < growth else "ok", "disk", text)

@@ -107,8 +107,8 @@ def limits(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]
         needed = changes["capacity"] * sizing.SMALLEST_FRAME
         if needed > changes.get("max_bytes", options["max_bytes"]):
             changes["max_bytes"] = max(needed, 2 * options["max_bytes"])
-    if "max_segments" in reached and detached_segments(view):
-        text += f"; {describe_detached(view)}"
+    if "max_segments" in reached and (detached := describe_detached(view)):
+        text += f"; {detached}"
     text += f"; {_ways_to_free_space(now)}"
     if assignments := valid_assignments(changes, options):
         text += f", or run {command(view, 'set', *assignments)}"
@@ -123,30 +123,20 @@ def _ways_to_free_space(now: Stats | None) -> str:
         ways.append(f"settle the {count(now.reserved_items, 'item')} in flight")
     if now.ready_items:
         ways.append("consume the ready items")
-    if not ways:
-        ways.append("consume the delayed items when they are due")
-    return " and ".join(ways)
-
-
-def detached_segments(view: Inspection) -> list[int]:
-    """Return the disk bytes of each old segment file that is kept only for a few unacked items.
-
-    Such a file is called detached. Its items are slow, delayed or being retried. The list is empty
-    if the queue awaits recovery.
-    """
-    return [size for _, size in read_detached(view)]
+    return " and ".join(ways) or "consume the delayed items when they are due"
 
 
 def describe_detached(view: Inspection) -> str:
-    """Say how many segment files are kept only for slow, delayed or retried items.
+    """Return a message about the segment files that are kept for slow, delayed or retried items.
 
-    There must be at least one such file.
+    The message is empty if there is no such file, or if the queue awaits recovery.
     """
-    assert view.source.control is not None
-    values, sizes = view.source.control.values, detached_segments(view)
+    control, sizes = view.source.control, [size for _, size in read_detached(view)]
+    if control is None or not sizes:
+        return ""
     detached = len(sizes)
-    tail, _ = layout.position_parts(view.source.control.tail["position"])
-    in_use = count(tail + 1 - values["oldest_generation"] + detached, "segment")
+    tail, _ = layout.position_parts(control.tail["position"])
+    in_use = count(tail + 1 - control.values["oldest_generation"] + detached, "segment")
     verb = "is" if detached == 1 else "are"
     return (
         f"{detached} of the {in_use} in use {verb} kept only for slow, delayed or retried items "
@@ -214,8 +204,8 @@ def _disk(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]:
         if has_room:
             return
         text = f"puts fail because they need a new segment of {output.human_bytes(segment.size)}"
-        if detached_segments(view):
-            yield f"{text}; {describe_detached(view)}; {lack}, or {_ways_to_free_space(now)}"
+        if detached := describe_detached(view):
+            yield f"{text}; {detached}; {lack}, or {_ways_to_free_space(now)}"
         else:
             yield f"{text}, but {lack}"
     else:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import os
-from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
@@ -12,7 +11,7 @@ from mpqueue._model import layout, sizing
 from mpqueue._util.plural import count
 from mpqueue.cli.support import output
 from mpqueue.reader import Inspection
-from mpqueue.reader.segment import list_segments, open_segment
+from mpqueue.reader.segment import list_segments, open_segments
 
 # Filesystems need some blocks for directories and for their own metadata.
 _OVERHEAD = 32 << 10
@@ -128,12 +127,11 @@ def _unused_segments(view: Inspection) -> list[int]:
     }
     first, _ = layout.position_parts(acks.window_position)
 
-    def is_unused(generation: int) -> bool:
-        if not needed or generation < first:
-            return generation not in needed
-        if (segment := open_segment(view.path, generation, view.meta)) is None:
-            return False
-        with closing(segment):
-            return segment.roll is None and generation > max(needed)
-
-    return list(filter(is_unused, list_segments(view.path)))
+    unused = [generation for generation in list_segments(view.path) if generation not in needed]
+    if not needed:
+        return unused
+    # A segment after the last unresolved item can be deleted only if no producer has used it.
+    start = max(first, max(needed))
+    later = open_segments(view.path, [number for number in unused if number >= start], view.meta)
+    preallocated = [segment.generation for segment in later if segment.roll is None]
+    return [number for number in unused if number < first] + preallocated

@@ -42,7 +42,6 @@ BATCH_MAX = 1000
 BATCH_BYTES = 64 << 20
 _REPORT_AFTER_S = 5.0
 
-RETRY = (os.EX_TEMPFAIL,)
 REJECT = (os.EX_DATAERR, 100)
 _NOT_STARTED = (errno.ENOENT, errno.EACCES, errno.ENOEXEC, errno.ENOTDIR, errno.EISDIR)
 _BINARY_CODEC = re.compile(r"^(msgpack|numpy|unsafe-pickle)\b|\+zstd\b")
@@ -352,7 +351,7 @@ class Runner(Supervisor):
                 f"{self._args.command[0]} exited with status 0 without reading its whole batch; "
                 "make it read all of stdin, or omit --batch",
             )
-        elif code in RETRY:
+        elif code == os.EX_TEMPFAIL:
             if self._args.batch and self._args.jobs == 1 and self.deliveries.strict_order:
                 self._retry_in_order(items, cause)
             elif command is self._probe or self._search.begin(items, refusals + 1):
