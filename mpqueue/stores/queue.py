@@ -343,6 +343,11 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
     @property
     def dead(self) -> StoreDeadLetters[T]:
         """The dead-letter queue, which is kept in the same store. See `mpqueue.Queue.dead`."""
+        if self._prefix != ITEMS:
+            raise ValueError(
+                f"{self.path}: a store's dead-letter queue has no dead-letter queue of its own; "
+                "ack or release its items instead"
+            )
         return StoreDeadLetters(self, self._dead_queue)
 
     # ---- flushing, sealing and closing

@@ -410,7 +410,7 @@ class SettleMixin(InFlight[T], Generic[T]):
         if failures := self._failures.get(item.seq):
             metadata[layout.EXT_HISTORY] = extension.pack_history(*failures)
         with self._tolerating_lost_lease(item):
-            self._move(item, self.queue._dead_queue, metadata)
+            self._move(item, self.queue.dead.queue, metadata)
             with self._lock:
                 self.queue._counters["dead_items"] += 1
 

@@ -341,6 +341,10 @@ BENCH_RESULT = {
     ("changes", "expected"),
     [
         ({}, r"2,000 .* before put returns. That is 172 million per day, or 172 GB"),
+        (
+            {"put_items_per_second": 2 * 10**7, "through_items_per_second": 2 * 10**7},
+            "1,730 billion per day, or 1,730 TB",
+        ),
         ({}, r"takes 800 us, .*The disk is the bottleneck.*--producers 8 or --batch 100"),
         ({"flush_us": 4000.0, "put_p50_us": 300.0}, "The disk is the bottleneck"),
         ({"durability": "sync"}, "disk is the bottleneck. Use --durability group"),

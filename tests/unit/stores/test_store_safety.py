@@ -267,6 +267,14 @@ def test_a_failed_put_leaves_the_deduplication_window_unchanged(failing: str) ->
         assert (q.put(b"", key="b"), len(q)) == (seqs[1], 3)
 
 
+def test_a_dead_letter_cannot_be_dead_lettered_again() -> None:
+    with StoreQueue(MemoryStore()) as q, q.dead.queue.consumer() as c:
+        q.dead.queue.put(b"x")
+        with pytest.raises(ValueError, match="no dead-letter queue"), c.reserve() as item:
+            item.dead_letter()
+        assert len(q.dead) == 1
+
+
 def test_the_dead_letter_queue_cannot_seal_or_close_the_main_queue() -> None:
     with StoreQueue(MemoryStore()) as q, q.consumer() as consumer:
         with q.dead.queue as dead, pytest.raises(ValueError, match="main queue"):

@@ -7,6 +7,7 @@ import statistics
 import tempfile
 import time
 from collections.abc import Iterator
+from decimal import Decimal
 from typing import Any
 
 from mpqueue._util.display import human_time
@@ -99,15 +100,20 @@ def _bottleneck(result: dict[str, Any]) -> str:
     return "The producers are the bottleneck. Increase --producers or --batch."
 
 
+def _rounded(number: float, digits: int) -> str:
+    """Format a number with `digits` significant digits, without using scientific notation."""
+    return format(Decimal(f"{number:.{digits}g}"), ",f")
+
+
 def _short(number: float) -> str:
     for unit, word in ((1e9, " billion"), (1e6, " million")):
         if number >= unit:
-            return f"{number / unit:.3g}{word}"
-    return f"{float(f'{number:.2g}'):,.0f}"
+            return f"{_rounded(number / unit, 3)}{word}"
+    return _rounded(number, 2)
 
 
 def _size(number: float) -> str:
     for unit, word in ((1e12, "TB"), (1e9, "GB")):
         if number >= unit:
-            return f"{number / unit:.3g} {word}"
-    return f"{number / 1e6:.3g} MB"
+            return f"{_rounded(number / unit, 3)} {word}"
+    return f"{_rounded(number / 1e6, 3)} MB"
