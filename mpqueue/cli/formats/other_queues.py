@@ -166,14 +166,14 @@ def _database(path: Path, table: str | None) -> Iterator[ForeignItem]:
     with closing(sqlite3.connect(address, uri=True, isolation_level=None)) as connection:
         try:
             connection.execute("BEGIN")  # Read from one consistent snapshot.
-            if chosen := _choose_table(connection, path, table):
+            for chosen in _choose_tables(connection, path, table):
                 yield from _rows(connection, path, chosen)
         except sqlite3.DatabaseError as error:
             raise UsageError(f"{path}: cannot be read: {error}") from None
 
 
-def _choose_table(connection: sqlite3.Connection, path: Path, name: str | None) -> _Table | None:
-    """Return the table `name`, or else the only one with items, or None if all are empty."""
+def _choose_tables(connection: sqlite3.Connection, path: Path, name: str | None) -> list[_Table]:
+    """Return the table `name`, or else all tables, of which at most one may have pending items."""
     tables = _tables(connection)
     if not tables:
         raise UsageError(f"{path} contains no persist-queue, litequeue or queuelib table")
@@ -181,11 +181,11 @@ def _choose_table(connection: sqlite3.Connection, path: Path, name: str | None) 
         filled = [each for each in tables if _has_row(connection, tables[each].items)]
         if len(filled) > 1:
             raise UsageError(f"{path} contains several queues; pass --table {' or '.join(filled)}")
-        return tables[filled[0]] if filled else None
+        return list(tables.values())
     if name not in tables:
         known = ", ".join(tables)
         raise UsageError(f"{path} has no queue table named {name!r}; choose from {known}")
-    return tables[name]
+    return [tables[name]]
 
 
 def _rows(connection: sqlite3.Connection, path: Path, table: _Table) -> Iterator[ForeignItem]:
