@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import functools
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -114,6 +115,11 @@ class Traced:
             "messaging.client.consumed.messages", unit="{message}", description="Items reserved."
         )
 
+    @functools.cached_property
+    def _id_prefix(self) -> str:
+        # stats() is too slow to call for every put, and an open handle keeps its epoch.
+        return f"{self.queue.uuid}:{self.queue.stats().epoch}"
+
     def put(
         self,
         item: Any,
@@ -148,8 +154,7 @@ class Traced:
                 attributes["error.type"] = "Full"
             if span.is_recording():
                 if seq is not None:
-                    epoch = self.queue.stats().epoch
-                    span.set_attribute("messaging.message.id", f"{self.queue.uuid}:{epoch}:{seq}")
+                    span.set_attribute("messaging.message.id", f"{self._id_prefix}:{seq}")
                 if isinstance(item, bytes | bytearray | memoryview):
                     span.set_attribute("messaging.message.body.size", memoryview(item).nbytes)
         return seq
