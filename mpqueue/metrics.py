@@ -193,7 +193,7 @@ FAMILIES: tuple[Family, ...] = (
     Family(
         "recovered_at_most",
         "gauge",
-        "Maximum number of unflushed items that the last system crash can have lost.",
+        "Maximum number of items lost in the last system crash, unless the policy is none.",
     ),
     Family("sealed", "gauge", "1 if the queue is sealed and rejects puts."),
     Family("poisoned", "gauge", "1 if the queue rejects puts because a flush failed."),

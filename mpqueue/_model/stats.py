@@ -121,7 +121,8 @@ class Stats:
             consumer, or 0 if there is none or it has no entry in the member table.
         recoveries: Counter of rebuilds of `control` after a reboot, corruption or a failed flush.
         recovered_at_most: An upper bound on the number of unflushed items that were lost in the
-            last system crash.
+            last system crash. The policy "none" has no such bound, so the value then counts only
+            the incomplete items that recovery found.
         durability: The current flush policy.
         sealed: Whether the queue is sealed against further puts.
         poisoned: Whether puts are rejected because a flush failed.

@@ -294,7 +294,7 @@ mpq_status mpq_ack_up_to(struct mpq_consumer *consumer, uint64_t seq, uint64_t *
         uint64_t next = consumer->read_seq;
         MPQ_CONSUMER_UNLOCK(consumer, guard);
         return mpq_fail(error, MPQ_OUT_OF_RANGE,
-                        "%s: cannot ack up to seq %llu: only items below %llu have been delivered",
+                        "%s: cannot ack up to seq %llu: items from seq %llu on were not delivered",
                         consumer->queue->path, (unsigned long long)seq, (unsigned long long)next);
     }
     if (seq > consumer->acked_up_to)

@@ -23,6 +23,7 @@ import pytest
 import forked
 import mpqueue
 from conftest import OpenQueue, RunPython
+from forked_cli import run_cli
 from mpqueue._core import semaphore
 from mpqueue._model import layout
 from mpqueue.reader import verify
@@ -622,7 +623,8 @@ def test_recovery_with_torn_items_is_logged_once(
     assert (stats.recoveries, stats.torn_items, stats.recovered_at_most) == (1, 1, 1)
     assert (stats.lost_items, stats.items_acked, stats.depth) == (0, 2, 0)
     (message,) = _pop_warnings(caplog)
-    assert "recovered after a crash: 1 item was incomplete, and at most 1 may be missing" in message
+    assert "a crash: 1 item was incomplete, and other unflushed items may be missing" in message
+    assert "an unknown number" in " ".join(run_cli("doctor", spool, text=True).stdout.split())
     q.close()
     q = open_queue()
     assert _pop_warnings(caplog) == []

@@ -279,6 +279,12 @@ def _history(view: Inspection) -> Iterator[Advice]:
         reason = view.control.reason if view.control is not None else "the control file is missing"
         text = f"the next open will run recovery: {reason}"
         yield Advice("ok", "recovery", text)
+    elif control.values["recoveries"] and view.meta.options["durability"] == "none":
+        text = (
+            "if the last recovery followed a system crash, an unknown number of unflushed items "
+            "were lost; to limit such losses, choose a durability policy other than none"
+        )
+        yield Advice("warning", "recovery", text)
     elif control.values["recoveries"]:
         limit = control.values["recovered_at_most"]
         text = f"at most {count(limit, 'unflushed item', 'were')} lost before the last recovery"
