@@ -52,7 +52,7 @@ static inline void mpq_mutex_lock(struct mpq_mutex *mutex)
 {
     MPQ_ASSERT_UNLOCKED(mutex);
     uint32_t free = 0;
-    /* SYNC mutex: this acquire pairs with the release in mpq_mutex_unlock. */
+    /* Memory ordering (mutex): this acquire pairs with the release in mpq_mutex_unlock. */
     if (__builtin_expect(!atomic_compare_exchange_strong_explicit(&mutex->held, &free, 1,
                                                                   memory_order_acquire,
                                                                   memory_order_relaxed),
@@ -65,6 +65,7 @@ static inline void mpq_mutex_unlock(struct mpq_mutex *mutex)
 {
     MPQ_ASSERT_LOCKED(mutex);
     MPQ_MUTEX_SET_OWNER(mutex, NULL);
+    /* Memory ordering (mutex): this release pairs with the acquire in mpq_mutex_lock. */
     atomic_store_explicit(&mutex->held, 0, memory_order_release);
 }
 

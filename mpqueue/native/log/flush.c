@@ -494,7 +494,8 @@ static mpq_status wait_ticket(struct mpq_queue *queue, uint64_t ticket, const st
     const bool contention = is_contended(queue);
     mpq_store(queue->fork->flushed, true);
     for (;;) {
-        /* SYNC done: this acquire pairs with the update of flush_done in flush_locked(). */
+        /* Memory ordering (done): this acquire pairs with the update of flush_done in
+         * flush_locked(). */
         const uint64_t done = atomic_load(&control->flush_done);
         if (done >= ticket && done > atomic_load(&control->flush_started))
             return mpq_fail_overwritten(queue, error);
@@ -598,7 +599,7 @@ mpq_status mpq_flush_on_close(struct mpq_queue *queue, struct mpq_error *error)
         if (status != MPQ_OK && failed == 0)
             failed = error->os_errno != 0 ? error->os_errno : EIO;
     }
-    /* SYNC close result: store the result before mpq_leave runs. After mpq_leave,
+    /* Memory ordering (close result): store the result before mpq_leave runs. After mpq_leave,
      * wait_for_close_flush stops waiting and must find the result. */
     atomic_store(&queue->close_flush_result, 1 + (uint32_t)failed);
     if (status == MPQ_OK && queue->fork->timer.failed)
@@ -622,7 +623,7 @@ static mpq_status wait_for_close_flush(struct mpq_queue *queue, const struct mpq
     mpq_io *io = queue->io;
     uint32_t close_result;
     for (;;) { /* mpq_pause cannot be used here, because the control file may be unmapped. */
-        /* SYNC close result: this acquire pairs with the release in mpq_leave. */
+        /* Memory ordering (close result): this acquire pairs with the release in mpq_leave. */
         const bool forked =
             atomic_load_explicit(&queue->fork->incarnation, memory_order_acquire) == 0;
         close_result = atomic_load(&queue->close_flush_result);

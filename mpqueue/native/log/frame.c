@@ -58,7 +58,7 @@ static void load_header(const struct mpq_segment *segment, uint64_t offset,
                         struct mpq_frame *header)
 {
     struct mpq_frame *frame = (void *)(segment->base + offset);
-    /* SYNC publish: this acquire pairs with the release in mpq_claim_publish. */
+    /* Memory ordering (publish): this acquire pairs with the release in mpq_claim_publish. */
     header->state = atomic_load_explicit(mpq_frame_state(frame), memory_order_acquire);
     memcpy(&header->seq, &frame->seq, MPQ_FRAME_HEADER - 8);
 }

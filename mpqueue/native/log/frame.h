@@ -49,7 +49,7 @@ static MPQ_INLINE bool mpq_frame_read_fast(const struct mpq_queue *queue,
     if (offset + MPQ_FRAME_HEADER > end)
         return false;
     struct mpq_frame *frame = (void *)(segment->base + offset);
-    /* SYNC publish: this acquire pairs with the release in mpq_claim_publish. */
+    /* Memory ordering (publish): this acquire pairs with the release in mpq_claim_publish. */
     const uint64_t state = atomic_load_explicit(mpq_frame_state(frame), memory_order_acquire);
     if (MPQ_STATE_CODE(state) != MPQ_READY)
         return false;

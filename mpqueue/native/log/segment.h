@@ -101,7 +101,8 @@ static inline struct mpq_ring_entry *mpq_ring_at(const struct mpq_queue *queue, 
 static inline bool mpq_ring_ready(const struct mpq_queue *queue, uint64_t generation)
 {
     const struct mpq_ring_entry *entry = mpq_ring_at(queue, generation);
-    /* SYNC prepared: this acquire pairs with the release in build() in segment_prepare.c. */
+    /* Memory ordering (prepared): this acquire pairs with the release in build() in
+     * segment_prepare.c. */
     uint64_t state = atomic_load_explicit(&entry->state, memory_order_acquire);
     return MPQ_STATE_CODE(state) == MPQ_RING_PREPARED && mpq_load(entry->generation) == generation;
 }

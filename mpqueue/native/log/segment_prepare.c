@@ -293,7 +293,7 @@ static mpq_status build(struct mpq_queue *queue, uint64_t generation, uint64_t b
         mpq_store(entry->bytes, installed_bytes);
         mpq_store(entry->freed_at, 0);
         mpq_store(entry->generation, generation);
-        /* SYNC prepared: this release pairs with the acquire in mpq_ring_ready. */
+        /* Memory ordering (prepared): this release pairs with the acquire in mpq_ring_ready. */
         if (atomic_compare_exchange_strong(&entry->state, &state,
                                            MPQ_STATE(queue->incarnation, MPQ_RING_PREPARED)))
             break;

@@ -572,9 +572,9 @@ mpq_status mpq_claim_publish(struct mpq_queue *queue, const struct mpq_item_in *
         /* Flag a delayed item as unresolved in its own header. The consumer can then move on to
          * later items without having to write that flag itself. */
         const unsigned code = MPQ_UNLIKELY(items[i].delayed) ? MPQ_MARK_DELAYED : MPQ_READY;
-        /* SYNC publish: this release pairs with the acquire in load_header and mpq_frame_read_fast.
-         * The operation is sequentially consistent, so that it happens before mpq_wake checks for
-         * waiters. */
+        /* Memory ordering (publish): this release pairs with the acquire in load_header and
+         * mpq_frame_read_fast. The operation is sequentially consistent, so that it happens before
+         * mpq_wake checks for waiters. */
         if (!atomic_compare_exchange_strong(mpq_frame_state(frame), &expected,
                                             MPQ_STATE(queue->incarnation, code))) {
             mpq_store(queue->control->fault, 1);

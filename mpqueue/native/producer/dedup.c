@@ -216,7 +216,7 @@ static enum found classify_match(struct mpq_queue *queue, const struct bounds *b
         return FOUND_UNMAPPED;
     if (offset < MPQ_SEGMENT_FIRST || offset + MPQ_FRAME_HEADER > segment->bytes)
         return FOUND_ITEM; /* The position is corrupt, so the frame cannot be checked. */
-    /* SYNC publish: this acquire pairs with the release in mpq_claim_publish. */
+    /* Memory ordering (publish): this acquire pairs with the release in mpq_claim_publish. */
     switch (mpq_state_decode(atomic_load(mpq_frame_state((void *)(segment->base + offset))))) {
     case MPQ_GAP: return FOUND_NONE;
     case MPQ_CLAIMED: return FOUND_PENDING;
@@ -260,8 +260,8 @@ mpq_status mpq_dedup_lookup(struct mpq_queue *queue, struct mpq_claim *claim)
     MPQ_ASSERT_HEADER_LOCKED(queue);
     struct mpq_dedup_batch *keyed = claim->dedup;
     struct mpq_control *control = queue->control;
-    /* SYNC keys: this acquire pairs with the release when the consumer resolves a gap after
-     * invalidating its key. */
+    /* Memory ordering (keys): this acquire pairs with the release when the consumer resolves a gap
+     * after invalidating its key. */
     const struct bounds bounds = {
         .window_start = mpq_consumer_record_read(control).window_start,
         .oldest = atomic_load(&control->oldest_generation),
@@ -301,7 +301,8 @@ uint64_t mpq_dedup_find(const struct mpq_queue *queue, const uint64_t hash[2], u
 {
     for (uint64_t number = atomic_load(bucket_of(queue, hash)); number != 0;) {
         const struct mpq_dedup_slot *at = mpq_dedup_slot_at(queue, number);
-        /* SYNC slots: `count` is read after the slot, to detect that the slot was overwritten. */
+        /* Memory ordering (slots): `count` is read after the slot, to detect that the slot was
+         * overwritten. */
         *position = atomic_load(&at->position);
         const bool matches = atomic_load(&at->hash[0]) == hash[0] &&
                              atomic_load(&at->hash[1]) == hash[1] &&
@@ -349,9 +350,9 @@ void mpq_dedup_append(struct mpq_queue *queue, const uint64_t hash[2], uint64_t 
     const uint64_t number = mpq_load(keys->count) + 1;
     struct mpq_dedup_slot *at = mpq_dedup_slot_at(queue, number);
     _Atomic uint64_t *bucket = bucket_of(queue, hash);
-    /* SYNC slots: this fence orders the previous update of `count` before the stores below. A
-     * reader that sees any of the new values can thus tell from `count` that the slot's old key has
-     * expired. */
+    /* Memory ordering (slots): this fence orders the previous update of `count` before the stores
+     * below. A reader that sees any of the new values can thus tell from `count` that the slot's
+     * old key has expired. */
     atomic_thread_fence(memory_order_release);
     mpq_store(at->hash[0], hash[0]);
     mpq_store(at->hash[1], hash[1]);
@@ -398,8 +399,9 @@ static uint64_t first_key_from(struct mpq_queue *queue, uint64_t seq)
         low = count > window ? count - window + 1 : 1;
         while (low < high) {
             const uint64_t middle = low + (high - low) / 2;
-            /* SYNC slots: these loads use acquire ordering, so that `count` is read again only
-             * after them. That read detects slots that were overwritten during the search. */
+            /* Memory ordering (slots): these loads use acquire ordering, so that `count` is read
+             * again only after them. That read detects slots that were overwritten during the
+             * search. */
             if (atomic_load_explicit(&mpq_dedup_slot_at(queue, middle)->seq, memory_order_acquire) <
                 seq)
                 low = middle + 1;

@@ -52,8 +52,8 @@ static void build_record(struct mpq_queue *queue, uint64_t number, uint64_t save
                          struct mpq_dedup_record *saved)
 {
     const struct mpq_dedup_slot *at = mpq_dedup_slot_at(queue, number);
-    /* SYNC slots: pairs with mpq_dedup_append. `count` is read after these loads, so if the slot
-     * was overwritten, the check below finds the key outside the window. */
+    /* Memory ordering (slots): pairs with mpq_dedup_append. `count` is read after these loads, so
+     * if the slot was overwritten, the check below finds the key outside the window. */
     const uint64_t position = atomic_load_explicit(&at->position, memory_order_acquire);
     saved->hash[0] = atomic_load_explicit(&at->hash[0], memory_order_acquire);
     saved->hash[1] = atomic_load_explicit(&at->hash[1], memory_order_acquire);
@@ -94,8 +94,9 @@ static int write_slots(struct mpq_queue *queue, int fd, uint64_t first, uint64_t
 uint64_t mpq_dedup_end_below(const struct mpq_queue *queue, uint64_t first, uint64_t window_start)
 {
     const uint64_t count = atomic_load(&queue->dedup->count);
-    /* SYNC slots: these loads use acquire ordering, so that the caller's next read of `count`
-     * happens after them. That read detects slots that were overwritten during the search. */
+    /* Memory ordering (slots): these loads use acquire ordering, so that the caller's next read of
+     * `count` happens after them. That read detects slots that were overwritten during the
+     * search. */
     while (first <= count && atomic_load_explicit(&mpq_dedup_slot_at(queue, first)->seq,
                                                   memory_order_acquire) < window_start)
         first++;

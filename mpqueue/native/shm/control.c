@@ -339,7 +339,7 @@ struct mpq_tail_snapshot mpq_tail_read(const struct mpq_control *control)
     struct mpq_tail_snapshot now;
     uint64_t select;
     do {
-        /* SYNC tail: this acquire pairs with the release in mpq_tail_write. */
+        /* Memory ordering (tail): this acquire pairs with the release in mpq_tail_write. */
         select = atomic_load_explicit(&control->tail_select, memory_order_acquire);
         now = tail_half(&control->tail[select & 1]);
     } while (mpq_load(control->tail_select) != select);
@@ -351,7 +351,7 @@ bool mpq_tail_read_verified(const struct mpq_control *control, struct mpq_tail_s
     uint64_t words[TAIL_WORDS];
     uint64_t select;
     do {
-        /* SYNC tail: this acquire pairs with the release in mpq_tail_write. */
+        /* Memory ordering (tail): this acquire pairs with the release in mpq_tail_write. */
         select = atomic_load_explicit(&control->tail_select, memory_order_acquire);
         load_half(&control->tail[select & 1].position, words, TAIL_WORDS);
     } while (mpq_load(control->tail_select) != select);
@@ -408,7 +408,7 @@ uint64_t mpq_tail_position(const struct mpq_control *control)
 {
     uint64_t select, position;
     do {
-        /* SYNC tail: this acquire pairs with the release in mpq_tail_write. */
+        /* Memory ordering (tail): this acquire pairs with the release in mpq_tail_write. */
         select = atomic_load_explicit(&control->tail_select, memory_order_acquire);
         position = atomic_load_explicit(&control->tail[select & 1].position, memory_order_acquire);
     } while (mpq_load(control->tail_select) != select);
@@ -426,7 +426,7 @@ void mpq_tail_write(struct mpq_queue *queue, const struct mpq_tail_snapshot *now
      * retries. */
     atomic_thread_fence(memory_order_release);
     store_half(&control->tail[(select + 1) & 1].position, words, TAIL_WORDS);
-    /* SYNC tail: this store commits the claim */
+    /* Memory ordering (tail): this store commits the claim */
     atomic_store_explicit(&control->tail_select, select + 1, memory_order_release);
 }
 
@@ -447,7 +447,7 @@ struct mpq_consumer_snapshot mpq_consumer_record_read(const struct mpq_control *
     uint64_t words[CONSUMER_WORDS];
     uint64_t select;
     do {
-        /* SYNC consumer record: this acquire pairs with the release in
+        /* Memory ordering (consumer record): this acquire pairs with the release in
          * mpq_consumer_record_write. */
         select = atomic_load_explicit(&control->consumer_select, memory_order_acquire);
         load_half(&control->consumer_record[select & 1].window_start, words, CONSUMER_WORDS);
@@ -488,7 +488,7 @@ void mpq_consumer_record_write(struct mpq_control *control, const struct mpq_con
                                       0};
     atomic_thread_fence(memory_order_release);
     store_half(&control->consumer_record[(select + 1) & 1].window_start, words, CONSUMER_WORDS);
-    /* SYNC consumer record: this store commits the ack */
+    /* Memory ordering (consumer record): this store commits the ack */
     atomic_store_explicit(&control->consumer_select, select + 1, memory_order_release);
 }
 

@@ -36,7 +36,7 @@
 
 static bool swap_owner(struct mpq_queue *queue, uint64_t expected, uint64_t mine)
 {
-    /* SYNC owner: this acquire pairs with the release in mpq_lock_release. */
+    /* Memory ordering (owner): this acquire pairs with the release in mpq_lock_release. */
     return atomic_compare_exchange_strong_explicit(&queue->control->owner, &expected, mine,
                                                    memory_order_acquire, memory_order_relaxed);
 }
@@ -96,8 +96,9 @@ void mpq_lock_release(struct mpq_queue *queue)
     uint64_t mine = queue->incarnation << 1;
     if (mpq_guard_top != NULL)
         mpq_guard_top->locked = NULL;
-    /* SYNC owner: this release pairs with the acquire in swap_owner. Compare-and-swap is used
-     * because a plain store would release the lock even if another member had taken it over. */
+    /* Memory ordering (owner): this release pairs with the acquire in swap_owner. Compare-and-swap
+     * is used because a plain store would release the lock even if another member had taken it
+     * over. */
     if (atomic_compare_exchange_strong(&control->owner, &mine, 0))
         return;
     mine = queue->incarnation << 1 | 1;

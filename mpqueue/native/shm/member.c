@@ -240,7 +240,8 @@ void mpq_leave(struct mpq_queue *queue)
         mpq_load(queue->member->incarnation) == queue->incarnation) {
         mpq_store(queue->member->role, 0);
     }
-    /* SYNC close result: this release pairs with the acquire in wait_for_close_flush. */
+    /* Memory ordering (close result): this release pairs with the acquire in
+     * wait_for_close_flush. */
     atomic_store_explicit(&queue->fork->incarnation, 0, memory_order_release);
     mpq_file_lock_release(queue, &queue->member_lock);
 }
