@@ -25,9 +25,9 @@ struct mpq_io {
      * Symbolic links and other file types fail with ELOOP. */
     int (*open)(mpq_io *io, int dirfd, const char *name, int flags, mode_t mode);
     int (*close)(mpq_io *io, int fd);
-    /* Returns the tag of an open file description, or 0 if it has none. A tag is a small number
-     * that lets the core recognize its own descriptors. If `value` is from 1 to MPQ_TAG_MAX, the
-     * tag is first set to `value`. */
+    /* A tag is a small number on an open file description that lets the core recognize its own
+     * descriptors. Returns the tag of `fd`, or 0 if it has none. If `value` is from 1 to
+     * MPQ_TAG_MAX, the tag is first set to `value`. */
     int (*tag)(mpq_io *io, int fd, int value);
     /* Creates a directory. Unless dirfd is AT_FDCWD, the directory appears under `name` only after
      * its owner is set and its mode is exactly `mode`. */

@@ -1,8 +1,8 @@
 /* names.c - Classify directory entries by name.
  *
- * A name that matches no pattern is classified as foreign, and destroying a queue normally leaves
- * it alone. The exceptions are `corrupt`, `dead` and `destroyed`, which match no pattern but belong
- * to the queue. The core handles them separately.
+ * A name that matches no pattern is classified as foreign. Destroying a queue leaves foreign
+ * entries alone, except for `corrupt`, `dead` and `destroyed`. Those three belong to the queue, and
+ * queue/admin.c removes them by name.
  *
  * I1. A name is classified as a queue file only if all of it matches a pattern. */
 #include "base/names.h"

@@ -498,9 +498,10 @@ struct mpq_consumer_record { /* written by the consumer process under its mutex 
 };
 _Static_assert(sizeof(struct mpq_consumer_record) == MPQ_LINE, "the record fills one cache line");
 
-/* The ack bits of 32 consecutive items: value = (seq / 32) << 32 | bits, and complement = ~value.
- * The upper half of `value` thus identifies the 32 items. If it identifies other items, or
- * `complement` is wrong, none of the 32 items counts as acked. */
+/* Records which of 32 consecutive items are resolved. The lower half of `value` has one bit per
+ * item. The upper half is seq / 32, which identifies the items. `complement` is the bitwise
+ * complement of `value`. If the upper half identifies other items, or `complement` is wrong, none
+ * of the 32 items counts as resolved. */
 struct mpq_window_word {
     _Atomic uint64_t value;
     _Atomic uint64_t complement;
@@ -579,7 +580,8 @@ struct mpq_control {
     _Atomic uint64_t files_stamp;
     uint8_t pad0[72];
 
-    /* `owner` is the header lock's owner word (incarnation << 1 | waiters bit). It and the tail
+    /* `owner` is the header lock's owner word, which is 0 while the lock is free. Bit 0 is set if
+     * there may be waiters, and the other bits are the holder's incarnation. `owner` and the tail
      * share one 128-byte block, so that a claim transfers as few cache lines between cores as
      * possible. */
     _Alignas(MPQ_LINE) _Atomic uint64_t owner;
@@ -605,9 +607,9 @@ struct mpq_control {
     _Atomic uint64_t generation_high_water; /* copied from meta; it may lag behind */
     _Atomic uint64_t semaphore_device; /* st_dev of the members' semaphore, 0 if unknown */
     _Atomic uint64_t semaphore_inode; /* st_ino of the same semaphore */
-    /* The generation of the newest spare segment. When producers have reached their limit on
-     * segments, the consumer can still add a spare segment for the items that it moves to the
-     * tail. */
+    /* When producers have reached their limit on segments, the consumer can still add a spare
+     * segment for the items that it moves to the tail. This is the generation of the newest such
+     * segment. */
     _Atomic uint64_t spare_generation;
     /* The space that the detached segments take, measured in segments. It counts toward
      * max_segments. A segment is detached if it stays on disk for its held items while later ones
@@ -657,7 +659,7 @@ struct mpq_control {
      * or 0. */
     _Atomic uint64_t blocked_on_claim;
     _Atomic uint64_t cursor_writes;
-    _Atomic uint64_t unreclaimed; /* gauge: segments still to reclaim after a deletion failed */
+    _Atomic uint64_t unreclaimed; /* gauge: segments that an error kept from being reclaimed */
     _Atomic uint64_t corrupt_saved;
     _Atomic uint64_t corrupt_skipped;
     _Atomic uint64_t reserved_bytes; /* gauge: total extent of the items in flight */
@@ -667,7 +669,7 @@ struct mpq_control {
     /* State shared by the members that flush. */
     /* Incarnation of the member that is flushing on behalf of all waiters, or 0. */
     _Alignas(MPQ_LINE) _Atomic uint64_t flush_owner;
-    _Atomic uint64_t flush_last_waiters[2]; /* the last two incarnations that waited for a flush */
+    _Atomic uint64_t flush_last_waiters[2]; /* two incarnations that recently awaited a flush */
     /* Nonzero if more than two members have recently waited for flushes. */
     _Atomic uint64_t flush_contention;
     _Atomic uint64_t flush_started;
@@ -678,7 +680,7 @@ struct mpq_control {
     _Atomic uint64_t flush_recent_ns; /* moving average of the flush duration */
     _Atomic uint64_t flushed_at_ns; /* monotonic time at which the latest flush ended */
     _Atomic uint64_t torn_items; /* incomplete writes that recovery found */
-    _Atomic uint64_t recovered_at_most; /* upper bound on the items lost in the last recovery */
+    _Atomic uint64_t recovered_at_most; /* estimate of the items lost in the last recovery */
     _Atomic uint64_t recoveries;
     /* Each *_event field is a futex word. Waiters set the matching *_waiting flag before they sleep
      * on it. */

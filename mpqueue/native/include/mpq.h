@@ -450,7 +450,9 @@ MPQ_CHECKED mpq_status mpq_end_seq(struct mpq_consumer *consumer, uint64_t *seq,
 MPQ_CHECKED mpq_status mpq_reserve_many_try(struct mpq_consumer *consumer, struct mpq_item *items,
                                             uint32_t count, uint64_t max_bytes, uint32_t *taken,
                                             struct mpq_error *error);
-/* If `continued` is true, a first item above max_bytes is not reserved: returns MPQ_TOO_LARGE. */
+/* Like mpq_reserve_many_try, but copies the items into `buffer` if they fit. If `continued` is
+ * true, max_bytes also applies to the first item. A larger first item then stays unreserved, and
+ * the result is MPQ_TOO_LARGE. */
 MPQ_CHECKED mpq_status mpq_reserve_many_into(struct mpq_consumer *consumer,
                                              struct mpq_buffer *buffer, struct mpq_item *items,
                                              uint32_t count, uint64_t max_bytes, bool continued,
@@ -564,8 +566,9 @@ MPQ_CHECKED mpq_status mpq_ack(struct mpq_consumer *consumer, uint64_t seq, uint
 MPQ_CHECKED mpq_status mpq_ack_many(struct mpq_consumer *consumer, const uint64_t *seqs,
                                     const uint64_t *tokens, uint32_t count, bool *stale,
                                     struct mpq_error *error);
-/* Acks the valid deliveries below `seq`, except those that are prefetched, and sets *acked to their
- * number. Returns MPQ_OUT_OF_RANGE if `seq` is beyond the items delivered so far. */
+/* Acks the items in flight below `seq`, except those that are prefetched, and sets *acked to the
+ * number of items acked. Returns MPQ_OUT_OF_RANGE if `seq` is greater than the next sequence number
+ * that the consumer will scan. */
 MPQ_CHECKED mpq_status mpq_ack_up_to(struct mpq_consumer *consumer, uint64_t seq, uint64_t *acked,
                                      struct mpq_error *error);
 /* Returns whether the durability policy requires mpq_consumer_sync after each ack. */

@@ -81,7 +81,7 @@ uint64_t mpq_flush_ticket(struct mpq_queue *queue, uint64_t items_after)
     default: break;
     }
     /* The put waits for the next flush to start, because a running flush may not include its items.
-     * The counter must therefore be read after the items are marked complete. Both operations are
+     * flush_started must therefore be read after the frames are published. Both operations are
      * sequentially consistent, which ensures this order. */
     queue->last_put_ticket = atomic_load(&control->flush_started) + 1;
     return mpq_load(control->durability) == MPQ_DURABILITY_SYNC ? MPQ_TICKET_OWN
@@ -119,10 +119,12 @@ static bool abandon_dead_claim(struct mpq_queue *queue, struct mpq_segment *segm
     return true;
 }
 
-/* Counts the items that are still being written in one segment, from *position on, and advances
- * *position past the range read. At the first unfinished put of a live producer, clears *contiguous
- * and stores the position in snap->complete, because the flush can vouch only for the data before
- * it. Earlier unfinished puts of dead producers are canceled. */
+/* Scans one segment from *position on, and advances *position past the range read. Adds the frames
+ * that are claimed but not yet published to *unpublished and *unpublished_bytes.
+ *
+ * The durable watermark must not pass such a frame, so the position of the first one is stored in
+ * snap->complete. *contiguous is true until that frame is found. Up to that point, the claims of
+ * dead producers are turned into gaps and not counted. */
 static void scan_segment(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t *position,
                          const struct mpq_tail_snapshot *tail, struct snapshot *snap,
                          bool *contiguous, uint64_t *unpublished, uint64_t *unpublished_bytes)
@@ -173,8 +175,8 @@ static mpq_status take_snapshot(struct mpq_queue *queue, struct snapshot *snap,
     const struct mpq_tail_snapshot tail = mpq_tail_read(control);
     struct mpq_consumer_snapshot consumer = mpq_consumer_record_read(control);
     uint64_t watermark = atomic_load_explicit(&control->durable_position, memory_order_acquire);
-    /* Flush everything that is not on disk yet, even acked items, because a power cut can undo
-     * their acks. */
+    /* Flush everything that is not on disk yet, even resolved items, because a power cut can make
+     * them unresolved again. */
     snap->from = watermark;
     snap->tail = tail.position;
     snap->complete = tail.position;
@@ -346,8 +348,8 @@ static void count_flush(struct mpq_queue *queue, uint64_t took_ns)
     mpq_store(control->flush_recent_ns, recent == 0 ? took_ns : (recent * 7 + took_ns) / 8);
 }
 
-/* Gives up the job of flushing for all waiting producers. Returns false if this handle did not have
- * that job. */
+/* Gives up the role of leader, the member that flushes for all waiters. Returns false if this
+ * handle was not the leader. */
 static bool release_leadership(struct mpq_queue *queue)
 {
     uint64_t mine = queue->incarnation;
@@ -399,7 +401,7 @@ static mpq_status flush_guarded(struct mpq_queue *queue, struct mpq_error *error
 }
 
 /* Flushes, unless flush number `ticket` or a later one has completed by the time this thread gets
- * flush_mutex. */
+ * flush_mutex. Fails in either case if the queue is poisoned. */
 static mpq_status flush_unless_done(struct mpq_queue *queue, uint64_t ticket,
                                     struct mpq_error *error)
 {
@@ -421,8 +423,8 @@ mpq_status mpq_flush_now(struct mpq_queue *queue, struct mpq_error *error)
 
 /* ---- waiting for the flush that includes a put */
 
-/* Takes the job of flushing for all waiting producers, unless a live process already has it.
- * Returns true on success. */
+/* Makes this handle the leader, which flushes for all waiters, unless a live member already has
+ * that role. Returns true on success. */
 static bool try_become_leader(struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;
@@ -455,10 +457,10 @@ static bool is_contended(struct mpq_queue *queue)
     if (mpq_load(control->flush_last_waiters[0]) != me &&
         mpq_load(control->flush_last_waiters[1]) != me) {
         mpq_store(control->flush_last_waiters[mpq_load(control->flush_started) & 1], me);
-        /* flush_last_waiters lists the last two handles that waited for a flush, and this handle
+        /* flush_last_waiters lists two handles that recently waited for a flush, and this handle
          * was not among them. If this handle has waited before, another producer has replaced it in
-         * the list, so at least three are active. A handle that waits for the first time was never
-         * in the list, so no conclusion is possible. */
+         * the list, which suggests that at least three are active. A handle that waits for the
+         * first time was never in the list, so no conclusion is possible. */
         if (mpq_load(queue->fork->flushed)) {
             mpq_store(control->flush_contention, CONTENTION_PUTS);
             return true;

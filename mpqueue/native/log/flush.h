@@ -15,12 +15,13 @@ mpq_status mpq_flush_now(struct mpq_queue *queue, struct mpq_error *error);
 /* Marks pages dirty without changing their contents, so that the next msync writes them again. */
 void mpq_redirty(struct mpq_segment *segment, uint64_t from, uint64_t to);
 
-/* Applies the durability policy to a put that has just published its frames. Returns the put's
- * ticket, which is the number of the flush that it must wait for, MPQ_TICKET_OWN under the policy
- * `sync`, or 0 if it need not wait. */
+/* Applies the durability policy to a put that has just published its frames. Returns the number of
+ * the flush that the put must wait for, or 0 if it need not wait. Under the policy `sync`, returns
+ * MPQ_TICKET_OWN instead. `items_after` is the number of items ever put, including those of this
+ * put. */
 uint64_t mpq_flush_ticket(struct mpq_queue *queue, uint64_t items_after);
 
-/* Flushes the handle's remaining items during close, unless an earlier flush has failed. Under the
+/* Flushes the handle's remaining items during close, unless the queue is poisoned. Under the
  * interval policy, also flushes the items of other producers. No other call may be in progress. */
 mpq_status mpq_flush_on_close(struct mpq_queue *queue, struct mpq_error *error);
 

@@ -130,7 +130,7 @@ bool mpq_interval_unsynced(const struct mpq_queue *queue)
 void mpq_flush_if_due(struct mpq_queue *queue)
 {
     if (mpq_interval_unsynced(queue) && flush_due(queue, mpq_tail_read(queue->control).items))
-        (void)mpq_flush_now(queue, NULL); /* If the flush fails, the next put reports it. */
+        (void)mpq_flush_now(queue, NULL); /* If writing fails, the next put reports it. */
 }
 
 uint64_t mpq_interval_check_ns(struct mpq_queue *queue)

@@ -17,7 +17,7 @@ enum mpq_frame_result {
 struct mpq_frame_info {
     struct mpq_frame header; /* a copy; `state` was loaded with acquire ordering */
     uint64_t extent;
-    unsigned code; /* the decoded state, or MPQ_PAD if MPQ_FLAG_PAD is set */
+    unsigned code; /* the decoded state, or MPQ_PAD for padding and holes */
 };
 
 static inline uint64_t mpq_header_seed(uint64_t hash_seed, uint64_t generation, uint64_t offset)
@@ -86,9 +86,9 @@ enum mpq_frame_result mpq_frame_read(const struct mpq_queue *queue,
 bool mpq_body_is_valid(const struct mpq_queue *queue, const struct mpq_segment *segment,
                        uint64_t offset, const struct mpq_frame *header);
 
-/* Searches from `offset` to `limit` for the first intact item or canceled put whose sequence number
- * is at least `min_seq`. If `live` is true, an item that is still being written also matches.
- * Returns its offset, or 0 if there is none. */
+/* Searches from `offset` to `limit` for the first intact item or gap (canceled put) whose sequence
+ * number is at least `min_seq`. If `live` is true, an item that is still being written also
+ * matches. Returns its offset, or 0 if there is none. */
 uint64_t mpq_frame_search(const struct mpq_queue *queue, const struct mpq_segment *segment,
                           uint64_t offset, uint64_t limit, uint64_t min_seq, bool live,
                           struct mpq_frame_info *info);
@@ -130,7 +130,8 @@ uint64_t mpq_frame_pads_before(const struct mpq_queue *queue, const struct mpq_s
                                uint64_t from, uint64_t end, uint64_t min_seq, uint64_t *seq);
 
 /* Returns the sequence number that the item had when it was first put. This is `seq`, unless the
- * frame is a copy made by a move, such as a requeue. */
+ * item has moved since, as in a requeue. If the item was first put into another queue, the result
+ * is always `seq`. */
 uint64_t mpq_original_seq(const struct mpq_queue *queue, const uint8_t *ext, size_t ext_length,
                           uint64_t seq);
 

@@ -6,7 +6,7 @@
 #include "include/mpq.h"
 
 struct mpq_mark {
-    bool present; /* The header has ack or retry state. If not, the other fields are 0. */
+    bool present; /* The state word is a mark. If not, the other fields are 0. */
     bool confirmed; /* no other item can have caused the last failure; see ack/attempts.c */
     uint16_t attempts;
     uint64_t due; /* due time of a retry, in ns since 1970, or 0 */
@@ -22,9 +22,12 @@ struct mpq_mark mpq_mark_decode(uint64_t state);
 uint64_t mpq_mark_held(uint16_t attempts, bool confirmed, uint64_t due);
 uint64_t mpq_mark_resolved(uint64_t number);
 
-/* Returns true if the header word `state` shows that an item is unresolved. This is valid only for
- * items older than the bitmap of recent acks. A resolved mark counts only if its serial number is
- * at most `committed_mark_number`, which must come from the same snapshot as that bitmap. */
+/* Returns true if the frame's state word shows that its item is held (unresolved). Use this only
+ * for items below the window start. For those, a frame without a mark is resolved.
+ *
+ * A resolved mark takes effect only once the consumer has committed the mark's number, so the item
+ * is still held if that number exceeds `committed_mark_number`. Read `committed_mark_number` and
+ * the window start from the same snapshot. */
 bool mpq_mark_is_held(uint64_t state, uint64_t committed_mark_number);
 
 /* When the disk blocks of consecutive resolved items are freed, the first item's header stores the

@@ -195,8 +195,8 @@ static void evict_slot(struct mpq_queue *queue, unsigned slot)
 {
     struct mpq_segment *segment = queue->maps[slot];
     queue->maps[slot] = NULL;
-    /* The consumer may keep this mapping for a long time if the segment has unacked items. Release
-     * its pages now, because limit_resident() sees only the mappings in queue->maps. */
+    /* The consumer may keep this mapping for a long time if the segment has unresolved items.
+     * Release its pages now, because limit_resident() sees only the mappings in queue->maps. */
     if (mpq_load(segment->references) > 1)
         mpq_release_pages(queue->io, segment->base, segment->bytes);
     mpq_segment_release(segment);
@@ -217,7 +217,7 @@ void mpq_segment_evict(struct mpq_queue *queue, uint64_t generation)
 }
 
 /* Unmaps deleted segment files, so that the kernel can free their disk blocks. Files that are kept
- * for reuse stay mapped, which saves page faults when they are used again. */
+ * for reuse normally stay mapped, which saves page faults when they are used again. */
 void mpq_segments_evict_freed(struct mpq_queue *queue)
 {
     MPQ_ASSERT_QUEUE_LOCKED(queue);
@@ -271,10 +271,10 @@ static struct mpq_segment *touch(struct mpq_queue *queue, struct mpq_segment *se
     return segment;
 }
 
-/* A reused segment file may still be mapped under its previous number. Given the file's stat()
- * result, removes that mapping from queue->maps and returns it, or returns NULL if there is no
- * unused one. Comparing inode numbers is safe, because the kernel does not reuse one while the file
- * is mapped. */
+/* A reused segment file may still be mapped under its previous generation. Given the file's stat()
+ * result, removes that mapping from queue->maps and returns it. Returns NULL if there is no such
+ * mapping, or if something else still references it. Comparing inode numbers is safe, because the
+ * kernel does not reuse one while the file is mapped. */
 static struct mpq_segment *take_reusable_mapping(struct mpq_queue *queue, const struct stat *now)
 {
     const uint64_t oldest = mpq_load(queue->control->oldest_generation);

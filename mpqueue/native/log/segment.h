@@ -48,21 +48,22 @@ void mpq_roll_write(struct mpq_queue *queue, struct mpq_segment *segment,
 bool mpq_roll_read(const struct mpq_queue *queue, const struct mpq_segment *segment,
                    struct mpq_roll *roll);
 
-/* Sets a flag in the segment's header that tells recovery that missing later segments may have been
- * freed rather than lost. The change is not synced. Returns false if `segment` is NULL or the
- * header is invalid. */
+/* Sets the flag `detached` in the segment's roll record. The flag tells recovery that any missing
+ * later segments may have been reclaimed rather than lost. The change is not synced. Returns false
+ * if `segment` is NULL or its roll record is invalid. */
 bool mpq_roll_set_detached(struct mpq_queue *queue, struct mpq_segment *segment);
 
-/* Records in the segment's header that only `bytes` bytes remain in use once the blocks of its
- * resolved items are freed. The change is not synced. Returns false if the header is invalid. */
+/* Records in the segment's roll record that only `bytes` bytes of the segment count toward
+ * max_segments. Trimming calls this before it frees the disk blocks of resolved items. The change
+ * is not synced. Returns false if the roll record is invalid. */
 bool mpq_roll_set_trimmed(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t bytes);
 
 /* Returns true if the segment's file is sparse: it has fewer disk blocks than its size requires. */
 bool mpq_segment_is_sparse(struct mpq_queue *queue, uint64_t generation);
 
-/* Returns how many bytes of a segment remain in use after the blocks of its resolved items were
- * freed. Returns 0 if none were freed or the header is unreadable. The file is not mapped, because
- * reading a hole through a mapping can raise SIGBUS. */
+/* Returns the size that mpq_roll_set_trimmed() recorded for the segment, or 0 if none was recorded
+ * or the roll record is unreadable. The file is not mapped, because reading a hole through a
+ * mapping can raise SIGBUS. */
 uint64_t mpq_segment_trimmed_bytes(struct mpq_queue *queue, uint64_t generation);
 
 /* Returns how many bytes of a detached segment count toward max_segments. A detached segment is one
@@ -70,7 +71,8 @@ uint64_t mpq_segment_trimmed_bytes(struct mpq_queue *queue, uint64_t generation)
 uint64_t mpq_detached_bytes(const struct mpq_queue *queue, uint64_t trimmed_bytes);
 
 /* Tells producers how much of max_segments is taken up by old segments that stay on disk for
- * unresolved items. `bytes` is their total size, which is rounded up to whole segments. */
+ * unresolved items. `bytes` is the sum of their mpq_detached_bytes() values, and is rounded up to
+ * whole segments. */
 void mpq_detached_publish(struct mpq_queue *queue, uint64_t bytes);
 
 /* Returns the number of segments that count toward max_segments if `generation` is the newest. */

@@ -30,8 +30,8 @@ struct mpq_watermark mpq_watermark_read(const struct mpq_queue *queue,
     struct mpq_watermark best = {0}, watermark;
     for (int i = 0; i < 2; i++) {
         memcpy(&watermark, segment->base + places[i], sizeof watermark);
-        /* Check the segment number too, because a reused file still contains the flush position
-         * from its previous use. */
+        /* Check the generation too, because a reused file still contains the flush position from
+         * its previous use. */
         if (watermark.hash == watermark_hash(queue, &watermark) &&
             MPQ_POSITION_GEN(watermark.position) == segment->generation &&
             watermark.position > best.position)

@@ -151,9 +151,9 @@ static void touch(struct mpq_segment *segment, uint64_t offset, uint64_t bytes)
                                  memory_order_relaxed);
 }
 
-/* Touches the pages at the tail before the header lock is acquired, so that no page fault occurs
- * under the lock. This is needed under the sync and group policies, where each flush write-protects
- * the tail's page. Under the other policies it is needed only for large claims, because
+/* Touches the pages at the tail before the header lock is acquired, to avoid page faults under the
+ * lock. This is needed under the sync and group policies, where each flush write-protects the
+ * tail's page. Under the other policies it is needed only for large claims, because
  * mpq_prefault_ahead has already faulted in the pages for small ones. */
 static MPQ_INLINE void prefault_tail(struct mpq_queue *queue, uint64_t bytes, uint32_t count)
 {
@@ -222,10 +222,10 @@ static void enter_segment(struct mpq_queue *queue, struct mpq_segment *segment,
 /* Returns the size of the new segment after `generation`, which must hold `bytes` of frames. The
  * size is normally segment_size, or more if the frames need it.
  *
- * If the queue has no segment in use, a small segment (at most MPQ_SMALL_SEGMENT_BYTES) is
- * preferred, so that a queue with few items takes little disk space. This requires that the frames
- * fit. It also requires that max_segments is at least SMALL_SEGMENT_MIN_RING, because a small
- * segment counts as a whole one toward that limit. */
+ * A queue with few items should take little disk space. If the queue has no segment in use and the
+ * frames fit in MPQ_SMALL_SEGMENT_BYTES, the size is therefore limited to that value. This is not
+ * done if max_segments is below SMALL_SEGMENT_MIN_RING, because a small segment counts as a whole
+ * one toward that limit. */
 static uint64_t segment_bytes_for(const struct mpq_queue *queue, uint64_t generation,
                                   uint64_t bytes)
 {
@@ -419,7 +419,7 @@ static void skip_corrupt_segment(struct mpq_queue *queue, struct mpq_tail_snapsh
 /* Implements mpq_claim.
  *
  * The variable `stuck` is true if the tail must move although no frames are claimed:
- * - The caller asked only to move the tail (MPQ_CLAIM_ROLL).
+ * - The claim's kind is MPQ_CLAIM_ROLL, and its items would not fit in the current segment.
  * - The item is too large for every preallocated segment, and max_segments allows no further
  *   segment. Moving the tail through the empty segments lets the consumer reclaim them, which makes
  *   room for a larger one. Otherwise the put would wait until smaller items had filled them. */
@@ -569,8 +569,8 @@ mpq_status mpq_claim_publish(struct mpq_queue *queue, const struct mpq_item_in *
         offset -= extent_of(&items[i]);
         struct mpq_frame *frame = (void *)(claim->segment->base + offset);
         uint64_t expected = MPQ_STATE(queue->incarnation, MPQ_CLAIMED);
-        /* Flag a delayed item as unresolved in its own header. The consumer can then move on to
-         * later items without having to write that flag itself. */
+        /* Publish a delayed item with a mark, which records in its frame that it is unresolved. The
+         * consumer can then move the ack window past the item without writing a mark itself. */
         const unsigned code = MPQ_UNLIKELY(items[i].delayed) ? MPQ_MARK_DELAYED : MPQ_READY;
         /* Memory ordering (publish): this release pairs with the acquire in load_header and
          * mpq_frame_read_fast. The operation is sequentially consistent, so that it happens before

@@ -33,8 +33,8 @@ enum mpq_claim_kind {
     MPQ_CLAIM_COPY
 };
 
-/* Returns true if this kind of put adds items to the queue, and so must be refused if the queue is
- * full or sealed. */
+/* Returns true if this kind of claim brings new items into the queue, and so must be refused if the
+ * queue is full or sealed. A copy does not, because it replaces an item that is already queued. */
 static inline bool mpq_claim_adds_items(enum mpq_claim_kind kind)
 {
     return kind == MPQ_CLAIM_PUT || kind == MPQ_CLAIM_MOVE;

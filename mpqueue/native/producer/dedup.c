@@ -193,9 +193,10 @@ static _Atomic uint64_t *bucket_of(const struct mpq_queue *queue, const uint64_t
         queue)[hash[0] & (mpq_dedup_bucket_count(queue->initial_options.key_window) - 1)];
 }
 
-/* The progress of the consumer and of flushing, read before a deduplication key is looked up. If
- * the consumer had passed an item and its key is still valid, the put must have succeeded, because
- * the consumer invalidates the key of a failed put before passing it. */
+/* The window start, the oldest generation and the durable watermark, read before a deduplication
+ * key is looked up. The consumer invalidates the key of a failed put before it moves the window
+ * start past that put. A key that is still valid, and whose item is below `window_start`, therefore
+ * belongs to a put that succeeded. */
 struct bounds {
     uint64_t window_start, oldest, durable;
 };
@@ -260,8 +261,9 @@ mpq_status mpq_dedup_lookup(struct mpq_queue *queue, struct mpq_claim *claim)
     MPQ_ASSERT_HEADER_LOCKED(queue);
     struct mpq_dedup_batch *keyed = claim->dedup;
     struct mpq_control *control = queue->control;
-    /* Memory ordering (keys): this acquire pairs with the release when the consumer resolves a gap
-     * after invalidating its key. */
+    /* Memory ordering (keys): the consumer invalidates a gap's key and then commits its record with
+     * a release store. The acquire in mpq_consumer_record_read pairs with that store, so the lookup
+     * sees the invalidation if the window start has passed the gap. */
     const struct bounds bounds = {
         .window_start = mpq_consumer_record_read(control).window_start,
         .oldest = atomic_load(&control->oldest_generation),
@@ -278,7 +280,7 @@ mpq_status mpq_dedup_lookup(struct mpq_queue *queue, struct mpq_claim *claim)
         if (found != FOUND_ITEM) {
             /* Another put of this key may be unfinished, so this put must wait. However, if the
              * loop has already found duplicates, remove them from new_items first and wait on the
-             * next call. That call skips known duplicates, so it would never remove them. */
+             * next call. That call skips known duplicates, so it might never remove them. */
             if (claim->need == MPQ_NEED_SMALLER_BATCH)
                 break;
             keyed->wait_position = position;
@@ -388,7 +390,7 @@ void mpq_dedup_add_claim(struct mpq_queue *queue, const struct mpq_claim *claim)
 }
 
 /* Among the last key_window deduplication keys, returns the number of the first whose item has a
- * sequence number of at least `seq`. */
+ * sequence number of at least `seq`. If there is none, returns the number after the newest key. */
 static uint64_t first_key_from(struct mpq_queue *queue, uint64_t seq)
 {
     const uint64_t window = queue->initial_options.key_window;
@@ -429,9 +431,9 @@ void mpq_dedup_invalidate(struct mpq_queue *queue, uint64_t seq)
 
 /* ---- waiting for an unpublished claim with the same key */
 
-/* Returns the ID of the producer whose unfinished put has the same deduplication key as this put.
- * Returns 0 if that put has ended or its item is unreadable. If the producer has died, sets *dead
- * and cancels its put. */
+/* Returns the incarnation of the producer whose unfinished put has the same deduplication key as
+ * this put. Returns 0 if that put has ended or its item is unreadable. If the producer has died,
+ * sets *dead and cancels its put. */
 static uint64_t claimant_of(struct mpq_queue *queue, struct mpq_dedup_batch *keyed, bool *dead,
                             mpq_status *status, struct mpq_error *error)
 {

@@ -35,7 +35,7 @@ uint64_t mpq_dedup_find(const struct mpq_queue *queue, const uint64_t hash[2], u
                         uint64_t depth, uint64_t *position);
 
 /* Forgets the deduplication key, if any, of item `seq`, whose put never finished, so that the key
- * can be put again. The consumer must call this before it records the item as skipped. */
+ * can be put again. The consumer must call this before it resolves the gap that the put left. */
 void mpq_dedup_invalidate(struct mpq_queue *queue, uint64_t seq);
 void mpq_count_duplicates(struct mpq_queue *queue, const struct mpq_dedup_batch *keyed);
 

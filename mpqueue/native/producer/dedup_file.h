@@ -6,8 +6,9 @@
 
 #define MPQ_DEDUP_CHUNK 512 /* maximum number of records per read or write of the file */
 
-/* Durably saves the deduplication keys of the items that the consumer has moved past, so that their
- * segment files can be deleted. The caller is the consumer or has exclusive access to the queue. */
+/* Durably saves the deduplication keys of the items below the window start, so that their segments
+ * can be reclaimed. Keys older than the newest key_window keys need not be saved. The caller is the
+ * consumer or has exclusive access to the queue. */
 mpq_status mpq_dedup_save(struct mpq_queue *queue, struct mpq_error *error);
 
 /* Durably releases the deduplication key of the item at `seq`, so that the key can be put again.
@@ -22,9 +23,9 @@ uint64_t mpq_dedup_record_checksum(const struct mpq_queue *queue,
  * whose item has seq >= window_start. If there is none, returns the number after the newest key. */
 uint64_t mpq_dedup_end_below(const struct mpq_queue *queue, uint64_t first, uint64_t window_start);
 
-/* Atomically replaces the `keys` file. The new file contains the deduplication keys numbered below
- * `end`, and lists the keys that may be put again because their items were dead-lettered. The
- * caller syncs the directory. */
+/* Atomically replaces the `keys` file. Of the newest key_window deduplication keys, the new file
+ * contains the valid ones that are numbered below `end`. It also records which recent keys were
+ * released by dead-lettering, regardless of `end`. The caller syncs the directory. */
 mpq_status mpq_dedup_write_file(struct mpq_queue *queue, uint64_t end, struct mpq_error *error);
 
 /* Returns false if the file is missing or has the wrong size. mpq_dedup_save() replaces such a

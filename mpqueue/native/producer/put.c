@@ -268,8 +268,8 @@ static MPQ_NOINLINE mpq_status prepare_segment(struct mpq_queue *queue,
         status = (copy ? mpq_segment_prepare_spare
                        : mpq_segment_prepare)(queue, claim->need_generation, bytes, call, error);
     }
-    /* If the disk is full, delete the empty segment files that were kept for reuse. If there were
-     * any, return MPQ_OK so that the caller tries the put again. */
+    /* If the disk is full, delete the reclaimed segment files that were kept for reuse. If there
+     * were any, return MPQ_OK so that the caller tries the put again. */
     return status == MPQ_NO_SPACE && mpq_segments_delete_kept(queue) ? MPQ_OK : status;
 }
 

@@ -15,7 +15,8 @@ mpq_status mpq_put_moved(struct mpq_queue *queue, const struct mpq_item_in *item
                          const struct mpq_call *call, uint64_t *first_seq, uint64_t *ticket,
                          struct mpq_error *error);
 
-/* Moves the tail to a new segment if the current one has less than a page left, and flushes. */
+/* Moves the tail to a new segment if the current one has no room for an item of MPQ_PAGE bytes.
+ * Then flushes the queue, whether or not the tail moved. */
 mpq_status mpq_put_roll(struct mpq_queue *queue, struct mpq_error *error);
 
 #endif

@@ -9,9 +9,8 @@
  *
  * I1. The frames that the index covers do not change. Only a consumer changes a frame, and only
  *     below its read position. The index is discarded whenever a consumer opens, closes or dies.
- * I2. Every unresolved frame between the start of the indexed range (`from` in summarize()) and
- *     `ready_from` is delayed and in the index. The search for a ready item can therefore start at
- *     `ready_from`. */
+ * I2. The search for a ready item resumes at the position `ready_from`. Every unresolved frame that
+ *     the index covers below that position is delayed. */
 #include "queue/delay_index.h"
 
 #include "base/array.h"
@@ -159,7 +158,8 @@ static void clear(mpq_io *io, struct mpq_delay_index *index)
     *index = (struct mpq_delay_index){.next_due = UINT64_MAX};
 }
 
-/* Discards the index unless it is still valid. Returns false if the segments cannot be listed. */
+/* Discards the index unless it is still valid. `holder` is the incarnation of the live consumer, or
+ * 0. Returns false if the segments cannot be listed. */
 static bool validate(struct pass *pass, uint64_t holder)
 {
     const struct mpq_control *control = pass->queue->control;

@@ -82,8 +82,8 @@ static void add_segments(struct mpq_queue *queue, struct mpq_stats *stats, uint6
             MPQ_DEDUP_SLOTS(queue->initial_options.key_window) * sizeof(struct mpq_dedup_record);
 }
 
-/* Returns how many more bytes of frames fit within max_segments, assuming that each frame has
- * `average` bytes. */
+/* Estimates how many more bytes of frames fit within max_segments. `average` is the expected size
+ * of a frame, and matters only if it exceeds the space in a segment. */
 static uint64_t free_in_segments(struct mpq_queue *queue, uint64_t window_position, uint64_t tail,
                                  uint64_t average)
 {
@@ -202,8 +202,8 @@ static void fill(struct mpq_queue *queue, struct mpq_stats *stats)
             stats->oldest_age_ns = difference(queue->io->wall_ns(queue->io), delays.ready_since);
     }
     stats->ready_items = difference(stats->depth, stats->reserved_items + stats->delayed_items);
-    /* Count only unresolved items as unsynced, by limiting the count to the depth. The result is
-     * exact if items are acked in order. */
+    /* Resolved items should not count as unsynced, so limit the count to the depth. The result is
+     * exact if items are resolved in order, and may be too high otherwise. */
     stats->unsynced_items =
         mpq_min64(stats->depth, difference(tail.items, mpq_load(control->durable_items)));
     stats->unsynced_bytes =

@@ -426,7 +426,7 @@ void mpq_tail_write(struct mpq_queue *queue, const struct mpq_tail_snapshot *now
      * retries. */
     atomic_thread_fence(memory_order_release);
     store_half(&control->tail[(select + 1) & 1].position, words, TAIL_WORDS);
-    /* Memory ordering (tail): this store commits the claim */
+    /* Memory ordering (tail): this release store commits the new tail. */
     atomic_store_explicit(&control->tail_select, select + 1, memory_order_release);
 }
 
@@ -488,7 +488,7 @@ void mpq_consumer_record_write(struct mpq_control *control, const struct mpq_con
                                       0};
     atomic_thread_fence(memory_order_release);
     store_half(&control->consumer_record[(select + 1) & 1].window_start, words, CONSUMER_WORDS);
-    /* Memory ordering (consumer record): this store commits the ack */
+    /* Memory ordering (consumer record): this release store commits the new record. */
     atomic_store_explicit(&control->consumer_select, select + 1, memory_order_release);
 }
 

@@ -77,9 +77,10 @@ mpq_status mpq_fail_overwritten(struct mpq_queue *queue, struct mpq_error *error
 /* Commits a new tail. The caller holds the header lock or has exclusive access to the queue. */
 void mpq_tail_write(struct mpq_queue *queue, const struct mpq_tail_snapshot *now);
 
-/* Returns the last sequence number issued before `next_seq`, plus 1. That is normally `next_seq`
- * itself, but is lower at the start of an epoch, because recovery skips a range of numbers. For
- * example, if one epoch ended with item 7 and the next begins at 1000, the result for 1000 is 8. */
+/* Returns the sequence number of the preceding item plus 1, given the tail's `next_seq`. The result
+ * differs from `next_seq` only before the first put of an epoch, because recovery skips a range of
+ * numbers. For example, if one epoch ended with item 7 and the next begins at 1000, the result for
+ * 1000 is 8. */
 static inline uint64_t mpq_issued_seq_end(const struct mpq_control *control, uint64_t next_seq)
 {
     return next_seq == mpq_load(control->epoch_first_seq) ? mpq_load(control->epoch_previous_seq)

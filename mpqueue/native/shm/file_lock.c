@@ -122,8 +122,10 @@ int mpq_file_lock_try(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,
 
 void mpq_file_lock_release(struct mpq_queue *queue, struct mpq_file_lock *file_lock)
 {
-    /* Unlock a weak lock explicitly, because a forked child may share its descriptor. A membership
-     * lock (kind 0) is only closed, since the caller may be such a child. */
+    /* Closing a weak lock's descriptor does not release the lock if a forked child shares the
+     * descriptor, so unlock it explicitly. Membership and consumer locks (kind 0) are only closed.
+     * For those locks, the caller may itself be a forked child, and unlocking would release its
+     * parent's lock. */
     const int fd = file_lock->kind != 0 ? mpq_descriptor_get(queue->io, &file_lock->file) : -1;
     if (fd >= 0)
         (void)queue->io->lock(queue->io, fd, F_UNLCK, 0, 0);
@@ -135,8 +137,10 @@ void mpq_file_lock_release(struct mpq_queue *queue, struct mpq_file_lock *file_l
     file_lock->map = NULL;
 }
 
-/* Returns true if some handle still holds the exclusive lock, which covers the bytes of all
- * members. A process holds both that lock and the open lock during recovery. If it is killed, the
+/* Returns true if some handle still holds the exclusive lock. Each member locks one byte of meta to
+ * show that it is alive, and the exclusive lock covers all of those bytes.
+ *
+ * During recovery, a process holds both the exclusive lock and the open lock. If it is killed, the
  * kernel may release the open lock first. The next process to open the queue would then mistake the
  * exclusive lock for a live member and skip recovery.
  *

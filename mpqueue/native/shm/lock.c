@@ -3,11 +3,12 @@
  * Killing a process, even with SIGKILL, never loses an accepted item or deadlocks the others. This
  * file prevents the deadlock: a waiter takes over the lock from a holder that has died.
  *
- * The owner word (incarnation << 1 | waiters bit) provides mutual exclusion, and changes only by
- * compare-and-swap. The waiters bit tells the holder to wake a waiter when it releases the lock.
- * The named semaphore only lets waiters sleep, so a lost or extra post can delay a waiter but
- * cannot break exclusion. Work under the lock is committed by a single store, so there is nothing
- * to repair when the lock is taken over from a dead process.
+ * The owner word provides mutual exclusion, and changes only by compare-and-swap. It is 0 while the
+ * lock is free. Otherwise its upper bits are the holder's incarnation (see member.c). Bit 0 is the
+ * waiters bit, which tells the holder to wake a waiter when it releases the lock. The named
+ * semaphore only lets waiters sleep, so a lost or extra post can delay a waiter but cannot break
+ * exclusion. Work under the lock is committed by a single store, so there is nothing to repair when
+ * the lock is taken over from a dead process.
  *
  * I1. At most one live member holds the lock.
  * I2. A thread that has slept sets the waiters bit when it acquires the lock. Otherwise its release

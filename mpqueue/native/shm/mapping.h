@@ -18,8 +18,8 @@ struct mpq_segment {
     /* Set after the first flush through this mapping. That flush marks the pages dirty again, in
      * case an earlier attempt to write them to disk failed. */
     bool flushed_before;
-    /* True if the file's last page had never been written when the file was mapped, as is the case
-     * for a newly created file. */
+    /* True if, when the file was mapped, the tail had not passed it and its last page had never
+     * been written. That is the case for a newly created file. */
     bool is_new_file;
     uint64_t mapped_at_ns; /* monotonic time at which the mapping got its current generation */
     /* Until this time, the pages of a reused file are probably still cached from its previous

@@ -10,7 +10,8 @@
  * I3. A member never acquires another member's lock, but only tests whether it is held. A process
  *     that needs exclusive access locks the bytes of all members at once, which succeeds only if no
  *     member holds its lock.
- * I4. If testing a member's lock or process fails, the member is assumed to be alive.
+ * I4. A member is assumed to be alive if its lock cannot be tested, or if the check in /proc fails
+ *     with an inconclusive error such as EMFILE.
  * I5. A member adds to its enqueued_bytes counter only after it has published the frames. */
 #include "shm/member.h"
 
@@ -42,9 +43,10 @@ int64_t mpq_member_pid(struct mpq_queue *queue, uint64_t incarnation)
     return member == NULL ? -1 : (int64_t)mpq_load(member->pid);
 }
 
-/* Returns true if the member has a weak lock and, according to /proc, may still be running. A
- * stray close() can release a weak lock (see file_lock.c), so the missing lock alone does not prove
- * that the member has died. */
+/* A weak lock is a file lock that a stray close() can release (see file_lock.c), so its absence
+ * does not prove that the member has died. Returns true if the member uses such a lock and,
+ * according to /proc, its process may still be running. A process in another PID namespace cannot
+ * be looked up, so the result for it is false. */
 static bool weak_but_alive(struct mpq_queue *queue, uint64_t incarnation)
 {
     struct mpq_member *member = member_find(queue, incarnation);

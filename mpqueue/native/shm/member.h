@@ -6,7 +6,10 @@
 
 /* Returns true if the member has closed its handle or died, or if the incarnation was never
  * assigned. Returns false if the member is alive or its lock cannot be tested. A member that was
- * reported dead never becomes alive again. */
+ * reported dead never becomes alive again.
+ *
+ * If the member has a weak lock (see file_lock.c), the result can stay false after the handle is
+ * closed, until its process exits. */
 bool mpq_member_is_dead(struct mpq_queue *queue, uint64_t incarnation);
 
 /* Makes the handle a member of the queue: assigns it an incarnation and takes the file lock that

@@ -70,7 +70,7 @@ mpq_status mpq_raise_high_water_marks(struct mpq_queue *queue, uint64_t seq, uin
                                       const struct mpq_call *call, struct mpq_error *error);
 
 /* Syncs the parent directory, which makes the queue directory's name durable. Returns MPQ_OK
- * without syncing if the parent cannot be opened. */
+ * without syncing if this process lacks permission to open the parent. */
 mpq_status mpq_sync_parent(struct mpq_queue *queue, struct mpq_error *error);
 
 #endif

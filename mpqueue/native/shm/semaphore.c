@@ -4,8 +4,8 @@
  * identify it. Its identity is the device and inode of its file.
  *
  * I1. A handle closes its semaphore if the control file records the identity of a different one.
- * I2. A handle without a semaphore sets futex_fallback, so that every release of the header lock
- *     also wakes the futex on which that handle sleeps. */
+ * I2. A handle without a semaphore sets futex_fallback, so that a member that wakes a waiter for
+ *     the header lock also wakes the futex on which that handle sleeps. */
 #include "shm/semaphore.h"
 
 #include "shm/handle.h"

@@ -7,11 +7,13 @@
  * (the replacement mapping) over its truncated part. It then sets `control_truncated` and
  * `fault`, which make later calls fail.
  *
- * Unrelated signals are passed to the previous handler. Other libraries can install handlers at any
- * time, so ours is reinstalled on open and on slow paths. Each installation uses a separate handler
- * function, which forwards signals only to the handler that it replaced. Each earlier handler thus
- * runs exactly once. This holds even if one of them restores its predecessor and raises the signal
- * again, as Python's faulthandler module does.
+ * Any fault that occurs under a guard makes the handler jump. Without a guard, a fault outside the
+ * control file is passed to the previous handler, as is any SIGBUS that another process sends.
+ *
+ * Other libraries can install handlers at any time, so ours is reinstalled on open and on slow
+ * paths. Each installation uses a separate handler function, which forwards signals only to the
+ * handler that it replaced. Each earlier handler thus runs exactly once. This holds even if one of
+ * them restores its predecessor and raises the signal again, as Python's faulthandler module does.
  *
  * I1. The handler takes no locks and does not call malloc. It dereferences a handle only if the
  *     fault is in that handle's control mapping, which shows that the handle is in use.
@@ -50,9 +52,9 @@ static _Atomic uintptr_t host_page;
 
 enum entry_state { ENTRY_FREE, ENTRY_FILLING, ENTRY_FULL };
 #define ENTRIES 8u
-/* Each entry is one installation of our SIGBUS handler and records the handler that it replaced.
- * Entries are never reused, because another library may have saved an entry's function as its
- * previous handler. */
+/* Each entry is one installation of our SIGBUS handler and records the handler that it replaced. An
+ * entry is never reassigned to another handler, because another library may have saved an entry's
+ * function as its previous handler. */
 static struct entry {
     _Atomic int state;
     struct sigaction outer; /* the replaced handler; written once, before ours is installed */

@@ -39,7 +39,8 @@ static inline void mpq_guard_init(struct mpq_guard *guard)
 #define MPQ_GUARD_ARM(guard) (mpq_guard_top = (guard))
 #define MPQ_GUARD_DISARM(guard) (mpq_guard_top = (guard)->outer)
 
-/* Declares and arms `guard`. After a SIGBUS, the calling function returns the resulting error. */
+/* Declares `guard` and makes it the jump target of this thread's SIGBUS handler. If a SIGBUS occurs
+ * before MPQ_GUARD_DISARM, the calling function returns the error from mpq_guard_recover. */
 #define MPQ_GUARD_OR_RETURN(guard, queue, error)                                                   \
     struct mpq_guard guard;                                                                        \
     mpq_guard_init(&guard);                                                                        \

@@ -19,7 +19,7 @@ enum { FLAG_WAKE_ALL = 1, FLAG_WAKE_ONE = 2 };
 static struct mpq_waiter arm(_Atomic uint32_t *event, _Atomic uint32_t *flag, uint32_t value)
 {
     struct mpq_waiter waiter = {event, flag, atomic_load(event)};
-    /* Memory ordering (wait): pairs with the exchange in mpq_wake */
+    /* Memory ordering (wait): this store pairs with the exchange in mpq_wake. */
     atomic_store(flag, value);
     return waiter;
 }
@@ -72,9 +72,10 @@ void mpq_wake(struct mpq_queue *queue, _Atomic uint32_t *event, _Atomic uint32_t
 {
     if (MPQ_LIKELY(atomic_load(flag) == 0))
         return;
-    /* Memory ordering (wait): pairs with the store in mpq_wait_arm. The flag is cleared before
-     * *event is incremented. Any waiter that had set the flag has therefore read the old value of
-     * *event, so its futex wait is either woken or returns immediately. */
+    /* Memory ordering (wait): this exchange pairs with the store in arm(). A waiter reads *event
+     * before it sets the flag, and this function clears the flag before it increments *event. A
+     * waiter whose flag is cleared here has therefore read the old value of *event, so its futex
+     * wait is either woken or returns immediately. */
     (void)atomic_exchange(flag, 0);
     atomic_fetch_add(event, 1);
     (void)queue->io->futex_wake(queue->io, event, INT_MAX);

@@ -41,8 +41,8 @@ mpq_status mpq_wait_sleep(struct mpq_queue *queue, const struct mpq_waiter *wait
 /* Wakes all waiters. Call this after changing the state that they wait for. */
 void mpq_wake(struct mpq_queue *queue, _Atomic uint32_t *event, _Atomic uint32_t *flag);
 
-/* Wakes only the waiter that has slept the longest. That waiter must then call this function itself
- * to wake the next one, unless it knows that no other waiter can proceed. */
+/* Wakes one waiter, normally the one that has slept the longest. That waiter must then call this
+ * function itself to wake the next one, unless it knows that no other waiter can proceed. */
 void mpq_wake_next(struct mpq_queue *queue, _Atomic uint32_t *event, _Atomic uint32_t *flag);
 
 /* Wakes one waiter, like mpq_wake_next, if the latest waiter used mpq_wait_arm_shared. Otherwise
