@@ -7,13 +7,13 @@ acks the item without repeating the effect.
 
 # I1  A marker is committed atomically with its effect. It is keyed by queue and item identity.
 # I2  An item is acked only after its marker has been committed.
-# I3  A marker is pruned only when its item cannot be delivered again:
-#     - The item's ack must be durable.
+# I3  A marker is pruned only after its item is durably resolved. Some markers are kept longer:
 #     - A crash during a requeue or another move can leave two copies of an item. That may have
 #       happened if the item was moved, or was put before this Inbox was created. Its marker is then
-#       kept until all items that were queued at the time of the ack are resolved.
+#       kept until all items that were queued at the time of the ack are resolved, or until it is
+#       `keep` seconds old, whichever comes first.
 #     - Markers of items with a `once-id` header, and the last markers of a crashed consumer, are
-#       kept for `keep` seconds and until their item is known to be resolved.
+#       kept for at least `keep` seconds.
 # I4  A marker is inserted as incomplete and completed just before the commit. A committed
 #     incomplete marker means that the block called commit(), so the effect may be partial. Such a
 #     marker is never pruned, because it has no sequence number to show that its item is resolved.
@@ -53,7 +53,7 @@ class _Acked(NamedTuple):
     key: str
     seq: int
     explicit: bool  # The key comes from a `once-id` header.
-    unique: bool  # The queue cannot contain another item with the same key.
+    unique: bool  # The queue cannot contain another item with the same item ID.
 
 
 class _WatchedList(list[T]):

@@ -54,9 +54,10 @@ _INCOMPLETE = {
     "helper WHERE watched.type = 'table' AND helper.name = ? || '_' || watched.name || "
     "'_conflicts' COLLATE NOCASE AND NOT EXISTS (SELECT 1 FROM main.sqlite_master WHERE tbl_name "
     "= watched.name COLLATE NOCASE AND instr(sql, helper.name))",
-    # Find the tables that have one of the triggers, have a parent that does, or are listed in the
-    # comment of the trigger function. Bit 32 of tgtype marks a TRUNCATE trigger, which watch() does
-    # not install on a foreign table.
+    # Find two kinds of tables. The first kind has triggers from watch(), but no TRUNCATE trigger
+    # (the flag 32 in tgtype). Foreign tables are exempt, because watch() gives them none. The
+    # second kind has no triggers from watch(), although its parent has them or it was once watched
+    # itself. watch() lists the watched tables in the SQL comment of the trigger function.
     "postgres": "WITH watch AS (SELECT pg_proc.oid, obj_description(pg_proc.oid, 'pg_proc') AS "
     "names FROM pg_proc JOIN pg_class ON pronamespace = relnamespace AND proname = relname || "
     "'_watch' WHERE pg_class.oid = to_regclass(?)), triggers AS (SELECT tgrelid, "
@@ -74,7 +75,8 @@ _INCOMPLETE = {
 # - It runs with the writer's privileges, because to_json() can run user-defined casts.
 # - Its SET clauses keep the writer's settings from rounding or reformatting values. lc_monetary
 #   comes from the caller of watch(), because it also determines the scale of `money`.
-# - Earlier versions installed only this trigger, without an argument. It then inserts the row.
+# - Earlier versions installed only this trigger, and passed it no argument. If there is no
+#   argument, it therefore inserts the outbox row itself.
 _FORMAT_CHANGE = """() RETURNS trigger LANGUAGE plpgsql
 SET extra_float_digits = 3 SET bytea_output = hex SET DateStyle = ISO
 SET IntervalStyle = postgres SET lc_monetary FROM CURRENT AS $$
@@ -276,7 +278,10 @@ class Outbox:
             + _ADD_CHANGE.format(outbox=outbox, scratch=scratch.replace("'", "''")),
             f"REVOKE ALL ON FUNCTION {add}() FROM PUBLIC",
         ]
-        if superuser == "on":  # A trigger on the outbox table must not run as a superuser.
+        # The function `add` inserts into the outbox table with its owner's privileges, and so any
+        # trigger on that table runs with them too. A superuser therefore transfers the function to
+        # the table's owner.
+        if superuser == "on":
             statements.append(f"ALTER FUNCTION {add}() OWNER TO {owner}")
             statements.append(f"ALTER SEQUENCE {scratch} OWNER TO {owner}")
         # Dropping a table drops its triggers, so record its name in the function's comment. The

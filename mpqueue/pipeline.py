@@ -89,8 +89,8 @@ def _with_identity(key: str, body: bytes, headers: Mapping[str, str]) -> dict[st
 def _versions(key: str) -> set[tuple[int, int]]:
     """Return a cached set that describes this process's recent puts with the `once-id` `key`.
 
-    `put()` adds a pair to the set, and warns if two pairs differ. A pair has the hash of the body
-    that was put, and the input item's sequence number if that item was requeued, or else 0.
+    Each element is a pair (hash of the output's body, sequence number of the input item). The
+    number is 0 unless the input was requeued. `put()` adds the pairs, and warns if two differ.
     """
     return set()
 

@@ -144,7 +144,7 @@ class _Snapshot:
         return self._claimed - self._control.totals["resolved_items"]
 
     def read_acks(self) -> None:
-        """Lock the older segment files against reuse, and then record which items are acked.
+        """Lock the segments before the tail segment against reuse, and then record the acks.
 
         Items that are acked later remain unacked in the copy.
         """

@@ -132,7 +132,7 @@ class LoopState(Generic[T]):
 
 
 class _DropRecorder:
-    """A callback that tells a loop that one of its items was garbage-collected while unacked.
+    """A callback that tells a loop that one of its items was garbage-collected while unsettled.
 
     The call returns True if the loop is still active and will therefore raise UnsettledItem.
     """
@@ -183,7 +183,7 @@ class _Follow(LoopState[T]):
 
 
 class _Drain(_Follow[T]):
-    """The iterator for drain(), which makes one pass over the queue in the order of the puts.
+    """The iterator for drain(), which makes one pass over the items that are already queued.
 
     An item that is requeued during the pass gets a new, higher sequence number, so the same pass
     does not deliver it again.

@@ -158,8 +158,8 @@ def _shorten_control(directory: Path) -> None:
 def _write_meta(directory: Path, values: dict[str, Any], segment: os.stat_result) -> None:
     """Write a new `meta` file from `values`, with the owner and mode of the segment.
 
-    The next sequence number is increased by _SEQ_MARGIN, so that none is issued twice. An existing
-    `meta` is kept under another name.
+    The stored upper bound on the sequence numbers in use is increased by _SEQ_MARGIN, so that none
+    is issued twice. An existing `meta` is kept under another name.
     """
     slot = pack_meta_slot({**values, "seq_high_water": values["seq_high_water"] + _SEQ_MARGIN})
     temporary = directory / f"making-{secrets.token_hex(8)}"

@@ -118,7 +118,7 @@ class StdlibMixin(Generic[T]):
         return self.full()
 
     def _put_blocked(self) -> None:
-        """Warn or raise if a put is waiting for space that only its own thread could free.
+        """Warn or raise if a waiting put may be blocking the consumer that has to free the space.
 
         This is called periodically while a put without a timeout waits for space.
         """
@@ -131,8 +131,9 @@ class StdlibMixin(Generic[T]):
     def _refuse_deadlock(self) -> None:
         """Raise Full if the put that is waiting for space would wait forever.
 
-        That is the case if the process's only thread is also the consumer, or if every running job
-        of this worker pool is waiting for space.
+        That is assumed if the process's only thread is also the consumer, or if every running job
+        of this worker pool is waiting for space. In both cases, Full is raised only after no item
+        has entered or left the queue for STALL_WARN_SECONDS.
         """
         # If greenlet is imported, assume that another greenlet may be consuming, because
         # active_count() does not count greenlets.

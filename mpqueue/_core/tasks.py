@@ -7,8 +7,9 @@ threads.
 Invariants:
     An item is acked only if it is passed to task_done() or every tracked item is finished.
     Until all are finished, each task_done() call without an argument is counted as a deferred ack.
-    If a thread's get() raises, its next task_done() call cannot finish another thread's item.
-    An item whose work may have been interrupted is not acked, but join() does not wait for it.
+    If a thread's get() raises, a task_done() without an argument in the same function and thread
+    cannot finish another thread's item. This is not checked in an event loop.
+    A possibly interrupted item is not acked. While it is kept in flight, join() ignores it.
     An item whose work may have failed with an exception is dead-lettered instead of acked.
     Nothing here refers to the queue handle, so dropping the handle releases the consumer role.
 
@@ -52,8 +53,8 @@ WARN_ITEMS = 1000
 UNACKED_MAX = 32768  # Limits the memory that get() uses if task_done() calls are missing.
 STALL_WARN_SECONDS = 1.0
 SLOW_WARN_SECONDS = 30.0
-# get() pauses to let the items in progress finish once this many acks wait for them, or one has
-# waited this long. A small capacity or short lease lowers both limits; see _pause_to_balance().
+# get() pauses to let the items in progress finish once this many acks are deferred, or one has been
+# deferred this long. A small capacity lowers the first limit, and a short lease the second.
 PAUSE_AFTER_ITEMS = 256
 PAUSE_AFTER_SECONDS = 2.0
 PAUSE_SECONDS = 0.5
@@ -134,8 +135,7 @@ class Tasks(FastTasks):
         self._by_value: dict[int, list[Delivery]] = {}
         self._latest: dict[int, Any] = {}  # The most recent delivery of each seq.
         # While only one item is unfinished, its delivery is stored here as (item, thread, number)
-        # instead of in `_by_value` and `_latest`. This makes processing one item at a time much
-        # faster.
+        # instead of in `_by_value` and `_latest`, which are much slower to update.
         self._sole: tuple[Any, int, int] | None = None
         self._count = 0
         # For each thread, how many of its deliveries in `_by_value` still lack a task_done() call.
@@ -196,7 +196,7 @@ class Tasks(FastTasks):
     def warn_unacked(self) -> None:
         """Warn once if items from get() are unacked and will therefore be redelivered.
 
-        There is no warning in a forked child or while an error is being handled.
+        There is no warning in a forked child, or during any exception other than a successful exit.
         """
         if self._pid != os.getpid():
             return
@@ -285,8 +285,7 @@ class Tasks(FastTasks):
                 problem = f"the lease of item {item.seq} expired while acks were deferred"
                 raise UnfinishedTasks(self._explain(problem))
             # Count the unfinished item first. While the count is nonzero, a signal handler that
-            # calls get() or task_done() cannot switch back to the C implementation of those
-            # methods.
+            # calls get() or task_done() cannot switch back to their C implementation.
             self._count += 1
             self._merge_fast_path()
             thread = get_ident()
@@ -312,8 +311,7 @@ class Tasks(FastTasks):
         getter, finisher = self._last_caller, stack.caller
         # In `await to_thread(q.task_done)`, the call runs in an executor's thread. A later call in
         # that thread may come from a coroutine that has failed, and the C code cannot detect that.
-        # For a call from a coroutine, use the fast path only if one function calls both get() and
-        # task_done().
+        # A coroutine therefore gets the fast path only if it calls both get() and task_done().
         if self._interrupted or (stack.task and getter is not finisher):
             return
         if self._nowait and getter and finisher and self._this_thread.failed_get is None:
@@ -477,8 +475,12 @@ class Tasks(FastTasks):
     ) -> tuple[list[Any], dict[Any, str]]:
         """Record a task_done() call, and return the items to ack and the items to dead-letter.
 
-        The second result maps each item to its dead-letter reason. Both results are empty if the
-        ack is deferred or the work was interrupted.
+        The second result maps each item to its dead-letter reason. A call without a value is
+        deferred, because its item is unknown. If this call, with or without a value, finishes the
+        last unfinished item, the results also cover the items of all deferred calls.
+
+        An interrupted item is in neither result. If a deferred call was interrupted, the items of
+        all deferred calls count as interrupted.
         """
         if not self._count:
             raise ValueError(TOO_MANY)
@@ -612,8 +614,8 @@ class Tasks(FastTasks):
         Deferred acks are applied only when no item is in progress. Without a pause, that would
         never happen while several threads are kept busy.
 
-        A pause times out if a slow job outlasts it. The number and age of deferred acks that start
-        the next pause are then doubled, and no pause starts while that job may still be running.
+        A pause times out if a slow job outlasts it. The next pause then needs twice as many
+        deferred acks, or one that is twice as old, and does not start while that job may still run.
         """
         with self._lock:
             now, scale = time.monotonic(), self._pause_scale
@@ -646,7 +648,7 @@ class Tasks(FastTasks):
 
         Normally, a job has ended once its thread calls get() again. That test does not work if the
         application passes items to other threads. In that case, assume that the job keeps running
-        for a fixed time after the pause.
+        for PAUSE_SPACING times the length of the next pause.
         """
         delivered, ended = self._failed_pause
         if self._handed_off:
@@ -688,9 +690,9 @@ class Tasks(FastTasks):
                 return item
 
     def put_blocked(self, queue: StdlibMixin[Any]) -> bool:
-        """Warn or raise if a put waits for space that its own thread's unacked items occupy.
+        """Warn or raise if a put waits for space that the unacked items from get() may occupy.
 
-        Return False if this check does not apply to the calling thread.
+        Return False, without checking, if there are none or this thread is not working on an item.
         """
         self._leave_fast_path()
         if applies := bool(self._count and get_ident() in self._workers):
@@ -760,8 +762,7 @@ class Tasks(FastTasks):
 
     def _at_limit(self) -> bool:
         # Do not enforce UNACKED_MAX if the queue has leases and task_done() is working normally.
-        # Such an application may deliberately omit task_done() for a failed item and let its lease
-        # expire.
+        # The application may omit task_done() on purpose, so that a failed item's lease expires.
         if self._count < UNACKED_MAX or (self._lease < math.inf and not self._may_owe_acks()):
             return False
         return self._count - self.deferred >= UNACKED_MAX or not self._may_have_slow_job()

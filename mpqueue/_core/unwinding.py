@@ -185,8 +185,9 @@ def interruption() -> Unwinding:
 def _cancellation() -> Unwinding | None:
     """Return an asyncio cancellation that has ended the caller's work without propagating here.
 
-    This happens in two cases: a task catches CancelledError to leave its loop and then calls
-    task_done(), or the caller is a done callback, in which CancelledError is never raised.
+    This happens in two cases. First, a task catches CancelledError to leave its loop and then calls
+    task_done(). Second, the event loop runs the caller as a callback during an orderly shutdown. A
+    callback is not part of a task, so CancelledError is never raised in it.
     """
     if (loop := running_loop()) is None:
         # This thread has no event loop, so report the cancellation of the task that started it with

@@ -75,10 +75,10 @@ class Capture:
         self._marker = marker
         self._ended: deque[JobOutput | None] = deque()
         self._current: JobOutput | None = None
-        # The last bytes read. They may be the start of the separator that ends a job's output.
+        # The last bytes read. They may be the start of the marker that ends a job's output.
         self._tail = b""
         self.used = False
-        """Whether the child has written anything other than the separators between jobs."""
+        """Whether the child has written anything other than the marker that ends each job."""
 
     @property
     def closed(self) -> bool:

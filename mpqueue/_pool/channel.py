@@ -159,7 +159,8 @@ class WorkerEnd:
     def jobs(self) -> Iterator[tuple[int, JobTuple]]:
         """Yield each job with its position in its batch, until the supervisor sends QUIT.
 
-        After the last job of each batch, a "finished" report is sent to the supervisor.
+        If the supervisor sent a batch as `ordered` and one of its jobs fails, the later jobs are
+        reported as "skipped" instead of being yielded. Each batch ends with a "finished" report.
         """
         receive = self.tokens.recv
         while (token := receive(1)) in (JOB, END):

@@ -113,7 +113,8 @@ class Deliveries:
         """Return up to `limit` items, or None if no item is ready.
 
         An empty list means that more items may be ready, but this call has none to run. Either the
-        reserve failed, or it found only rejected items that still had to be dead-lettered.
+        reserve failed, or it found only rejected items that still had to be dead-lettered. If there
+        was space for none of those dead letters, the result is None instead.
         """
         items = []
         with self._handling_errors():
@@ -290,8 +291,9 @@ class Deliveries:
     def _reject_later(self, item: Item[Any], reason: str, error: Exception) -> None:
         """Release an item that could not be dead-lettered for lack of space, to try again later.
 
-        Settling the other items can free space. With `until_empty`, raise `error` instead if
-        dead-lettering this item has failed before and no other job can run.
+        Settling the other items can free space. A run with `until_empty` must not wait forever, so
+        if the move of this item has failed before, raise `error` in two cases: only rejected items
+        remain, or the moves keep failing while no other item is ready or running.
         """
         if item.id not in self._rejected:
             self._rejected[item.id] = reason

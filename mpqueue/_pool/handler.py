@@ -56,7 +56,7 @@ def main(
     """Run a worker process: set it up, run jobs until told to quit, and flush its output.
 
     `method` is the multiprocessing start method. If it is "fork", `inherited` lists the regular
-    files that the supervisor has open for buffered writing, and `shared` lists its pipes,
+    files that the supervisor has open for buffered writing, and `shared` lists its pipes, sockets,
     compressed files, archives and shelves. Otherwise, both lists are empty.
     """
     end.die_with_supervisor()

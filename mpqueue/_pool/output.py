@@ -149,7 +149,7 @@ class OpenFiles:
         self._stdout_references = sys.getrefcount(self._stdout)
         self._compressed: Files = []
         self._positions: weakref.WeakKeyDictionary[Any, float] = weakref.WeakKeyDictionary()
-        # The thread that opened each file descriptor.
+        # The thread that opened each buffered binary output file, by descriptor.
         self._openers: dict[int, threading.Thread] = {}
         self._flushes = 0
         self.compressed_path = ""
@@ -555,7 +555,8 @@ def _is_running(each: Any) -> bool:
 def _inner_first(roots: list[Any], seen: set[int]) -> list[Any]:
     """Return the objects that are reachable from `roots`, each after those that it refers to.
 
-    Objects whose id() is in `seen` are skipped, and the returned objects are added to `seen`.
+    In a reference cycle, the object that is reached first comes last. The search skips classes,
+    modules, functions and objects whose id() is in `seen`. It adds the returned objects to `seen`.
     """
     ordered, stack = [], [(each, False) for each in reversed(roots)]
     while stack:

@@ -181,7 +181,11 @@ class Supervisor(ABC):
                 self.output.announce_stall(self.queue.uuid, progress_of(stats))
 
     def must_refuse_put(self, max_jobs: int) -> bool:
-        """Return whether every job waits for space in the queue and no other job can start."""
+        """Return whether one job's put must raise Full to end a deadlock.
+
+        There is a deadlock if every running job waits for space in the queue, no other job can
+        start, and no finished job is still waiting for its ack.
+        """
         if self.stopping and self.policy.grace is not None:
             # Let the puts keep waiting. When the grace period ends, the jobs are stopped without
             # using up an attempt. A job whose put raised Full now would use one up.

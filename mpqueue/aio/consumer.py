@@ -269,7 +269,8 @@ class AsyncConsumer(Generic[T]):
             return
         if not self._waiters:
             self._unwatch()
-        # The descriptor stays readable, so the next iteration of the loop serves the other tasks.
+        # Limit the reserves so that the loop can do other work. If items remain, the descriptor
+        # stays readable, and the loop calls this method again for the remaining tasks.
         for _ in range(RESERVES_PER_ITERATION):
             if not self._waiters:
                 return

@@ -83,7 +83,8 @@ class PutCoordinator:
     def refuse_deadlock(self, first: asyncio.Future[None]) -> None:
         """Fail the puts of the `with item:` blocks if all of those blocks are waiting for space.
 
-        The first put in the line calls this method periodically, and passes its own turn.
+        The puts fail only after no item has entered or left the queue for DEADLOCK_SECONDS. The
+        first put in the line calls this method periodically, and passes its future from `join`.
         """
         queue = self._queue
         running = consuming_handles.get(queue.uuid, queue)._running_blocks()
@@ -109,8 +110,8 @@ class PutCoordinator:
     async def flushed(self, ticket: int) -> None:
         """Wait for the disk work that a put still needs after writing its item.
 
-        `ticket` is the number that the put received. It stands for a flush, which waiting puts
-        share where possible, or is 0 if the next segment file must be allocated.
+        `ticket` is the number that the put received. 0 means that the next segment file must be
+        allocated. Any other number stands for a flush, which waiting puts share where possible.
         """
         if ticket in (0, _OWN_FLUSH):
             await self._threads.start(self._queue._await_flush, ticket)

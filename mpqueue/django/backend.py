@@ -139,7 +139,7 @@ class Backend(BaseTaskBackend):
         key = (self.alias, name)
         if key not in _handles:
             queue = self._open(name)
-            # Another thread has opened the same queue in the meantime.
+            # If another thread has opened the same queue in the meantime, use its handle.
             if _handles.setdefault(key, queue) is not queue:
                 queue.close()
         return _handles[key]

@@ -44,7 +44,8 @@ def roll_back(*, close: bool) -> None:
     """Roll back every open transaction. If `close` is true, also close the connections.
 
     Django's cleanup after a request misses a transaction that was begun with SQL, and leaves a
-    connection unusable if an atomic block was entered but not exited.
+    connection unusable if an atomic block was entered but not exited. A connection with such a
+    block is closed even if `close` is false, as is one whose rollback failed.
     """
     for connection in _open_connections():
         raw, reusable = connection.connection, False

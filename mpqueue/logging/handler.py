@@ -122,8 +122,8 @@ class QueueHandler(logging.handlers.QueueHandler):
                 record = records.as_feedback(record)
             self.enqueue(self.prepare(record))
         except mpqueue.Full:
-            # This queue's own listener is logging, so report no error. It would retry the call,
-            # which cannot succeed until the listener itself frees space.
+            # If this queue's own listener is logging, report no error. An error would make the
+            # listener retry the call, which cannot succeed until the listener itself frees space.
             if cause:
                 self._count_drop(report=False)
             # If another queue's listener is calling this handler, the record is not dropped: that

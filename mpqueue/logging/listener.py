@@ -324,9 +324,11 @@ class QueueListener(logging.handlers.QueueListener):
             return
 
     def _retry(self, output: watch.Output, stopping: bool) -> None:
-        """Retry the records that one handler has not written yet, until it fails again.
+        """Retry the records that one handler has not written yet, oldest first.
 
-        Unless the listener is `stopping`, also return after BATCH_S seconds.
+        A record that is itself unwritable is eventually given up. If the handler may be having an
+        outage instead, set the time of its next retry and return. Unless the listener is
+        `stopping`, also return after BATCH_S seconds.
         """
         deadline = time.monotonic() + BATCH_S
         while output.backlog or not output.flush():
@@ -344,8 +346,8 @@ class QueueListener(logging.handlers.QueueListener):
                     raise error
                 output.failures += 1
                 exhausted = stopping or output.failures + 1 >= self._max_attempts
-                # This is the listener's own error message. Stop retrying it, so that it is printed
-                # to stderr instead.
+                # A record without an item is one of the listener's own error messages. Stop
+                # retrying it, so that it is printed to stderr instead.
                 if write.delivery.item is None:
                     output.finish(output.backlog.popleft(), error)
                 elif _is_caused_by_record(error, output, write.record):
@@ -376,7 +378,7 @@ class QueueListener(logging.handlers.QueueListener):
         )
 
     def _release(self, delivery: watch.Delivery, delay: float = 0) -> None:
-        """Return a record that some handler has not written to the queue.
+        """Return a record to the queue, and remember which handlers have already written it.
 
         The listener's own error messages are not queued, so they are printed to stderr instead.
         """
@@ -481,8 +483,9 @@ def _is_available(output: watch.Output, error: BaseException) -> bool:
     """Return whether a handler that keeps failing on one record can write a different one.
 
     Try a test message with the same attributes. A working handler may reject that message too, for
-    example because an attribute caused the failure. Later records are therefore tried as well,
-    unless the error indicates a failed connection.
+    example because an attribute caused the failure. Up to two later records are therefore tried as
+    well, unless the error indicates a failed connection. If the error indicates a full disk or a
+    full queue, return False without trying anything.
     """
     if isinstance(error, Full) or (isinstance(error, OSError) and error.errno in _DISK_FULL):
         return False

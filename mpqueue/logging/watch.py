@@ -3,7 +3,8 @@
 A handler can dispatch a record to any logger, so the methods of every handler in the process are
 wrapped while a listener runs. In the listener's thread, each call of `handle()` becomes a `Write`
 on that handler's `Output`. The call always succeeds for the caller: if the handler fails, the write
-waits in the output's backlog. A retry therefore involves only the handler that failed.
+waits in the output's backlog. A retry therefore normally involves only the handler that failed.
+`watched_handle()` describes the cases in which the calling handler is retried instead.
 """
 
 from __future__ import annotations
@@ -124,8 +125,8 @@ class Output:
         identity = type(handler).__name__, [each for each in known if isinstance(each, str | tuple)]
         # Identifies the handler in saved state, so it must be the same after a restart.
         self.name = hashlib.sha256(ascii(identity).encode()).hexdigest()[:12]
-        # How records reach the handler, as pairs of a listener, logger or handler and a handler
-        # that is attached to it.
+        # How records reach the handler, as (owner, attached handler) pairs. An owner is a listener,
+        # a logger or another handler.
         self.route: list[tuple[Any, Any]] = []
         # The replacement for `handler.handle` that created this object.
         self.wrapper: object = None
@@ -133,7 +134,7 @@ class Output:
         self.backlog = deque[Write]()
         self.errors: list[BaseException] = []  # The errors of the latest call of the handler.
         self.running = False
-        self.nested = False  # Whether the handler has logged to a handler that is already running.
+        self.nested = False  # True while this handler is calling one that was already running.
         # How often the oldest unwritten record has failed on retry, and when to try it next.
         self.failures, self.retry_at = 0, 0.0
         self._buffered: list[object] = []  # What the unflushed writes added to `handler.buffer`.

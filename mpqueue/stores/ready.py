@@ -1,15 +1,25 @@
 """The order in which a StoreConsumer delivers its ready items.
 
 The rules are the same as for `mpqueue.Queue` (see docs/explanation/flow.md). The caller holds the
-queue's state lock. Items are delivered in sequence order, except for repeated failures, which are
-items that have failed at least twice in a queue whose last backoff delay is not 0:
+queue's state lock.
 
-I1  When such an item fails again, up to OTHERS_PER_FAILURE unread items are delivered before any
-    repeated failure is retried. This also holds if the consumer is restarted in between.
-I2  Without `max_attempts`, all unread items go before an item that has repeatedly been in flight
-    when the consumer crashed.
+Items are normally delivered in sequence order. An "unread" item is one that the consumer has not
+reached yet. A "repeated failure" is an item that has had at least two unsuccessful attempts. An
+attempt that ended in a crash of the consumer counts as unsuccessful.
+
+The following rules move repeated failures back. They do not apply in the dead-letter queue, or if
+the queue's `backoff` is empty or ends with a delay of 0.
+
+I1  From an item's second failure on, each failure lets up to OTHERS_PER_FAILURE unread items go
+    before all repeated failures. A new consumer does the same when it reads a repeated failure
+    whose stored retry time has passed. If the latest attempt ended in a crash, I2 applies instead.
+I2  If the consumer crashed during an item's second or later attempt, all unread items that are
+    already queued go before that item. With `max_attempts`, the item keeps its place instead.
 I3  Repeated failures do not starve each other. Retries are delivered in the order in which they
-    became due. Among items that crashed the consumer, the one with the fewest attempts is first.
+    became due. Among the items that I2 moves back, the one with the fewest attempts is first.
+
+Two other kinds of items can be moved back too: a suspect that waits for its turn (see
+isolation.py), and an item that the application keeps releasing.
 """
 
 from __future__ import annotations
@@ -18,8 +28,8 @@ import bisect
 from collections.abc import Callable, Iterable, Iterator
 
 OTHERS_PER_FAILURE = 1000
-# Sorts items that may have crashed the consumer after overdue retries, whose sort key is a time in
-# nanoseconds.
+# Ready items are delivered in the order of their ranks, lowest first; see ReadyItems. The rank of
+# an overdue retry is its due time in nanoseconds, which is always below these values.
 _FIRST_CRASHED_RANK = 1 << 64
 _FIRST_RETRY_RANK = 2 << 64
 
@@ -28,17 +38,18 @@ class ReadyItems:
     """The items that the consumer has already read past and that are ready for delivery again.
 
     They are sorted by a number called the rank, and then by sequence number. The rank of an
-    ordinary item is 0. Items that have failed repeatedly follow in three groups: retries that were
-    already due when the consumer found them, items that crashed the consumer, and other retries.
+    ordinary item is 0, and that of a suspect that waits for its turn is 1. Repeated failures follow
+    in three groups: retries that were already due when the consumer found them, items that were in
+    flight during a crash, and other retries.
     """
 
     def __init__(self) -> None:
         self._sorted: list[tuple[int, int]] = []
-        # The sort key of each item that must let others go first, by sequence number. It is kept
+        # The rank of each item that must let others go first, by sequence number. It is kept
         # until the item is delivered, so that peeking does not change the delivery order.
         self._ranks: dict[int, int] = {}
         self._next_retry_rank = _FIRST_RETRY_RANK
-        # Retries with this sort key or a higher one became due during the current drain(), which
+        # Retries with this rank or a higher one became due during the current drain(), which
         # omits them.
         self._pass_end = 0
         # Unread items below this sequence number go before items that have failed repeatedly (I1).
