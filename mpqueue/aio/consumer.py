@@ -208,18 +208,25 @@ class AsyncConsumer(Generic[T]):
 
     async def _take(self, take: Callable[[], R | None], timeout: float | None) -> R | None:
         deadline = deadline_of(timeout)
-        if not self._waiters and not self._throttle.admit():
+        polling = timeout == 0
+        if (polling or not self._waiters) and not self._throttle.admit():
             await self._throttle.wait()
             if self._closing or self._threads.forked():
                 raise self._closed_error()
+        if polling and self._waiters:
+            # This call cannot wait for its turn, so serve the earlier tasks now.
+            self._watch()
+            self._dispatch(len(self._waiters))
         if not self._waiters:  # Do not overtake tasks that are already waiting.
             if self._unreported:
                 raise self._unreported.popleft()
             found = take()
             if found:
                 return found
+        if polling:
+            return None
         self._throttle.reset()
-        return None if timeout == 0 else await self._wait_in_order(take, deadline)
+        return await self._wait_in_order(take, deadline)
 
     async def _wait_in_order(
         self, take: Callable[[], R | None], deadline: float | None
@@ -262,7 +269,7 @@ class AsyncConsumer(Generic[T]):
                     return
             self._unreported.append(error)
 
-    def _dispatch(self) -> None:
+    def _dispatch(self, limit: int = RESERVES_PER_ITERATION) -> None:
         """Reserve items for the waiting tasks. The loop calls this when the fd is readable."""
         # A forked child must not modify the selector, which it shares with its parent.
         if self._threads.forked():
@@ -271,7 +278,7 @@ class AsyncConsumer(Generic[T]):
             self._unwatch()
         # Limit the reserves so that the loop can do other work. If items remain, the descriptor
         # stays readable, and the loop calls this method again for the remaining tasks.
-        for _ in range(RESERVES_PER_ITERATION):
+        for _ in range(limit):
             if not self._waiters:
                 return
             future, take = next(iter(self._waiters.items()))

@@ -36,7 +36,7 @@ class Throttle:
         return self._left >= 0 and now < self._until
 
     def reset(self) -> None:
-        """Reset the count of calls, unless tasks are waiting. Call this when no item is ready."""
+        """Reset the count of calls, unless tasks are waiting. Call this before a task sleeps."""
         if not self._waiting:
             self._left, self._until = RESERVES_PER_ITERATION, 0.0
 

@@ -41,6 +41,34 @@ def test_items_and_waiters_are_served_in_fifo_order(open_queue: OpenQueue) -> No
     asyncio.run(main())
 
 
+@pytest.mark.parametrize("canceled", [False, True])
+def test_a_poll_gets_the_item_that_no_waiter_needs(open_queue: OpenQueue, canceled: bool) -> None:
+    async def main() -> None:
+        async with AsyncQueue(open_queue()) as q, q.consumer() as c:
+            waiting = [asyncio.create_task(c.reserve()) for _ in range(250)]
+            await asyncio.sleep(0)
+            if canceled:
+                for task in waiting:
+                    task.cancel()
+            q.queue.put_many([b"%d" % number for number in range(251)])
+            with await c.reserve(0) as item:
+                assert item.body == (b"0" if canceled else b"250")
+            if not canceled:
+                await c.ack_many(await asyncio.gather(*waiting))
+
+    asyncio.run(main())
+
+
+def test_polling_an_empty_queue_lets_other_tasks_run(open_queue: OpenQueue) -> None:
+    async def main() -> None:
+        async with AsyncQueue(open_queue()) as q, q.consumer() as c:
+            asyncio.get_running_loop().call_soon(q.queue.put, b"job")
+            (item,) = filter(None, [await c.reserve(0) for _ in range(1000)])
+            item.ack()
+
+    asyncio.run(main())
+
+
 def test_timeouts(open_queue: OpenQueue) -> None:
     async def main() -> None:
         async with AsyncQueue(open_queue()) as q, q.consumer() as c:
