@@ -645,12 +645,12 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
                 count(lost_bytes, "byte"),
             )
         if events & _native.EVENT_RECOVERED:
+            bounded = self.options.durability != "none"
             (log.warn if torn_items else log.warn_if_configured)(
                 "%s: recovered after a crash: %s incomplete, and %s may be missing%s",
                 path,
                 count(torn_items, "item", "were"),
-                # Only the `interval` policy limits the number of unflushed items.
-                f"at most {at_most}" if at_most > torn_items else "other unflushed items",
+                f"at most {at_most}" if bounded else "other unflushed items",
                 "; see corrupt/ for the discarded bytes" if torn_items else "",
             )
         if events & _native.EVENT_DEAD:
