@@ -10,8 +10,7 @@ acks the item without repeating the effect.
 # I3  A marker is pruned only after its item is durably resolved. Some markers are kept longer:
 #     - A crash during a requeue or another move can leave two copies of an item. That may have
 #       happened if the item was moved, or was put before this Inbox was created. Its marker is then
-#       kept until all items that were queued at the time of the ack are resolved, or until it is
-#       `keep` seconds old, whichever comes first.
+#       kept until all items that were queued at the time of the ack are resolved.
 #     - Markers of items with a `once-id` header, and the last markers of a crashed consumer, are
 #       kept for at least `keep` seconds.
 # I4  A marker is inserted as incomplete and completed just before the commit. A committed
@@ -444,7 +443,8 @@ class Inbox:
                 f"DELETE FROM {table} WHERE queue = ? AND settled_below <= ?", [queue, now.floor]
             )
             deleted += self._database.run(
-                f"DELETE FROM {table} WHERE queue = ? AND marked_at < ? AND seq >= 0 AND seq < ?",
+                f"DELETE FROM {table} WHERE queue = ? AND marked_at < ? AND seq >= 0 AND seq < ? "
+                "AND settled_below IS NULL",
                 [queue, time.time() - self._keep, now.floor],
             )
         self.pruned += deleted

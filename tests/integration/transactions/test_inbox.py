@@ -11,8 +11,10 @@ import shutil
 import sqlite3
 import sys
 import threading
+import time
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -261,6 +263,9 @@ def test_inbox_rows_are_pruned_after_all_items_queued_at_the_time_are_acked(
         held.ack()
         inbox.prune()
         assert backend.count("mpqueue_inbox") == 2, "a later item is still unacked"
+        with mock.patch("time.time", return_value=time.time() + 30 * 86400):
+            inbox.prune()
+        assert backend.count("mpqueue_inbox") == 2, "the later item may be a copy, however old"
         assert _drain(connection, c, inbox) == [True]
     assert backend.count("mpqueue_inbox") == 0
     assert inbox.pruned == 3
