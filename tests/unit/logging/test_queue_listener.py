@@ -411,7 +411,9 @@ def test_an_unwritable_record_is_dead_lettered(
     with listener:
         if wait:
             q.join()
-    assert "dead-lettered" in handler.got[-1] and handler.got[-2] == "next"
+    # The notice precedes the next record if the listener's batch ended between the two records.
+    notice, following = sorted(handler.got[-2:])
+    assert "dead-lettered" in notice and following == "next"
     assert other.got == ["unwritable", *handler.got[-2:]]
     assert [mpqueue.logging.decode(each.body).msg for each in q.dead] == ["unwritable"]
 
