@@ -192,8 +192,8 @@ mpq_status mpq_fail_stale(struct mpq_consumer *consumer, uint64_t seq, bool acke
 
 /* Acks one delivery. The caller must call mpq_resolve_commit() afterward. Returns MPQ_OK, also for
  * a repeated ack, or MPQ_STALE if the delivery ended in another way, such as a nack. If the
- * consumer no longer remembers the item, the ack succeeds only if an earlier mpq_ack_up_to()
- * included that item. */
+ * consumer no longer has an entry for the item, the result is MPQ_OK only if `seq` is below the
+ * bound of an earlier mpq_ack_up_to(). */
 static mpq_status resolve_one(struct mpq_consumer *consumer, uint64_t seq, uint64_t token)
 {
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
@@ -299,8 +299,9 @@ mpq_status mpq_ack_up_to(struct mpq_consumer *consumer, uint64_t seq, uint64_t *
     }
     if (seq > consumer->acked_up_to)
         consumer->acked_up_to = seq;
-    /* An item whose lease has expired may be delayed for a retry, but can still be acked. Skip the
-     * delayed items only if there is no such item. */
+    /* An item whose lease has expired may be delayed for a retry, but can still be acked. The loop
+     * must therefore visit the delayed items too, unless expired_seq shows that no expired delivery
+     * remains. */
     const bool active = consumer->expired_seq == 0;
     if (seq > consumer->expired_seq)
         consumer->expired_seq = 0;

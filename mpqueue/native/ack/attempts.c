@@ -3,12 +3,13 @@
  * The first attempt of an ordinary item is stored in the attempts table of the control file, which
  * leaves its frame unchanged. Later attempts are stored in a mark, which also survives a reboot.
  *
- * An attempt is confirmed if its failure cannot be the fault of another item. That is so in each of
- * these cases:
- * - The item was nacked.
+ * An attempt is confirmed if its failure is attributed to the item itself, and not to another item.
+ * That is so in each of these cases:
+ * - The item was nacked, and the nack did not report a failure of several items at once.
  * - Its lease expired, and no other lease expired at the same time.
  * - This was its last allowed attempt, and nothing else was in flight.
- * - The consumer closed normally, and the item has attempts left.
+ * - The item has attempts left, and its delivery ended without a crash or a failure of the
+ *   consumer. Blame does not matter then, because the item is retried in any case.
  *
  * If the consumer dies with several items in flight, their attempts remain unconfirmed (see
  * ack/fairness.c and retry/isolation.c).

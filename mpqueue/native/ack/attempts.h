@@ -63,8 +63,8 @@ void mpq_attempts_confirm_on_close(struct mpq_consumer *consumer);
  * that fails, the count goes to shared memory and the retry time is not stored. */
 void mpq_entry_store(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
-/* Stores an item's attempt count and retry time in its header. This can fail only if the header
- * does not contain these values yet. */
+/* Stores an item's attempt count and retry time in its header. This cannot fail if entry->marked is
+ * already set. */
 mpq_status mpq_entry_mark(struct mpq_consumer *consumer, struct mpq_entry *entry,
                           struct mpq_error *error);
 

@@ -71,8 +71,9 @@ void mpq_segment_set_corrupt(struct mpq_queue *queue, uint64_t generation)
         atomic_fetch_or(&entry->bytes, MPQ_RING_CORRUPT);
 }
 
-/* Returns how many sequence numbers in [first, upto) were never assigned to an item. Such numbers
- * exist because the numbering can jump forward during recovery, for example after a reboot. */
+/* Sequence numbers jump forward when the control file is rebuilt, for example after a reboot.
+ * Returns how many numbers in [first, upto) the latest jump skipped. Earlier jumps are not counted,
+ * because the control file records only the latest one. */
 static uint64_t count_unissued(const struct mpq_queue *queue, uint64_t first, uint64_t upto)
 {
     const uint64_t from = mpq_max64(first, mpq_load(queue->control->epoch_previous_seq));
@@ -99,8 +100,8 @@ static uint64_t first_seq_at(struct mpq_consumer *consumer, uint64_t from)
 }
 
 /* Resolves the items [first, next_seq), stored at positions [from, to), as lost, and resumes the
- * scan at `to`. Seqs that were already resolved or never issued are not counted. Returns
- * MPQ_CORRUPT if any item was lost, and MPQ_OK if none was.
+ * scan at `to`. Seqs that were already resolved, or that the latest rebuild skipped, are not
+ * counted. Returns MPQ_CORRUPT if any item was lost, and MPQ_OK if none was.
  *
  * The item `first` is resolved last, so the window start stays there until the whole range is
  * counted. If this process dies partway through, the next consumer finds the range again and counts

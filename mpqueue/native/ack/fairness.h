@@ -17,13 +17,15 @@
 
 /* Called when this consumer finds a ready item that an earlier consumer did not ack. If the item
  * has failed at least twice, returns a rank that places it behind the other ready items, and
- * arranges for unread items to be delivered before it. Returns 0 if the item should be delivered in
- * its normal order. */
+ * arranges for unread items to be delivered before it. Returns 0 if the item keeps its normal
+ * order, either because it has failed less often or because of an exception listed in
+ * fairness.c. */
 uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_scan_result *item);
 
 /* Called when an item's delay or lease has ended. If the item has failed at least twice but has
  * attempts left, returns a rank that places it after all earlier retries. Otherwise returns 0,
- * which means that the item is delivered in its normal order. */
+ * which means that the item is delivered in its normal order. The result is always 0 after
+ * mpq_keep_order(), or if the queue has no backoff. */
 uint64_t mpq_fairness_retry(struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
 /* Moves a ready item behind the other ready items if it has failed at least twice. fairness.c lists
@@ -39,8 +41,10 @@ void mpq_fairness_note_failure(struct mpq_consumer *consumer, const struct mpq_e
  * number, and the item just returned goes behind the other ready items. */
 uint64_t mpq_fairness_note_release(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
-/* Returns true if the next unread item should overtake an item that has failed repeatedly, or a
- * suspect. `rank` is the waiting item's sort key in the heap of ready items. */
+/* Returns true if the next unread item should be delivered before the ready item that has this
+ * rank. Only an item that was moved to one of the three ranges above can be overtaken. It is
+ * overtaken while the scan is below others_end, and also while suspects must wait for their next
+ * turn. */
 static inline bool mpq_scan_goes_first(const struct mpq_consumer *consumer, uint64_t rank)
 {
     return rank >= MPQ_RANK_OVERDUE && (consumer->read_seq < consumer->fairness.others_end ||

@@ -121,7 +121,7 @@ bool mpq_held_needs_trim(const struct mpq_consumer *consumer,
         segment->holes < (consumer->held.disk_short ? MPQ_HOLES_ALL : MPQ_HOLES_LARGE))
         return true;
     const uint32_t limit = mpq_load(queue->control->max_segments) - 1;
-    /* Normally, the blocks of resolved items are freed once old segments use one quarter of
+    /* Normally, trimming starts once the number of detached segments reaches one quarter of
      * max_segments. If all remaining items of this segment are delayed, wait until three quarters,
      * because they may be copied elsewhere first, which frees the whole file. */
     const uint32_t quarters = segment->active != 0 ? 1 : 3;

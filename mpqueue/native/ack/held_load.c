@@ -83,8 +83,8 @@ static mpq_status load_segment(struct mpq_consumer *consumer, struct mpq_held_se
     return status;
 }
 
-/* Counts as lost the unresolved items that the previous consumer recorded but that cannot be found.
- * Saves any corrupt data that may have contained them in corrupt/. */
+/* Records the loss of `items` held items, which the previous consumer counted but this one cannot
+ * find. Saves any corrupt data that may have contained them in corrupt/. */
 static void report_missing(struct mpq_consumer *consumer, uint64_t items)
 {
     struct mpq_queue *queue = consumer->queue;

@@ -43,7 +43,7 @@ struct mpq_isolation {
     /* After a failure of several items at once, suspects are retried alone only for a limited
      * period. This is when that period began, or 0. */
     uint64_t period_began_ns;
-    /* When to stop waiting for the items in flight to finish before retrying an item alone, or
+    /* A suspect waits for the items in flight to finish. This is the deadline of that wait, or
      * 0. */
     uint64_t wait_end_ns;
     /* A suspect waits until wait_end_ns for the items in flight to finish. If some do not, these

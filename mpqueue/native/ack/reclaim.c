@@ -31,8 +31,8 @@
 /* Returns true if the file of a freed segment may be kept for reuse instead of being deleted. All
  * of these conditions must hold:
  * - The segment is close enough to the start of the ring for producers to find its file.
- * - Keeping the file exceeds neither keep_segments nor max_segments. (`live`, the number of
- *   segments in use, includes this segment and one preallocated segment.)
+ * - Keeping the file exceeds neither keep_segments nor max_segments. For max_segments, one
+ *   preallocated segment after the tail also counts.
  * - The handle does not have `weak_lock` set. Such a handle never reuses files. */
 static bool may_keep(const struct mpq_queue *queue, uint64_t generation)
 {
@@ -165,9 +165,9 @@ static bool is_durably_resolved(const struct mpq_consumer *consumer,
     return segment->items == 0 && segment->last_mark_number <= mpq_min64(slots[0], slots[1]);
 }
 
-/* Returns true if the segment's file must be kept, because it has an item that is not yet resolved
- * in both snapshots of the cursor file. Otherwise frees the consumer's in-memory state for the
- * segment. */
+/* Returns true if the segment's file must be kept. A file is kept until both cursor slots show that
+ * all its items are resolved. If the result is false, this function has also freed the consumer's
+ * in-memory state for the segment. */
 static bool is_needed(struct mpq_consumer *consumer, uint64_t generation)
 {
     mpq_mutex_lock(&consumer->mutex);

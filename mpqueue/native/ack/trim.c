@@ -33,7 +33,7 @@
 struct trim {
     struct mpq_queue *queue;
     struct mpq_segment *mapping;
-    /* Acks in item headers are safely on disk if their serial number is at most this. */
+    /* Resolved marks are numbered. Both cursor slots have committed those up to this number. */
     uint64_t committed_mark_number;
     uint64_t min_hole; /* in bytes */
 };

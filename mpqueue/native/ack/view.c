@@ -86,9 +86,10 @@ struct mpq_segment *mpq_item_view(struct mpq_consumer *consumer, const struct mp
 
 bool mpq_item_intact(struct mpq_consumer *consumer, const struct mpq_item *item)
 {
-    /* SYNC reuse: the caller's reads of the body must complete before oldest_generation is loaded.
-     * This fence pairs with the store in advance_ring(). A producer reuses a segment file only
-     * after that store, so the body was intact if oldest_generation has not passed its segment. */
+    /* Memory ordering (reuse): the caller's reads of the body must complete before
+     * oldest_generation is loaded. This fence pairs with the store in advance_ring(). A producer
+     * reuses a segment file only after that store, so the body was intact if oldest_generation has
+     * not passed its segment. */
     atomic_thread_fence(memory_order_acquire);
     const uint64_t generation = item->segment->generation;
     if (MPQ_LIKELY(mpq_load(consumer->queue->control->oldest_generation) <= generation))

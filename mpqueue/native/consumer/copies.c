@@ -166,9 +166,10 @@ static bool delay_originals(struct mpq_consumer *consumer, struct delayed_copies
 mpq_status mpq_copies_load(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    /* There can be no copies if no item was ever moved and none is held. Both tests are needed,
-     * because a power cut can reset moved_items to 0 although copies exist. That power cut also
-     * undoes the acks of their originals, so held_items is then not 0. */
+    /* Skip the search if no copy can exist. moved_items alone cannot prove that: a power cut can
+     * reset it to 0 after the copies have reached the disk. However, that counter is saved together
+     * with the acks, so the same power cut undoes the acks of the originals. The originals are then
+     * held items again, and held_items is not 0. */
     if (mpq_load(consumer->queue->control->moved_items) == 0 && consumer->record.held_items == 0)
         return MPQ_OK;
     struct delayed_copies copies = {0};

@@ -154,8 +154,8 @@ void mpq_notify_stop(struct mpq_consumer *consumer)
     mpq_mutex_unlock(&consumer->mutex);
     if (!started)
         return;
-    /* SYNC wait: the notification thread sets items_waiting before it checks `closing`, so it
-     * either sees `closing` or receives this wakeup. */
+    /* Memory ordering (wait): the notification thread sets items_waiting before it checks
+     * `closing`, so it either sees `closing` or receives this wakeup. */
     mpq_wake(queue, &queue->control->items_event, &queue->control->items_waiting);
     pthread_join(consumer->notify_thread, NULL);
 }

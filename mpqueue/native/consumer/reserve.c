@@ -86,7 +86,8 @@ static bool is_incomplete(const struct mpq_consumer *consumer, const struct mpq_
 }
 
 /* Finds the next ready item in a range of seqs, and sets range->next to the value at which the next
- * call continues. Items that have failed repeatedly come last (see ack/fairness.c). */
+ * call continues. Items that were moved back, such as repeated failures and suspects that are
+ * waiting for their turn, come last (see ack/fairness.h). */
 static mpq_status next_in_range(struct mpq_consumer *consumer, struct mpq_range *range,
                                 struct mpq_scan_result *out, struct mpq_error *error)
 {
@@ -213,9 +214,9 @@ static inline mpq_status next_ready(struct mpq_consumer *consumer, struct mpq_ra
     return next_with_attempts_left(consumer, range, out, error);
 }
 
-/* Processes expired leases and delays. Returns true and sets *error if that fails, or if an earlier
- * call saved an error for this call to report. A saved error is then cleared, except during a peek.
- * Returns false if there is no error. */
+/* Processes expired leases and delays, and returns true if there is an error to report in *error.
+ * That is either a failure of this processing or an error that an earlier call saved. Reporting a
+ * saved error clears it, except during a peek. */
 static bool check_pending_slow(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     if (mpq_process_deadlines(consumer, error) != MPQ_OK)

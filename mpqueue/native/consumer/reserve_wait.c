@@ -66,7 +66,7 @@ bool mpq_reserve_has_work(struct mpq_consumer *consumer, bool rescan)
 static bool poll_progress(struct mpq_consumer *consumer, bool *pending, uint32_t *waits)
 {
     mpq_mutex_lock(&consumer->mutex);
-    /* SYNC wait: `closing` is set before mpq_notify_stop() wakes this thread. */
+    /* Memory ordering (wait): `closing` is set before mpq_notify_stop() wakes this thread. */
     bool ready = atomic_load(&consumer->closing) != 0 || mpq_reserve_has_work(consumer, false);
     *pending = mpq_tail_read(consumer->queue->control).position > consumer->read_position &&
                !consumer->isolation.blocking;
@@ -187,9 +187,9 @@ static mpq_status check_claim(struct mpq_consumer *consumer, bool *finished,
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     const struct mpq_segment *segment = consumer->segment;
     const uint64_t offset = MPQ_POSITION_OFF(consumer->read_position);
-    /* SYNC wait: the caller set items_waiting before this load of the frame's state. Either the
-     * load sees the compare-and-swap in mpq_claim_publish(), or the producer sees the flag and
-     * wakes this thread. */
+    /* Memory ordering (wait): the caller set items_waiting before this load of the frame's state.
+     * Either the load sees the compare-and-swap in mpq_claim_publish(), or the producer sees the
+     * flag and wakes this thread. */
     *finished = consumer->blocked_on_claim && segment != NULL &&
                 segment->generation == MPQ_POSITION_GEN(consumer->read_position) &&
                 mpq_state_decode(atomic_load(mpq_frame_state((void *)(segment->base + offset)))) !=

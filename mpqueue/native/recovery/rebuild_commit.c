@@ -397,10 +397,10 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
         if (found->list[i] >= window_generation && found->list[i] <= r->last)
             oldest = found->list[i];
     /* If the segment file at the window start is missing, still include it in the ring, so that the
-     * consumer tries to read it and reports the loss. However, nothing was lost if that file never
-     * existed (`no_file`). That is the case in a new queue. It is also the case if an earlier
-     * rebuild found no items, because it then placed the window start in a generation that has no
-     * file. */
+     * consumer tries to read it and reports the loss. `no_file` is true in the two cases in which
+     * that file may never have existed: the queue was new, or an earlier rebuild found no items and
+     * placed the window start in a generation without a file. The generation is then included only
+     * if the scan found that items are missing. */
     const bool no_file =
         window_generation == 0 || r->window_position == MPQ_POSITION(oldest - 1, 0);
     if (r->last != 0 && window_generation < oldest && (!no_file || r->missing_head))

@@ -26,10 +26,10 @@
 struct key_entry {
     uint64_t hash[2], seq;
     bool released;
-    /* Set if the key was found only in the frame of an item from `mpqueue import`. That frame may
-     * be a copy made by a requeue. A copy normally names its original seq, but an imported item's
-     * ID names a seq in another queue. restore_key() therefore looks for an earlier entry with the
-     * same key, and treats this entry as released if that one is. */
+    /* Set if the key was found only in the frame of an item from `mpqueue import`. If that item was
+     * requeued, its key appears in the list under two seqs. The two cannot be matched by the item's
+     * ID, which contains a seq from another queue. restore_key() therefore matches them by key, and
+     * treats the later entry as released if the earlier one is. */
     bool imported;
 };
 

@@ -25,8 +25,8 @@
 #include "log/generations.h"
 #include "recovery/rebuild.h"
 
-/* Returns true if recovery can skip the body checksum of the item at this position, because the
- * item is known to have been flushed. A repair skips no checksums. */
+/* Returns true if recovery can skip the body checksum of a published item at this position, because
+ * the item is known to have been flushed. A repair skips no checksums. */
 static bool is_trusted(const struct mpq_rebuild_state *r, uint64_t generation, uint64_t offset)
 {
     return !r->options->repair && MPQ_POSITION(generation, offset) < r->durable;
@@ -169,10 +169,10 @@ static void track_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment
     }
 }
 
-/* Counts the unresolved items from the next expected sequence number up to `upto` as missing, and
- * returns their number. If `guaranteed` is false, they may never have been flushed, and count as
- * puts that a power cut interrupted. Otherwise a repair counts them as lost, and normal recovery
- * leaves them for the consumer to report. */
+/* Counts the unresolved items in [r->next, upto) as missing, and returns their number. At most
+ * MPQ_SEQ_BLOCK sequence numbers are examined. If `guaranteed` is false, the items may never have
+ * been flushed, and count as puts that a power cut interrupted. Otherwise a repair counts them as
+ * lost, and normal recovery leaves them for the consumer to report. */
 static uint64_t count_missing(struct mpq_rebuild_state *r, bool guaranteed, uint64_t upto)
 {
     uint64_t count = 0;

@@ -129,8 +129,8 @@ static bool cursor_is_ahead(struct mpq_queue *queue, uint64_t next_seq, mpq_stat
 /* Returns true if the control file is valid and up to date, which means that neither the segments
  * nor the cursor file show an item beyond its tail. Sets *active_gone if the tail's segment is
  * missing or truncated. The control file can still be used in that case, because it shows which
- * items were lost. Sets *status if an error prevents the check. A rebuild is no substitute, because
- * it would discard the acks and attempts that only the control file records. */
+ * items were lost. Sets *status if an error prevents the check. The caller must then fail, because
+ * a rebuild would discard the acks and attempts that only the control file records. */
 static bool control_is_current(struct mpq_queue *queue, const struct mpq_generations *found,
                                bool *active_gone, mpq_status *status, struct mpq_error *error)
 {
@@ -249,8 +249,9 @@ static void restore_ring(struct mpq_queue *queue, const struct mpq_generations *
     }
 }
 
-/* Marks the pages of all items that are not known to be on disk as dirty, and flushes them. The
- * kernel's background writeback may have failed unnoticed while no process had the queue open. */
+/* Marks the pages after both the durable watermark and the window start as dirty, and flushes them.
+ * The kernel's background writeback may have failed unnoticed while no process had the queue
+ * open. */
 static mpq_status rewrite_unsynced(struct mpq_queue *queue, struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;

@@ -214,8 +214,9 @@ static void move_batch(struct mpq_consumer *consumer, struct copies *copies)
         queue->io->free(queue->io, copies->items[i]);
     if (status == MPQ_OK)
         status = note_batch(consumer, copies, &error);
-    /* Flush the copies before acking the originals, even under the policy `none`. The ack erases
-     * the original's due time, so after a power cut only the copy would have it. */
+    /* Flush the copies before acking the originals, even under the policy `none`. The ack
+     * overwrites the due time in the original's mark. If a power cut then undoes the ack, the next
+     * consumer needs the copy to restore that due time (see consumer/copies.c). */
     if (status == MPQ_OK && mpq_load(queue->control->durability) == MPQ_DURABILITY_NONE)
         status = mpq_flush_now(queue, &error);
     if (status == MPQ_OK)

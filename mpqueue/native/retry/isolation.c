@@ -18,7 +18,7 @@
  *     cause would then still be unknown.
  * I4. Suspects and unread items take turns at being delivered, so that the time for which unread
  *     items wait does not grow with the number of suspects. A suspect stays ready while it waits
- *     for its turn, so it is delivered as soon as no other item is ready.
+ *     for its turn. That turn begins early if the consumer runs out of unread items.
  * I5. Before a suspect is delivered, delivery pauses for up to ISOLATION_NS so that the items in
  *     flight can finish. If some do not, the oldest is recorded as a "long job". As long as that
  *     job stays in flight, there is no further pause: suspects are delivered alongside it, and
@@ -106,9 +106,10 @@ static mpq_status postpone(struct mpq_consumer *consumer, struct mpq_entry *entr
     return MPQ_AGAIN;
 }
 
-/* Returns true if unread items should be delivered before this suspect (I4). For example, after
- * 3 seconds of suspects, unread items get up to 3 seconds. The two turns together last at most
- * twice ISOLATION_NS. */
+/* Returns true if unread items should be delivered before this suspect (I4). Also switches turns:
+ * if the suspects' turn began at least TURN_NS ago, it ends now. For example, if it began 3 seconds
+ * ago, unread items get the next 3 seconds. Their turn is shortened if the two turns together would
+ * exceed twice ISOLATION_NS. */
 static bool others_go_first(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
     struct mpq_isolation *isolation = &consumer->isolation;
@@ -117,7 +118,8 @@ static bool others_go_first(struct mpq_consumer *consumer, const struct mpq_entr
         isolation->next_turn_ns = began + 2 * mpq_min64(now - began, ISOLATION_NS);
         isolation->turn_began_ns = 0;
     } else if (mpq_heap_rank(&consumer->ready, entry) >= MPQ_RANK_OVERDUE) {
-        /* The suspect was already behind the unread items, so their turn is over. */
+        /* This suspect was moved behind the unread items earlier, and is now next again. Either
+         * their time is up or none of them is ready, so end their turn. */
         isolation->next_turn_ns = 0;
     }
     return !consumer->ordered && now < isolation->next_turn_ns;

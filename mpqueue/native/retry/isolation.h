@@ -8,8 +8,8 @@
 #include "ack/reread.h"
 
 /* Decides when to deliver an item that must be retried alone. Returns MPQ_OK to deliver it now,
- * MPQ_EMPTY to deliver nothing until the items in flight have finished, MPQ_AGAIN if it was
- * postponed so that other items can be delivered, or MPQ_MEMORY. */
+ * MPQ_EMPTY to deliver nothing until the items in flight have finished, MPQ_AGAIN if it was delayed
+ * or moved behind other items, or MPQ_MEMORY. */
 mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
                        struct mpq_error *error);
 

@@ -62,7 +62,7 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
     const uint64_t rank = mpq_ready_rank(consumer, entry);
     if (!count_attempt)
         mpq_attempts_refund(entry);
-    /* Set `confirmed`, which means that no other item is to blame for this item's latest failure
+    /* Set `confirmed`, which attributes the latest failure to this item rather than to another one
      * (see ack/attempts.c). There are two exceptions:
      * - This was the last allowed attempt, and another item may have caused the failure. The flag
      *   keeps its value, which is true only if the item was alone in flight. If it was not, the

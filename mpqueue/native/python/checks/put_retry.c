@@ -49,7 +49,8 @@ static int warn(PyObject *retries, const char *path)
     return result ? 0 : -1;
 }
 
-/* Returns the tuple (key, queue path, attempts) for the last use of Item.key in this thread. */
+/* Returns the tuple (key, queue path, attempts) that retry_key_remember() last saved in this
+ * thread, or NULL if there is none. */
 static PyObject *last_read(struct state *state)
 {
     PyObject *thread = PyThreadState_GetDict();

@@ -133,8 +133,9 @@ static enum step collector_step(struct consumer_object *self, struct collector *
 
 /* Sets or clears the `prefetched` flag of the collected items. The flag means that the application
  * has not received them yet. While this call collects more items, the flag keeps their leases from
- * expiring, and keeps ack_up_to() in another thread from acking them. Returns false if the delivery
- * of one of them has already ended. */
+ * expiring, and keeps ack_up_to() in another thread from acking them. Each call visits only the
+ * items whose flag must change, and returns false if the delivery of one of those has already
+ * ended. */
 static bool collector_set_prefetched(struct role *role, struct collector *collector,
                                      bool prefetched)
 {

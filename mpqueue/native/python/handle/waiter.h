@@ -33,7 +33,8 @@ int greenlet_sleep(PyObject *sleep, unsigned round, uint64_t deadline_ns);
 mpq_status waiter_end(struct waiter *waiter, mpq_status status);
 /* Returns whether this thread is inside a blocking call on the handle. */
 bool waiter_is_active(const struct handle *handle);
-/* Calls Queue._put_blocked() if the put is waiting for space. Returns -1 if that raises. */
+/* Calls producer._put_blocked() if any put has waited for space since space was last freed. Returns
+ * -1 if that raises. Does nothing if `producer` is NULL or the handle is closing. */
 int waiter_report_blocked(PyObject *producer, const struct handle *handle);
 
 #endif

@@ -240,7 +240,8 @@ static PyObject *item_release(PyObject *object, PyObject *args, PyObject *kwargs
 }
 
 /* Implements Item._unreserve(), which returns the item to the queue without counting an attempt.
- * Unlike release(), it ignores errors from the core and does not mark the item as rejected. */
+ * Unlike release(), it ignores errors from the core, does not mark the item as rejected, and does
+ * not detect release loops. */
 static PyObject *item_method_unreserve(PyObject *object, PyObject *args)
 {
     struct item_object *self = (struct item_object *)object;
@@ -268,9 +269,10 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
     item_start(self, true);
     if (LIKELY(self->blocks++ == 0))
         self->entered = block_events(self->role->state);
-    /* If the lease expired and the item was redelivered, raise only if it was reserved singly. Such
-     * an item has probably waited in an executor, whose backlog would grow if it ran stale
-     * deliveries too. For an item of a batch, raising would abort the loop over the other items. */
+    /* This delivery may be stale, because its lease expired and the item was redelivered. For an
+     * item from reserve_many(), run the block anyway, because raising would abort the loop over the
+     * other items. For any other item, raise. It has probably waited in an executor, whose backlog
+     * would grow if it ran stale deliveries too. */
     if (LIKELY(item_in_flight(self)) || (item_is_lost(self) && !self->single)) {
         if (LIKELY(yield_refuse(self->role->state) == 0))
             return Py_NewRef(object);

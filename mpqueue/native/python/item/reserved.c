@@ -4,7 +4,8 @@
  * item. A run refers to adjacent frames in a segment, which have consecutive sequence numbers
  * and tokens.
  *
- * I1. Items that are still in flight when the batch is deallocated are nacked with a warning.
+ * I1. Items that are still in flight when the batch is deallocated return to the queue, with a
+ *     warning. That counts as an attempt, except during an orderly shutdown.
  * I2. Only the creating thread can access a buffer until reserved_end is called. */
 #include "python/item/reserved.h"
 

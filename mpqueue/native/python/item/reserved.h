@@ -37,9 +37,9 @@ struct reserved_object *reserved_new(struct consumer_object *consumer, PyObject 
 int reserved_begin(struct reserved_object *self, size_t bytes);
 /* Returns the unused part of the buffer, for the core to copy items into. */
 struct mpq_buffer reserved_buffer(struct reserved_object *self);
-/* Adds items and releases their segment references. If an item cannot be added because of an error,
- * nacks that item and all later ones and returns -1. Omits an item that another thread resolved
- * during the copy. */
+/* Adds items and releases their segment references. On error, returns -1, and the items that were
+ * not added go back to the queue. An attempt is counted only for an item whose copy failed. Omits
+ * an item that another thread resolved during the copy. */
 int reserved_add(struct reserved_object *self, struct mpq_item *items, uint32_t taken);
 /* Shrinks the buffer to fit its contents and returns its size. */
 size_t reserved_end(struct reserved_object *self);

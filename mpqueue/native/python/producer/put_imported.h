@@ -4,8 +4,9 @@
 
 #include "python/support/cpython.h"
 
-/* Appends an imported item's (origin, enqueued_at, not_before, attempts, history) to *ext. The
- * values are in their stored form, with b"" or 0 if unknown. Call this after all other appends. */
+/* Applies `metadata`, the tuple (origin, enqueued_at, not_before, attempts, history) of an imported
+ * item. enqueued_at is stored in *in, and the rest is appended to *ext. The values are in their
+ * stored form, with b"" or 0 if unknown. Call this after all other appends. */
 int imported_metadata_append(PyObject *metadata, bool import_key, uint8_t **ext,
                              struct mpq_item_in *in);
 
