@@ -109,7 +109,8 @@ class UnfinishedTasks(MpqueueError, RuntimeError):
     No item was lost. The error is raised after 30 seconds without progress, or sooner if waiting
     cannot help. A wait does not end with this error while another thread is known to be working on
     the items. `get()` also raises it if an item's lease expired while acks were deferred. An ack is
-    deferred if `task_done()` does not say which of several items is finished.
+    deferred if `task_done()` does not say which of several items is finished. `join()` raises it if
+    the process holds the consumer role and has no other thread that could finish the items.
     """
 
 

@@ -8,16 +8,17 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
-from types import EllipsisType
+from types import BuiltinFunctionType, EllipsisType
 from typing import TYPE_CHECKING, Any, Generic
 
 from typing_extensions import TypeVar
 
 from mpqueue._core import unwinding
-from mpqueue._core.tasks import STALL_WARN_SECONDS, TOO_MANY, Tasks
+from mpqueue._core.tasks import SLOW_WARN_SECONDS, STALL_WARN_SECONDS, TOO_MANY, Tasks
 from mpqueue._native import getpid
 from mpqueue._util import blocked_puts, log
-from mpqueue.exceptions import Closed, ConsumerBusy, Full
+from mpqueue._util.plural import count
+from mpqueue.exceptions import Closed, ConsumerBusy, Full, UnfinishedTasks
 
 if TYPE_CHECKING:
     from mpqueue._model.stats import Stats
@@ -61,6 +62,14 @@ def progress_of(stats: Stats) -> int:
     return stats.next_seq + stats.items_resolved
 
 
+def _sleeps_alone() -> bool:
+    """Return whether no other thread or greenlet can run while the caller is in time.sleep()."""
+    # active_count() omits the threads that other libraries, such as Qt, have started. Greenlets run
+    # only if a library such as gevent has replaced time.sleep().
+    only_thread = threading.active_count() == 1 and len(sys._current_frames()) == 1
+    return only_thread and isinstance(time.sleep, BuiltinFunctionType)
+
+
 class StdlibMixin(Generic[T]):
     """Mixin that provides the consuming methods of `queue.Queue`."""
 
@@ -71,6 +80,7 @@ class StdlibMixin(Generic[T]):
     # monotonic times of the first and latest checks, and the unchanged value of progress_of().
     _self_blocked = (0.0, 0.0, 0)
     _warned_of_stall = False
+    _warned_in_join = False
 
     if TYPE_CHECKING:
 
@@ -160,10 +170,14 @@ class StdlibMixin(Generic[T]):
             "before putting more"
         )
 
+    def _process_consumes(self) -> bool:
+        """Return whether any handle in this process holds the queue's consumer role."""
+        consumer = self._own_consumer() or consuming_handles.get(self.uuid, self)._own_consumer()
+        return consumer is not None
+
     def _warn_if_stalled(self) -> None:
         """Warn once if a put without a timeout may be blocking the queue's own consumer."""
-        consumer = self._own_consumer() or consuming_handles.get(self.uuid, self)._own_consumer()
-        if consumer is None and pool_queue != self.uuid:
+        if not self._process_consumes() and pool_queue != self.uuid:
             return
         if self._stall()[0] >= PUT_WARN_SECONDS and not self._warned_of_stall:
             self._warned_of_stall = True
@@ -307,11 +321,13 @@ class StdlibMixin(Generic[T]):
         Raises:
             Closed: The handle was closed.
             QueueRemoved: The queue was deleted or replaced.
-            UnfinishedTasks: The only thread would wait forever for its own task_done() calls.
+            UnfinishedTasks: There is no timeout, this process holds the consumer role, and it has
+                no other thread that could finish the items.
         """
         check_timeout(timeout)
         deadline = None if timeout is None else time.monotonic() + timeout
-        pause, began = 0.001, time.monotonic()
+        pause, progress = 0.001, None
+        checked_at = progress_at = time.monotonic()
         while self._pending():
             if deadline is not None:
                 left = deadline - time.monotonic()
@@ -321,14 +337,53 @@ class StdlibMixin(Generic[T]):
             if self.closed:
                 raise Closed(f"{self.path}: the queue was closed while join() waited")
             self._check_exists()
-            if deadline is None and (tasks := self._tasks.get(getpid())):
-                tasks.join_blocked(self, time.monotonic() - began)
+            if deadline is None and (now := time.monotonic()) - checked_at >= STALL_WARN_SECONDS:
+                checked_at, before, progress = now, progress, self._own_progress()
+                if progress is None or progress != before:
+                    progress_at = now
+                else:
+                    self._join_stalled(now - progress_at)
             time.sleep(pause)
             pause = min(pause * 2, _JOIN_POLL_SECONDS)
         if not self.closed:
             self._check_exists()
             self._retry_dead_letters()
         return True
+
+    def _own_progress(self) -> int | None:
+        """Return a counter that grows as items finish, or None if this process has no consumer."""
+        if not self._process_consumes():
+            return None
+        tasks = self._tasks.get(getpid())
+        return self.stats().items_resolved + (tasks.finished if tasks else 0)
+
+    def _join_stalled(self, seconds: float) -> None:
+        """Warn or raise because the consumer in this process has finished no item for `seconds`."""
+        # Check the threads first, because the last worker may finish its item and exit meanwhile.
+        alone = _sleeps_alone()
+        if not (self._process_consumes() and (pending := self._pending())):
+            return
+        tasks = self._tasks.get(getpid())
+        if unfinished := tasks.unfinished if tasks else 0:
+            awaited = f"task_done() on {count(unfinished, 'item')} from get()"
+            remedy = "Call task_done() once for every get(), including that of a sentinel"
+            remedy += ", even with auto_ack=True" if self._auto_ack else ""
+        else:
+            awaited = f"the consumer in this process to ack {count(pending, 'item')}"
+            remedy = "Keep the workers running until join() returns"
+        problem = f"{self.path}: join() is waiting for {awaited}"
+        if alone:
+            raise UnfinishedTasks(f"{problem}, but the process has no other thread. {remedy}")
+        overdue = seconds >= SLOW_WARN_SECONDS and not self._warned_in_join
+        if overdue and pending > self.stats().delayed_items:
+            self._warned_in_join = True
+            log.warn(
+                "%s, and no item has finished for %.0f seconds. Unless a job is still running, "
+                "join() may wait forever. %s",
+                problem,
+                seconds,
+                remedy,
+            )
 
     def _retry_dead_letters(self) -> None:
         if tasks := self._tasks.get(getpid()):

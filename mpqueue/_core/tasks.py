@@ -700,28 +700,6 @@ class Tasks(FastTasks):
             self._check_stall(queue, queue.stats(), math.inf)
         return applies
 
-    def join_blocked(self, queue: StdlibMixin[Any], waited: float) -> None:
-        """Warn or raise if join() waits for task_done() calls that no thread seems to make.
-
-        `waited` is the number of seconds since join() was called. UnfinishedTasks is raised if the
-        caller is the only thread and has itself received an item. A warning is issued after a long
-        wait if task_done() has never been called and no other thread is working on an item.
-        """
-        unfinished = self.unfinished
-        if not unfinished or waited < STALL_WARN_SECONDS:
-            return
-        note = ", even with auto_ack=True" if queue._auto_ack else ""
-        problem = (
-            f"{self._path}: join() is waiting for task_done() on {count(unfinished, 'item')} from "
-            f"get(). Call task_done() once for every get(){note}"
-        )
-        if get_ident() in self._workers and threading.active_count() == 1:
-            raise UnfinishedTasks(problem)
-        idle = not self._others_working()
-        if not (self.finished or self._warned) and idle and waited >= SLOW_WARN_SECONDS:
-            self._warned = True
-            log.warn_caller(problem)
-
     def _check_stall(self, queue: StdlibMixin[Any], stats: Stats, left: float) -> None:
         """Warn if unacked items from get() keep blocking the caller's get() or put().
 

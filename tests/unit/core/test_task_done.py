@@ -659,8 +659,9 @@ def test_join_with_auto_ack_waits_for_task_done(opener: Open) -> None:
 def test_join_raises_instead_of_waiting_for_its_own_thread(
     opener: Open, auto_ack: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mpqueue._core.tasks.STALL_WARN_SECONDS", 0)
+    monkeypatch.setattr("mpqueue._core.stdlib_compat.STALL_WARN_SECONDS", 0)
     monkeypatch.setattr(threading, "active_count", lambda: 1)
+    monkeypatch.setattr(sys, "_current_frames", lambda: {0: None})
     with opener(auto_ack=auto_ack) as q:
         q.put(b"job")
         q.get()
