@@ -16,8 +16,8 @@ Example:
 from __future__ import annotations
 
 import contextlib
-import os
 import functools
+import os
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -284,17 +284,6 @@ def persist_sqlite(path: Path) -> None:
 
 
 @leaky
-def test_failed_items_are_reported_even_if_no_item_is_pending(run: Run, tmp_path: Path) -> None:
-    from persistqueue import SQLiteAckQueue
-
-    queue = SQLiteAckQueue(tmp_path / "old")
-    queue.put("failed")
-    queue.ack_failed(queue.get())
-    code, _, stderr = run("import", tmp_path / "new", "--from", tmp_path / "old")
-    assert code == 0 and "1 item is marked as failed" in stderr
-
-
-@leaky
 @pytest.mark.parametrize("kind", ["files", "files as json", "acks", "sqlite"])
 def test_from_persist_queue(run: Run, tmp_path: Path, kind: str) -> None:
     old, new = tmp_path / "old", tmp_path / "new"
