@@ -292,11 +292,12 @@ class InFlight(Generic[T]):
             self._raise_stale(item)
 
     def _raise_stale(self, item: StoreItem[T]) -> NoReturn:
-        raise StaleItem(
-            f"{self.queue.path}: item {item.seq} is no longer in flight, because it was already "
-            "settled, or was redelivered or moved after its lease expired; this item was not "
-            "changed. For slow jobs, increase lease_timeout"
-        )
+        cause = "was nacked, or was redelivered or moved after its lease expired"
+        if not self._owns(item):
+            cause = "belongs to another consumer"
+        elif item._acked:
+            cause = "was already acked"
+        raise StaleItem(f"{self.queue.path}: item {item.seq} {cause}; this item was not changed")
 
     def _lease(self, seq: int, delivery: Delivery, seconds: float) -> None:
         delivery.due = time.monotonic() + seconds

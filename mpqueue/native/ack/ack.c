@@ -185,8 +185,7 @@ mpq_status mpq_fail_stale(struct mpq_consumer *consumer, uint64_t seq, bool acke
     return mpq_fail(
         error, MPQ_STALE,
         "%s: this delivery of item %llu is stale because the item was nacked, or was redelivered "
-        "or moved after its lease expired; this item was not changed. Use the newer delivery. "
-        "For slow jobs, increase lease_timeout",
+        "or moved after its lease expired; this item was not changed. Use the newer delivery",
         consumer->queue->path, (unsigned long long)seq);
 }
 

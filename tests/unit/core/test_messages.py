@@ -12,6 +12,7 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue
+from mpqueue import stores
 from mpqueue.reader import verify
 
 
@@ -95,3 +96,22 @@ def test_on_loss_cannot_be_a_coroutine_function(open_queue: OpenQueue) -> None:
         q.consumer(on_loss=report)
     with q.consumer() as consumer, pytest.raises(TypeError, match="on_loss cannot be an async"):
         consumer.on_loss = report
+
+
+@pytest.mark.parametrize("store", [False, True])
+@pytest.mark.parametrize("lease", [None, 3600])
+@pytest.mark.parametrize("first", ["ack", "nack"])
+def test_settling_twice_does_not_blame_a_lease(
+    spool: Path, store: bool, lease: int | None, first: str
+) -> None:
+    if store:
+        q = stores.StoreQueue(stores.SqliteStore(spool), lease_timeout=lease)
+    else:
+        q = mpqueue.Queue(spool, lease_timeout=lease)
+    with q, q.consumer() as c:
+        q.put(b"x")
+        item = c.reserve()
+        getattr(item, first)()
+        with pytest.raises(mpqueue.StaleItem, match=f" {first}ed") as stale:
+            item.nack()
+        assert "lease_timeout" not in str(stale.value)
