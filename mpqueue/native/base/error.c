@@ -106,7 +106,7 @@ static const char *remedy_for(int os_errno)
 {
     switch (os_errno) {
     case ENOSPC:
-    case EDQUOT: return "; the queue is unchanged, so free space on the disk and try again";
+    case EDQUOT: return "; existing items are unchanged, so free space on the disk and try again";
     case EACCES:
     case EPERM:
         return "; this user may not write to the queue. Check the owner and mode of the directory "

@@ -310,3 +310,14 @@ def test_until_empty_fails_if_no_remaining_item_can_be_dead_lettered(path: Path)
     assert done.returncode == 74
     with mpqueue.Queue(path) as q:
         assert len(q) == 2
+
+
+def test_put_reports_one_correct_count_when_the_disk_fills(path: Path) -> None:
+    mpqueue.Queue(path, segment_size=1 << 20).close()
+    limit(path, size=1 << 20)
+    command = [sys.executable, "-P", "-m", "mpqueue", "put", path]
+    done = forked.run(command, input="x\n" * 200_000, capture_output=True, text=True, timeout=60)
+    limit(path, size=4 << 20)
+    with mpqueue.Queue(path) as q:
+        assert re.findall(r"(\d+) items", done.stderr) == [str(len(q))]
+    assert "free space" in done.stderr and "queue is unchanged" not in done.stderr
