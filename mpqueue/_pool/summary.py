@@ -56,6 +56,8 @@ class Summary:
             f"{self.done} done, {count(self.failed, 'failed attempt')}, "
             f"{count(self.dead_lettered, 'dead letter')}"
         )
+        if self.dead_lettered > self.failed:
+            text += " (rejecting an item does not count as a failed attempt)"
         if self.unclean_exits:
             text += f", {count(self.unclean_exits, 'unclean worker exit')}"
         return text

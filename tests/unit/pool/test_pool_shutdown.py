@@ -221,7 +221,10 @@ def test_progress_is_shown_on_a_terminal(rig: Rig) -> None:
             screen += file.read(4096)
             if b" left; 0 done" in screen:
                 job.close()
-    assert screen.endswith(b"mpqueue: 1 done, 0 failed attempts, 1 dead letter\r\n")
+    assert screen.endswith(
+        b"mpqueue: 1 done, 0 failed attempts, 1 dead letter "
+        b"(rejecting an item does not count as a failed attempt)\r\n"
+    )
     assert process.wait() == 9
 
 
