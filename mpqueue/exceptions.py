@@ -217,6 +217,10 @@ class QueueRemoved(_SystemError, FileNotFoundError):
     next flush, durable ack or close does. Truncating the control file also causes this error, but
     renaming the directory does not.
 
+    This error is also raised if another queue appears at the handle's path, for example after a
+    rename. No items are lost in that case. A waiting consumer raises it once the original queue has
+    no items that are ready or in flight.
+
     A `StoreQueue` raises this error at the next write after its store was deleted, replaced or
     renamed.
     """

@@ -144,6 +144,9 @@ class DeadLetters(Generic[T]):
 
     def _exists(self) -> bool:
         """Return whether the dead-letter queue exists, even if it has lost its `meta` file."""
+        if isinstance(self._queue, mpqueue.Queue):
+            with suppress(Closed):
+                self._queue._check_path()  # The dead letters at the path may be another queue's.
         if not os.path.isdir(self.path):
             return False
         from mpqueue._util.queue_files import has_queue

@@ -190,3 +190,8 @@ bool mpq_signal_is_from_raise(const siginfo_t *info)
 {
     return info->si_code == SI_TKILL && info->si_pid == getpid();
 }
+
+bool mpq_path_is_fixed(const char *path)
+{
+    return path[0] == '/' && strncmp(path, "/proc/", 6) != 0 && strncmp(path, "/dev/fd/", 8) != 0;
+}

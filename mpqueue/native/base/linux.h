@@ -56,4 +56,7 @@ bool mpq_signal_is_fault(const siginfo_t *info);
 /* Returns true if this process sent the signal to itself with raise(). Async-signal-safe. */
 bool mpq_signal_is_from_raise(const siginfo_t *info);
 
+/* Returns false if the meaning of `path` depends on a working directory or a file descriptor. */
+bool mpq_path_is_fixed(const char *path);
+
 #endif

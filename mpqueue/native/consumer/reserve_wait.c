@@ -17,6 +17,7 @@
  * I4. A thread that stops waiting wakes another if no thread watches the next deadline. */
 #include "consumer/reserve_wait.h"
 
+#include "base/error.h"
 #include "shm/control.h"
 #include "shm/handle.h"
 #include "shm/member.h"
@@ -198,6 +199,29 @@ static mpq_status check_claim(struct mpq_consumer *consumer, bool *finished,
     return status;
 }
 
+/* Fails if another queue is at the handle's path and no item is ready or in flight. Delayed items
+ * do not postpone the error, because they must not block the ready items of the other queue. */
+static mpq_status check_replaced(struct mpq_consumer *consumer, struct mpq_error *error)
+{
+    struct mpq_queue *queue = consumer->queue;
+    if (!mpq_detect_replacement(queue))
+        return MPQ_OK;
+    mpq_mutex_lock(&consumer->mutex);
+    const struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
+    const uint64_t resolved = mpq_consumer_record_read(queue->control).totals.resolved_items;
+    const bool busy = consumer->in_flight != 0 || tail.position > consumer->read_position ||
+                      atomic_load(&consumer->closing) != 0 || mpq_reserve_has_work(consumer, false);
+    mpq_mutex_unlock(&consumer->mutex);
+    if (busy)
+        return MPQ_OK;
+    mpq_store(queue->replacement_reported, true);
+    return mpq_fail(error, MPQ_REMOVED,
+                    "%s: another queue is now at this path; close the queue, then open it again. "
+                    "Items left in the original queue: %llu",
+                    queue->path,
+                    (unsigned long long)(tail.items - mpq_min64(resolved, tail.items)));
+}
+
 static mpq_status wait_once(struct mpq_consumer *consumer, const struct mpq_call *call,
                             uint64_t longest_ns, uint64_t *watched, struct mpq_error *error)
 {
@@ -241,8 +265,10 @@ static mpq_status wait_once(struct mpq_consumer *consumer, const struct mpq_call
     status = mpq_check_control_identity(queue, error);
     if (status != MPQ_OK || poll_progress(consumer, &pending, &waits))
         return status;
-    /* No item arrived, so check whether the queue was deleted. */
+    /* No item arrived, so check whether the queue was deleted or replaced. */
     status = mpq_check_files_exist(queue, error);
+    if (status == MPQ_OK)
+        status = check_replaced(consumer, error);
     if (status != MPQ_OK)
         return status;
     queue->callbacks->finish_settings(queue);

@@ -729,6 +729,11 @@ uint64_t mpq_depth(struct mpq_queue *queue);
  * since opening. Also fails if the control file was truncated or its identity was overwritten.
  * Segment files are not checked. */
 MPQ_CHECKED mpq_status mpq_check_files_exist(struct mpq_queue *queue, struct mpq_error *error);
+/* Returns MPQ_REMOVED if the handle's path now leads to another queue. Later puts then fail too.
+ * Flushes do not make this check, because the consumer needs them to finish the remaining items. */
+MPQ_CHECKED mpq_status mpq_check_path(struct mpq_queue *queue, struct mpq_error *error);
+/* Calls mpq_check_path() if the handle has put items and has no consumer. */
+MPQ_CHECKED mpq_status mpq_check_producer_path(struct mpq_queue *queue, struct mpq_error *error);
 /* Returns MPQ_REMOVED if the control file was truncated, or MPQ_INTERNAL if it was overwritten.
  * In both cases, statistics and options read before this call are invalid. */
 MPQ_CHECKED mpq_status mpq_check_control(struct mpq_queue *queue, struct mpq_error *error);

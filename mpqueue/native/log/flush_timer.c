@@ -53,6 +53,7 @@ static bool timer_step(struct mpq_queue *queue, bool last)
 {
     struct mpq_flush_timer *timer = &queue->fork->timer;
     uint64_t sleep_ns = last || mpq_sigterm_pending() ? 0 : time_left_ns(queue);
+    (void)mpq_detect_replacement(queue); /* The next put reports it. */
     /* Also flush if the policy is no longer "interval", because the items that were put under that
      * policy must still become durable in time. */
     if (sleep_ns == 0 || mpq_load(queue->control->durability) != MPQ_DURABILITY_INTERVAL) {

@@ -26,6 +26,7 @@
 #include "shm/control.h"
 #include "shm/handle.h"
 #include "shm/lock.h"
+#include "shm/member.h"
 #include "shm/meta.h"
 #include "shm/sigbus.h"
 #include "shm/wait.h"
@@ -71,6 +72,8 @@ static MPQ_INLINE mpq_status check_accepting(struct mpq_queue *queue,
                         "%s: queue files were deleted or replaced while in use; close the queue in "
                         "every process, then open it again",
                         queue->path);
+    if (MPQ_UNLIKELY(mpq_load(queue->replaced)) && claim_kind == MPQ_CLAIM_PUT)
+        return mpq_fail_replaced(queue, error);
     if (mpq_load(control->fault) != 0)
         return mpq_fail(error, MPQ_INTERNAL,
                         "%s: the queue's shared state is inconsistent (a process lost its file "

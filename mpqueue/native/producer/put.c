@@ -220,6 +220,7 @@ static mpq_status wait_for_space(struct mpq_queue *queue, struct mpq_waiter *wai
         status = mpq_wait_sleep(queue, waiter, call, MPQ_WAIT_INTERVAL_NS, error);
         if (status == MPQ_OK)
             status = mpq_check_files_exist(queue, error);
+        (void)mpq_detect_replacement(queue); /* The next claim reports it. */
     }
     if (status == MPQ_OK)
         *waiter = mpq_wait_arm(&queue->control->space_event, &queue->control->space_waiting);

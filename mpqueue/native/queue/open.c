@@ -459,6 +459,7 @@ static mpq_status open_new(const struct mpq_open_args *args, const struct mpq_ca
         mpq_free(queue);
         return status;
     }
+    mpq_remember_root(queue);
     mpq_settings_finish(queue);
     mpq_interval_open(queue);
     *out = queue;
@@ -511,6 +512,8 @@ static mpq_status last_flush(struct mpq_queue *queue, const struct mpq_call *cal
     queue->published = false;
     mpq_mutex_unlock(&queue->mutex);
     mpq_status status = mpq_flush(queue, call, error != NULL ? error : &local);
+    if (status == MPQ_OK && !mpq_load(queue->replacement_reported))
+        status = mpq_check_path(queue, error);
     return status == MPQ_INTERRUPTED ? MPQ_OK : status;
 }
 

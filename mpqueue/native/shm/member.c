@@ -16,7 +16,10 @@
 #include "shm/member.h"
 
 #include <errno.h>
+#include <fcntl.h>
+#include <limits.h>
 #include <pthread.h>
+#include <stdio.h>
 #include <unistd.h>
 
 #include "base/descriptor.h"
@@ -372,6 +375,56 @@ mpq_status mpq_check_files_exist(struct mpq_queue *queue, struct mpq_error *erro
                     "%s: the queue directory, meta file or control file was deleted or replaced "
                     "while in use; close the queue in every process, then open it again",
                     queue->path);
+}
+
+void mpq_remember_root(struct mpq_queue *queue)
+{
+    struct stat root;
+    if (mpq_path_is_fixed(queue->path) && queue->io->stat(queue->io, AT_FDCWD, "/", &root) == 0) {
+        queue->root_inode = root.st_ino;
+        queue->root_device = root.st_dev;
+    }
+}
+
+bool mpq_detect_replacement(struct mpq_queue *queue)
+{
+    mpq_io *io = queue->io;
+    char name[PATH_MAX];
+    struct stat meta, root;
+    const bool replaced =
+        queue->root_inode != 0 &&
+        (size_t)snprintf(name, sizeof name, "%s/meta", queue->path) < sizeof name &&
+        io->stat(io, AT_FDCWD, name, &meta) == 0 && S_ISREG(meta.st_mode) &&
+        (meta.st_ino != queue->meta_inode || meta.st_dev != queue->meta_device) &&
+        io->stat(io, AT_FDCWD, "/", &root) == 0 && root.st_ino == queue->root_inode &&
+        root.st_dev == queue->root_device;
+    if (replaced)
+        mpq_store(queue->replaced, true);
+    return replaced;
+}
+
+mpq_status mpq_fail_replaced(struct mpq_queue *queue, struct mpq_error *error)
+{
+    mpq_store(queue->replacement_reported, true);
+    return mpq_fail(error, MPQ_REMOVED,
+                    "%s: another queue is now at this path; close the queue, then open it again. "
+                    "Any items that this handle accepted went to the original queue",
+                    queue->path);
+}
+
+mpq_status mpq_check_path(struct mpq_queue *queue, struct mpq_error *error)
+{
+    return mpq_detect_replacement(queue) ? mpq_fail_replaced(queue, error) : MPQ_OK;
+}
+
+mpq_status mpq_check_producer_path(struct mpq_queue *queue, struct mpq_error *error)
+{
+    if (mpq_forked(queue))
+        return MPQ_OK;
+    mpq_mutex_lock(&queue->mutex);
+    const bool producer = queue->published && queue->consumer == NULL;
+    mpq_mutex_unlock(&queue->mutex);
+    return producer ? mpq_check_path(queue, error) : MPQ_OK;
 }
 
 mpq_status mpq_enter_for_close(struct mpq_queue *queue, const struct mpq_call *call,

@@ -50,4 +50,11 @@ mpq_status mpq_call_check(struct mpq_queue *queue, const struct mpq_call *call,
                           struct mpq_error *error);
 void mpq_exit(struct mpq_queue *queue);
 
+/* Records the root directory for mpq_detect_replacement(). Called when the queue is opened. */
+void mpq_remember_root(struct mpq_queue *queue);
+/* Returns true, and makes later puts fail, if queue->path leads to another queue. Returns false if
+ * the path is missing or inaccessible, or if chroot() has changed its meaning. */
+bool mpq_detect_replacement(struct mpq_queue *queue);
+mpq_status mpq_fail_replaced(struct mpq_queue *queue, struct mpq_error *error);
+
 #endif

@@ -33,8 +33,9 @@ mpq_status put_wait(struct queue_object *self, const struct mpq_item_in *in, uin
                              : greenlet_sleep(sleep, round, deadline_ns);
         if (more < 0)
             status = MPQ_INTERRUPTED;
-        if (more <= 0 ||
-            (!handle->closing && (status = mpq_check_files_exist(handle->queue, error)) != MPQ_OK))
+        if (more <= 0 || (!handle->closing &&
+                          ((status = mpq_check_files_exist(handle->queue, error)) != MPQ_OK ||
+                           (status = mpq_check_path(handle->queue, error)) != MPQ_OK)))
             break;
     }
     Py_XDECREF(sleep);
@@ -50,6 +51,8 @@ mpq_status flush_wait(struct queue_object *self, uint64_t ticket, struct mpq_err
      * waits for the interrupted call, and the two threads would deadlock. */
     const bool nested = waiter_is_active(self->handle);
     waiter_begin(&waiter, self->handle, nested ? 0 : FOREVER);
-    const mpq_status status = mpq_put_flush(self->handle->queue, ticket, &waiter.call, error);
+    mpq_status status = mpq_put_flush(self->handle->queue, ticket, &waiter.call, error);
+    if (status == MPQ_OK)
+        status = mpq_check_path(self->handle->queue, error);
     return waiter_end(&waiter, status);
 }

@@ -66,6 +66,16 @@ static PyObject *queue_check_files_exist(PyObject *object, PyObject *Py_UNUSED(i
     return none_or_raise(self->state, status, &error);
 }
 
+static PyObject *queue_check_path(PyObject *object, PyObject *Py_UNUSED(ignored))
+{
+    struct queue_object *self = (struct queue_object *)object;
+    struct handle *handle = handle_if_open(self);
+    struct mpq_error error;
+    if (!handle)
+        return NULL;
+    return none_or_raise(self->state, mpq_check_path(handle->queue, &error), &error);
+}
+
 static PyObject *queue_flush(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct queue_object *self = (struct queue_object *)object;
@@ -76,6 +86,8 @@ static PyObject *queue_flush(PyObject *object, PyObject *Py_UNUSED(ignored))
     struct waiter waiter;
     waiter_begin(&waiter, handle, FOREVER);
     mpq_status status = mpq_flush(handle->queue, &waiter.call, &error);
+    if (status == MPQ_OK)
+        status = mpq_check_producer_path(handle->queue, &error);
     status = waiter_end(&waiter, status);
     events_report(self);
     return none_or_raise(self->state, status, &error);
@@ -536,6 +548,9 @@ static PyMethodDef queue_methods[] = {
     {"_add_key", queue_add_encryption_key, METH_VARARGS,
      "Durably add an encryption key record. Returns False if another handle added one first."},
     {"_stats", queue_stats, METH_NOARGS, "Return the raw counters and gauges as a dict."},
+    {"_check_path", queue_check_path, METH_NOARGS,
+     "_check_path($self, /)\n--\n\n"
+     "Raise QueueRemoved if the handle's path leads to another queue."},
     {"_check_exists", queue_check_files_exist, METH_NOARGS,
      "Raise QueueRemoved if the queue's files were deleted or replaced."},
     {"_flush_at_exit", queue_flush_at_exit, METH_NOARGS,

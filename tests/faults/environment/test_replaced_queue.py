@@ -1,0 +1,134 @@
+"""A handle reports another queue at its path, and tolerates other changes of the path."""
+
+from __future__ import annotations
+
+import os
+import select
+from pathlib import Path
+
+import pytest
+
+import mpqueue
+from rig import Child, create_queue, drain, wait_until
+
+
+def replace(path: Path) -> Path:
+    """Create another queue at `path`, and return the new path of the original."""
+    old = path.rename(path.with_name("old"))
+    create_queue(path, [b"new"])
+    return old
+
+
+def reported(text: str = "") -> pytest.RaisesExc[mpqueue.QueueRemoved]:
+    return pytest.raises(mpqueue.QueueRemoved, match=f"another queue.*{text}")
+
+
+@pytest.mark.parametrize("how", ["created", "backup", "symlink"])
+def test_consumer_finishes_its_items_before_it_raises(spool: Path, how: str) -> None:
+    if how == "symlink":
+        spool.with_name("target").mkdir()
+        spool.symlink_to("target")
+    with mpqueue.Queue(spool) as q, q.consumer() as c:
+        q.put(b"own")
+        if how == "backup":
+            mpqueue.backup(spool, spool.with_name("backup"))
+            spool.rename(spool.with_name("old"))
+            spool.with_name("backup").rename(spool)
+        else:
+            replace(spool)
+        with c.reserve():
+            assert c.reserve(0.01) is None
+        c.checkpoint()
+        with reported():
+            c.reserve(5)
+    assert drain(spool.with_name("old")) == []
+
+
+def test_delayed_item_does_not_hide_the_other_queue_from_an_event_loop(spool: Path) -> None:
+    with mpqueue.Queue(spool) as q, q.consumer() as c:
+        q.put(b"later", delay=3600)
+        replace(spool)
+        with reported("original queue: 1"):
+            while select.select([c], [], [], 5)[0]:
+                assert c.reserve(0) is None
+
+
+def test_first_put_reports_where_its_item_is_and_later_puts_are_refused(spool: Path) -> None:
+    with mpqueue.Queue(spool) as q:
+        old = replace(spool)
+        for accepted in (1, 0):
+            with reported("original queue") as caught:
+                q.put(b"x")
+            assert caught.value.accepted == accepted
+        q.seal()
+    assert (drain(old), drain(spool)) == ([b"x"], [b"new"])
+
+
+def test_blocked_put_raises(spool: Path) -> None:
+    with mpqueue.Queue(spool, capacity=1) as q:
+        q.put(b"x")
+        replace(spool)
+        with reported():
+            q.put(b"y", timeout=5)
+
+
+@pytest.mark.parametrize("call", ["flush", "close"])
+def test_puts_without_a_flush_are_reported_later(spool: Path, call: str) -> None:
+    with mpqueue.Queue(spool, durability="none") as q:
+        q.put(b"x")
+        old = replace(spool)
+        q.put(b"y")
+        with reported():
+            getattr(q, call)()
+    assert drain(old) == [b"x", b"y"]
+
+
+def test_interval_timer_stops_further_puts(spool: Path) -> None:
+    with mpqueue.Queue(spool, durability="interval") as q:
+        q.put(b"x")
+        replace(spool)
+        with reported():
+            wait_until(lambda: q.put(b"y") is None)
+
+
+def test_dead_letters_of_the_other_queue_are_left_alone(spool: Path) -> None:
+    with mpqueue.Queue(spool) as q:
+        replace(spool)
+        with mpqueue.Queue(spool) as other, other.consumer() as c:
+            c.reserve().dead_letter()
+            for action in (q.dead.redrive, q.dead.purge, q.dead.peek):
+                with reported():
+                    action()
+            assert len(other.dead) == 1
+
+
+HARMLESS = {
+    "rename": "os.rename('q', 'old')",
+    "empty directory": "os.rename('q', 'old'); os.mkdir('q')",
+    "link to itself": "os.rename('q', 'old'); os.symlink('old', 'q')",
+    "chdir": "os.chdir(twin)",
+    "chroot": "os.chroot('jail')",
+    "setuid": "os.chmod('.', 0o700); os.setuid(65534)",
+}
+
+
+@pytest.mark.parametrize(
+    ("path", "change"), [*(("q", change) for change in HARMLESS), ("/proc/self/cwd/q", "chdir")]
+)
+def test_other_changes_of_the_path_are_harmless(tmp_path: Path, path: str, change: str) -> None:
+    if change in ("chroot", "setuid") and os.geteuid() != 0:
+        pytest.skip("requires root")
+    script = f"""
+os.chdir(args[0])
+twin = "jail" + os.getcwd()
+os.makedirs(twin)
+mpqueue.Queue(twin + "/q").close()
+with mpqueue.Queue({path!r}, mode=0o666) as q, q.consumer() as c:
+    q.put(b"x")
+    c.take()
+    {HARMLESS[change]}
+    q.put(b"y")
+    assert c.take().body == b"y" and c.reserve(0.01) is None
+"""
+    with Child(script, tmp_path) as child:
+        child.expect_exit()
