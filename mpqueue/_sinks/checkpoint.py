@@ -108,7 +108,7 @@ class CheckpointFile:
         return saved
 
     def write(self, saved: Checkpoint, *, flush: bool) -> None:
-        """Write a checkpoint to the first slot if its serial number is even, or else the second."""
+        """Write a checkpoint to the first slot if its `turn` is even, or else to the second."""
         defaults = saved._field_defaults  # Omit these values to save space in the slot.
         values = {key: each for key, each in saved._asdict().items() if each != defaults.get(key)}
         offset, slot = SLOT * (saved.turn % 2), sector_record.pack(values)
@@ -131,8 +131,8 @@ class CheckpointFile:
     def write_omissions(self, text: str) -> None:
         """Durably append the list of the items that the data file lacks.
 
-        If the list fits in the space of its older versions, then copy it there and shorten the
-        file. A stale file is left unchanged, because the next batch is refused in that case.
+        Afterward, if the list fits in the space of its older versions, copy it there and shorten
+        the file. Do nothing if `is_stale()` is true, because the next batch is then refused.
         """
         if self.is_stale():
             return

@@ -226,7 +226,8 @@ def _is_uncommitted(
 ) -> bool:
     """Return whether an outbox row is visible to this connection, but not to a new one.
 
-    If the row is gone, check the preceding row, which a rollback to a savepoint may have left.
+    If the row is gone, check the preceding row instead. A rollback to a savepoint can remove the
+    row but keep earlier rows of the same transaction, which are still uncommitted.
     """
     query = f"SELECT max(id) FROM {table} WHERE id <= ? AND (id < ? OR hex(key) = ?)"
     arguments = row_id, row_id, text(key)

@@ -92,7 +92,10 @@ class Audit:
         return checksum((self._checkpoint_inode, self.stamp))
 
     def absent(self, until: int) -> Runs:
-        """Return the sequence numbers up to `until` that were written but may now be in no file."""
+        """Return the ranges of sequence numbers that were written but may now be in no file.
+
+        Only sequence numbers up to `until` are checked.
+        """
         spans = self._sent(0, until)
         found: Runs = []
         for name in self._names(None):
@@ -185,8 +188,10 @@ class Audit:
             yield from line_files.names_of(self._path)[1:]
 
     def _lacks(self, found: Runs, first: int, end: int, saved: Checkpoint) -> bool:
-        # The ledger can list entries that the operator has skipped, and it summarizes old ones.
-        # In those cases, the checkpoint's count of entries shows whether any are missing.
+        """Return whether `found` lacks an entry whose sequence number is from `first` to `end`."""
+        # Try to decide from the checkpoint's count of entries first, because the ledger can list
+        # entries that the operator has skipped, and only summarizes old ones. `others` is the
+        # number of the file's entries that either follow `end` or are missing.
         others = saved.lines - _count(found, first, end)
         if others <= _count(self._expected(end + 1, saved.seq), 0, saved.seq):
             return False

@@ -60,7 +60,10 @@ def find_inode(path: str, inode: int) -> str | None:
 
 
 def is_backdated(found: os.stat_result, since_ns: int) -> bool:
-    """Return whether a file was put in place after `since_ns`, but has older contents."""
+    """Return whether a file's inode has changed since `since_ns`, but its contents are older.
+
+    A file that was restored with its original modification time looks like this.
+    """
     return found.st_mtime_ns < since_ns <= found.st_ctime_ns
 
 

@@ -96,13 +96,17 @@ class Sequencer:
         self._was_sent = was_sent
         self._last = _NO_OFFSET  # The highest offset that the sink has or is about to receive.
         self._no_space: Full | NoSpace | None = None  # Why an item was last postponed.
-        self._progress = True  # Whether an item was passed on or moved since await_postponed().
+        # Whether an item was passed on, moved or dead-lettered since await_postponed() last waited.
+        self._progress = True
         # The body size and the error of the last move that failed in the current batch.
         self._failed_move: tuple[int, Full | NoSpace] | None = None
         self._warned: set[str] = set()
         self._reasons: dict[int, str] = {}  # The rejected items that await dead-lettering.
         self.rejected_up_to = 0
-        """Every unresolved item up to this sequence number was rejected in an earlier run."""
+        """The highest sequence number that an earlier run rejected but could not dead-letter.
+
+        Every unresolved item up to this number counts as rejected, unless it was put with a delay.
+        """
 
     def resume_after(self, last: Offset | None) -> None:
         """Record the sink's last offset. No item may be in flight."""
@@ -151,7 +155,8 @@ class Sequencer:
     def _move(self, item: Item[Any]) -> Full | NoSpace | None:
         """Move an item to the tail, or return the error that prevents the move.
 
-        A failed move is slow, so only smaller items of the same batch are tried after one.
+        A failed move is slow. After a failure, the later items of the same batch therefore get the
+        same error without being tried, unless they are smaller than the item that failed.
         """
         size = len(item.body)
         if self._failed_move is None or size < self._failed_move[0]:
@@ -198,7 +203,8 @@ class Sequencer:
         postponed since the previous call.
 
         Raises:
-            Full, NoSpace: No item could be passed on or moved since the previous call.
+            Full, NoSpace: An item was postponed, and no item has been passed on, moved or
+                dead-lettered since the previous wait.
         """
         error, self._no_space = self._no_space, None
         if error is None:

@@ -43,8 +43,8 @@ is recognized by its first line, and is complete if its 64 bytes before S (the "
 checkpoint. If no rotated file is found, the outcome depends on the state of F:
 
 - F was emptied, or was rotated or restored empty. If entries contain their positions, the caller
-  decides whether to reset P. Otherwise the lines of F count as lost. Those that were written
-  again after F was last emptied are only reported, so each entry is repeated at most once.
+  decides whether to reset P. Otherwise P moves back, so that the lines of F are written again. A
+  line is rewritten in this way only once. If it is erased a second time, it is reported as lost.
 - F has other data, so it may be a copy from before a rotation. P moves back to its last entry. If
   entries do not contain their positions, the caller finds that entry from the last bytes of F.
 - F is missing or is a new, empty file. P is kept, with a warning unless a rename was observed.
@@ -194,8 +194,9 @@ class RotatingFile:
         """Pick up changes that another program has made to the file.
 
         `position` moves back if the file has lost its last entries, and `position_of` or `rewind`
-        was given. Nothing happens if the file is missing, its descriptors were closed, or an
-        interrupted batch is still to be resumed.
+        was given. Nothing happens if the file's descriptors were closed, or if an interrupted batch
+        is still to be resumed. A missing file is handled only if `on_missing` was given and
+        `was_deleted()` is true.
 
         Raises:
             OSError: The file is `stale` (ESTALE), and its directory exists.
@@ -219,7 +220,10 @@ class RotatingFile:
         return not self._lost and self._checkpoints.is_stale()
 
     def was_deleted(self) -> bool:
-        """Return whether the open file was deleted without being renamed first."""
+        """Return whether the open file was deleted without being renamed first.
+
+        The result is False if a file that has data has taken its place.
+        """
         if self._file is None or self._file.closed or os.fstat(self._fd).st_nlink:
             return False
         deleted = descriptor_path(self._fd) == f"{self.path} (deleted)"
@@ -324,10 +328,11 @@ class RotatingFile:
         return entries
 
     def _overwrite(self, data: bytes) -> None:
-        """Write `data` again over the identical bytes that follow the committed size.
+        """Write `data` over the bytes that follow the committed size.
 
-        An interrupted batch left these bytes in the file, but they may never have reached the disk.
-        Writing them again makes sure that the next flush includes them.
+        An interrupted batch already wrote this data, but it may never have reached the disk.
+        Writing it again replaces any zeros that a power cut left, and makes sure that the next
+        flush includes it.
         """
         fcntl.fcntl(self._fd, fcntl.F_SETFL, 0)
         try:
@@ -596,7 +601,7 @@ class RotatingFile:
     def _check_copy(self, name: str) -> bool:
         """Return whether the file `name` may be an incomplete copy of the data file.
 
-        If so, move `position` back to its last entry.
+        If so, and if it is a rotated file, move `position` back to its last entry.
         """
 
         def summarize(file: BinaryIO) -> line_files.Contents | None:
@@ -757,7 +762,8 @@ class RotatingFile:
             else:
                 # After a reboot, resume even if `appending` is false. The write that sets the flag
                 # is not flushed, so a power cut may have undone it.
-                # Later entries also follow if the checkpoint file was replaced by an older copy.
+                # Also resume if the file's last entry is later than the saved position, as happens
+                # if the checkpoint file was replaced by an older copy.
                 last = self._position_of and line_files.last_position(fd, size, self._position_of)
                 outdated = last is not None and last > self._position
                 self._resuming = writable and (saved.appending or rebooted or outdated)

@@ -72,8 +72,8 @@ _UNITS = "Write times as 50ms, 10s, 5m, 1h or 7d, and sizes as 64K, 16M or 1G."
 class _StoreOnce(argparse._StoreAction):
     """Stores an option's value, and refuses a second one, which would silently replace the first.
 
-    An option that takes a number or one of a fixed set of choices may be repeated, and its last
-    value wins. This lets a user override an option that a wrapper script passes.
+    An option that takes a count, a size, a time or one of a fixed set of choices may be repeated,
+    and its last value wins. This lets a user override an option that a wrapper script passes.
     """
 
     def __call__(self, parser: Any, namespace: Any, value: Any, option: str | None = None) -> None:

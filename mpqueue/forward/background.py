@@ -37,8 +37,8 @@ class Peers(Generic[P, T]):
         If `required` is given, keep waiting until it accepts a result or every probe has ended.
         """
         limits = {peer: self._wait_limit(peer) for peer in peers}
-        # Skip a server whose previous query has timed out but is still running. The loop below
-        # queries it again only if no other server gives the answer that the caller needs.
+        # Skip a server whose previous probe is overdue and still running. The `while` loop probes
+        # it again only if no other server has given a result that `required` accepts.
         fresh = {
             peer: self._start(peer) for peer in limits if limits[peer] or self._running[peer].done()
         }

@@ -59,7 +59,7 @@ class Feed:
         return self._current
 
     def prefetch(self) -> None:
-        """Reserve the next batch without waiting, if the current batch is full.
+        """Reserve the next batch without waiting, if the current batch has `max_items` items.
 
         A full batch suggests that more items are waiting. If reserving raises a queue error or
         OSError, the error is saved for `take()` to raise.

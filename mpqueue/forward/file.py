@@ -2,9 +2,9 @@
 
 See `mpqueue._sinks.rotating_file` for crash recovery and rotation.
 
-The receipt has two parts. Its low bits are the identity of the output when it was last known to be
-complete; see `mpqueue._sinks.line_audit`. Its high bits are a checksum of the absent items that the
-operator has chosen to skip, so that the same items do not require another choice.
+The receipt has two parts. Its low 31 bits are the value of `Audit.identity` at the last successful
+check. That value changes whenever the files may have been restored. The high bits are a checksum of
+the absent items that the operator has chosen to skip, so that they do not require another choice.
 """
 
 from __future__ import annotations
@@ -159,7 +159,11 @@ class LinesFile:
         return choice == "resend"
 
     def _verify(self, position: Offset | None) -> None:
-        """If the files may have been restored, check that they have all items up to `position`."""
+        """If the files may have been restored, check that they have all items up to `position`.
+
+        If items are absent, apply the operator's choice, or raise SinkRefused if there is none.
+        Then update the receipt.
+        """
         skipped, identity = divmod(self.receipt, _IDENTITIES)
         changed = identity != self._audit.identity if identity else self._audit.stamp
         absent = self._audit.absent(position[1]) if changed and position else []

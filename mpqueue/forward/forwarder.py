@@ -129,7 +129,7 @@ class Forwarder:
     # `trust_backup` or `acked="resend"`.
     _restored = False
     _unverified: tuple[str, ...] = ()  # What check() could not verify.
-    # The exception types that mean a requested stop, such as Ctrl-C. run() checks the sink once
+    # The exception types that mean a requested stop, such as SIGTERM. run() checks the sink once
     # more before it raises one of them. After one of these or SinkLost, the caller of run() tells
     # the user how many items were lost. After any other exception, that count stays in the state
     # file, and the next run reports it.
@@ -324,10 +324,14 @@ class Forwarder:
             return found.last or (offset_of(found.position) if inherited else None)
 
     def _check_before_stopping(self, file: StateFile) -> None:
-        """Save the number of records that the sink lacks, without resending or retrying."""
+        """Check the sink once, within a time limit, and save the number of records that it lacks.
+
+        Also confirm the records that an interrupted write has stored. Nothing is resent.
+        """
         file.save(file.state)  # close() can reset the saved loss counts only after a save.
         reconciler = self._reconciler(file)
-        # The sink may have to read an interrupted write back. NATS writes up to 4,096 records.
+        # Allow more time if many records are unconfirmed, because the sink may have to read them
+        # back. The NATS sink does so, and one of its writes has at most 4,096 records.
         spans = file.ledger.between(file.ledger.confirmed, file.ledger.end)
         unconfirmed = min(sum(span.records for span in spans), self._batch, 4096)
         deadline = time.monotonic() + self._stop_timeout_s * max(1, unconfirmed / 512)
@@ -431,7 +435,9 @@ class Forwarder:
                     raise
                 self._pause(error)
                 self._heartbeat()
-        if self.resent > resent:  # Do not retry, because the sink may lose the records every time.
+        # If the final connection resent records, check that the sink has kept them. A failure is
+        # not retried, because the sink may lose the records every time.
+        if self.resent > resent:
             with reconciler.saving_evidence():
                 reconciler.verify()
 

@@ -32,7 +32,10 @@ def oldest_queued(queue: Queue[Any]) -> Position:
 
 
 def queued_until(queue: Queue[Any], until: Position, since: float = 0) -> Iterator[Position]:
-    """Yield the positions of the unresolved items up to `until` that were put after `since`."""
+    """Yield the positions of the unresolved items, up to the position `until`.
+
+    If the Unix time `since` is given, yield only the items that were put after it.
+    """
     with reader.inspect(queue.path) as view:
         for found in view.items():
             if (position := position_of((found.epoch, found.seq))) > until:
@@ -44,8 +47,8 @@ def queued_until(queue: Queue[Any], until: Position, since: float = 0) -> Iterat
 def next_to_send(queue: Queue[Any], rejected: int, until: Position = 0) -> Position:
     """Return the position of the first queued item that will be sent under its current number.
 
-    This excludes delayed items, which are moved if the sink offset has passed them. It
-    also excludes items that the sink has rejected, whose sequence numbers are at most `rejected`.
+    This excludes delayed items, which normally get new numbers before they are sent. It also
+    excludes items that the sink has rejected, whose sequence numbers are at most `rejected`.
     If no other item is queued, return the position that the next put will get. If `until` is
     given, later items are ignored.
     """
@@ -185,9 +188,9 @@ def reconstruct(queue: Queue[Any], ledger: Ledger, state: State) -> tuple[Change
     epoch, last_seq = state.offered
     limit = position_of(state.offered)
     start = max(ledger.end, position_of((epoch, max(state.seq, state.since))))
-    # `unresolved` will be the position of the first item that is not acked. Its initial value is
-    # the position after the epoch's last item. Higher sequence numbers in that epoch were never
-    # assigned, or their items were lost in the power cut.
+    # `unresolved` will be the position of the first unresolved item that is neither delayed nor
+    # rejected. The first loop limits it to the position after the epoch's last item. Higher
+    # sequence numbers in that epoch were never assigned, or their items were lost in the power cut.
     unresolved = position_of((epoch, queue.stats().next_seq))
     presumed = Span(start + 1, limit, last_seq, Kind.PRESUMED)
     for roll in read_rolls(Path(queue.path)):

@@ -7,11 +7,10 @@ stopping the log.
 
 The log file has a checkpoint, which stores the position of the last record that was written.
 
-I1  The ledger lists only records that were written to the current log. A log counts as the same one
-    if its checkpoint's position is in the ledger. It also counts as the same one if its path and
-    queue are unchanged and that position is not above the confirmed one. For the same log, the
-    ledger's records after the position are missing. For any other log, the ledger is cleared, and
-    every queued item is written.
+I1  The ledger lists only records that were written to the current log. When a log is opened,
+    `LogWriter._resume` decides from its checkpoint whether it is the log that the ledger describes.
+    If so, the ledger's records after the checkpoint's position are missing. Otherwise the ledger is
+    cleared, and every queued item is written.
 I2  If the file has lost its last N lines, the last N records in the ledger are treated as missing.
     The forwarder writes them again, or counts them as lost if it cannot. If these records have
     fewer than N lines in total, the remaining lines are counted as lost. If the file still ends
@@ -256,7 +255,7 @@ class LogWriter(Forwarder):
             if (first := next(ends, None)) is None:
                 self._warn(f"{self._file.name}: the log and its .mark file have disappeared")
                 uuid = self._queue.uuid
-            elif file.state.receipt >= 0:  # Otherwise _clear_ledger() counts the known loss.
+            elif file.state.receipt >= 0:  # _clear_ledger() handles a negative receipt (a loss).
                 self._warn(
                     f"{self._file.name}: the .mark file is missing or corrupt, so the log is "
                     "compared with the records in the queue"
@@ -267,6 +266,10 @@ class LogWriter(Forwarder):
                 if position < ledger.confirmed:
                     file.state = file.state._replace(receipt=-1)
                     self.lost_is_exact &= bool(found)
+        # Decide whether the ledger describes this log. Up to the last confirmed record, either the
+        # position must be in the ledger or the log's path must be unchanged. The checkpoint may
+        # then also name a queue that this one was restored from. A later position must be in the
+        # ledger, and its checkpoint must name this queue.
         recorded = ledger.kind_at(position) is not None
         own = uuid == self._queue.uuid
         related = own or any(uuid == ancestor for ancestor, _ in self._offsets.ancestors)
@@ -319,7 +322,9 @@ class LogWriter(Forwarder):
         def is_at_end(record: Record) -> bool:
             return (b"\n" + ending).endswith((b"\n" + record.body)[-CHUNK:])
 
-        # If an earlier record has the same text as the last one, the file may have been cut there.
+        # If the file still ends with the last record, the lost lines cannot be identified, so
+        # rewrite nothing. That does not apply if an earlier record also matches the file's end,
+        # because the file may have been cut after that record.
         final, earlier = self._stored(end - 1, end), self._stored(start - 1, end - 1)
         if any(map(is_at_end, final)) and not any(map(is_at_end, earlier)):
             start = end

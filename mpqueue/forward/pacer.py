@@ -35,7 +35,8 @@ class Pacer:
         self._sink = sink
         self._timeout_s: float = getattr(sink, "write_timeout", math.inf)
         self._limit = math.inf  # The maximum size of a write, in bytes.
-        self._failed_size = 0  # The largest failed write. The size limit ends on reaching it.
+        # The size of the largest failed write. `_limit` is removed once it has grown to this size.
+        self._failed_size = 0
         self._target_s = 0.0  # Writes grow quickly until they take this long.
         self._extended_s = 0.0  # The timeout for a single large record.
         self._failing = False  # Whether the previous write failed.

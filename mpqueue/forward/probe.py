@@ -164,7 +164,8 @@ class Prober:
         last = self._open(self._queue.uuid, own, (end_of(saved), NO_END))
         if last is not None:
             explained = self._explains(last, state)
-            # Below the confirmed offset, the ledger still shows which queued items were not sent.
+            # A sink offset below the confirmed one cannot cause queued items to be skipped, because
+            # the ledger shows which of the items in that range were not sent.
             self._validate(last, explained or (has_sent and last < (state.epoch, state.seq)))
             if has_sent and not explained and self._choice(_FOREIGN) != "skip":
                 # This queue did not send the sink's last record, so a copy of the queue may have.
@@ -234,7 +235,8 @@ class Prober:
         Return the ranges that still apply, the parts that the sink has, and the parts that it lost.
 
         With `--acked skip`, stop checking a former name whose records are all gone or unreadable.
-        If that option confirms a new name, however, records that are gone still count as missing.
+        A run that switches to an unused name is an exception, because it needs `--acked` for the
+        switch itself. In that run, records that are gone still count as missing.
         """
         verified: dict[Base, Base] = {}  # The intact bases, with their current receipts.
         abandoned: list[Base] = []
@@ -359,7 +361,9 @@ class Prober:
         bases = tuple(base for base in sent[:-1] if base.position <= skipped)
         if skipped > end_of(bases):
             bases += (sent[-1]._replace(position=skipped),)
-        # The sink has no records under this name. At an unchanged address, it has lost them.
+        # The last base may have been sent under this name, but the sink has no records under it.
+        # At a new address, mark that base as skipped. At the same address, the sink has lost those
+        # records, so keep the base in order to detect the loss.
         if bases[-1].name == name and not self._renaming:
             bases = skip_until(bases, skipped, uuid)
         return state, relative_to(bases, name)
@@ -378,7 +382,10 @@ class Prober:
         return self._choice(_SINK_IS_UNSURE)
 
     def _require_resendable(self, after: Position) -> None:
-        """With --strict, raise if a record after this position can no longer be resent."""
+        """With --strict, raise if a record after this position can no longer be resent.
+
+        `Reconciler` implements this method.
+        """
 
     def _require_choice(self, problem: str) -> str:
         if (choice := self._choice(problem)) is None:
@@ -396,7 +403,10 @@ class Prober:
         return sum(span.records for span in unrecorded) + self.ledger.write_off_ranges(ranges).lost
 
     def is_stored(self, offset: Offset) -> bool:
-        """Return whether the sink has a queued item that is not newer than its last record."""
+        """Return whether the item at `offset` was sent, and the sink does not list it as omitted.
+
+        `offset` must not be above the sink offset.
+        """
         position = position_of(offset)
         return self.ledger.was_sent(position) and not self._is_omitted(position)
 
@@ -458,6 +468,7 @@ class Prober:
         return last
 
     def _explains(self, last: Offset, state: State) -> bool:
+        """Return whether this queue can have sent the sink's last record, at the offset `last`."""
         position = position_of(last)
         if position <= self.ledger.confirmed:
             own = end_of(self._file.bases) < position < self.ledger.confirmed

@@ -106,9 +106,9 @@ class Reconciler(Prober):
         # The state file on disk already says that items up to this offset may have been sent, so
         # this run can send them without syncing that file again.
         self._permitted: Offset = (0, 0)
-        # Unsent items are listed in the sink only near a failure, because that costs a request. A
-        # failure shows as a change in `_failures`, the counters of lost, rejected, dead and corrupt
-        # items. Listing then continues up to the sequence number `_failures_end`.
+        # `_failures` holds the values that change when an item is lost, rejected, dead-lettered or
+        # corrupt. After each change, _note_omissions() tells the sink about the skipped ranges up
+        # to the sequence number `_failures_end`.
         self._failures, self._failures_end = _NO_FAILURES, 0
         self._exact = True
         self._resends_by_choice = False  # Whether a resend is due only to --acked resend.
@@ -130,7 +130,7 @@ class Reconciler(Prober):
             change, confirmed = history.reconstruct(queue, known, header)
             confirmed = max(confirmed, self.ledger.confirmed)
             file.apply(change)
-            # The sink's saved data for detecting a loss may now describe an older record.
+            # This keeps the saved receipt, which may describe a record before `confirmed`.
             self._advance(confirmed)
         # Reset the obsolete field `since`, which only earlier versions of mpqueue set. The state
         # file's header has a fixed size, and leaves only one digit for this field.
@@ -209,7 +209,9 @@ class Reconciler(Prober):
         if (end := max(first - 1, end_of(found.bases))) >= until:
             return
         if latest := found.state.offered_time:
-            # Refuse reused positions as count_stored() does, before a move can reorder the items.
+            # An item that was put after the last send cannot have been sent. If the ledger lists
+            # it, it has reused a position after a rollback. Refuse the sink now, because the item
+            # could be moved to the tail before count_stored() makes the same check.
             for position in history.queued_until(self._queue, until, latest):
                 if position <= self.ledger.confirmed and self.ledger.was_sent(position):
                     raise self._never_sent(offset_of(position))
@@ -345,7 +347,7 @@ class Reconciler(Prober):
                     position = position_of(self._sink.last_offset()) or end_of(file.bases)
         finally:
             state = file.state._replace(missing=self.ledger.count_missing(position or 0))
-            # Record the loss by negating the receipt, because the sink might not detect it again.
+            # Mark the receipt as invalid, because the sink might not detect the loss again.
             if position is not None and state.missing:
                 state = state._replace(receipt=invalidated(state.receipt))
             file.save(state)
@@ -461,8 +463,9 @@ class Reconciler(Prober):
         """Tell the sink which items the next batch skips, if they may be lost or dead-lettered.
 
         `spans` has the ranges of the batch's items. A batch also skips sequence numbers after a
-        reboot or a delayed item. Storing those could cost an extra request per batch, so skipped
-        ranges are stored only near a loss or a rejection.
+        reboot or a delayed item. Storing those could cost an extra request per batch. Skipped
+        ranges are therefore stored only after a loss or a rejection, and only for the next
+        `_LOOKAHEAD` sequence numbers at most.
         """
         sink, state, saved = self.ledger.sink, self._file.state, self._omissions.ranges
         ends = zip([sink, *(span.last for span in spans)], spans, strict=False)

@@ -16,7 +16,7 @@ defines `_save_omissions(text)`, and `_load_omissions()`, which returns the text
 write survives a crash or failover, the text must survive too. See
 `mpqueue._model.ledger.Omissions`.
 
-A sink that cannot store the text omits these methods or returns None from the second one, and
+A sink that cannot store the text omits these methods or returns None from `_load_omissions()`, and
 may define `_read_back(first)`. That method yields the offset of each remaining record from the
 offset `first` on.
 
@@ -89,8 +89,8 @@ class SinkUnavailable(SinkError):
 class SinkChanged(SinkUnavailable):
     """The sink may lack data, because its state has changed or another primary has appeared.
 
-    The forwarder calls `last_offset()` on the same connection and saves the number of missing
-    records before it reconnects.
+    The forwarder saves the number of missing records before it reconnects. To find that number, it
+    may call `last_offset()` on the same connection.
     """
 
 

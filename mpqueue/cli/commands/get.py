@@ -113,7 +113,7 @@ def run(args: argparse.Namespace) -> int:
     ):
         writer = _ItemWriter(consumer, args.format, args.undecodable, single=limit == 1)
         if not (limit or follow or timeout):
-            # Stop after the items that are queued now, even if the reader keeps adding more.
+            # Get at most as many items as are queued now, even if the reader keeps adding more.
             limit = max(len(queue), 1)
         batch = FILE_BATCH if output.stdout_is_file() else BATCH
         while not limit or writer.done < limit:
@@ -263,7 +263,7 @@ class _ItemWriter:
                     self._lock.release()
                     self._reader.wait()
                 except BaseException:
-                    # A signal ended the wait, but the reader has already read the whole item.
+                    # A signal can end the wait after the whole item was read. If so, ack the item.
                     if not self._reader.unread():
                         written.append(item)
                     raise

@@ -232,7 +232,7 @@ class _Importer:
         return entry._replace(id=self._new_id(entry.id, str(copies)), checksum="")
 
     def put(self, entries: Sequence[framing.Entry]) -> None:
-        """Put the entries that --skip does not exclude, without flushing them."""
+        """Put the entries that --skip does not exclude. The caller must flush them."""
         entries = list(map(self._distinguish, entries))
         first = min(self._skip - self._skipped, len(entries))
         if not all(map(self._is_repeatable, entries[:first])):
@@ -291,9 +291,10 @@ class _Importer:
     def _put_ordinary(self, entries: Sequence[framing.Entry]) -> Iterator[framing.Entry]:
         """Put the simple entries directly, and yield each other entry for the caller to put.
 
-        Most entries of an export are simple: they have no deduplication key of their own, so their
-        ID serves as the key. An entry that cannot be put at once is also yielded, so that the
-        caller waits for space or reports the error. The order of the entries is preserved.
+        Most entries of an export are simple: they come from another queue with the same codec, were
+        not edited or moved, and have no deduplication key. Their `_identity()` serves as the key.
+        An entry is also yielded if its put times out or is refused, so that the caller waits for
+        space or reports the error. The order of the entries is preserved.
         """
         if not self._window or self._queue._encode is not None:
             yield from entries

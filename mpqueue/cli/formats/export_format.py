@@ -238,8 +238,8 @@ def _used_attempts(attempts: int, codec: object, checksum: object) -> int:
     """Return the number of attempts to store for an imported line.
 
     In a line from `get` or `exec`, `attempts` includes the delivery to that command. It is
-    subtracted, so that moving an item does not use up an attempt. Such a line has a checksum but,
-    unlike a line of an export, no `codec` field.
+    subtracted, so that moving an item does not use up an attempt. A line is assumed to come from
+    one of those commands if it has a checksum but, unlike a line of an export, no `codec` field.
     """
     return attempts - 1 if attempts and checksum and codec is None else attempts
 

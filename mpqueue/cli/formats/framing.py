@@ -138,7 +138,8 @@ def read_batches(
             If it is None, a JSON line with a deduplication key is rejected, because the key would
             be discarded.
         own: The UUIDs of the queues whose items are rejected if they arrive as JSON lines.
-        dead: A function that returns the dead-letter queue's UUIDs. Its items are never rejected.
+        dead: A function that returns the dead-letter queue's UUIDs. `own` does not apply to the
+            items that come from that queue.
 
     Raises:
         UsageError: The input is malformed.

@@ -42,7 +42,7 @@ EXPORT = "export"
 JOB_FORMATS = {"lines": "job lines", "jsonl": "job lines", "null": "job null"}
 """The format that `exec` announces for each text format that its command can print."""
 BINARY = "binary"
-"""The format of the output of `exec` if it is not in JOB_FORMATS."""
+"""The format that `exec` announces for output that is not in one of the text formats."""
 
 OWN_ITEM = (
     "comes from this queue, so --key-from could drop it as a duplicate of itself "
@@ -54,8 +54,8 @@ ENDINGS = {"lines": b"\n", "jsonl": b"\n", "null": b"\0"}
 _OPTIONS = {"lines": "--lines", "null": "--null", "jsonl": "--jsonl", "u32": "--frame u32"}
 _FORMATS = (*_OPTIONS, AMBIGUOUS, JOBS, WITHOUT_HEADERS, BINARY, EXPORT, "job lines", "job null")
 _READ_FORMATS = (*_OPTIONS, "full", "file")
-# The first lock offset. It spells "mpq" in ASCII and is far from the offsets that other programs
-# lock.
+# The first lock offset for a writer's format. It spells "mpq" in ASCII and is far from the offsets
+# that other programs lock.
 _FIRST = 0x6D7071 << 32
 _PIDS = 1 << 22
 _READERS = _FIRST - 16

@@ -29,7 +29,7 @@ REFRESH_S = 0.2
 def shown(enabled: bool = True) -> Iterator[None]:
     """Show a progress bar for the progress that is reported inside the `with` block.
 
-    The bar appears once the block has run for one second, and is erased when the block ends.
+    The bar appears at the first report after one second, and is erased when the block ends.
     """
     bar = _Bar() if enabled and output.supports_ansi(sys.stderr) else None
     previous = progress.listener.set(None if bar is None else bar.update)

@@ -198,7 +198,8 @@ class _Pipe:
     def peek_beyond(self, size: int) -> bytes | None:
         """Wait for a change in a pipe that holds `size` bytes, and return a copy of its contents.
 
-        The wait also ends if the last writer closes the pipe. Return None if the pipe is full.
+        The wait also ends if the last writer closes the pipe. A full pipe is enlarged to CHUNK
+        bytes. Return None if that makes no room, or if `size` has already reached CHUNK.
         """
         with contextlib.suppress(OSError):  # The system limits the size of pipes.
             while size < CHUNK:

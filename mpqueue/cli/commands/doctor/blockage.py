@@ -57,7 +57,7 @@ def find(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]:
     """Yield the messages of every check.
 
     `now` holds the live statistics, or None if the queue awaits recovery. In that case, the checks
-    for stopped and stalled processes are skipped.
+    for paused delivery and for stopped or stalled processes are skipped.
     """
     yield from limits(view, counts, now)
     yield from _disk(view, counts, now)
@@ -92,8 +92,8 @@ def limits(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]
         left = output.human_bytes(min(free.values()))
         if free.get("capacity") == min(free.values()):
             left = f"capacity of {count(options['capacity'] - depth, 'item')}"
-            # Also suggest raising max_bytes or max_segments, whichever leaves less space, because
-            # the refused put may have been a single item that was too large for it.
+            # Of max_bytes and max_segments, take the limit that leaves less space. If a single item
+            # can fill that space, this limit may have refused the put, so suggest raising it too.
             in_bytes = min(free.keys() - {"capacity"}, key=free.__getitem__)
             if in_bytes not in reached and free[in_bytes] <= options["max_item"]:
                 reached.append(in_bytes)

@@ -58,7 +58,7 @@ class RetrySearch:
             self.refused = [*self.refused, *items]
 
     def end(self) -> Items:
-        """End the search, and return the items that it still holds in their original order."""
+        """End the search, and return the refused and the untried items in their original order."""
         held = set(self.refused).union(*self.parts)
         items = [item for item in self.batch if item in held]
         self.batch, self.parts, self.refused = (), [], ()

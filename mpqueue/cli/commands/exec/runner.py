@@ -100,7 +100,8 @@ class Runner(Supervisor):
         self._relay = monitor.relay
         self._environ = base_environment(queue.path)
         self._locate = framing.locator(queues.meta(queue.path))
-        # The format of stdin. "text" is like "lines", but never alters a body that is not text.
+        # The format of stdin. The format "text" adds a missing final newline to text, passes
+        # clearly binary data unchanged, and dead-letters any other body.
         raw = args.raw or _BINARY_CODEC.search(str(queue.options.codec))
         self._format: str = args.format or ("lines" if args.batch else "raw" if raw else "text")
         self._running: dict[int, Command] = {}
@@ -242,6 +243,7 @@ class Runner(Supervisor):
         """Return the item's body, or dead-letter the item and return None if it is unusable.
 
         An item is unusable if it cannot be decrypted, or if the format cannot represent its body.
+        Raise KeyMismatch instead if the item needs a newer key that this process does not have.
         """
         try:
             body = item.value
@@ -370,7 +372,8 @@ class Runner(Supervisor):
             return pipe_format.JOBS
         if form in ("raw", "text") and result.size <= select.PIPE_BUF:
             line = result.read(0, result.size).removesuffix(b"\n")
-            if line and b"\n" not in line:  # One line, such as a checksum, cannot be split.
+            # A reader of lines cannot split a single line, such as a checksum, into several items.
+            if line and b"\n" not in line:
                 form = _format_of(line) or form
         return pipe_format.JOB_FORMATS.get(form, pipe_format.BINARY)
 
