@@ -91,6 +91,13 @@ def test_init_set_and_the_environment(run: Run, path: str) -> None:
         assert (queue.options.durability, queue.options.segment_size) == ("none", 65536)
 
 
+def test_the_interval_in_a_policy_overrides_the_environment(run: Run, path: str) -> None:
+    environment = {"MPQUEUE_DURABILITY": "interval", "MPQUEUE_INTERVAL": "10s"}
+    run("init", path, "--durability", "interval:50ms", **environment)
+    with mpqueue.Queue(path) as queue:
+        assert queue.options.interval == 0.05
+
+
 def test_json_lines_round_trip_with_headers_and_raw_bytes(run: Run, path: str) -> None:
     run("put", path, "--header", "from=test", "--header", "k=v=w", stdin=b"one\n")
     run("put", path, "--frame", "u32", stdin=struct.pack("<I", 3) + b"\xff\n\0")

@@ -36,7 +36,10 @@ def run(args: argparse.Namespace) -> int:
     smaller key_window than requested.
     """
     given = {name: getattr(args, name) for name in arguments.OPTIONS if name in args}
-    options = arguments.environment_options() | given
+    # Put the command line's options last. Both `durability` and `interval` can set the interval,
+    # and the later one takes precedence.
+    defaults = arguments.environment_options()
+    options = {name: value for name, value in defaults.items() if name not in given} | given
     with key_file.create(args.path, args.key_file, options) as queue:
         output.report(f"{queue.path}: queue {queue.uuid} is ready")
     return exit_codes.OK
