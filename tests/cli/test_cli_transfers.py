@@ -213,6 +213,16 @@ def test_moving_an_item_does_not_use_up_an_attempt(writer: str, codec: str) -> N
         assert [consumer.take().attempts for _ in range(2)] == [2, 1]
 
 
+def test_moving_an_encrypted_item_does_not_use_up_an_attempt() -> None:
+    pytest.importorskip("cryptography")
+    Path("keys").write_text("1 " + "ab" * 32)
+    fill(b"1", codec=mpqueue.codecs.Aes("bytes", key_file="keys"))
+    writer = "exec a --key-file keys --jsonl --until-empty -- cat"
+    assert pipe(f"{writer} | import b --key-file keys") == 0
+    with mpqueue.inspect("b") as view:
+        assert [item.attempts for item in view.items()] == [0]
+
+
 @pytest.mark.parametrize(("last", "stored"), [(b"tw", [b"one"]), (b"", [b"one", b"other"])])
 def test_an_item_that_get_did_not_finish_is_not_stored(last: bytes, stored: list[bytes]) -> None:
     """This process acts as `get`, and then as the next command in `(get; printf other) | put`."""

@@ -231,17 +231,20 @@ def _attempts(value: Mapping[str, Any]) -> int:
     found = value.get("attempts", 0)
     if not isinstance(found, int) or not 0 <= found < 1 << 32:
         raise framing.InvalidEntry("has attempts that are not an unsigned 32-bit integer")
-    return _used_attempts(found, value.get("codec"), value.get("checksum"))
+    # A line with both `codec` and `body_codec` comes from `exec --key-file`, not from an export.
+    export_codec = None if "body_codec" in value else value.get("codec")
+    return _used_attempts(found, export_codec, value.get("checksum"))
 
 
-def _used_attempts(attempts: int, codec: object, checksum: object) -> int:
+def _used_attempts(attempts: int, export_codec: object, checksum: object) -> int:
     """Return the number of attempts to store for an imported line.
 
     In a line from `get` or `exec`, `attempts` includes the delivery to that command. It is
     subtracted, so that moving an item does not use up an attempt. A line is assumed to come from
-    one of those commands if it has a checksum but, unlike a line of an export, no `codec` field.
+    one of those commands if it has a checksum and `export_codec` is None. That argument is the
+    `codec` field that `export` writes.
     """
-    return attempts - 1 if attempts and checksum and codec is None else attempts
+    return attempts - 1 if attempts and checksum and export_codec is None else attempts
 
 
 def _history(value: Mapping[str, Any]) -> bytes:

@@ -273,10 +273,12 @@ class Runner(Supervisor):
         if self._format in ("text", "lines"):
             # The shell's `read` fails at a line without a newline, so a loop would skip that line.
             return [each if each[-1:] == b"\n" else bytes(each) + b"\n" for each in bodies.values()]
-        # Include the codec name of an encrypted queue, so that `mpqueue import` refuses to store
-        # the decrypted items in an unencrypted queue.
         codec = str(self.queue.options.codec)
-        fields = {"codec": codec} if self._args.key_file else key_file.codec_field(codec)
+        fields = key_file.codec_field(codec)
+        if self._args.key_file:
+            # `codec` makes `mpqueue import` refuse to store the decrypted items in an unencrypted
+            # queue. `body_codec` distinguishes these lines from those of an export.
+            fields = {"codec": codec, "body_codec": codec.removesuffix("+aes")}
         encode = framing.encoder(self._format, self._locate, **fields)
         return [encode(item, bytes(body)) for item, body in bodies.items()]
 
