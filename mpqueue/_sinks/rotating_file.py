@@ -220,10 +220,7 @@ class RotatingFile:
         return not self._lost and self._checkpoints.is_stale()
 
     def was_deleted(self) -> bool:
-        """Return whether the open file was deleted without being renamed first.
-
-        The result is False if a file that has data has taken its place.
-        """
+        """Return whether the open file was deleted without a rename, and `path` has no data."""
         if self._file is None or self._file.closed or os.fstat(self._fd).st_nlink:
             return False
         deleted = descriptor_path(self._fd) == f"{self.path} (deleted)"
