@@ -10,8 +10,8 @@ from collections.abc import Mapping
 Failure = tuple[int, str]
 """The time of a failed delivery, in nanoseconds since the Unix epoch, and its reason."""
 
-HEADERS_MAX = 61_440  # The total size of an item's headers in bytes.
-KEY_MAX = 1024  # The size of a deduplication key in bytes.
+HEADERS_MAX = 61_440  # The maximum total size of an item's encoded headers in bytes.
+KEY_MAX = 1024  # The maximum size of a deduplication key in bytes.
 
 _PREFIX = struct.Struct("<HH")
 _ORIGIN = struct.Struct("<16sQQ")

@@ -211,8 +211,9 @@ def resume(sent: Bases, uuid: str, name: str, stored: Position) -> tuple[Bases, 
     `stored` is the position of the sink's last record.
 
     Return the earlier ranges that still count as sent, and the receipt (the sink's data for
-    detecting a loss) that was saved for `uuid` and `name`. Ranges that were sent under other names
-    and end at or after `stored` are left out, so that their records are resent.
+    detecting a loss) that was saved for `uuid` and `name`. The result stops before the first range
+    that was sent under another name and ends at or after `stored`, so that the records from that
+    range on are resent.
     """
     own = [number for number, base in enumerate(sent) if (base.uuid, base.name) == (uuid, name)]
     receipt = NO_EVIDENCE
@@ -225,7 +226,11 @@ def resume(sent: Bases, uuid: str, name: str, stored: Position) -> tuple[Bases, 
 
 
 def depart(departures: Departures, address: str, name: str, bases: Bases) -> Departures:
-    """Return `departures` with the bases that were checked at the destination that is left."""
+    """Return a copy of `departures` that records that the forwarder leaves (address, name).
+
+    The new entry has the `bases` that follow the operator's last choice to skip. If there are no
+    such bases and no other entries, the result is empty.
+    """
     named = tuple(base._replace(name=base.name or name) for base in checked(bases))
     others = {key: each for key, each in departures.items() if key != (address, name)}
     return {**others, (address, name): named} if named or others else {}
@@ -297,7 +302,7 @@ def check_bases(
     """Check whether the sink still has the records that were sent under earlier UUIDs or names.
 
     `sink_offset(base)` returns the last position that the sink stores under the UUID of `base`.
-    Bases that belong to an earlier destination are not checked.
+    Only the bases that follow the operator's last choice to skip are checked.
 
     Returns:
         The bases without the records that the sink has lost, and the ascending ranges

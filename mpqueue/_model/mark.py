@@ -27,7 +27,7 @@ CODE_OF_BYTE: Final = tuple(
 class Mark(NamedTuple):
     """The state of an item, decoded from the first 8 bytes of the item's frame.
 
-    `attempts` is the number of deliveries, and `due` is the time of the retry as Unix time in
+    `attempts` counts toward `max_attempts`, and `due` is the time of the retry as Unix time in
     nanoseconds. `number` is the serial number of a "resolved" mark. A field that does not apply is
     0.
     """
@@ -44,7 +44,7 @@ def _check_bits(payload: int) -> int:
 
 
 def held(attempts: int) -> int:
-    """Return the first 8 bytes of the header of an unacked item with `attempts` deliveries.
+    """Return the state word for a held item that has had this number of attempts.
 
     The value has no retry time. It does not blame the item for its last failure, which another item
     may have caused.

@@ -95,7 +95,7 @@ class Stats:
         disk_bytes: The total size of the segment files and of `control`, `cursor`, `keys` and
             `meta`. It excludes `corrupt/` and `dead/`.
         capacity_bytes: The frame bytes that the queue can hold, which is the lower of `max_bytes`
-            and the space in `max_segments` segments. An item larger than a segment gets its own
+            and the space in `max_segments` - 1 segments. An item larger than a segment gets its own
             file and can exceed this value.
         free_bytes: The frame bytes that can still be put before `capacity`, `max_bytes` or
             `max_segments` is reached or the disk is full, assuming items of the backlog's average

@@ -18,9 +18,9 @@ RUN_ID_VARIABLE = b"MPQUEUE_EXEC"
 # anything.
 #
 # The consumer can die after starting a subprocess but before registering it. To find such a
-# subprocess, the reaper also searches /proc for processes with this run's ID in their environment.
-# It repeats the search after 0.1 seconds, because the environment of a process that is still in
-# exec is not visible yet.
+# subprocess, the reaper also searches /proc for process group leaders that have
+# `ProcessReaper.run_id` in their environment. It repeats the search after 0.1 seconds, because the
+# environment of a process that is still in exec is not visible yet.
 _SCRIPT = """
 import os, signal, sys, time
 for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):

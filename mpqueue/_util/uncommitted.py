@@ -7,7 +7,8 @@ later exception would leave the work in neither queue.
 Code that acks implicitly calls `puts_started()` when it receives an item, and passes the result to
 `refuse_uncommitted()` before the ack. Only the caller's own puts count. The caller is the asyncio
 task that runs the code or awaits it in `asyncio.to_thread()`, or else the thread. After
-`begin_block()`, the puts of the tasks that the caller creates count too, once they have ended.
+`begin_block()`, the puts of the tasks that the caller creates count too, but only after those tasks
+have ended.
 """
 
 from __future__ import annotations
@@ -231,7 +232,7 @@ def recorded(function: F) -> F:
 
 
 def _keep(task: Any, seconds: float = 0.01) -> None:
-    """Keep the task of a failed put alive for a limited time, until its exception is retrieved.
+    """Keep a failed put's task alive until its exception is retrieved or about 10 seconds pass.
 
     refuse_uncommitted() can see the failure only while the task exists. The time is limited because
     asyncio logs an unretrieved exception only when the task is freed.

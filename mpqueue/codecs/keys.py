@@ -108,7 +108,11 @@ class KeyRing(_Unpicklable):
         return self
 
     def require_current(self) -> None:
-        """Raise KeyMismatch if the current key has been removed from the key file."""
+        """Raise KeyMismatch if the current key has been removed from the key file or replaced.
+
+        After a successful check, the file is not checked again for a second. A file that is
+        unreadable or invalid passes the check.
+        """
         if self._file and (now := time.monotonic()) - self._checked_at >= _FILE_CHECK_S:
             if self.reloaded()._keys.get(self.current) != self._keys[self.current]:
                 raise KeyMismatch(

@@ -27,8 +27,9 @@ def fingerprint(type: Any) -> str:
 def has_loose_equality(type: Any) -> bool:
     """Return whether `==` can miss a difference between two values of this type.
 
-    This is assumed if the type contains a named tuple, an enum or a dataclass. Named tuples and
-    some enums ignore their class in comparisons, and dataclasses can ignore fields.
+    This is assumed if the type contains a named tuple, an enum, a dataclass or a struct with its
+    own `__eq__`. Named tuples and some enums ignore their class in comparisons, and the other two
+    can ignore fields.
     """
     from msgspec import Struct
     from msgspec.inspect import DataclassType, EnumType, NamedTupleType, StructType, type_info

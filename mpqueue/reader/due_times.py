@@ -46,8 +46,8 @@ def due_times(
         sizes = words[at + 2].astype(numpy.int64)
         body = at * 8 + layout.FRAME_HEADER + (sizes >> 32 & 0xFFFF)
         ends = numpy.maximum.accumulate((body + (sizes & 0xFFFFFFFF) + 31) & ~31)
-        # Stop at a header whose metadata continues in the next chunk, or that is inside an earlier
-        # frame. The latter happens where a filler frame covers discarded frames.
+        # Stop at a header whose metadata continues in the next chunk. Also skip any header that is
+        # inside an earlier frame, which happens where a filler frame covers discarded frames.
         usable = numpy.logical_and.accumulate(body <= len(data))
         usable[1:] &= at[1:] * 8 >= ends[:-1]
         if not usable.any():

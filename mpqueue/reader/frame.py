@@ -70,11 +70,12 @@ class Frame(NamedTuple):
         return acks.unresolved(self.seq, self.span)
 
     def still_unresolved(self, source: Source, after: Acks) -> int:
-        """Count the unreadable items in this range that the consumer has still not finished.
+        """Count the unreadable items in this range that are still unresolved after the scan.
 
-        `source` is the queue's state before the scan, and `after` has the acks after it. For items
-        below the ack window, these show how many were finished during the scan, but not which ones.
-        This method assumes that they were the missing ones, so the result can be too low.
+        `source` is the queue's state before the scan, and `after` has the acks after it. The acks
+        show how many held items were resolved during the scan, but not which ones. If this range
+        stands for missing held items, they are assumed to be the resolved ones, so the result can
+        be too low.
         """
         before = source.acks
         if self.kind in (ITEM, CORRUPT) and self.seq < after.window_start:

@@ -247,8 +247,8 @@ class Inspection:
         scan = self.scan(resolved=not unacked_only)
         for record in self._records(scan, from_seq or 0, unacked_only):
             if record.state == "ready":
-                # Without a valid control file, the scan does not know where the queue ended. It can
-                # then meet an item twice if a consumer starts and moves it to the end.
+                # Without a current control file, the scan does not know where the queue ended. It
+                # can then meet an item twice if a consumer starts and moves it to the end.
                 if record.epoch > self.meta.epoch and not self.trusted:
                     earlier = earlier or set(seen)
                     if hash(record.id) in earlier:
@@ -377,7 +377,7 @@ class Inspection:
         return stored or inherited
 
     def _count_omitted(self) -> None:
-        """Count the corrupt and missing items found so far, except those acked in the meantime."""
+        """Count the corrupt and missing items found so far that are still unresolved."""
         if self._omitted:
             with Inspection(self.path) as later:
                 for frame in self._omitted:
@@ -431,7 +431,7 @@ class Tally:
         return pending
 
     def correct(self, frame: Frame, pending: int) -> None:
-        """Lower a counted frame's number of unacked items to `pending`, after concurrent acks."""
+        """Lower the number of unresolved items of an already counted frame to `pending`."""
         before = frame.unresolved(self._acks)
         self._pending[frame.kind] -= before - pending
         if not pending:

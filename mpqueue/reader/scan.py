@@ -149,9 +149,9 @@ class Scan:
         missing = max(0, (acks.held_items or 0) - held)
         yield from self._lost_at_end(pending + held + missing)
         if missing and held_skipped and self._skip_below < acks.window_start:
-            # The scan found fewer unacked items below the ack window than the consumer counted, but
-            # it skipped some frames there. Scan again without skipping to find out whether any are
-            # lost. This is done last, so that a caller that stops early does not pay for it.
+            # The scan found fewer held items than the consumer counted, but it skipped some frames
+            # below the ack window. Scan again without skipping to find out whether any are lost.
+            # This is done last, so that a caller that stops early does not pay for it.
             complete = Scan(self._source, self._deep, resolved=False)
             yield from (frame for frame in complete if frame.kind == LOST_HELD)
         elif missing and held_skipped:
@@ -173,7 +173,7 @@ class Scan:
             self.segments.append(segment)
 
     def _frames(self) -> Iterator[Frame]:
-        """Yield the frames, and placeholders for missing items, using a valid control file.
+        """Yield the frames, and placeholders for missing items, using a current control file.
 
         The caller reports the items that are missing after the last frame.
         """

@@ -208,7 +208,7 @@ def open_segments(directory: Path, generations: Iterable[int], meta: Meta) -> It
 
 
 def read_roll(directory: Path, generation: int, meta: Meta) -> Roll | None:
-    """Return the header record with a segment's first sequence number, or None if it is missing."""
+    """Return a segment's `Roll` record, or None if the file is missing or has no valid one."""
     if (segment := open_segment(directory, generation, meta)) is None:
         return None
     segment.close()

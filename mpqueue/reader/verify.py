@@ -26,8 +26,8 @@ from mpqueue.reader.inspect import Counts, Inspection, Tally
 from mpqueue.reader.scan import Scan
 from mpqueue.reader.segment import list_segments, open_segment
 
-# verify_sample() stops reading frames after _SAMPLE_BYTES bytes. Each frame counts as at least
-# _FRAME_COST bytes, so a sample has at most about 8,000 frames.
+# verify_sample() checks about _SAMPLE_BYTES of frames on each side of the window start. Each frame
+# counts as at least _FRAME_COST bytes, so that small frames use up the allowance sooner.
 _SAMPLE_BYTES = 32 << 20
 _FRAME_COST = 4096
 
@@ -146,7 +146,8 @@ def verify_sample(path: str | os.PathLike[str]) -> tuple[Report, int]:
     """Like `verify` with `deep=False`, but check only the oldest items if the backlog is large.
 
     Missing segment files are still found. Return the report and the number of unresolved items,
-    including dead letters, that were not checked. The report counts those items as ready.
+    including dead letters, that were not checked. The report counts the unchecked items of the main
+    queue as ready.
     """
     return _check(path, deep=False, sample=True)
 
@@ -377,10 +378,10 @@ def _reread_acks(inspection: Inspection) -> tuple[Acks, bool]:
 
 
 def _is_resolved(finding: Finding, later: Acks, needed: Container[int]) -> bool:
-    """Return whether a problem can be ignored because its segment has no unacked items.
+    """Return whether a problem can be ignored because its segment has no unresolved items.
 
     The consumer must have moved past the segment according to `later`, the acks after the scan. The
-    segment must also not be in `needed`, the segments in which the scan found unacked items.
+    segment must also not be in `needed`, the segments in which the scan found unresolved items.
     """
     match = SEGMENT_NAME.fullmatch(finding.file)
     if match is None or int(match[1]) in needed:

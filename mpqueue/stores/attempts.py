@@ -27,9 +27,9 @@ _UNCONFIRMED = 1 << 31
 
 
 def load(queue: stores.StoreQueue[Any]) -> tuple[dict[int, int], set[int]]:
-    """Return the stored attempt counts by sequence number, and a set of sequence numbers.
+    """Return the stored attempt counts by sequence number, and the set of unconfirmed items.
 
-    The set has the items that are not known to have caused the failure of their latest attempt.
+    An item is unconfirmed if it is not known to have caused the failure of its latest attempt.
     """
     values = scan(queue.store, ATTEMPTS) if queue._prefix == ITEMS else ()
     words = {seq: int.from_bytes(value, "little") for seq, value in values}
@@ -43,7 +43,7 @@ def load(queue: stores.StoreQueue[Any]) -> tuple[dict[int, int], set[int]]:
 
 
 def count_of(queue: stores.StoreQueue[Any], seq: int, entry: Entry) -> int:
-    """Return the number of earlier deliveries of an item."""
+    """Return the number of attempts that an item has had so far."""
     count = queue._counts.get(seq)
     if count is None and entry.extension and queue._prefix == ITEMS:
         count = extension.integer(extension.unpack(entry.extension), layout.EXT_ATTEMPTS)

@@ -116,9 +116,10 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                 queue._items.wait(max(0.0, min(ends) - now))
 
     def _pop_ready(self, seqs: range | None) -> int | None:
-        """Remove the next ready item from the waiting list, and return its sequence number.
+        """Take the next ready item in delivery order, and return its sequence number.
 
-        Return None if no item is ready. The caller holds the lock.
+        Return None if there is none. During drain(), `seqs` is the range that the pass has yet to
+        visit. The caller holds the lock.
         """
         if seqs is None:
             unread_first = self._isolation.is_turn_of_others()
@@ -128,7 +129,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
     def _advance(self, end: int) -> int | None:
         """Return the next unread sequence number below `end` that is not delayed, or None.
 
-        That number then counts as read. The caller holds the lock.
+        That number and the delayed ones before it then count as read. The caller holds the lock.
         """
         while (seq := self._read_seq) < min(self.queue._written, end):
             self._read_seq += 1
@@ -331,8 +332,8 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
     def _begin(self, item: StoreItem[T], delivery: Delivery) -> StoreItem[T]:
         """Count a delivery in memory, and return the item.
 
-        An earlier failure may have delayed the item or moved it back in the delivery order. This
-        method clears both effects.
+        If the item was moved back in the delivery order, it regains its normal place. If this is a
+        retry, its stored due time is now obsolete, so note that close() has to erase it.
         """
         queue = self.queue
         with self._lock:
@@ -591,7 +592,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             self._closing = False
 
     def _due_time_writes(self) -> list[Op]:
-        """Return the store operations that save the retry times that are so far only in memory."""
+        """Return the store operations that save new retry times and erase obsolete ones."""
         ops: list[Op] = []
         for seq, due in list(self._unstored_due.items()):
             self._guard.check()

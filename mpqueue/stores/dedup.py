@@ -61,7 +61,7 @@ class DedupWindow:
         self._known = OrderedDict[bytes, int]()  # Sequence numbers by key hash, oldest first.
         self._pending: dict[bytes, Put] = {}  # Uncommitted puts by key hash.
         # For each uncommitted key, the hash and sequence number of the old key that it displaced.
-        # The old key is restored if the commit fails.
+        # The old key is restored if the commit writes nothing.
         self._evicted: dict[bytes, tuple[bytes, int]] = {}
         if window is None:
             return

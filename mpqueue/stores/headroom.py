@@ -33,7 +33,7 @@ class Headroom:
     Args:
         store: The store's file or directory, whose owner and mode the headroom file gets.
         path: The file, which the first put creates if necessary.
-        size: The minimum size in bytes. The file is larger after a large put.
+        size: The number of bytes to reserve. A large put reserves more.
         to_open: The free bytes that the database needs to open.
         for_acks: The bytes that are kept for acks. A commit that moves an item cannot use them.
     """

@@ -121,9 +121,9 @@ class InFlight(Generic[T]):
         """Schedule a redelivery after a lease has expired. The caller holds the lock.
 
         If several leases expire together, one slow item may have kept the others waiting, so none
-        of them is dead-lettered for this expiry without first being retried alone. From attempt
-        SEPARATE_FROM on, their retries are also delayed. A lease that expires alone uses the
-        backoff from the second attempt on, so that a job that hangs does not occupy every worker.
+        of them is dead-lettered for this expiry without first being retried alone. From the third
+        attempt on, their retries are also delayed. A lease that expires alone uses the backoff from
+        the second attempt on, so that a job that hangs does not occupy every worker.
         """
         while self._leases:  # Discard obsolete entries, to find the next lease that will expire.
             due, other = self._leases[0]
@@ -286,7 +286,10 @@ class InFlight(Generic[T]):
                 self._state_lock.release()
 
     def _require(self, item: StoreItem[T]) -> None:
-        """Raise StaleItem unless the item is in flight. The caller holds the lock."""
+        """Raise StaleItem unless the item can still be settled. The caller holds the lock.
+
+        If its lease has expired but the item was not redelivered, put it back in flight.
+        """
         self._check()
         if not self._resume(item.seq, item._delivery):
             self._raise_stale(item)
@@ -341,10 +344,14 @@ class InFlight(Generic[T]):
     def _fail(self, seq: int, cause_known: bool = True) -> None:
         """Record that the attempt of an item in flight has failed. The caller holds the lock.
 
-        The item stays in flight, so the caller must return it to the queue. Normally the item is
-        blamed for the failure. The exception is a last attempt with `cause_known` false, made while
-        other items were in flight. Such an item is later retried alone. If the item has failed
-        repeatedly, up to OTHERS_PER_FAILURE unread items are delivered before its retry.
+        The item stays in flight, so the caller must return it to the queue.
+
+        Pass false for `cause_known` if another item may have caused the failure. This matters only
+        on the last attempt. If other items were in flight during that attempt, the item is later
+        retried alone. In all other cases, the item is blamed for the failure.
+
+        A repeated failure also lets up to OTHERS_PER_FAILURE unread items go before the items that
+        are moved back in the delivery order. This method does not move the item back.
         """
         queue, count = self.queue, self._in_flight[seq].attempts
         if count and (cause_known or not attempts.exhausted(queue, count)):

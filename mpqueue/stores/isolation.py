@@ -88,7 +88,7 @@ class Isolation:
         return True
 
     def take_suspect(self) -> int:
-        """Return the sequence number of the item being retried alone, or 0 if there is none.
+        """Return the sequence number of the suspect that was retried last, or 0 if none.
 
         After one nonzero result, always return 0, so that the caller logs only one warning.
         """
@@ -122,12 +122,12 @@ class Isolation:
         return self.is_turn_of_others()
 
     def admit(self, seq: int, extra: int) -> float | None:
-        """Decide whether to deliver a suspect: a reserved item that may have crashed the consumer.
+        """Decide whether to deliver a suspect that the caller has already marked as in flight.
 
         A suspect that is alone in flight is delivered. Otherwise it waits up to LIMIT_S for the
         other items to be settled, and is then delivered anyway. If it fails again while they are
-        still in flight, it is delayed. While a suspect waits or runs, other deliveries are paused
-        until the time `until`.
+        still in flight, it is delayed. While a suspect waits or runs, other deliveries are paused,
+        at most until the time `self.until`.
 
         Args:
             seq: The suspect's sequence number.

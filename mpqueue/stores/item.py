@@ -28,7 +28,7 @@ class Delivery:
     """The state of one delivery of an item."""
 
     size: int = 0
-    attempts: int = 0  # The number of deliveries, including this one.
+    attempts: int = 0  # The number of attempts, including this one.
     due: float = 0.0  # The monotonic time at which the lease expires, or 0 without a lease.
     # Whether this delivery was acked. The flag is not in StoreItem, because ack_up_to() has no
     # access to the item objects.
@@ -165,7 +165,7 @@ class StoreItem(Generic[T]):
     def _start(self, entering: bool = False) -> Entry:
         """Return the stored entry, and record that the application has read the item.
 
-        From now on, the delivery counts as an attempt even if the consumer is closed.
+        From now on, closing the consumer undoes the attempt only during an orderly shutdown.
         """
         if (delivery := self._delivery) is not None:
             if not delivery.started:
@@ -351,7 +351,8 @@ class StoreItem(Generic[T]):
         reported = self._on_drop is not None and self._on_drop(self.seq)
         consumer._abandon(self)
         # An exception in a loop over a batch drops the remaining items, which needs no warning. A
-        # finalizer cannot see that exception, so warn only if none was counted since the delivery.
+        # finalizer cannot see that exception. Therefore warn only if, since the delivery, no
+        # `with item:` block has raised and no signal has interrupted the program.
         if not reported and self._count_exceptions() == self._exceptions:
             warnings.warn(
                 f"{consumer.queue.path}: an item was dropped without ack or nack and will be "

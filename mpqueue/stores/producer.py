@@ -346,8 +346,9 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
                 put.seqs[at] = seq
         duplicates = [at for at, seq in enumerate(put.seqs) if seq < put.first]
         read_ids = self._read_ids() if duplicates else {}
-        # Warn about duplicates that may be meant as retries. If one certainly is, the caller raises
-        # an error after the whole put.
+        # The application may try to retry an item by putting it again with the same key, but that
+        # put is dropped as a duplicate. Warn if this may have happened. If it certainly has, the
+        # caller raises an error after the whole put.
         for at in duplicates:
             seq, delayed = put.seqs[at], layout.EXT_NOT_BEFORE in extension.unpack(bodies[at][1])
             retries.check_duplicate(self.path, self.uuid, seq, delayed, read_ids.get(seq))

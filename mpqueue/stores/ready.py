@@ -28,8 +28,9 @@ import bisect
 from collections.abc import Callable, Iterable, Iterator
 
 OTHERS_PER_FAILURE = 1000
-# Ready items are delivered in the order of their ranks, lowest first; see ReadyItems. The rank of
-# an overdue retry is its due time in nanoseconds, which is always below these values.
+# Ready items are delivered in the order of their ranks, lowest first; see ReadyItems. A retry that
+# was already due when the consumer found it has its due time in nanoseconds as its rank. That is
+# always below these values.
 _FIRST_CRASHED_RANK = 1 << 64
 _FIRST_RETRY_RANK = 2 << 64
 
@@ -131,9 +132,9 @@ class ReadyItems:
     def pop_in_pass(self, read: Callable[[int], int | None], seqs: range) -> int | None:
         """Remove and return the next sequence number that drain() should deliver, or None.
 
-        `seqs` is the range of sequence numbers that the pass has not visited yet. Items that have
-        failed repeatedly are delivered at the end of the pass, except for retries that became due
-        during it.
+        `seqs` is the range of sequence numbers that the pass has not visited yet. Items that were
+        moved back in the delivery order come at the end of the pass. A repeated failure that became
+        ready during the pass is left in the queue.
         """
         if seqs.start == 0:
             self._pass_end = self._next_retry_rank

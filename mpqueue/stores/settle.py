@@ -268,7 +268,7 @@ class SettleMixin(InFlight[T], Generic[T]):
         self._retire_if_exhausted(item)
 
     def _retire_if_exhausted(self, item: StoreItem[T]) -> None:
-        """Dead-letter a nacked item if it has no attempts left."""
+        """Dead-letter a failed item if it has no attempts left and is to blame for its failure."""
         queue = self.queue
         if not attempts.exhausted(queue, item.attempts) or item.seq in queue._unconfirmed:
             return
@@ -317,7 +317,11 @@ class SettleMixin(InFlight[T], Generic[T]):
 
     @defer_signals()
     def _note_release(self, seq: int) -> bool:
-        """Count a release, and return whether some item has been released RELEASE_LOOP times."""
+        """Count a release, and return whether the application seems to release items endlessly.
+
+        Only one item is watched at a time, and it need not be `seq`. The result is true once that
+        item has been released RELEASE_LOOP times.
+        """
         with self._lock:
             watched, count, others = self._released
             if seq == watched:
