@@ -63,6 +63,16 @@ def writes(queue: stores.StoreQueue[Any], seqs: Iterable[int]) -> list[Op]:
     return ops
 
 
+def carry_over(queue: stores.StoreQueue[Any], count: int) -> dict[int, bytes]:
+    """Return the metadata that stores the attempt count of a requeued or unparked item.
+
+    The count is lowered if necessary, so that the item gets at least one more attempt.
+    """
+    if queue.max_attempts is not None:
+        count = min(count, queue.max_attempts - 1)
+    return {layout.EXT_ATTEMPTS: extension.pack_attempts(count)}
+
+
 def exhausted(queue: stores.StoreQueue[Any], count: int) -> bool:
     """Return whether an item with `count` attempts has reached `max_attempts`."""
     return queue.max_attempts is not None and count >= queue.max_attempts

@@ -369,11 +369,8 @@ class SettleMixin(InFlight[T], Generic[T]):
             FlushFailed: The commit failed, and its outcome is unknown.
         """
         _checked(item)._rejected = True
-        # An explicit requeue always allows at least one more attempt.
-        limit = self.queue.max_attempts
-        count = item.attempts if limit is None else min(item.attempts, limit - 1)
         with self._tolerating_lost_lease(item):
-            self._move(item, self.queue, {layout.EXT_ATTEMPTS: extension.pack_attempts(count)})
+            self._move(item, self.queue, attempts.carry_over(self.queue, item.attempts))
             with self._lock:
                 self.queue._counters["moved_items"] += 1
 
@@ -389,6 +386,8 @@ class SettleMixin(InFlight[T], Generic[T]):
 
     def unpark(self, select: Select | None = None, *, timeout: float | None = 0) -> int:
         """Move parked items to the end of the queue, keeping their attempt counts.
+
+        An item that has reached `max_attempts` gets one more attempt.
 
         Args:
             select: The items to move, as for `mpqueue.DeadLetters.redrive`, or None for all.
@@ -440,7 +439,8 @@ class SettleMixin(InFlight[T], Generic[T]):
         """Move the first of `items` back to `queue`, and return the number moved, which is 1."""
         metadata = items[0]._metadata()
         was_parked = metadata.get(layout.EXT_REASON) == PARKED.encode()
-        kept = {layout.EXT_ATTEMPTS: metadata[layout.EXT_ATTEMPTS]} if was_parked else {}
+        count = extension.integer(metadata, layout.EXT_ATTEMPTS)
+        kept = attempts.carry_over(queue, count) if was_parked else {}
         self._move(items[0], queue, kept, timeout)
         return 1
 

@@ -360,3 +360,12 @@ def test_expiry_doubles_the_next_lease(clock: Clock) -> None:
         for expired in (1, 2):
             clock.ahead += 3600
             assert (second.settled, queue.stats().leases_expired) == (False, expired)
+
+
+def test_an_item_that_was_parked_on_its_last_attempt_is_delivered_again() -> None:
+    with StoreQueue(MemoryStore(), max_attempts=2) as queue, queue.consumer() as consumer:
+        queue.put(b"a")
+        consumer.reserve().nack()
+        consumer.park(consumer.reserve())
+        assert consumer.unpark() == 1
+        assert [item.attempts for item in consumer.drain(ack="on_read")] == [2]
