@@ -218,7 +218,6 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                     self._returned.let_others_go_first(queue._written)
                     self._return(seq)
                 elif deliver and count >= attempts.SEPARATE_FROM and len(self._in_flight) > 1:
-                    self._returned.clear_rank(seq)
                     self._set_confirmed(seq, True)
                     self._separate(seq, count)
                 else:
