@@ -296,8 +296,11 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
     @defer_signals()
     def qsize(self) -> int:
         """Return the number of ready items, which excludes delayed items and items in flight."""
+        reentrant = self._state_lock._is_owned()  # type: ignore[attr-defined]
         with self._state_lock:
             consumer = self._own_consumer()
+            if consumer and consumer._pid == os.getpid() and not reentrant:
+                consumer._check()  # End the deliveries whose lease has expired.
             in_flight = len(consumer._in_flight) if consumer else 0
             return max(0, self._depth - in_flight - self._count_delayed())
 

@@ -383,3 +383,13 @@ def test_drain_includes_items_that_need_no_backoff_after_repeated_crashes() -> N
         queue.put(b"c")
         batch = list(consumer.drain())
         assert [item.body for item in batch] == [b"c", b"a", b"b"]
+
+
+def test_qsize_counts_an_item_whose_lease_has_expired(clock: Clock) -> None:
+    with StoreQueue(MemoryStore(), lease_timeout=3600) as queue, queue.consumer() as consumer:
+        queue.put(b"a")
+        with consumer.reserve():
+            assert queue.qsize() == 0
+            clock.ahead += 3601
+            assert queue.qsize() == 1
+        assert len(queue) == 0
