@@ -36,8 +36,25 @@ class Counters(defaultdict[str, int]):
         return defaultdict(int, self, flush_histogram=tuple(self._flushes))
 
 
+def _oldest_age(queue: stores.StoreQueue[Any], found: tuple[int, bytes] | None) -> int:
+    """Return the age in nanoseconds of the first item that is not delayed, or 0 if there is none.
+
+    The search starts at `found`, which is an item's sequence number and store value.
+    """
+    while found is not None:
+        seq, value = found
+        with queue._state_lock:
+            while seq in queue._delays:
+                seq += 1
+        if seq == found[0]:
+            since = entries.due_of(value) or entries.unpack(value).enqueued_at
+            return max(0, time.time_ns() - since)
+        found = next(entries.scan(queue.store, queue._prefix, seq), None)
+    return 0
+
+
 def stats_of(queue: stores.StoreQueue[Any]) -> Stats:
-    """Return a snapshot of the statistics. This reads the oldest item from the store."""
+    """Return a snapshot of the statistics. This reads the oldest items from the store."""
     oldest = next(entries.scan(queue.store, queue._prefix), None)
     with queue._state_lock:
         now = queue._counters.snapshot()
@@ -57,11 +74,10 @@ def stats_of(queue: stores.StoreQueue[Any]) -> Stats:
             delayed_items=queue._count_delayed(),
             read_seq=queue._oldest if consumer is None else consumer._read_seq,
         )
-        oldest_is_delayed = oldest is not None and oldest[0] in queue._delays
     if oldest is not None:
-        now["floor"], entry = oldest[0], entries.unpack(oldest[1])
-        if not oldest_is_delayed:
-            now["oldest_age_ns"] = max(0, time.time_ns() - entry.enqueued_at)
+        now["floor"] = oldest[0]
+        if now["depth"] > now["delayed_items"]:
+            now["oldest_age_ns"] = _oldest_age(queue, oldest)
     now["ready_items"] = max(0, now["depth"] - now["reserved_items"] - now["delayed_items"])
     now["floor_lag_items"] = now["next_seq"] - now["floor"]
     now["resolved_items"] = now["acked_items"] + now["skipped_items"]

@@ -393,3 +393,14 @@ def test_qsize_counts_an_item_whose_lease_has_expired(clock: Clock) -> None:
             clock.ahead += 3601
             assert queue.qsize() == 1
         assert len(queue) == 0
+
+
+def test_a_delayed_item_does_not_distort_the_age_of_the_backlog(clock: Clock) -> None:
+    with StoreQueue(MemoryStore()) as queue:
+        queue.put(b"delayed", delay=1e6)
+        assert queue.stats().oldest_ready_age_seconds == 0
+        queue.put(b"ready")
+        clock.ahead += 60
+        assert queue.stats().oldest_ready_age_seconds >= 60
+        clock.ahead += 1e6
+        assert 60 <= queue.stats().oldest_ready_age_seconds < 1e6
