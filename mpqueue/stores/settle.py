@@ -370,7 +370,10 @@ class SettleMixin(InFlight[T], Generic[T]):
         """
         _checked(item)._rejected = True
         with self._tolerating_lost_lease(item):
-            self._move(item, self.queue, attempts.carry_over(self.queue, item.attempts))
+            metadata = dict(item._metadata())
+            if layout.EXT_REASON not in metadata:  # A dead letter keeps all of its metadata.
+                metadata = attempts.carry_over(self.queue, item.attempts)
+            self._move(item, self.queue, metadata)
             with self._lock:
                 self.queue._counters["moved_items"] += 1
 
@@ -470,7 +473,8 @@ class SettleMixin(InFlight[T], Generic[T]):
         requeued = to is self.queue
         ops, released = self._removal(item.seq), None
         try:
-            if layout.EXT_REASON in metadata and (released := self._release_key(item)):
+            becomes_dead = layout.EXT_REASON in metadata and not requeued
+            if becomes_dead and (released := self._release_key(item)):
                 ops.append((key_of(KEYS, released[1]), None))
             to._put(
                 [(moved.body, moved.extension)],

@@ -2,7 +2,8 @@
  *
  * The extension is the list of metadata entries in a frame. Every copy keeps the item's headers,
  * deduplication key, unknown entries and original identity. The rest depends on the target:
- * - A dead letter records the enqueue time, attempts, reason and failure history.
+ * - A dead letter records the enqueue time, attempts, reason and failure history. It keeps them if
+ *   it is moved within the dead-letter queue.
  * - A copy made by a requeue records the attempts and failure history. A copy made by compaction
  *   records the due time and attempts. It keeps any failure history that is stored in the original
  *   frame, but adds none.
@@ -37,6 +38,8 @@ struct inherited {
     uint64_t enqueued_at;
     const uint8_t *history;
     uint16_t history_length;
+    const uint8_t *reason; /* NULL unless the item is a dead letter */
+    uint16_t reason_length;
     bool parked;
 };
 
@@ -56,8 +59,8 @@ static bool append(struct mpq_item_copy *copy, uint16_t type, const void *value,
 }
 
 /* Reads the original item's extension. Entries that a move does not change are appended to `copy`.
- * The attempts, enqueue time and failure history are saved in `inherited`. The due time is dropped,
- * and the reason is used only to set inherited->parked. */
+ * The attempts, enqueue time, reason and failure history are saved in `inherited`. The due time is
+ * dropped. */
 static void inherit_entries(struct mpq_item_copy *copy, const uint8_t *ext, uint32_t length,
                             struct inherited *inherited)
 {
@@ -79,6 +82,8 @@ static void inherit_entries(struct mpq_item_copy *copy, const uint8_t *ext, uint
                 memcpy(&inherited->enqueued_at, value, 8);
             break;
         case MPQ_EXT_REASON:
+            inherited->reason = value;
+            inherited->reason_length = bytes;
             inherited->parked = bytes == sizeof parked - 1 && memcmp(value, parked, bytes) == 0;
             break;
         case MPQ_EXT_HISTORY:
@@ -141,10 +146,11 @@ static void append_metadata(struct mpq_item_copy *copy, const struct mpq_queue *
                             const struct mpq_copy_args *args)
 {
     const bool redrive = args->target == MPQ_COPY_TO_ORIGIN;
+    const bool stays_dead = args->target == MPQ_COPY_TO_TAIL && inherited->reason != NULL;
     if (!inherited->origin)
         append_origin(copy, from, item);
-    uint32_t attempts = redrive ? inherited->attempts : item->attempts;
-    if (args->max_attempts != 0)
+    uint32_t attempts = redrive || stays_dead ? inherited->attempts : item->attempts;
+    if (args->max_attempts != 0 && !stays_dead)
         attempts = (uint32_t)mpq_min64(attempts, args->max_attempts - 1);
     if (!redrive || inherited->parked)
         (void)append(copy, MPQ_EXT_ATTEMPTS, &attempts, 4);
@@ -152,6 +158,9 @@ static void append_metadata(struct mpq_item_copy *copy, const struct mpq_queue *
         (void)append(copy, MPQ_EXT_ENQUEUED, &item->enqueued_at, 8);
         (void)append(copy, MPQ_EXT_REASON, args->reason,
                      (uint16_t)mpq_utf8_truncate(args->reason, args->length, MPQ_FAILURE_TEXT_MAX));
+    } else if (stays_dead) {
+        (void)append(copy, MPQ_EXT_ENQUEUED, &inherited->enqueued_at, 8);
+        (void)append(copy, MPQ_EXT_REASON, inherited->reason, inherited->reason_length);
     }
     if (args->not_before != 0)
         copy->in.delayed = append(copy, MPQ_EXT_NOT_BEFORE, &args->not_before, 8);

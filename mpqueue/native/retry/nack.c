@@ -123,12 +123,13 @@ bool mpq_separate(struct mpq_consumer *consumer, struct mpq_entry *entry)
         consumer->in_flight == 0 || consumer->peeking || mpq_attempts_limit(consumer) != 0 ||
         !mpq_heap_reserve(consumer->queue->io, &consumer->delays))
         return false;
+    const uint64_t delay_ns = separate_backoff(consumer->queue, entry->attempts);
+    if (delay_ns == 0)
+        return false;
     mpq_heap_remove(&consumer->ready, entry);
     /* The item's header can store a retry time only if this flag is set (see mpq_mark_held()). */
     entry->confirmed = true;
-    mpq_delay_begin(consumer, entry,
-                    mpq_deadline_after(consumer,
-                                       separate_backoff(consumer->queue, entry->attempts)));
+    mpq_delay_begin(consumer, entry, mpq_deadline_after(consumer, delay_ns));
     mpq_entry_store(consumer, entry);
     finish(consumer);
     return true;

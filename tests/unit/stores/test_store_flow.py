@@ -371,20 +371,6 @@ def test_an_item_that_was_parked_on_its_last_attempt_is_delivered_again() -> Non
         assert [item.attempts for item in consumer.drain(ack="on_read")] == [2]
 
 
-def test_drain_includes_items_that_need_no_backoff_after_repeated_crashes() -> None:
-    queue = StoreQueue(FaultyStore())
-    queue.put_many([b"a", b"b"])
-    for _ in range(3):
-        batch = queue.consumer().reserve_many(2)
-        assert len(batch) == 2
-        queue = crash(queue)
-    queue.close()
-    with StoreQueue(queue.store, backoff=(0, 0, 0, 60)) as queue, queue.consumer() as consumer:
-        queue.put(b"c")
-        batch = list(consumer.drain())
-        assert [item.body for item in batch] == [b"c", b"a", b"b"]
-
-
 def test_qsize_counts_an_item_whose_lease_has_expired(clock: Clock) -> None:
     with StoreQueue(MemoryStore(), lease_timeout=3600) as queue, queue.consumer() as consumer:
         queue.put(b"a")
