@@ -70,6 +70,8 @@ class Primary:
         self.name = redacted(url)
         scheme, _, self.topology = parts.scheme.partition("+")
         query, path = parse_qsl(parts.query), parts.path
+        selectors = sorted(pair for pair in query if pair[0] in ("db", "host", "port"))
+        self.address = f"{self.name}?{urlencode(selectors)}" if selectors else self.name
         self._master_name = ""
         self._sentinel_login: dict[str, str] = {}
         if self.topology == "sentinel":

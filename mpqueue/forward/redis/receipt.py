@@ -3,13 +3,17 @@
 A stream's last id shows whether its newest entries are missing, but says nothing about older ones.
 Redis 7 also counts the entries that were ever added to a stream. Trimming does not change that
 count, and replication and dump files preserve it. A count that is too low therefore shows that the
-stream was rebuilt without some of its entries. This module performs no I/O.
+stream was rebuilt without some of its entries. The difference between that count and the stream's
+length is the number of removed entries, which does not depend on an exact ledger.
+
+A missing receipt is equivalent to that of an empty stream, so everything that was sent is checked.
+This module performs no I/O.
 """
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Callable, Sequence
+from io import BytesIO
 from typing import NamedTuple
 
 from mpqueue._model.ledger import Kind, Span, offset_of
@@ -17,11 +21,13 @@ from mpqueue._model.ledger import Kind, Span, offset_of
 Sent = Callable[[int, int], Sequence[Span]]
 """A function that returns the ranges of sent items between two sequence numbers."""
 
-DELETED_MODULUS = 1 << 16
+MODULUS = 1 << 16
 
-_TAG = b"rd3"  # Distinguishes this receipt from the receipts of other sinks.
-_FIELD_BYTES = 6, 5, 6, 2, 2
-_LAYOUT = struct.Struct("".join(f"{size}s" for size in (len(_TAG), *_FIELD_BYTES)))
+_SIZE = 24
+# The tag distinguishes this receipt from the receipts of other sinks.
+_TAG, _FIELD_BYTES = b"r4", (6, 5, 5, 2, 2, 2)
+_OLD_TAG, _OLD_FIELD_BYTES = b"rd3", (6, 5, 6, 2, 2)
+_DISTANCE_MAX = (1 << 40) - 1
 
 
 class Receipt(NamedTuple):
@@ -34,20 +40,46 @@ class Receipt(NamedTuple):
     trimmed: int = 0
     """The sequence number before the first entry. Removals up to this number have been checked."""
     deleted: int = 0
-    """The highest sequence number that XDEL has removed, modulo DELETED_MODULUS."""
+    """The highest sequence number that XDEL has removed, modulo MODULUS."""
     server: int = 0
     """A nonzero hash of the server's run ID if this stream replaced a damaged one, or else 0. A
     failover or a restart can restore the damaged stream, whose counters may be the same."""
+    removed: int = 0
+    """The number of entries that were ever removed. It is saved modulo MODULUS."""
 
     def pack(self) -> int:
-        """Return the receipt as one integer."""
-        return int.from_bytes(_LAYOUT.pack(_TAG, *map(int.to_bytes, self, _FIELD_BYTES)))
+        """Return the receipt as one integer, in which `trimmed` is relative to `seq`."""
+        distance = min(max(0, self.seq - self.trimmed), _DISTANCE_MAX)
+        fields = self._replace(trimmed=distance, removed=self.removed % MODULUS)
+        return int.from_bytes(_TAG + b"".join(map(int.to_bytes, fields, _FIELD_BYTES)))
 
     @classmethod
     def unpack(cls, receipt: int) -> Receipt:
         """Return the fields of a receipt or its complement, or zeros if another sink issued it."""
-        tag, *fields = _LAYOUT.unpack(max(receipt, ~receipt).to_bytes(_LAYOUT.size))
-        return cls(*map(int.from_bytes, fields)) if tag == _TAG else cls()
+        for tag, sizes in (_TAG, _FIELD_BYTES), (_OLD_TAG, _OLD_FIELD_BYTES):
+            data = BytesIO(max(receipt, ~receipt).to_bytes(_SIZE))
+            if data.read(len(tag)) == tag:
+                saved = cls(*(int.from_bytes(data.read(size)) for size in sizes))
+                return saved._replace(trimmed=saved.seq - saved.trimmed) if tag == _TAG else saved
+        return cls()
+
+    @property
+    def is_counted(self) -> bool:
+        """Whether `added` is valid. Redis 7 starts to count at the length of an older stream."""
+        return bool(self.added or not self.seq)
+
+    def after_write(self, seq: int, entries: int) -> Receipt:
+        """Return the counters after the addition of `entries` entries that end at `seq`."""
+        return self._replace(seq=seq, added=self.added + entries if self.is_counted else 0)
+
+    def baseline_for(self, now: Receipt, sent: Sent) -> Receipt:
+        """Return this receipt, or an empty one if it cannot describe the current stream.
+
+        After a change of address, the receipt can come from a stream that began at a later item.
+        The current stream then has more entries than the receipt and the ledger can explain.
+        """
+        most = max(0, now.seq - self.seq) - count_certain(sent(now.seq, self.seq))
+        return Receipt() if self.added and now.added > self.added + most else self
 
     def count_omitted(self, now: Receipt, sent: Sent) -> int:
         """Return a lower bound on the sent entries that were never added to the current stream.
@@ -59,10 +91,30 @@ class Receipt(NamedTuple):
             return 0
         change = now.seq - self.seq  # A rollback removes at most one entry per sequence number.
         if change > 0:
-            change = max(1, count_certain(sent(self.seq, now.seq))) if self.added else 1
+            change = max(1, count_certain(sent(self.seq, now.seq))) if self.is_counted else 1
         elif (undone := sent(now.seq, self.seq)) and offset_of(undone[-1].last)[1] == self.seq:
-            change = max(change, -sum(span.records for span in undone))
+            change = max(change, -count_possible(undone))
         return max(0, self.added + change - now.added)
+
+    def count_removed_after(self, after: int, now: Receipt, deleted: int, sent: Sent) -> int:
+        """Return a lower bound on the entries above `after` that were removed since this receipt.
+
+        `deleted` is the highest sequence number that XDEL has removed. The result is the number of
+        new removals that the entries up to `after` cannot account for.
+        """
+        if not (candidates := count_possible(sent(after, max(now.trimmed, deleted)))):
+            return 0
+        # Only the remainder of the earlier count was saved, so assume the highest possible count.
+        untouched = count_certain(sent(max(self.trimmed, deleted), self.seq))
+        limit = min(now.removed, self.added - untouched)
+        earlier = max(self.removed, limit - (limit - self.removed) % MODULUS)
+        excess = now.removed - earlier - count_possible(sent(self.trimmed, after))
+        return max(0, min(excess, candidates))
+
+
+def count_possible(spans: Sequence[Span]) -> int:
+    """Return an upper bound on the number of records that were sent."""
+    return sum(span.records for span in spans)
 
 
 def count_certain(spans: Sequence[Span]) -> int:

@@ -29,7 +29,7 @@ from mpqueue._model.offset import Offset
 from mpqueue._util.plural import count
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.redis.primary import FAILURES, IS_CLUSTER, IS_SENTINEL, Primary, sink_error
-from mpqueue.forward.redis.receipt import DELETED_MODULUS, Receipt, Sent, count_certain
+from mpqueue.forward.redis.receipt import MODULUS, Receipt, Sent, count_certain
 from mpqueue.forward.sink import (
     IN_DOUBT,
     RecordRefused,
@@ -94,7 +94,7 @@ class RedisStream:
 
     def __init__(self, url: str, options: SinkOptions) -> None:
         self._primary = Primary(url, options.timeout_s)
-        self.name = self._primary.name
+        self.name, self.address = self._primary.name, self._primary.address
         self.prefetch: Callable[[], None] = lambda: None
         self._options = options
         self.write_timeout = self._primary.timeout_s
@@ -141,8 +141,7 @@ class RedisStream:
             self._check_settings()
             self._check_expiry()
             found = self._client.xinfo_stream(self._key)
-            last = _offset(_last_id(found))
-            self._check_entries(found, last[1] if last else 0)
+            self._check_entries(found)
         except FAILURES as error:
             if "no such key" in str(error).lower():
                 repaired = self._in_doubt or self._receipt.server
@@ -151,7 +150,7 @@ class RedisStream:
                 return None
             raise sink_error(error, self._primary.reached, self._key) from None
         self._last_id = _last_id(found)
-        return last
+        return _offset(self._last_id)
 
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`."""
@@ -189,8 +188,7 @@ class RedisStream:
                 ) from None
             raise sink_error(error, self._primary.reached, self._key) from None
         self._last_id = name
-        seq, added = batch[accepted - 1].offset[1], self._receipt.added + accepted
-        self._receipt = self._receipt._replace(seq=seq, added=added)
+        self._receipt = self._receipt.after_write(batch[accepted - 1].offset[1], accepted)
         return accepted
 
     def close(self) -> None:
@@ -281,16 +279,16 @@ class RedisStream:
                 "or pass --allow-weak"
             )
 
-    def _check_entries(self, stream: dict[str, Any], seq: int) -> None:
+    def _check_entries(self, stream: dict[str, Any]) -> None:
         """Save the stream's counters, or raise SinkRefused if they suggest lost entries."""
         if "entries-added" not in stream:
             self.unverified.append(
                 "whether entries were deleted, because that check requires Redis 7"
             )
-        before = self._receipt
+        before, now = self._receipt, _counters(stream)
         trimmed, deleted = _removed_until(stream)
-        now = Receipt(seq, stream.get("entries-added", 0), trimmed, deleted % DELETED_MODULUS)
-        omitted = before.count_omitted(now, self._sent) if "entries-added" in stream else 0
+        known = before.baseline_for(now, self._sent)
+        omitted = known.count_omitted(now, self._sent) if "entries-added" in stream else 0
         # --acked resend cannot fill the gap, because Redis accepts no id below the last one.
         if omitted and self._acked() != "skip":
             raise SinkRefused(
@@ -299,7 +297,8 @@ class RedisStream:
             )
         # If the stream has moved backward, check all of its removals again. The rollback may have
         # brought back a damaged stream that the operator had renamed to force a resend.
-        known = Receipt() if now.seq < before.seq or trimmed < before.trimmed else before
+        if now.seq < before.seq or trimmed < before.trimmed:
+            known = Receipt()
         intact = stream.get("entries-added") == stream["length"]
         changed = (known.trimmed, known.deleted) != (trimmed, now.deleted)
         if changed and not intact and before.server not in (0, self._server):
@@ -307,6 +306,7 @@ class RedisStream:
         elif before.server:
             now = now._replace(server=self._server)
         unread = 0
+        changed |= (now.removed - known.removed) % MODULUS != 0
         if changed and not (intact or self._options.allow_weak):
             unread = self._count_removed_unread(stream, known)
         if (unread or (self._in_doubt and not intact)) and self._acked() != "skip":
@@ -337,6 +337,9 @@ class RedisStream:
         `stream` is the result of XINFO STREAM, and `known` has the counters of the last check. The
         groups are read after the stream, so a concurrent reader cannot cause a false alarm. A
         stream without groups gives no evidence, because readers that use XREAD leave no trace.
+
+        A group's `entries-read` cannot show that the group has skipped entries. Redis 8 includes
+        the skipped entries in that count, and on Redis 7.0 the count is too low after a failover.
         """
         if not stream["groups"]:
             return 0
@@ -365,11 +368,12 @@ class RedisStream:
         if last is None or (delivered and delivered >= last):
             return 0
         after = max(known.trimmed, _seq(group["last-delivered-id"]))
-        if deleted <= after or deleted % DELETED_MODULUS == known.deleted:
+        counted = known.count_removed_after(after, _counters(stream), deleted, self._sent)
+        if deleted <= after or deleted % MODULUS == known.deleted:
             checked = after < deleted <= trimmed  # An earlier check has dealt with that XDEL.
-            return max(0, count_certain(self._sent(after, trimmed)) - checked)
+            return max(counted, count_certain(self._sent(after, trimmed)) - checked)
         absent = count_certain(self._sent(after, last[1])) - int(stream["length"])
-        return max(absent, len(self._sent(deleted - 1, deleted)))
+        return max(counted, absent, len(self._sent(deleted - 1, deleted)))
 
     def _count_trimmed_pending(
         self, stream: dict[str, Any], group: dict[str, Any], known: Receipt
@@ -515,6 +519,13 @@ def _is_link(value: object) -> bool:
 def _may_have_read(group: dict[str, Any]) -> bool:
     """Return False for an unused group, whose position does not show that anything was read."""
     return bool(group["consumers"] or group.get("entries-read", True))  # Redis 7 added the field.
+
+
+def _counters(stream: dict[str, Any]) -> Receipt:
+    """Return the receipt for a result of XINFO STREAM."""
+    (trimmed, deleted), added = _removed_until(stream), stream.get("entries-added", 0)
+    removed = max(0, added - stream["length"])
+    return Receipt(_seq(_last_id(stream)), added, trimmed, deleted % MODULUS, removed=removed)
 
 
 def _removed_until(stream: dict[str, Any]) -> tuple[int, int]:

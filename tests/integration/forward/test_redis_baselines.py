@@ -1,0 +1,153 @@
+"""An incomplete ledger or a missing receipt does not hide the loss of Redis entries."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from conftest import OpenQueue
+from forward_rig import Forward, ForwardOnce, forward, forward_once, run_server, wait_for_exit
+from mpqueue._model.ledger import Change, Kind, Ledger, Span
+from mpqueue.forward.redis.receipt import Receipt, Sent
+
+__all__ = ["forward", "forward_once"]  # fixtures
+
+DIE_BEFORE_CONFIRMING = """
+import os, sys
+from mpqueue.cli import main
+from mpqueue.forward.reconcile import Reconciler
+Reconciler.confirm = lambda *_: os._exit(9)
+main(sys.argv[1:])
+"""
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[Any]:
+    yield from run_server("redis")
+
+
+@pytest.fixture
+def client(server: Any, open_queue: OpenQueue) -> Iterator[Any]:
+    """Put ten items, and provide a client of the empty server."""
+    with open_queue() as q:
+        q.put_many([b"x"] * 10)
+    with server.client() as client:
+        client.flushall()
+        yield client
+
+
+def read(client: Any, entries: int) -> tuple[bytes, list[bytes]]:
+    """Process the first entries with a new group, and return the stream's key and all its IDs."""
+    (key,) = client.keys("mpq:*")
+    client.xgroup_create(key, "g", "0")
+    client.xreadgroup("g", "reader", {key: ">"}, entries, noack=True)
+    return key, [name for name, _ in client.xrange(key)]
+
+
+def ledger_of(last: int, kind: Kind) -> Sent:
+    ledger = Ledger()
+    ledger.apply(Change(0, last, [Span(1, last, last, kind)]))
+    return partial(ledger.between_seqs, 0, last)
+
+
+@pytest.mark.parametrize("event", ["reboot", "deleted ledger"])
+def test_an_inexact_ledger_does_not_hide_a_trim(
+    server: Any,
+    client: Any,
+    forward: Forward,
+    forward_once: ForwardOnce,
+    spool: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    event: str,
+) -> None:
+    if event == "reboot":
+        wait_for_exit(forward(server.url, script=DIE_BEFORE_CONFIRMING), 9)
+        monkeypatch.setenv("MPQ_BOOT_ID", str(uuid.uuid4()))
+    else:
+        forward_once(server.url)
+        (spool / "forward").unlink()
+        forward_once(server.url, "--acked=skip")
+    key, _ = read(client, 2)
+    client.xtrim(key, 3, approximate=False)
+    assert "at least 5 items were removed" in forward_once(server.url, code=7)
+    forward_once(server.url, "--acked=skip")
+    forward_once(server.url)
+
+
+@pytest.mark.parametrize("receipt", ["none", "of another stream"])
+@pytest.mark.parametrize("edit", ["copy", "trim"])
+def test_a_stream_without_a_receipt_is_compared_with_the_whole_ledger(
+    server: Any,
+    client: Any,
+    open_queue: OpenQueue,
+    forward: Forward,
+    forward_once: ForwardOnce,
+    receipt: str,
+    edit: str,
+) -> None:
+    if receipt == "none":
+        wait_for_exit(forward(server.url, script=DIE_BEFORE_CONFIRMING), 9)
+    else:
+        forward_once(server.url)
+        open_queue().put(b"x")
+        for other in run_server("redis"):
+            forward_once(other.url, "--acked=skip")
+    key, ids = read(client, 7)
+    if edit == "copy":
+        client.delete(key)
+        for name in ids[7:]:
+            client.xadd(key, {"d": "x"}, name)
+        assert "7 acked items were never added" in forward_once(server.url, code=7)
+        forward_once(server.url, "--acked=skip")
+    else:
+        client.xtrim(key, 3, approximate=False)
+    forward_once(server.url)
+
+
+def test_an_accepted_deletion_does_not_hide_later_ones(
+    server: Any, client: Any, forward_once: ForwardOnce
+) -> None:
+    forward_once(server.url)
+    key, ids = read(client, 2)
+    client.xdel(key, ids[8])
+    forward_once(server.url, "--acked=skip")
+    for processed in ids[1], ids[0]:
+        client.xdel(key, processed)
+        forward_once(server.url)
+    client.xdel(key, *ids[3:6])
+    assert "at least 3 items were removed" in forward_once(server.url, code=7)
+    forward_once(server.url, "--acked=skip")
+    forward_once(server.url)
+
+
+def test_the_db_option_is_part_of_the_address(
+    server: Any, client: Any, forward_once: ForwardOnce
+) -> None:
+    forward_once(server.url)
+    assert "address has changed" in forward_once(f"{server.url}?db=1", code=7)
+    assert "0 sent, 0 skipped, 0 resent" in forward_once(f"{server.url}?db=1", "--acked=skip")
+
+
+@pytest.mark.parametrize("start", [0, 200_000])
+def test_a_presumed_item_that_was_never_sent_does_not_count_as_removed(start: int) -> None:
+    """The item after the last one that was read is a gap."""
+    before, sent = Receipt(start, start, start), ledger_of(500_000, Kind.PRESUMED)
+    before = Receipt.unpack(before._replace(removed=start).pack())
+    for unread in 0, 1:
+        now = Receipt(500_000, 499_999, 400_001 + unread, removed=400_000 + unread)
+        assert before.count_removed_after(400_000, now, 0, sent) == unread
+
+
+def test_an_upgrade_to_redis_7_is_not_mistaken_for_a_copy() -> None:
+    """Redis 7 initializes the counter with the length of the trimmed stream."""
+    assert not Receipt(8).after_write(10, 2).count_omitted(Receipt(10, 3), ledger_of(10, Kind.SENT))
+
+
+def test_a_receipt_in_the_previous_format_is_read() -> None:
+    fields = b"".join(map(int.to_bytes, (9, 8, 7, 6, 5), (6, 5, 6, 2, 2)))
+    assert Receipt.unpack(int.from_bytes(b"rd3" + fields)) == Receipt(9, 8, 7, 6, 5)
