@@ -84,7 +84,7 @@ struct mpq_segment *mpq_item_view(struct mpq_consumer *consumer, const struct mp
     return view;
 }
 
-bool mpq_item_intact(struct mpq_consumer *consumer, const struct mpq_item *item)
+bool mpq_item_intact(struct mpq_consumer *consumer, const struct mpq_item *item, uint32_t count)
 {
     /* Memory ordering (reuse): the caller's reads of the body must complete before
      * oldest_generation is loaded. This fence pairs with the store in advance_ring(). A producer
@@ -97,8 +97,11 @@ bool mpq_item_intact(struct mpq_consumer *consumer, const struct mpq_item *item)
     /* The segment is old enough to have been freed in whole or in part, so the body is certain to
      * be intact only if the item is still unresolved. */
     const bool local = mpq_consumer_lock_if_local(consumer);
-    const struct mpq_entry *entry = mpq_held_find(consumer, item->seq);
-    const bool intact = entry != NULL && entry->state != MPQ_ENTRY_RESOLVED;
+    bool intact = true;
+    for (uint32_t i = 0; i < count && intact; i++) {
+        const struct mpq_entry *entry = mpq_held_find(consumer, item->seq + i);
+        intact = entry != NULL && entry->state != MPQ_ENTRY_RESOLVED;
+    }
     mpq_consumer_unlock_if_local(consumer, local);
     return intact;
 }

@@ -541,8 +541,9 @@ void mpq_segment_retain(struct mpq_segment *segment);
 MPQ_CHECKED bool mpq_copy_out(void *to, const void *from, size_t bytes);
 /* Returns true if the item's segment is still in the ring, or if the item is held. Call this after
  * copying or mapping the item's data. If the result is false, the segment may have been trimmed or
- * reused, so the caller must discard the data. The consumer must be open. */
-bool mpq_item_intact(struct mpq_consumer *consumer, const struct mpq_item *item);
+ * reused, so the caller must discard the data. The check covers `count` adjacent items,
+ * starting with `item`. The consumer must be open. */
+bool mpq_item_intact(struct mpq_consumer *consumer, const struct mpq_item *item, uint32_t count);
 /* Determines why mpq_item_intact returned false. MPQ_OK means that the item was resolved normally,
  * so the caller can go on to read another item. MPQ_INTERNAL means that the control file was
  * overwritten, so every further read would fail in the same way. */

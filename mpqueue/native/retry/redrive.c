@@ -35,7 +35,7 @@ static mpq_status copy(struct mpq_consumer *consumer, uint64_t seq, uint64_t tok
         return status;
     *bytes += MPQ_FRAME_EXTENT(item.ext_length, item.length);
     status = mpq_item_copy_create(consumer->queue, &item, args, out, error);
-    const bool intact = mpq_item_intact(consumer, &item);
+    const bool intact = mpq_item_intact(consumer, &item, 1);
     mpq_segment_release(item.segment);
     if (status == MPQ_OK && !intact) {
         consumer->queue->io->free(consumer->queue->io, *out);

@@ -50,6 +50,7 @@ static int run_wait(struct consumer_object *self, struct mpq_run *run, uint64_t 
 static bool run_export(struct reserved_object *self, const struct mpq_run *run)
 {
     const struct mpq_item all = {
+        .seq = run->seq,
         .body = run->body,
         .length = (uint32_t)((run->count - 1) * run->stride + run->length),
         .segment = run->segment,
@@ -60,7 +61,7 @@ static bool run_export(struct reserved_object *self, const struct mpq_run *run)
     self->length = run->length;
     self->count = run->count;
     self->data = item_exporter(self->role, &all);
-    return self->data && item_intact(self->role, &all);
+    return self->data && item_intact(self->role, &all, run->count);
 }
 
 /* Implements Consumer._reserve_run(type, n, length, timeout), which reserves up to n adjacent items

@@ -56,12 +56,12 @@ PyObject *item_exporter(struct role *role, const struct mpq_item *item)
                    : bytes_copy(item, item->body, item->length);
 }
 
-bool item_intact(struct role *role, const struct mpq_item *item)
+bool item_intact(struct role *role, const struct mpq_item *item, uint32_t count)
 {
     struct mpq_error error;
     mpq_status status = role_check(role, &error);
     if (LIKELY(status == MPQ_OK)) {
-        if (LIKELY(mpq_item_intact(role->consumer, item)))
+        if (LIKELY(mpq_item_intact(role->consumer, item, count)))
             return true;
         status = mpq_check_item_resolved(role->consumer, &error);
         if (status == MPQ_OK)

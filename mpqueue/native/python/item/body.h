@@ -10,8 +10,9 @@ PyObject *item_exporter(struct role *role, const struct mpq_item *item);
 /* Returns true if a body that was just copied or mapped is still valid. Another thread may have
  * resolved the item in the meantime, allowing its segment to be reused. In that case the result is
  * false without an exception, and the caller should reserve again. The result is false with an
- * exception if the consumer was closed or the control file was overwritten. */
-bool item_intact(struct role *role, const struct mpq_item *item);
+ * exception if the consumer was closed or the control file was overwritten. The check covers
+ * `count` adjacent items, starting with `item`. */
+bool item_intact(struct role *role, const struct mpq_item *item, uint32_t count);
 /* Copies bytes out of a segment. A large copy releases the GIL. */
 int body_copy_out(void *to, const uint8_t *from, size_t length);
 /* Copies the item's body or extension, which starts at `from`, to a new bytes object. */

@@ -162,7 +162,7 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
         intact = self->ext != NULL;
     }
     if (item->segment && intact)
-        intact = item_intact(role, item);
+        intact = item_intact(role, item, 1);
     mpq_segment_release(item->segment);
     if (LIKELY(intact))
         return (PyObject *)self;

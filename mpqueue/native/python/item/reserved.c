@@ -102,7 +102,7 @@ static int body_add(struct reserved_object *self, const struct mpq_item *item)
      * Python yet, so no other thread can access its buffer. */
     if (body_copy_out(to, item->body, item->length) < 0)
         return -1;
-    if (item_intact(self->role, item))
+    if (item_intact(self->role, item, 1))
         return 1;
     return PyErr_Occurred() ? -1 : 0;
 }
