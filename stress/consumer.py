@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import mpqueue
+import mpqueue._util.interrupts  # A lazy import could discard _Stop in a callback of importlib.
 import payload
 from encoding import open_queue
 from ledger import Ledger
@@ -30,8 +31,11 @@ EXPIRY_SECONDS = 0.25  # This exceeds a shortened lease plus the delay that can 
 _expiring: list[Any] = []  # dropping these items would nack them before their leases expire
 
 
-class _Stop(Exception):
-    """Raised by the signal handler to interrupt a wait."""
+class _Stop(BaseException):
+    """Raised by the signal handler to interrupt a wait.
+
+    It does not derive from Exception, which `logging` catches and prints while it emits a record.
+    """
 
 
 class _Signals:

@@ -55,6 +55,8 @@ class _Wrapper:
         except BaseException as error:
             if number in _COUNTED or number in _COUNTED_IF_RAISED:
                 note_signal(True)
+            if isinstance(error, Exception):
+                vars(error)["_mpqueue_from_signal"] = True  # See error_ignore() in error.h.
             # Omit this frame, so that the traceback of Ctrl-C ends in the interrupted code.
             error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next
             raise

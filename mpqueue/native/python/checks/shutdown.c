@@ -29,7 +29,7 @@ static bool is_orderly_exit(PyObject *error)
     Py_XDECREF(context);
     PyObject *code = PyObject_GetAttrString(error, "code");
     if (!code)
-        PyErr_Clear();
+        error_ignore();
     const bool result = !after_error && code && is_shutdown_status(code);
     Py_XDECREF(code);
     return result;
@@ -49,7 +49,7 @@ static bool frame_runs(PyObject *frame, const char *function)
     PyObject *name = take_attribute(PyObject_GetAttrString(frame, "f_code"), "co_qualname");
     const bool result = name && PyUnicode_CompareWithASCIIString(name, function) == 0;
     Py_XDECREF(name);
-    PyErr_Clear();
+    error_ignore();
     return result;
 }
 
@@ -80,10 +80,10 @@ static bool asyncio_is_stopping(void)
             stopping = found && (found == Py_None || is_orderly_exit(found));
         }
         Py_XDECREF(found);
-        PyErr_Clear();
+        error_ignore();
     }
     Py_XDECREF(frame);
-    PyErr_Clear();
+    error_ignore();
     return stopping;
 }
 

@@ -24,9 +24,8 @@ static int loss_callback(PyObject *on_loss, PyObject *exception)
     return done ? 0 : -1;
 }
 
-int loss_report(struct consumer_object *self, const struct mpq_error *error, bool keep)
+static int loss_deliver(struct consumer_object *self, const struct mpq_error *error, bool keep)
 {
-    events_report((struct queue_object *)self->queue);
     PyObject *exception = error_create(self->state, MPQ_CORRUPT, error);
     if (!exception)
         return -1;
@@ -43,6 +42,21 @@ int loss_report(struct consumer_object *self, const struct mpq_error *error, boo
     }
     Py_DECREF(exception);
     return result;
+}
+
+int loss_report(struct consumer_object *self, const struct mpq_error *error, bool keep)
+{
+    events_report((struct queue_object *)self->queue);
+    if (signals_check() == 0)
+        return loss_deliver(self, error, keep);
+    /* A signal handler raised. The loss is reported only once, so pass it to on_loss or keep it for
+     * the next call before that exception propagates. */
+    PyObject *type, *value, *traceback;
+    PyErr_Fetch(&type, &value, &traceback);
+    if (loss_deliver(self, error, true) < 0)
+        error_report((PyObject *)self);
+    PyErr_Restore(type, value, traceback);
+    return -1;
 }
 
 int loss_raise(struct consumer_object *self)

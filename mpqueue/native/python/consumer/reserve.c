@@ -50,6 +50,8 @@ int wait_for_items(struct consumer_object *self, uint64_t deadline)
     if (more < 0 || PyErr_CheckSignals() < 0)
         return -1;
     events_report((struct queue_object *)self->queue);
+    if (signals_check() < 0)
+        return -1;
     if (status == MPQ_OK)
         return 1;
     if (status == MPQ_TIMEOUT)
@@ -215,7 +217,7 @@ PyObject *consumer_take(PyObject *object, PyObject *const *args, Py_ssize_t narg
     PyErr_Fetch(&type, &value, &traceback);
     PyErr_NormalizeException(&type, &value, &traceback);
     if (PyObject_SetAttrString(value, "item", item) < 0)
-        PyErr_Clear();
+        error_ignore();
     PyErr_Restore(type, value, traceback);
     Py_DECREF(item);
     return NULL;

@@ -56,7 +56,7 @@ void events_report(struct queue_object *queue)
                                          (unsigned long long)info.recovered_at_most,
                                          mpq_status_name(info.dead_status));
     if (!done)
-        PyErr_WriteUnraisable((PyObject *)queue);
+        error_report((PyObject *)queue);
     Py_XDECREF(done);
 }
 

@@ -6,7 +6,7 @@
 
 void handle_release(struct handle *handle);
 /* Passes pending events to Queue._report_events for logging. An exception from that method is
- * reported as unraisable so that it does not fail the current operation. Does nothing if a close
+ * passed to error_report() so that it does not fail the current operation. Does nothing if a close
  * has started or an exception is already set. */
 void events_report(struct queue_object *queue);
 /* Returns the handle. Raises Closed before __init__ or once a close has started. */

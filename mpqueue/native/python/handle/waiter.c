@@ -31,7 +31,7 @@ static int check_signals(void *arg)
 {
     struct waiter *waiter = arg;
     PyEval_RestoreThread(waiter->thread);
-    int interrupted = PyErr_CheckSignals();
+    int interrupted = signals_check();
     if (!interrupted)
         interrupted = waiter_report_blocked(waiter->producer, waiter->handle);
     if (!interrupted && close_is_deferred(waiter)) {
@@ -77,7 +77,7 @@ static void close_now(struct handle *handle)
     handle->close_deferred = false;
     if (status != MPQ_OK) {
         error_raise(handle->state, status, &error);
-        PyErr_WriteUnraisable(NULL);
+        error_report(NULL);
     }
     PyErr_Restore(type, value, traceback);
 }
@@ -123,5 +123,5 @@ int greenlet_sleep(PyObject *sleep, unsigned round, uint64_t deadline_ns)
     const uint64_t ns = pause < deadline_ns - now ? pause : deadline_ns - now;
     PyObject *result = PyObject_CallFunction(sleep, "d", (double)ns / 1e9);
     Py_XDECREF(result);
-    return result && PyErr_CheckSignals() == 0 ? 1 : -1;
+    return result && signals_check() == 0 ? 1 : -1;
 }

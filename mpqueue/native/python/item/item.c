@@ -58,7 +58,7 @@ static void item_dropped(struct item_object *item)
     if (item->on_drop && item_in_flight(item)) {
         PyObject *result = PyObject_CallFunction(item->on_drop, "K", (unsigned long long)item->seq);
         if (!result)
-            PyErr_WriteUnraisable(item->on_drop);
+            error_report(item->on_drop);
         reported |= result == Py_True;
         Py_XDECREF(result);
     }
@@ -69,7 +69,7 @@ static void item_dropped(struct item_object *item)
                          "%s: an item was dropped without ack or nack and will be delivered again; "
                          "use `with item:`, or call item.ack() or item.release()",
                          mpq_path(item->role->handle->queue)) < 0)
-        PyErr_WriteUnraisable((PyObject *)Py_TYPE((PyObject *)item));
+        error_report((PyObject *)Py_TYPE((PyObject *)item));
     PyErr_Restore(type, value, traceback);
 }
 

@@ -408,7 +408,7 @@ static void reserved_dealloc(PyObject *object)
                              "%zu reserved items of %s were dropped without ack or nack and will "
                              "be delivered again; use a `with` block, or call ack() or nack()",
                              dropped, mpq_path(self->role->handle->queue)) < 0)
-            PyErr_WriteUnraisable((PyObject *)Py_TYPE(object));
+            error_report((PyObject *)Py_TYPE(object));
         PyErr_Restore(kind, value, traceback);
     }
     PyMem_Free(self->entries);

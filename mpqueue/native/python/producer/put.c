@@ -33,7 +33,7 @@ static bool holds_objects(PyObject *object)
     Py_buffer view;
     bool found = false, name = false;
     if (PyObject_GetBuffer(object, &view, PyBUF_FULL_RO) < 0) {
-        PyErr_Clear(); /* NumPy datetime arrays cannot export a format */
+        error_ignore(); /* NumPy datetime arrays cannot export a format */
         return false;
     }
     for (const char *at = view.format; at && *at && !found; at++) {

@@ -2,7 +2,8 @@
  *
  * I1. MPQ_INTERRUPTED never replaces the exception that a signal handler raised.
  * I2. Any Python code can run a signal handler. A caller that ignores the errors of such code must
- *     use error_ignore() instead of PyErr_Clear(), or it could discard Ctrl-C. */
+ *     use error_ignore() instead of PyErr_Clear(), and error_report() instead of
+ *     PyErr_WriteUnraisable(), or it could discard Ctrl-C. */
 #include "python/support/error.h"
 
 #include "python/support/process.h"
@@ -94,18 +95,49 @@ static int raise_deferred(void *error)
     return -1;
 }
 
-void error_ignore(void)
+/* mpqueue/_util/interrupts.py adds this attribute to the exceptions of signal handlers. */
+static bool is_from_signal(PyObject *error)
 {
-    if (LIKELY(!PyErr_Occurred()))
-        return;
-    const bool stops = !PyErr_ExceptionMatches(PyExc_Exception) && is_main_thread();
+    PyObject *attributes = PyObject_GenericGetDict(error, NULL);
+    const bool found = attributes && PyDict_GetItemString(attributes, "_mpqueue_from_signal");
+    Py_XDECREF(attributes);
+    PyErr_Clear();
+    return found;
+}
+
+/* If the current exception must reach the application, clears it, schedules it to be raised again
+ * and returns true. */
+static bool defer_interruption(void)
+{
     PyObject *type, *value, *traceback;
     PyErr_Fetch(&type, &value, &traceback);
     PyErr_NormalizeException(&type, &value, &traceback);
-    if (!stops || Py_AddPendingCall(raise_deferred, value) < 0)
-        Py_XDECREF(value);
+    const bool stops =
+        !PyErr_GivenExceptionMatches(value, PyExc_Exception) || is_from_signal(value);
+    if (!stops || !is_main_thread() || Py_AddPendingCall(raise_deferred, value) < 0) {
+        PyErr_Restore(type, value, traceback);
+        return false;
+    }
     Py_XDECREF(type);
     Py_XDECREF(traceback);
+    return true;
+}
+
+void error_ignore(void)
+{
+    if (PyErr_Occurred() && !defer_interruption())
+        PyErr_Clear();
+}
+
+void error_report(PyObject *source)
+{
+    if (!defer_interruption())
+        PyErr_WriteUnraisable(source);
+}
+
+int signals_check(void)
+{
+    return PyErr_CheckSignals() < 0 ? -1 : Py_MakePendingCalls();
 }
 
 PyObject *raise_with_accepted(uint64_t accepted)
@@ -115,7 +147,7 @@ PyObject *raise_with_accepted(uint64_t accepted)
     PyErr_NormalizeException(&type, &value, &traceback);
     PyObject *count = PyLong_FromUnsignedLongLong(accepted);
     if (!count || PyObject_SetAttrString(value, "accepted", count) < 0)
-        PyErr_Clear();
+        error_ignore();
     Py_XDECREF(count);
     PyErr_Restore(type, value, traceback);
     return NULL;

@@ -21,8 +21,15 @@ PyObject *error_raise_item(struct state *state, mpq_status status, const struct 
  * raises a CodecError in its place. */
 void error_raise_decode(PyObject *decoder, PyObject *item);
 /* Clears the current exception, if any. In the main thread, an exception that stops the program,
- * such as KeyboardInterrupt, is raised again as soon as the interpreter runs Python code. */
+ * such as KeyboardInterrupt, is raised again as soon as the interpreter runs Python code. So is
+ * any other exception from a signal handler, once interrupts_watch() has been called. */
 void error_ignore(void);
+/* Like error_ignore(), but reports an exception as unraisable instead of discarding it. An
+ * exception must be set. */
+void error_report(PyObject *source);
+/* Runs signal handlers, and raises any exception that error_ignore() or error_report() postponed.
+ * A wait must call this, because it runs no Python code. Returns -1 if an exception is set. */
+int signals_check(void);
 /* Sets the `accepted` attribute of the current exception and returns NULL. */
 PyObject *raise_with_accepted(uint64_t accepted);
 /* Appends the number of accepted items to the error message of a non-atomic put_many. */
