@@ -380,6 +380,7 @@ class _Snapshot:
             "window_start": acks.window_start,
             "window_position": acks.window_position,
             "next_seq": control.tail["next_seq"],
+            "claimed_items": control.tail["items"],
             "durable_position": values["durable_position"],
             "epoch": self._meta.epoch,
             "written_at": time.time_ns(),

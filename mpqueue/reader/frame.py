@@ -52,6 +52,7 @@ class Frame(NamedTuple):
     enqueued_at: int = 0
     state: int = 0
     epoch: int = 0
+    unnumbered: bool = False  # The lost items have unknown sequence numbers, from `seq` on.
 
     @property
     def position(self) -> int:

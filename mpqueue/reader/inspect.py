@@ -312,7 +312,7 @@ class Inspection:
         all_resolved = acks.window_start if unacked_only and acks.held_items == 0 else 0
         scan.skip_below(max(from_seq, all_resolved))
         for frame in scan:
-            kind, seq, span, generation, offset, _, length, ext, _, put_at, state, epoch = frame
+            kind, seq, span, generation, offset, _, length, ext, _, put_at, state, epoch, _ = frame
             if 0 <= seq < from_seq:
                 if seq + span <= from_seq:
                     continue

@@ -34,6 +34,8 @@ W10 Below the window start, only held items are unresolved and a missing segment
 W11 The scan skips frames only at the caller's request, and reports them with a placeholder. A skip
     stops at the window start. If the control file is not current, it also stops at the durable
     watermark.
+W12 A range of lost items that exceeds the ack window may include sequence numbers that a rebuild
+    skipped. It is shortened to agree with the queue's item totals, but keeps at least one item.
 """
 
 from __future__ import annotations
@@ -73,6 +75,7 @@ class Scan:
         self._source = source
         self._deep = deep
         self._skip_below = 0
+        self._unissued: int | None = None  # The numbers that W12 has yet to remove, once counted.
         self._current: SegmentScan | None = None
         self.segments: list[SegmentFile] = []  # The segments scanned so far, already closed.
         self.next_seq = 0
@@ -104,6 +107,7 @@ class Scan:
 
     def skip_to(self, generation: int) -> None:
         """Leave out the segments before `generation`. Their items then appear to be lost."""
+        self._unissued = 0
         self._detached = [number for number in self._detached if number >= generation]
         self.generations = [number for number in self.generations if number >= generation]
 
@@ -134,6 +138,8 @@ class Scan:
         rest = self._frames_without_control() if rebuilt else self._frames()
         unread, held_skipped = acks.unread_from, False
         for frame in chain(self._detached_frames(), rest):
+            if frame.kind == LOST:
+                frame = self._shorten(frame)
             if frame.seq >= unread:
                 pending += frame.span
             elif frame.kind == SKIPPED:
@@ -147,7 +153,7 @@ class Scan:
                 held += 1
             yield frame
         missing = max(0, (acks.held_items or 0) - held)
-        yield from self._lost_at_end(pending + held + missing)
+        yield from map(self._shorten, self._lost_at_end(pending + held + missing))
         if missing and held_skipped and self._skip_below < acks.window_start:
             # The scan found fewer held items than the consumer counted, but it skipped some frames
             # below the ack window. Scan again without skipping to find out whether any are lost.
@@ -159,6 +165,42 @@ class Scan:
         elif missing:
             place = (unreadable.generation, unreadable.offset) if unreadable else (0, -1)
             yield Frame(LOST_HELD, -1, missing, *place, 0, epoch=self._epoch)
+
+    def _shorten(self, frame: Frame) -> Frame:
+        """Remove the sequence numbers that were never issued from a range of lost items (W12)."""
+        acks = self._source.acks
+        if (lost := frame.unresolved(acks)) <= self._source.meta.window_items:
+            return frame
+        if self._unissued is None:
+            self._unissued = self._count_unissued()
+        if not (removed := min(self._unissued, lost - 1)):
+            return frame
+        self._unissued -= removed
+        end = self._range_end(frame.seq, lost - removed)
+        return frame._replace(span=end - frame.seq, unnumbered=True)
+
+    def _count_unissued(self) -> int:
+        """Return by how much the unresolved sequence numbers exceed the queue's item totals."""
+        source = self._source
+        scan = Scan(source, deep=False, resolved=False)
+        scan.skip_to(self.window_generation)
+        scan.skip_below(layout.SEQ_MAX)
+        found = sum(source.acks.unresolved(each.seq, each.span) for each in scan if each.seq >= 0)
+        found += source.acks.held_items or 0
+        if source.control is not None:
+            return max(0, found - source.control.depth)
+        if (cursor := source.cursor) is None:
+            return 0
+        claimed = cursor.claimed_items + scan.next_seq - cursor.next_seq
+        # A backup from an earlier release does not record the total.
+        return max(0, found + cursor.totals["resolved_items"] - claimed) if claimed else 0
+
+    def _range_end(self, seq: int, items: int) -> int:
+        """Return the end of the range that starts at `seq` and has `items` unresolved items."""
+        seq = max(seq, self._source.acks.window_start)
+        while items > 0:
+            seq, items = seq + items, items - self._source.acks.unresolved(seq, items)
+        return seq
 
     def _detached_frames(self) -> Iterator[Frame]:
         """Yield the frames of the old segments that are kept because they have unresolved items.
@@ -345,13 +387,8 @@ class Scan:
             missing = accepted - resolved - pending if resolved >= 0 else 0
             if missing <= 0 and self._all_segments_missing():
                 missing = 1
-            expected = end_seq = max(expected, source.acks.window_start)
-            # Resolved items are not lost, so extend the range until it contains `missing`
-            # unresolved items.
-            while missing > 0:
-                found = source.acks.unresolved(end_seq, missing)
-                end_seq += missing
-                missing -= found
+            expected = max(expected, source.acks.window_start)
+            end_seq = self._range_end(expected, missing)
         if end_seq > expected:
             yield from self._lost(expected, end_seq, self._end, until, self._epoch)
 

@@ -207,7 +207,7 @@ class SegmentScan:
                 self.tail, self.padded = offset + extent, False
             yield new(Frame, (
                 kind, seq, 1, generation, offset, extent, length, ext, flags, enqueued_at, state,
-                self.epoch,
+                self.epoch, False,
             ))  # fmt: skip
             offset += extent
             self.end = hole = offset

@@ -226,6 +226,8 @@ def _frame_finding(frame: Frame, pending: int, absent: Mapping[int, int]) -> Fin
     name = layout.segment_name(frame.generation)
     last = frame.seq + frame.span - 1
     items = f"items {frame.seq} to {last} are" if frame.span > 1 else f"item {frame.seq} is"
+    if frame.unnumbered:
+        items = f"items with sequence numbers of {frame.seq} or higher are"
     if frame.kind == GAP:
         text = (
             "the producer died or failed before publishing this item; the put never succeeded, "

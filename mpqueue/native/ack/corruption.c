@@ -1,7 +1,11 @@
 /* corruption.c - Skip corrupt data, count the items that it contained, and report the loss once.
  *
- * I1. Losses are counted exactly, by sequence number. Numbers that were already resolved or never
- *     issued do not count.
+ * Each rebuild skips many sequence numbers, and the record of that jump can be lost with a segment.
+ * A long range is a range of missing numbers that exceeds the ack window, as such a jump does.
+ *
+ * I1. Losses are counted by sequence number. Numbers that were already resolved or never issued do
+ *     not count. The count for a long range is limited to the number of items that are missing
+ *     according to the queue's totals, but that limit is at least 1, so the loss is still reported.
  * I2. The window start does not pass the start of a lost range until the whole range is counted.
  * I3. Corrupt bytes are quarantined (copied to corrupt/), if space allows, before the consumer
  *     skips them. */
@@ -118,11 +122,16 @@ static mpq_status record_loss(struct mpq_consumer *consumer, uint64_t first, uin
         if (status != MPQ_OK)
             return status;
         const bool first_lost = !mpq_is_acked(queue, first);
+        const bool may_hide_jump = next_seq - first > queue->initial_options.window_items &&
+                                   first < mpq_load(queue->control->epoch_previous_seq);
+        const uint64_t limit =
+            may_hide_jump ? mpq_max64(mpq_count_missing(consumer), 1) : UINT64_MAX;
         const struct mpq_scan_result unreadable = {.frame.header.seq = first};
         struct mpq_entry *entry = mpq_window_append(consumer, &unreadable, MPQ_ENTRY_LOST);
         uint64_t seq = first + 1;
         for (; seq < next_seq && mpq_in_window(consumer, seq); seq++) {
-            if (mpq_is_acked(queue, seq) || count_unissued(queue, seq, seq + 1) != 0)
+            if (lost + first_lost == limit || mpq_is_acked(queue, seq) ||
+                count_unissued(queue, seq, seq + 1) != 0)
                 continue;
             lost++;
             mpq_resolve(consumer, seq, !first_lost && lost == 1 ? extent : 0, MPQ_RESOLVE_LOST);
@@ -133,7 +142,8 @@ static mpq_status record_loss(struct mpq_consumer *consumer, uint64_t first, uin
         }
         /* The bitmap of recent acks has no bits for the remaining lost items, so add them directly
          * to the totals. */
-        const uint64_t beyond = next_seq - seq - count_unissued(queue, seq, next_seq);
+        const uint64_t beyond =
+            mpq_min64(next_seq - seq - count_unissued(queue, seq, next_seq), limit - lost);
         lost += beyond;
         consumer->record.totals.resolved_items += beyond;
         consumer->record.totals.lost_items += beyond;

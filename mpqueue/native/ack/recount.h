@@ -13,4 +13,8 @@ void mpq_recount(struct mpq_consumer *consumer);
  * reached thus count as queued until it reports their loss. */
 void mpq_recount_bytes(struct mpq_consumer *consumer);
 
+/* Returns the number of unresolved items that are not held and have no readable frame, or
+ * UINT64_MAX if the tail is corrupt. */
+uint64_t mpq_count_missing(struct mpq_consumer *consumer);
+
 #endif

@@ -41,6 +41,9 @@ struct mpq_rebuild_state {
     /* The number of unresolved sequence numbers that the scan has accounted for so far, either by
      * finding their frames or by counting them as missing. */
     uint64_t accounted;
+    /* How many of those numbers may never have been issued: all but one of each long range (see
+     * ack/corruption.c). */
+    uint64_t uncertain;
     /* The number of items that are missing after the last frame. The consumer reports them as
      * lost. */
     uint64_t missing_end;

@@ -169,17 +169,21 @@ static void track_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment
     }
 }
 
-/* Counts the unresolved items in [r->next, upto) as missing, and returns their number. At most
- * MPQ_SEQ_BLOCK sequence numbers are examined. If `guaranteed` is false, the items may never have
- * been flushed, and count as puts that a power cut interrupted. Otherwise a repair counts them as
- * lost, and normal recovery leaves them for the consumer to report. */
+/* Counts the unresolved items in [r->next, upto) as missing, and returns their number. If
+ * `guaranteed` is false, the items may never have been flushed, and at most MPQ_SEQ_BLOCK of them
+ * count as puts that a power cut interrupted. Otherwise a repair counts them as lost, and normal
+ * recovery leaves them for the consumer to report. */
 static uint64_t count_missing(struct mpq_rebuild_state *r, bool guaranteed, uint64_t upto)
 {
-    uint64_t count = 0;
+    uint64_t count = 0, seq = r->next;
     const uint64_t window = r->queue->initial_options.window_items;
-    for (uint64_t seq = r->next; seq < upto && seq - r->next < MPQ_SEQ_BLOCK; seq++)
+    for (; seq < upto && seq - r->next < MPQ_SEQ_BLOCK; seq++)
         if (!resolved_before(r, seq) || seq - r->window_start >= window)
             count++;
+    if (guaranteed && seq < upto)
+        count += upto - seq;
+    if (guaranteed && count > window)
+        r->uncertain += count - 1;
     r->accounted += count;
     if (!guaranteed)
         r->torn += count;
@@ -505,6 +509,24 @@ static void quarantine_end(struct mpq_rebuild_state *r)
         mpq_rebuild_quarantine(r, segment, MPQ_POSITION_OFF(start), MPQ_POSITION_OFF(end));
 }
 
+/* Removes from the counts the sequence numbers that earlier rebuilds skipped in missing segments.
+ * The cursor records how many items were claimed before its next_seq. Every rebuild writes the
+ * cursor, so each later number is one more item. */
+static void discount_unissued(struct mpq_rebuild_state *r, uint64_t resolved)
+{
+    const struct mpq_cursor_slot *head = (void *)r->slots[0];
+    const uint64_t claimed = head->claimed_items + r->next - mpq_min64(r->next, head->next_seq);
+    /* A backup from an earlier release does not record the total, so `claimed` is 0. */
+    if (r->valid == 0 || claimed == 0 || resolved + r->accounted <= claimed)
+        return;
+    const uint64_t unissued = mpq_min64(resolved + r->accounted - claimed, r->uncertain);
+    r->accounted -= unissued;
+    if (r->options->repair)
+        r->lost -= unissued;
+    else
+        r->unresolved -= unissued;
+}
+
 /* Counts the items missing at the end of the log: those that the queue accepted, but that were
  * neither resolved nor seen by the scan (see loss_bounds.c). If all segment files are gone and the
  * number of items in them is unknown, counts one item. */
@@ -519,6 +541,7 @@ static void count_missing_end(struct mpq_rebuild_state *r, const struct mpq_meta
         resolved = ((const struct mpq_cursor_slot *)(void *)r->slots[0])->totals.resolved_items;
     if (r->bounds.window_start != 0)
         resolved = mpq_max64(resolved, r->bounds.resolved);
+    discount_unissued(r, resolved);
     uint64_t count = 0;
     if ((r->valid != 0 || r->bounds.resolved_known) && accepted > resolved + r->accounted)
         count = accepted - resolved - r->accounted;
