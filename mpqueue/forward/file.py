@@ -91,6 +91,7 @@ class LinesFile:
         self._is_backup, self._unsaved_omissions = self._queue != source.uuid, ""
         self._decrypted_from, self._acked = source.decrypted_from, source.acked
         self.receipt = max(source.receipt, ~source.receipt)
+        self._has_history = bool(source.receipt and source.confirmed)
         path, position_of = os.path.realpath(self._path), partial(offset_in, self._queue)
         self._audit = Audit(path, position_of, source.sent, (source.confirmed or (0, 0))[1])
         self._audit.checking, self._vanished_at = self._checking, None
@@ -165,7 +166,9 @@ class LinesFile:
         Then update the receipt.
         """
         skipped, identity = divmod(self.receipt, _IDENTITIES)
-        changed = identity != self._audit.identity if identity else self._audit.stamp
+        # A receipt can lack an identity because the output is new, or because another sink made it.
+        compare = identity or self._has_history
+        changed = identity != self._audit.identity if compare else self._audit.stamp
         absent = self._audit.absent(position[1]) if changed and position else []
         if absent and checksum(absent) != skipped:
             if (choice := self._acked()) is None:

@@ -238,7 +238,8 @@ def _count_missed(before: Baseline, old: Progress | None, new: Progress, stream:
     if not old:
         if new.filtered:
             return 0
-        if before.last_seq and not before.consumers and new.from_start:
+        checked = before.last_seq or before.oldest  # A check of a new stream saves only a time.
+        if checked and not before.consumers and new.from_start:
             return new.own_ahead + new.skipped - before.removed
         # An earlier consumer may have received the messages that this one has skipped.
         return 0 if new.deliveries else new.start - new.skipped

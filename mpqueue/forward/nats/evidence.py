@@ -7,7 +7,7 @@ messages that have disappeared since the previous check, because NATS reports on
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 
 from mpqueue._model.ledger import NO_EVIDENCE
@@ -62,6 +62,7 @@ class Evidence:
     running: list[str]  # The ids of the stream's servers.
     lowered: str  # The limits that were added or lowered since the previous check.
     weak: bool  # Whether the operator accepts that every missing message counts as consumed.
+    has_sent: bool = False  # Whether the stream of the receipt has received any of the items.
     corrupt: bool = False  # Whether the server cannot read a message that it has not removed.
     lost: bool = False  # Whether the server reports a new loss.
     forbidden: bool = False  # Whether messages disappeared although no reader can remove any.
@@ -85,7 +86,7 @@ class Evidence:
 
     @property
     def drained(self) -> bool:
-        """Whether an earlier check saw that readers had removed every message sent so far."""
+        """Whether an earlier check saw that readers had removed every confirmed message."""
         saved = Receipt.unpack(self.receipt)
         current = self.receipt > 0 and saved.offset == hash_offset(self.confirmed)
         return current and not saved.undrained and not self.deferred
@@ -94,6 +95,12 @@ class Evidence:
     def suspect(self) -> bool:
         """Whether a missing message may have been lost, and not removed by a reader."""
         return classify(self)[0] is Verdict.POSSIBLY_LOST
+
+    @property
+    def only_unconfirmed_suspect(self) -> bool:
+        """Whether readers removed all confirmed messages, but a later one may have been lost."""
+        undrained = Receipt.unpack(self.receipt)._replace(undrained=True).pack()
+        return self.drained and replace(self, receipt=undrained).suspect
 
     @property
     def reason(self) -> str:

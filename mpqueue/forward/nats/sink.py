@@ -446,7 +446,7 @@ class NatsSubject:
         if await self._read_marker() != current:
             raise SinkUnavailable(f"the stream {self._stream} was changed during a check")
         verdict, reason = classify(seen)
-        if verdict is Verdict.UNVERIFIED:
+        if verdict is Verdict.UNVERIFIED and not (gaps and seen.drained):
             self._warn_once(
                 f"cannot verify that the messages removed from the stream {self._stream} were "
                 f"processed, because {reason}; they will not be resent"
@@ -486,7 +486,9 @@ class NatsSubject:
         self._removed = (self._state.last_seq - self._state.messages) % REMOVED_MODULUS
         changed, lost = self._removed != saved.removed, self._removals.hash_lost(leader)
         seen.lost = changed and lost != before.lost and self._removals.has_lost(before.first_seq)
-        if changed := bool(changed and self._confirmed and saved.created):
+        # An interrupted first batch leaves messages in the subject, although none is confirmed.
+        seen.has_sent = bool(saved.created and (self._confirmed or await self._messages.last()))
+        if changed := changed and seen.has_sent:
             seen.forbidden = retention.forbids_removal(self._settings, self._running.version)
         baseline = await self._examine_consumers(saved, seen, changed)
         return baseline._replace(first_seq=self._state.first_seq, lost=lost, limits=self._limits)
@@ -522,7 +524,7 @@ class NatsSubject:
             filters -= {">", *settings["subjects"]}
             stream = stream._replace(matching=await self._removals.matching(filters))
         now = consumers.read_progress(listed, stream)
-        if self._confirmed and saved.created and not weak:
+        if seen.has_sent and not weak:
             seen.removed = changed or removed != before.removed
             seen.consumers = consumers.compare(before, now, stream)
         for each in (each for each in seen.consumers if each.missed and each.main):
@@ -612,7 +614,8 @@ class NatsSubject:
         # though another replica has kept running.
         restarted = bool(seen.lowered) or not saved.has_survivor(seen.running)
         restarted |= self._clustered and not self._offset_read
-        if restarted and not gaps and end < self._messages.offset(last) <= self._offered:
+        unsure = restarted or seen.only_unconfirmed_suspect
+        if unsure and not gaps and end < self._messages.offset(last) <= self._offered:
             # Look for a gap among the messages that were sent but not confirmed. Their items are
             # still queued, so a missing one is simply resent, even if a reader removed it.
             start = end, saved.seq if self._confirmed and not seen.displaced else 0

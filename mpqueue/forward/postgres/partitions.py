@@ -30,11 +30,33 @@ from __future__ import annotations
 import re
 import struct
 from collections.abc import Callable
+from typing import Any
 
 from mpqueue import _native
+from mpqueue.forward.sink import SinkRefused
 
 _SUMMARY = struct.Struct(">I4H")  # The highest OID, the dropped bounds and the three sums.
 _MODULUS = 1 << 16
+# A hash partition accepts 1/modulus of all values, so the shares of a complete set add up to 1.
+_INCOMPLETE = (
+    "SELECT relid FROM pg_partition_tree('mpq_message') "
+    "JOIN pg_partitioned_table ON partrelid = relid WHERE partstrat = 'h' AND 1 IS DISTINCT FROM "
+    "(SELECT round(sum(1.0 / substring(pg_get_expr(relpartbound, oid) FROM '[0-9]+')::int), 12) "
+    "FROM pg_inherits JOIN pg_class ON oid = inhrelid WHERE inhparent = relid AND partstrat = 'h')"
+)
+
+
+def check_hash_partitions(session: Any) -> None:
+    """Raise SinkRefused if mpq_message or one of its partitions lacks a hash partition.
+
+    Only `forward --check` calls this function. A running forwarder retries a rejected write
+    instead, because the operator may be creating the partitions one at a time.
+    """
+    if found := session.execute(_INCOMPLETE).fetchone():
+        raise SinkRefused(
+            f"{found[0]} lacks a hash partition, so writes can fail; create a partition for every "
+            "remainder, or pass --allow-weak"
+        )
 
 
 def compare_partitions(

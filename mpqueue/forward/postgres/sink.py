@@ -69,6 +69,7 @@ from mpqueue.forward.postgres.hosts import (
     identify,
     read_timeline,
 )
+from mpqueue.forward.postgres.partitions import check_hash_partitions
 from mpqueue.forward.postgres.receipt import ROWS_LIMIT, after_write, is_former_primary, renew
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (
@@ -180,7 +181,8 @@ _VERIFY = (
 ).encode()
 _NO_STANDBY = "no synchronous standby has confirmed the last commit; check pg_stat_replication"
 _TRIGGERS = (
-    f"SELECT FROM pg_trigger WHERE NOT tgisinternal AND tgenabled <> 'D' AND tgrelid = ANY({_TREE})"
+    "SELECT FROM pg_trigger WHERE NOT tgisinternal AND tgenabled <> 'D' "
+    f"AND tgrelid = ANY ({_TREE} || 'mpq_source'::regclass::oid)"
 )
 _MOVED = "another session has changed this queue's row in mpq_source, or altered a table"
 # Lists the tables that store rows, and any default partition that is itself partitioned.
@@ -258,6 +260,8 @@ _READ_ONLY = ("session is read-only", "server is in hot standby mode", "make a w
 class PostgresTables:
     """A `Sink` that copies records into a PostgreSQL table."""
 
+    _checking = False  # True while Forwarder.check() runs.
+
     def __init__(self, url: str, options: SinkOptions) -> None:
         given = _parse(url)
         place = [f"{key}={given[key]}" for key in ("host", "port", "dbname") if key in given]
@@ -327,6 +331,8 @@ class PostgresTables:
                         database.create(table, *reset, create)
             self._queue = self._claim(source)
             self._check_access()
+            if self._checking and not self._options.allow_weak:
+                check_hash_partitions(self._session)
             self._server, self._unverified = identify(self._session), []
             self._rollback_risk = find_rollback_risk(self._session, self._hosts.standbys > 0)
             if not self._server.cluster:
@@ -334,7 +340,7 @@ class PostgresTables:
                     "whether the cluster was replaced, because pg_control_system() is not permitted"
                 )
             if self._session.execute(_TRIGGERS).rowcount:
-                self._unverified.append("whether a trigger on mpq_message deletes earlier rows")
+                self._unverified.append("whether a trigger deletes earlier rows of mpq_message")
         self._require_replicated()
 
     def _note_notice(self, notice: errors.Diagnostic) -> None:

@@ -344,3 +344,35 @@ def test_a_retry_warning_omits_the_period_of_the_cause(open_queue: OpenQueue) ->
     with pytest.raises(KeyboardInterrupt):
         Forwarder(q, sink, retry_timeout=60, on_warning=warn).run()
     assert warn.call_args.args[0].endswith("refused; retrying")
+
+
+def test_check_lists_a_trigger_on_mpq_source_as_unknown(
+    schema: Schema, capfd: pytest.CaptureFixture[str]
+) -> None:
+    q, url, client = schema
+    client.execute(
+        "CREATE FUNCTION erase() RETURNS trigger LANGUAGE plpgsql AS "
+        "$$BEGIN DELETE FROM mpq_message; RETURN NEW; END$$; "
+        "CREATE TRIGGER erase AFTER UPDATE ON mpq_source FOR EACH ROW EXECUTE FUNCTION erase()"
+    )
+    assert main(["forward", q.path, url, "--check"]) == 0
+    assert "whether a trigger" in capfd.readouterr().err
+
+
+def test_check_fails_until_every_hash_partition_exists(
+    schema: Schema, forward_once: ForwardOnce, capfd: pytest.CaptureFixture[str]
+) -> None:
+    q, url, client = schema
+    client.execute(
+        "ALTER TABLE mpq_message RENAME TO old; "
+        "CREATE TABLE mpq_message (LIKE old) PARTITION BY HASH (seq)"
+    )
+    for modulus, remainder in (3, 0), (3, 1), (6, 2), (6, 5):
+        assert main(["forward", q.path, url, "--check"]) == 7
+        assert "mpq_message lacks a hash partition" in capfd.readouterr().err
+        forward_once(url)  # Creating the partitions one at a time must not stop a forwarder.
+        client.execute(
+            f"CREATE TABLE part{remainder} PARTITION OF mpq_message "
+            f"FOR VALUES WITH (MODULUS {modulus}, REMAINDER {remainder})"
+        )
+    assert main(["forward", q.path, url, "--check"]) == 0
