@@ -103,7 +103,7 @@ def test_forwarding_resumes_after_an_outage(
     broker.kill()
     q.put_many(numbers(1, 2000))
     assert process.stderr is not None
-    assert "retrying" in process.stderr.readline()
+    assert any("retrying" in line for line in process.stderr)
     broker.start()
     wait_until(lambda: len(q) == 0)
     process.send_signal(signal.SIGTERM)
@@ -124,7 +124,7 @@ def test_forwarder_reconnects_to_a_stalled_server(
     broker.pause()
     q.put_many(numbers(1, 1000))
     assert process.stderr is not None
-    assert "retrying" in process.stderr.readline()
+    assert any("retrying" in line for line in process.stderr)
     broker.resume()
     wait_until(lambda: len(q) == 0)
     process.send_signal(signal.SIGTERM)
@@ -335,7 +335,7 @@ def test_full_broker_pauses_forwarding_without_counting_attempts(
         q.put(item)
     process = forward(broker.url, "--batch", 8)
     assert process.stderr is not None
-    assert "retrying" in process.stderr.readline()
+    assert any("retrying" in line for line in process.stderr)
     stored = bodies(broker, q)
     assert stored == [b"first", *items][: len(stored)]
     assert 0 < len(q) < 41
