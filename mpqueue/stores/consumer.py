@@ -137,10 +137,13 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                 return seq
         return None
 
-    def _next(self, deliver: bool, seqs: range | None = None) -> StoreItem[T] | None:
+    def _next(
+        self, deliver: bool, seqs: range | None = None, max_bytes: float = math.inf
+    ) -> StoreItem[T] | None:
         """Mark the next ready item as in flight and return it, or return None.
 
         If `deliver` is false, no attempt is counted and the caller must make the item ready again.
+        The same applies to an item that is larger than `max_bytes`; its `_delivery` is None.
         `seqs`, if given, is the range that a single pass over the queue has yet to visit.
         """
         with self._reserve_lock:
@@ -154,7 +157,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                         return None
                     delivery = self._in_flight[seq] = Delivery()
                 try:
-                    item = self._read(seq, delivery, deliver, inherited=seq >= unread)
+                    item = self._read(seq, delivery, deliver, max_bytes, inherited=seq >= unread)
                 except BaseException:
                     with self._lock:
                         if self._in_flight.get(seq) is delivery:
@@ -164,7 +167,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                     return item
 
     def _read(
-        self, seq: int, delivery: Delivery, deliver: bool, *, inherited: bool
+        self, seq: int, delivery: Delivery, deliver: bool, max_bytes: float, *, inherited: bool
     ) -> StoreItem[T] | None:
         """Load a reserved item from the store, and count its delivery if `deliver` is true.
 
@@ -196,7 +199,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                 self._let_others_go_first()
                 self._return(seq)
             return None
-        if deliver:
+        if deliver and max(1, delivery.size) <= max_bytes:
             return self._begin(StoreItem(self, seq, entry, before + 1, delivery), delivery)
         return StoreItem(self, seq, entry, before, None)
 
@@ -379,14 +382,12 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         size, deadline = 0, _deadline(timeout)
         try:
             while len(items) < n:
-                if items and max_bytes is not None:
-                    with self._reserve_lock:  # No other thread may take the item after the peek.
-                        ahead = self.peek()
-                        if ahead and size + max(1, len(ahead._entry.body)) > max_bytes:
-                            break
-                        item = ahead and self._next(deliver=True)
-                else:
-                    item = self._next(deliver=True)
+                room = max_bytes - size if items and max_bytes is not None else math.inf
+                with self._reserve_lock:
+                    item = self._next(deliver=True, max_bytes=room)
+                    if item is not None and item._delivery is None:
+                        self._return_all([item.seq])
+                        break
                 if item is not None:
                     if not items:
                         deadline = time.monotonic() + linger
@@ -507,16 +508,13 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             FlushFailed: The commit failed, and its outcome is unknown.
             Closed: The consumer or the queue is closed.
         """
-        item = self._next(deliver=True)
-        if item is None:
-            return None
-        item.ack()
-        with self._lock:
-            counters = self.queue._counters
-            counters["skipped_items"] += 1
-            counters["acked_items"] -= 1
-            counters["delivered_items"] -= 1
-            counters["redelivered_items"] -= item.attempts > 1
+        with self._reserve_lock:
+            self._guard.check()
+            if (item := self._next(deliver=False)) is None:
+                return None
+            with self._lock:  # A late ack or nack of an expired delivery must not race the commit.
+                self._expired.pop(item.seq, None)
+            self._discard([item.seq])
         return item.seq
 
     def wait(self, timeout: float | None = None) -> bool:

@@ -1,5 +1,7 @@
 """Contract tests for retries and dead letters, which run against Queue and every store."""
 
+import pytest
+
 from test_contract import Open, crash_with, put
 from test_contract import open_one as open_one
 
@@ -28,3 +30,38 @@ def test_a_requeued_dead_letter_keeps_its_metadata(open_one: Open) -> None:
         assert consumer.unpark() == 1
         with consumer.reserve() as item:
             assert (item.attempts, item.enqueued_at) == (3, original.enqueued_at)
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("max_attempts", [None, 4])
+def test_skip_discards_the_peeked_item_after_repeated_crashes(
+    open_one: Open, max_attempts: int | None
+) -> None:
+    q = open_one(max_attempts=max_attempts)
+    put(q, 2)
+    for _ in range(2):
+        crash_with(q, 2)
+    if max_attempts:
+        crash_with(q, 2)
+    with pytest.raises(ZeroDivisionError), q.consumer() as consumer:
+        first, second = consumer.reserve_many(2)
+        assert second.body == b"1"
+        first.release()
+        raise ZeroDivisionError
+    with q.consumer() as consumer, consumer.reserve():
+        assert (consumer.peek().seq, consumer.skip()) == (2, 2)
+    assert (len(q), q.stats().items_skipped) == (0, 1)
+
+
+def test_max_bytes_applies_to_the_item_after_a_separated_one(open_one: Open) -> None:
+    q = open_one(backoff=(3600,))
+    put(q, 2)
+    for _ in range(3):
+        crash_with(q, 2)
+    q.put_many([b"large", b"a"])
+    with q.consumer() as consumer:
+        for _ in range(2):
+            consumer.reserve().nack(0)
+        batch = consumer.reserve_many(9, max_bytes=3)
+        assert [item.body for item in batch] == [b"a"]
+        consumer.ack_many(batch)
