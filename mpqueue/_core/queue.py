@@ -318,7 +318,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
                 the call does not wait.
             views: Deliver bodies as read-only memoryviews of the segment files instead of as bytes.
                 A view stays valid after the ack and after the consumer is closed, so it keeps its
-                segment on disk. While views keep too many segments there, new bodies are copied.
+                segment on disk. If space for segments runs short, new bodies are copied.
             on_loss: A function that receives each Corrupt error, which reserve() would otherwise
                 raise.
 
