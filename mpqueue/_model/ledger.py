@@ -420,7 +420,7 @@ class Ledger:
     # ---- Transitions. Those that return a Change take effect when it is passed to apply().
 
     def advance(self, position: Position) -> int:
-        """Note that the sink now ends at `position`, and count the newly confirmed records."""
+        """Record that the sink now ends at `position`, and count the newly confirmed records."""
         newly = _count(self.between(self.confirmed, position))
         self.sink, self.confirmed = position, max(self.confirmed, position)
         return newly

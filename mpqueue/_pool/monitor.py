@@ -105,13 +105,13 @@ class Monitor:
         print(data.decode(errors="replace"), end="", file=sys.stderr, flush=True)
 
     def started(self) -> None:
-        """Note that the supervisor has taken the consumer role."""
+        """React after the supervisor has taken the consumer role."""
 
     def signalled(self) -> None:
-        """Note a termination signal. This is called from the signal handler."""
+        """React to a termination signal. This is called from the signal handler."""
 
     def stopping(self) -> None:
-        """Note that no further job will be started."""
+        """React to the decision to start no further job."""
 
     def update(self, summary: Summary) -> float:
         """Receive the job counts so far. Return the monotonic time at which to be called again."""

@@ -83,7 +83,7 @@ class Audit:
         self._highest = max(self._highest, highest)
 
     def distrust(self) -> None:
-        """Note that the files may have been restored, so that the sink checks all their items."""
+        """Record that the files may have been restored, so that the sink checks all their items."""
         self.stamp = 1 + int.from_bytes(os.urandom(3))
 
     @property

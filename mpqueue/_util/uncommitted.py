@@ -98,7 +98,7 @@ def _own_puts() -> _Puts:
 
 
 def begin_block(number: int = 0) -> int:
-    """Note that the caller starts to process an item. Return the number of puts started so far.
+    """Record that the caller starts to process an item. Return the number of puts started so far.
 
     The puts of asyncio tasks that the caller creates from now on belong to that item. The C
     extension passes the serial `number` of the `with` block.
@@ -252,7 +252,7 @@ def _is_canceled(number: int) -> bool:
 
 
 def record_unchecked_ack() -> None:
-    """Note that the caller acks an item without checking that its own puts have finished.
+    """Record that the caller acks an item without checking that its own puts have finished.
 
     If one of the caller's puts is unfinished, disable that check until the put finishes. The put
     may contain the work of the acked item. Raising UnsettledItem for a later item would abort the

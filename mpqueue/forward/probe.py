@@ -369,7 +369,7 @@ class Prober:
         return state, relative_to(bases, name)
 
     def _choice(self, problem: str) -> str | None:
-        """Return the value of --acked, or None, and note that `problem` requires it."""
+        """Return the value of --acked, or None, and record that `problem` requires it."""
         self._on_choice(problem)
         return self._acked()
 

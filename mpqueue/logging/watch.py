@@ -192,7 +192,7 @@ class Output:
         return True
 
     def finish(self, write: Write, error: BaseException | None = None) -> None:
-        """Note that the handler has written a record or, if `error` is given, never will."""
+        """Mark a log record as written by the handler or, if `error` is given, as failed."""
         if write.tracked:
             write.done, delivery = error is None, write.delivery
             if error is not None:
@@ -409,7 +409,7 @@ class Watch:
         self.root.finish(write)
 
     def end_call(self) -> None:
-        """Note that no handler is running, and stop watching handlers created during the call."""
+        """Record that no handler is running, and stop watching those created during the call."""
         self.output = None
         while self.adopted:
             with _lock:

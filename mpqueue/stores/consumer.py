@@ -335,7 +335,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         """Count a delivery in memory, and return the item.
 
         If the item was moved back in the delivery order, it regains its normal place. If this is a
-        retry, its stored due time is now obsolete, so note that close() has to erase it.
+        retry, its stored due time is now obsolete, so record that close() has to erase it.
         """
         queue = self.queue
         with self._lock:

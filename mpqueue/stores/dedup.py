@@ -127,7 +127,7 @@ class DedupWindow:
         return [(key_of(KEYS, seq), digest), *self._trim()]
 
     def written(self, digests: Sequence[bytes], accepted: bool) -> None:
-        """Note that the commit of these key hashes has ended.
+        """Record that the commit of these key hashes has ended.
 
         If `accepted` is false, nothing was written, so forget them and restore the keys that they
         displaced.

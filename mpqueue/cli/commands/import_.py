@@ -257,7 +257,7 @@ class _Importer:
             self._add_to_checksum(entries[first : first + self.done - before])
 
     def finish(self) -> None:
-        """Note the end of the input, and raise UsageError if --skip exceeds it."""
+        """Record the end of the input, and raise UsageError if --skip exceeds it."""
         if self._skipped < self._skip:
             raise exit_codes.UsageError(
                 f"--skip excludes {count(self._skip, 'item')}, but the input has only "

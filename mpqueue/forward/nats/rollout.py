@@ -54,7 +54,7 @@ class Rollout:
         return tuple(map(text.format, self._pending))
 
     def observe(self, settings: int, leader: str, replicas: Sequence[Any], asked_at: float) -> None:
-        """Note which replicas have the current settings, according to the stream's leader.
+        """Record which replicas have the current settings, according to the stream's leader.
 
         `settings` is a hash of those settings, and `asked_at` is the time of the request.
         """

@@ -494,7 +494,7 @@ class NatsSubject:
         return baseline._replace(first_seq=self._state.first_seq, lost=lost, limits=self._limits)
 
     async def _examine_consumers(self, saved: Receipt, seen: Evidence, changed: bool) -> Baseline:
-        """Note in `seen` whether the stream's consumers received the newly removed messages."""
+        """Record in `seen` whether the stream's consumers received the newly removed messages."""
         state, before, (oldest, time) = self._state, self._baselines[self._subject], self._times
         version, removed = self._running.version, state.last_seq - state.messages
         # Find the limits that the stream may have reached since the previous check. Count each new

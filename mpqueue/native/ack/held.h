@@ -98,7 +98,7 @@ void mpq_held_check_disk(struct mpq_consumer *consumer);
 struct mpq_segment *mpq_held_mapping(struct mpq_consumer *consumer,
                                      struct mpq_held_segment *segment);
 
-/* Notes that the item header at `position` was modified, so that mpq_held_sync() flushes it. */
+/* Records that the item header at `position` was modified, so that mpq_held_sync() flushes it. */
 void mpq_held_dirty(struct mpq_consumer *consumer, struct mpq_held_segment *segment,
                     uint64_t position);
 

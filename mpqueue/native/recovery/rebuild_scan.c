@@ -75,9 +75,9 @@ static void quarantine_torn(struct mpq_rebuild_state *r, struct mpq_segment *seg
     r->torn_to = 0;
 }
 
-/* Notes that a power cut left the bytes [from, to) partly written, so that quarantine_torn() saves
- * them in corrupt/. Nearby ranges are merged, because that directory keeps only a limited number of
- * files. */
+/* Records that a power cut left the bytes [from, to) partly written, so that quarantine_torn()
+ * saves them in corrupt/. Nearby ranges are merged, because that directory keeps only a limited
+ * number of files. */
 static void note_torn(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
                       uint64_t to)
 {

@@ -8,8 +8,8 @@
 /* Returns true if mpq_compaction_run() has work to do. The caller holds consumer->mutex. */
 bool mpq_compaction_due(const struct mpq_consumer *consumer);
 
-/* Notes that a delayed item was copied to the end of the queue, so that the consumer reads ahead to
- * the copy in time. The copy ends at or before position `end`, and is due at `due`, in ns since
+/* Records that a delayed item was copied to the end of the queue, so that the consumer reads ahead
+ * to the copy in time. The copy ends at or before position `end`, and is due at `due`, in ns since
  * 1970. The caller holds consumer->mutex. */
 void mpq_compaction_note_copy(struct mpq_consumer *consumer, uint64_t end, uint64_t due);
 

@@ -31,7 +31,7 @@ class RetrySearch:
         """The items to postpone when the search ends."""
 
     def record(self, items: Items, succeeded: bool) -> int:
-        """Note that a command has ended, and return how often its batch was refused before."""
+        """Record that a command has ended, and return how often its batch was refused before."""
         self._budget = min(self._depth, self._budget + 2 * succeeded)
         return max(self._refusals.pop(item.id, 0) for item in items) if self._refusals else 0
 
