@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, Self
 from typing_extensions import TypeVar
 
 from mpqueue._native import Item
+from mpqueue._util import log
 from mpqueue._util.loop_variable import is_loop_variable
 from mpqueue.exceptions import CodecError, MpqueueError, Sealed, StaleItem, UnsettledItem
 
@@ -209,6 +210,13 @@ class _Drain(_Follow[T]):
             if not isolating:
                 deadline = deadline or time.monotonic() + _DRAIN_TIMEOUT_S
                 if time.monotonic() >= deadline:
+                    log.warn(
+                        "%s: drain() ended early because a put did not finish within %g s; the "
+                        "remaining items stay queued. Call drain() again, or run `mpqueue doctor` "
+                        "to find the producer",
+                        self._path,
+                        _DRAIN_TIMEOUT_S,
+                    )
                     return None
             time.sleep(_DRAIN_POLL_S)
 

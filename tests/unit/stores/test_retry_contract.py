@@ -2,6 +2,7 @@
 
 import pytest
 
+from mpqueue._core import iteration
 from test_contract import Open, crash_with, put
 from test_contract import open_one as open_one
 
@@ -65,3 +66,13 @@ def test_max_bytes_applies_to_the_item_after_a_separated_one(open_one: Open) -> 
         batch = consumer.reserve_many(9, max_bytes=3)
         assert [item.body for item in batch] == [b"a"]
         consumer.ack_many(batch)
+
+
+def test_drain_warns_if_it_stops_at_an_unfinished_put(
+    open_one: Open, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(iteration, "_DRAIN_TIMEOUT_S", 0)
+    with open_one().consumer() as consumer:
+        assert not list(consumer.drain()) and "drain() ended early" not in caplog.text
+        monkeypatch.setattr(type(consumer), "_reserve_range", lambda *_: (None, 0, True, False))
+        assert not list(consumer.drain()) and "drain() ended early" in caplog.text
