@@ -249,6 +249,8 @@ class SegmentScan:
         source, generation = self._source, self._segment.generation
         if source.control is not None:
             end, until = source.control.tail["position"], source.control.tail["next_seq"]
+            if until == source.control.values["epoch_first_seq"]:  # This epoch has no items yet.
+                until = source.control.values["epoch_previous_seq"]
         else:
             end, until = source.durable_position(), 0
         # The next segment's header states where this one ends, but only once producers have used

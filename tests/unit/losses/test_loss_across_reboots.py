@@ -56,3 +56,12 @@ def test_each_of_several_ranges_is_reported(spool: Path, monkeypatch: pytest.Mon
     lose(spool, monkeypatch, ".x.x.")
     assert verify(spool).counts.lost == 4
     assert drain(spool, ".x.x.") == ([4, 1], 5)
+
+
+def test_a_reboot_without_a_later_put_does_not_lower_the_count(
+    spool: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lose(spool, monkeypatch, "xx.")
+    monkeypatch.setenv("MPQ_BOOT_ID", str(uuid.uuid4()))
+    mpqueue.Queue(spool).close()
+    assert verify(spool).counts.lost == 4
