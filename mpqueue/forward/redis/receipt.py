@@ -22,6 +22,7 @@ Sent = Callable[[int, int], Sequence[Span]]
 """A function that returns the ranges of sent items between two sequence numbers."""
 
 MODULUS = 1 << 16
+UNKNOWN = -1
 
 _SIZE = 24
 # The tag distinguishes this receipt from the receipts of other sinks.
@@ -45,10 +46,13 @@ class Receipt(NamedTuple):
     """A nonzero hash of the server's run ID if this stream replaced a damaged one, or else 0. A
     failover or a restart can restore the damaged stream, whose counters may be the same."""
     removed: int = 0
-    """The number of entries that were ever removed. It is saved modulo MODULUS."""
+    """The number of entries that were ever removed. It is saved modulo MODULUS, and is UNKNOWN in a
+    receipt of the old format."""
 
     def pack(self) -> int:
         """Return the receipt as one integer, in which `trimmed` is relative to `seq`."""
+        if self.removed == UNKNOWN:
+            return int.from_bytes(_OLD_TAG + b"".join(map(int.to_bytes, self, _OLD_FIELD_BYTES)))
         distance = min(max(0, self.seq - self.trimmed), _DISTANCE_MAX)
         fields = self._replace(trimmed=distance, removed=self.removed % MODULUS)
         return int.from_bytes(_TAG + b"".join(map(int.to_bytes, fields, _FIELD_BYTES)))
@@ -60,7 +64,9 @@ class Receipt(NamedTuple):
             data = BytesIO(max(receipt, ~receipt).to_bytes(_SIZE))
             if data.read(len(tag)) == tag:
                 saved = cls(*(int.from_bytes(data.read(size)) for size in sizes))
-                return saved._replace(trimmed=saved.seq - saved.trimmed) if tag == _TAG else saved
+                if tag == _OLD_TAG:
+                    return saved._replace(removed=UNKNOWN)
+                return saved._replace(trimmed=saved.seq - saved.trimmed)
         return cls()
 
     @property
@@ -102,7 +108,8 @@ class Receipt(NamedTuple):
         `deleted` is the highest sequence number that XDEL has removed. The result is the number of
         new removals that the entries up to `after` cannot account for.
         """
-        if not (candidates := count_possible(sent(after, max(now.trimmed, deleted)))):
+        candidates = count_possible(sent(after, max(now.trimmed, deleted)))
+        if not candidates or self.removed == UNKNOWN:
             return 0
         # Only the remainder of the earlier count was saved, so assume the highest possible count.
         untouched = count_certain(sent(max(self.trimmed, deleted), self.seq))

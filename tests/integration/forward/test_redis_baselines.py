@@ -13,7 +13,7 @@ import pytest
 from conftest import OpenQueue
 from forward_rig import Forward, ForwardOnce, forward, forward_once, run_server, wait_for_exit
 from mpqueue._model.ledger import Change, Kind, Ledger, Span
-from mpqueue.forward.redis.receipt import Receipt, Sent
+from mpqueue.forward.redis.receipt import UNKNOWN, Receipt, Sent
 
 __all__ = ["forward", "forward_once"]  # fixtures
 
@@ -150,4 +150,12 @@ def test_an_upgrade_to_redis_7_is_not_mistaken_for_a_copy() -> None:
 
 def test_a_receipt_in_the_previous_format_is_read() -> None:
     fields = b"".join(map(int.to_bytes, (9, 8, 7, 6, 5), (6, 5, 6, 2, 2)))
-    assert Receipt.unpack(int.from_bytes(b"rd3" + fields)) == Receipt(9, 8, 7, 6, 5)
+    assert Receipt.unpack(int.from_bytes(b"rd3" + fields)) == Receipt(9, 8, 7, 6, 5, UNKNOWN)
+
+
+def test_an_upgrade_does_not_report_an_accepted_deletion_again() -> None:
+    """Entries 1 to 4 were read and trimmed, and the operator accepted the deletion of entry 8."""
+    fields = b"".join(map(int.to_bytes, (10, 10, 4, 8, 0), (6, 5, 6, 2, 2)))
+    old, now = Receipt.unpack(int.from_bytes(b"rd3" + fields)), Receipt(10, 10, 4, 8, removed=5)
+    for before in old, Receipt.unpack(old.pack()):
+        assert before.count_removed_after(4, now, 8, ledger_of(10, Kind.SENT)) == 0
