@@ -177,6 +177,10 @@ class QueueHandler(logging.handlers.QueueHandler):
             except mpqueue.Closed as error:
                 if self._path is None or error.accepted:
                     raise
+            except mpqueue.QueueRemoved as error:
+                if self._path is not None and _close_if_replaced(queue) and not error.accepted:
+                    self._put(body, timeout)
+                raise  # Earlier records may have been left in the original queue.
             with self.lock:
                 if self.queue is queue:  # Copying a handle reopens the queue.
                     self.queue = copy.copy(queue)
@@ -249,6 +253,16 @@ class QueueHandler(logging.handlers.QueueHandler):
                 self.queue.close()
         finally:
             super().close()
+
+
+def _close_if_replaced(queue: mpqueue.Queue) -> bool:
+    """Close the handle if another queue is at its path, and return whether it is closed."""
+    try:
+        queue._check_path()
+    except (mpqueue.QueueRemoved, mpqueue.Closed):
+        with contextlib.suppress(mpqueue.QueueRemoved):
+            queue.close()
+    return queue.closed
 
 
 def _preserves_bytes(queue: Any) -> bool:

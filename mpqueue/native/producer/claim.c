@@ -72,7 +72,8 @@ static MPQ_INLINE mpq_status check_accepting(struct mpq_queue *queue,
                         "%s: queue files were deleted or replaced while in use; close the queue in "
                         "every process, then open it again",
                         queue->path);
-    if (MPQ_UNLIKELY(mpq_load(queue->replaced)) && claim_kind == MPQ_CLAIM_PUT)
+    if (MPQ_UNLIKELY(mpq_load(queue->replaced)) && claim_kind == MPQ_CLAIM_PUT &&
+        mpq_detect_replacement(queue))
         return mpq_fail_replaced(queue, error);
     if (mpq_load(control->fault) != 0)
         return mpq_fail(error, MPQ_INTERNAL,

@@ -122,7 +122,7 @@ struct mpq_queue {
      * errno plus 1 for failure. */
     _Atomic uint32_t close_flush_result;
     _Atomic uint32_t removed; /* queue files were deleted or replaced, so claims fail */
-    _Atomic bool replaced; /* another queue was found at `path`, so puts fail */
+    _Atomic bool replaced; /* another queue was last seen at `path`, so each put checks again */
     _Atomic bool replacement_reported; /* a call has failed because of that queue */
     _Atomic uint32_t control_truncated; /* set if the control file was truncated; see sigbus.c */
     _Atomic uint32_t active_calls; /* number of blocking calls in progress */

@@ -398,8 +398,11 @@ bool mpq_detect_replacement(struct mpq_queue *queue)
         (meta.st_ino != queue->meta_inode || meta.st_dev != queue->meta_device) &&
         io->stat(io, AT_FDCWD, "/", &root) == 0 && root.st_ino == queue->root_inode &&
         root.st_dev == queue->root_device;
-    if (replaced)
-        mpq_store(queue->replaced, true);
+    if (replaced != mpq_load(queue->replaced)) {
+        mpq_store(queue->replaced, replaced);
+        if (!replaced)
+            mpq_store(queue->replacement_reported, false);
+    }
     return replaced;
 }
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import select
 from pathlib import Path
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
+from mpqueue.logging import QueueHandler, decode
 from rig import Child, create_queue, drain, wait_until
 
 
@@ -62,6 +64,33 @@ def test_first_put_reports_where_its_item_is_and_later_puts_are_refused(spool: P
             assert caught.value.accepted == accepted
         q.seal()
     assert (drain(old), drain(spool)) == ([b"x"], [b"new"])
+
+
+def test_puts_resume_when_the_original_queue_is_moved_back(spool: Path) -> None:
+    with mpqueue.Queue(spool) as q:
+        old = replace(spool)
+        with reported():
+            q.put(b"x")
+        mpqueue.destroy(spool)
+        old.rename(spool)
+        q.put(b"y")
+    assert drain(spool) == [b"x", b"y"]
+
+
+@pytest.mark.parametrize("noticed", [False, True])
+def test_log_handler_reports_once_and_reopens_its_path(
+    spool: Path, capsys: pytest.CaptureFixture[str], noticed: bool
+) -> None:
+    handler = QueueHandler(spool)
+    old = replace(spool)
+    if noticed:
+        with reported():
+            handler.queue.dead.peek()
+    for text in "abc":
+        handler.handle(logging.LogRecord("app", logging.INFO, "", 0, text, (), None))
+    handler.close()
+    assert [decode(body).msg for body in drain(old) + drain(spool)[1:]] == list("abc")
+    assert capsys.readouterr().err.count("Logging error") == 1
 
 
 def test_blocked_put_raises(spool: Path) -> None:
