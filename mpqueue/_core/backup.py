@@ -46,6 +46,8 @@ from mpqueue.exceptions import InternalError, MpqueueError
 from mpqueue.reader.acks import Acks
 from mpqueue.reader.control import Control, is_kept, read_control, read_tail
 from mpqueue.reader.files import read_meta
+from mpqueue.reader.frame import LOST
+from mpqueue.reader.inspect import inspect
 from mpqueue.reader.segment import SegmentFile, allocated_bytes, list_segments
 
 CHUNK = 1 << 20
@@ -367,6 +369,14 @@ class _Snapshot:
         )
         return pack_meta_slot(values)
 
+    def _end_is_lost(self) -> bool:
+        """Return whether the last segment has lost items, which no later item may reveal."""
+        last, _ = layout.position_parts(max(self._end, 1) - 1)
+        with inspect(self._directory) as view:
+            scan = view.scan()
+            scan.skip_to(last)
+            return any(frame.kind == LOST and frame.generation == last for frame in scan)
+
     def _cursor(self, acks: Acks) -> bytes:
         """Encode the snapshot's acks and counters as a record for `cursor`, the file of acks."""
         control = self._control
@@ -389,9 +399,9 @@ class _Snapshot:
             "committed_mark_number": acks.committed_mark_number,
             "window": 8 * len(bitmap),
             # The number of items that recovery expects when the copy is first opened. Recovery
-            # reports any shortfall as lost. Set the number only if segments really are missing.
+            # reports any shortfall as lost. Set the number only if items really are missing.
             # Otherwise, items that were acked during the snapshot could be reported as lost.
-            "durable_items": self._claimed if self._segments_missing else 0,
+            "durable_items": self._claimed if self._segments_missing or self._end_is_lost() else 0,
         }
         head.update({name: values[name] for name in ("recoveries", *layout.CONSUMER_COUNTERS)})
         slot = bytearray(layout.CURSOR_SLOT.pack(head) + bitmap)
