@@ -1,7 +1,7 @@
 """Collect the stdout of a child process, and divide it into the output of each job.
 
 The child writes to a pipe. With a regular file, a job that opened /dev/stdout would truncate its
-earlier output. A worker process runs many jobs, so it writes a random marker after each of them.
+earlier output. A worker process runs many jobs, so it writes a random delimiter after each of them.
 """
 
 from __future__ import annotations
@@ -68,17 +68,17 @@ class JobOutput:
 class Capture:
     """A pipe that serves as a child's stdout. The caller must close `writing`."""
 
-    def __init__(self, secret: bool, marker: bytes = b"") -> None:
+    def __init__(self, secret: bool, delimiter: bytes = b"") -> None:
         self._secret = secret
         self._reading, self.writing = os.pipe()
         os.set_blocking(self._reading, False)
-        self._marker = marker
+        self._delimiter = delimiter
         self._ended: deque[JobOutput | None] = deque()
         self._current: JobOutput | None = None
-        # The last bytes read. They may be the start of the marker that ends a job's output.
+        # The last bytes read. They may be the start of the delimiter that ends a job's output.
         self._tail = b""
         self.used = False
-        """Whether the child has written anything other than the marker that ends each job."""
+        """Whether the child has written anything other than the delimiter that ends each job."""
 
     @property
     def closed(self) -> bool:
@@ -109,14 +109,14 @@ class Capture:
             self._split(chunk)
 
     def _split(self, chunk: bytes) -> None:
-        if self._marker:
-            *parts, chunk = (self._tail + chunk).split(self._marker)
+        if self._delimiter:
+            *parts, chunk = (self._tail + chunk).split(self._delimiter)
             for part in parts:
                 if part:
                     self._append(part)
                 self._ended.append(self._current)
                 self._current = None
-            keep = len(self._marker) - 1
+            keep = len(self._delimiter) - 1
             chunk, self._tail = chunk[:-keep], chunk[-keep:]
         if chunk:
             self._append(chunk)
@@ -129,7 +129,7 @@ class Capture:
     def take(self, jobs: int) -> list[JobOutput]:
         """Remove and return the output of the next `jobs` jobs, omitting jobs that printed nothing.
 
-        The child must already have written the marker that ends each of those jobs.
+        The child must already have written the delimiter that ends each of those jobs.
         """
         if len(self._ended) < jobs:
             self.read()

@@ -1,16 +1,16 @@
 """The connection between the supervisor and one worker process.
 
-The supervisor stores a batch of jobs in a shared in-memory file, and then sends one token per job
-and an END token over a socket. The worker reads one token before each job. The supervisor also
-holds the worker's end of the socket, so it can take unread tokens back. The kernel gives each token
-to only one reader, which has two consequences:
+The supervisor stores a batch of jobs in a shared in-memory file, and then sends one permit per job
+and an END permit over a socket. The worker reads one permit before each job. The supervisor also
+holds the worker's end of the socket, so it can take unread permits back. The kernel gives each
+permit to only one reader, which has two consequences:
 
 - The supervisor can recall the jobs that have not started, without the help of a busy worker.
-- After a crash, the unread tokens show exactly which job was running.
+- After a crash, the unread permits show exactly which job was running.
 
-The worker reports each unsuccessful job before it reads the next token, and replies to END. Every
-other job that precedes the running one has therefore succeeded. GNU make's jobserver shares tokens
-in a similar way.
+The worker reports each unsuccessful job before it reads the next permit, and replies to END. Every
+other job that precedes the running one has therefore succeeded. GNU make's jobserver shares job
+slots in a similar way.
 
 A separate pipe, the lifeline, kills the worker when the supervisor dies.
 """
@@ -113,12 +113,12 @@ def _reopen_stdout() -> None:
 class WorkerEnd:
     """The worker's side of a channel. `Connection` is used only to pass descriptors to a child."""
 
-    tokens: socket.socket
+    permits: socket.socket
     batch: Connection
     lifeline: Connection
     # The pipe through which the supervisor collects the worker's stdout, if it does.
     stdout: Connection | None = None
-    marker: bytes = b""
+    delimiter: bytes = b""
     failed: bool = False  # Whether a job of the current batch has failed.
 
     def redirect_stdout(self) -> None:
@@ -131,10 +131,10 @@ class WorkerEnd:
 
     def end_output(self) -> None:
         """Mark the end of a job's output. Call this once per job, before reporting the job."""
-        _exit_if_closed(self.tokens.fileno())
+        _exit_if_closed(self.permits.fileno())
         if self.stdout is not None:
             _exit_if_closed(descriptor := self.stdout.fileno())
-            os.write(descriptor, self.marker)
+            os.write(descriptor, self.delimiter)
 
     def die_with_supervisor(self) -> None:
         """Start a process group that the kernel kills when the supervisor dies.
@@ -151,9 +151,9 @@ class WorkerEnd:
         fcntl.fcntl(descriptor, fcntl.F_SETFL, os.O_ASYNC)
         if self.lifeline.poll():  # The supervisor has already died.
             os._exit(1)
-        self.tokens.setblocking(True)  # The application may have set a default socket timeout.
-        fcntl.fcntl(self.tokens, fcntl.F_SETSIG, _TAG)
-        for end in (self.tokens, self.batch, self.lifeline):
+        self.permits.setblocking(True)  # The application may have set a default socket timeout.
+        fcntl.fcntl(self.permits, fcntl.F_SETSIG, _TAG)
+        for end in (self.permits, self.batch, self.lifeline):
             os.set_inheritable(end.fileno(), False)
 
     def jobs(self) -> Iterator[tuple[int, JobTuple]]:
@@ -162,20 +162,20 @@ class WorkerEnd:
         If the supervisor sent a batch as `ordered` and one of its jobs fails, the later jobs are
         reported as "skipped" instead of being yielded. Each batch ends with a "finished" report.
         """
-        receive = self.tokens.recv
-        while (token := receive(1)) in (JOB, END):
+        receive = self.permits.recv
+        while (permit := receive(1)) in (JOB, END):
             with open(self.batch.fileno(), "rb", closefd=False) as file:
                 file.seek(0)
                 batch, ordered = pickle.load(file)
             position, self.failed = 0, False
-            while token == JOB:
+            while permit == JOB:
                 if ordered and self.failed:
                     self.end_output()
                     self.send(Report("skipped", position))
                 else:
                     yield position, batch[position]
                 position += 1
-                token = receive(1)
+                permit = receive(1)
             del batch
             self.send(Report("finished"))
 
@@ -194,10 +194,10 @@ class WorkerEnd:
 
     def send(self, report: Report) -> None:
         """Send a report to the supervisor."""
-        _exit_if_closed(self.tokens.fileno())
+        _exit_if_closed(self.permits.fileno())
         if report.kind in ("failed", "still_running"):
             self.failed = True
-        self.tokens.sendall(json.dumps(report).encode() + b"\n")
+        self.permits.sendall(json.dumps(report).encode() + b"\n")
 
 
 class Channel:
@@ -205,14 +205,14 @@ class Channel:
 
     def __init__(self) -> None:
         # Use the low-level sockets, because gevent's replacements wait despite MSG_DONTWAIT.
-        self._socket, self._tokens = _socket.socketpair()
-        tokens = socket.socket(fileno=os.dup(self._tokens.fileno()))
-        for end in (self._socket, self._tokens):
+        self._socket, self._permits = _socket.socketpair()
+        permits = socket.socket(fileno=os.dup(self._permits.fileno()))
+        for end in (self._socket, self._permits):
             # Clear any default socket timeout, which would make recv() wait despite MSG_DONTWAIT.
             end.setblocking(True)
         lifeline, self._lifeline = Pipe(duplex=False)
         self.worker_end = WorkerEnd(
-            tokens, Connection(linux.anonymous_file("mpqueue-jobs")), lifeline
+            permits, Connection(linux.anonymous_file("mpqueue-jobs")), lifeline
         )
         self._received = b""
         _channels.add(self)
@@ -241,18 +241,18 @@ class Channel:
         os.pwrite(self.worker_end.batch.fileno(), progress.to_bytes(8), 0)
 
     def recall(self) -> bytes:
-        """Take back and return the one-byte tokens that the worker has not read from its socket.
+        """Take back and return the one-byte permits that the worker has not read from its socket.
 
-        Each JOB token stands for a job that has not started.
+        Each JOB permit stands for a job that has not started.
         """
         try:
-            return self._tokens.recv(BATCH_MAX + 1, socket.MSG_DONTWAIT)
+            return self._permits.recv(BATCH_MAX + 1, socket.MSG_DONTWAIT)
         except BlockingIOError:
             return b""
 
-    def send_tokens(self, tokens: bytes) -> None:
+    def send_permits(self, permits: bytes) -> None:
         """Send the worker one-byte commands: JOB (run a job), END (end the batch) or QUIT."""
-        self._socket.sendall(tokens)
+        self._socket.sendall(permits)
 
     def receive(self) -> list[Report]:
         """Return the complete reports that have arrived."""
@@ -266,7 +266,7 @@ class Channel:
         """Close the channel. This kills the worker's process group if it is still running."""
         _channels.discard(self)
         end = self.worker_end
-        for each in (self._socket, self._tokens, end.tokens):
+        for each in (self._socket, self._permits, end.permits):
             each.close()
         for pipe in (end.batch, end.lifeline, self._lifeline):
             pipe.close()

@@ -284,7 +284,7 @@ def _configure_process(end: WorkerEnd) -> None:
         signal.signal(number, _ignore)
 
     def detach_child() -> None:
-        end.tokens.close()
+        end.permits.close()
         for number in TERMINATING:
             if signal.getsignal(number) is _ignore:
                 signal.signal(number, signal.SIG_DFL)

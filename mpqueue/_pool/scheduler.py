@@ -95,7 +95,7 @@ class Scheduler(Supervisor):
             if not worker.lingering:
                 yield worker.exit_descriptor, select.POLLIN, activate
             # Do not poll the stdout pipe of a busy worker whose jobs have never printed anything.
-            # The worker writes a marker to the pipe after every job, and each one would wake the
+            # The worker writes a delimiter to the pipe after every job, and each one would wake the
             # supervisor. Polling starts once the batch has run for RECALL_SECONDS, so a job that
             # does fill the pipe blocks only that long.
             if worker.stdout and (worker.stdout.used or worker.recalled or not worker.working):

@@ -52,9 +52,9 @@ class Worker(Child):
         end = self.channel.worker_end
         try:
             if capture:
-                end.marker = os.urandom(16)
+                end.delimiter = os.urandom(16)
                 secret = str(application.queue.options.codec).endswith("+aes")
-                self.stdout = Capture(secret, end.marker)
+                self.stdout = Capture(secret, end.delimiter)
                 end.stdout = Connection(self.stdout.writing, readable=False)
             method = context.get_start_method()
             inherited, shared = output.before_fork() if method == "fork" else ([], [])
@@ -141,20 +141,20 @@ class Worker(Child):
         could lose every batch without running a job.
         """
         self.recalled = True
-        tokens = self.channel.recall()
-        unstarted = tokens.count(JOB)
-        if tokens and not self._exited:
+        permits = self.channel.recall()
+        unstarted = permits.count(JOB)
+        if permits and not self._exited:
             keep_first = unstarted == self.first + len(self.items)
             unstarted -= keep_first
-            self.channel.send_tokens(JOB * keep_first + END)
+            self.channel.send_permits(JOB * keep_first + END)
         kept = len(self.items) - unstarted
         recalled, self.items = self.items[kept:], self.items[:kept]
-        return recalled, not tokens
+        return recalled, not permits
 
     def quit(self, seconds: float) -> None:
         """Tell an idle process to exit within `seconds`."""
         self.quitting, self.quit_by = True, time.monotonic() + seconds
-        self.channel.send_tokens(QUIT)
+        self.channel.send_permits(QUIT)
 
     def signal(self, number: int) -> None:
         """Send a signal to the worker's process group and to the worker itself.

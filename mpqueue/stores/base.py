@@ -72,13 +72,13 @@ class Store(Protocol):
 
 
 def prepare_directory(
-    path: str, marker: str, leftovers: str, why_foreign: Callable[[], str | None]
+    path: str, required_file: str, leftovers: str, why_foreign: Callable[[], str | None]
 ) -> None:
     """Create a private directory, or check that an existing one is empty or contains a store.
 
     Args:
         path: The directory.
-        marker: The name of a file that every complete store has.
+        required_file: The name of a file that every complete store has.
         leftovers: A regular expression for the file names of an interrupted creation.
         why_foreign: Returns the reason why the existing database is not a store, or None if it is
             one. It must not write to the directory.
@@ -88,11 +88,11 @@ def prepare_directory(
     """
     os.makedirs(path, mode=0o700, exist_ok=True)
     names = os.listdir(path)
-    if marker in names and (reason := why_foreign()):
+    if required_file in names and (reason := why_foreign()):
         raise NotAQueue(f"{path}: {reason}; nothing was changed. Use a new or empty directory")
     allowed = rf"\..*|lost\+found|mpqueue-headroom|{leftovers}"
     foreign = [name for name in names if not re.fullmatch(allowed, name)]
-    if foreign and marker not in names:
+    if foreign and required_file not in names:
         raise NotAQueue(
             f"{path}: cannot create a store in a directory that contains other files "
             f"({foreign[0]!r}); use a new or empty directory",

@@ -30,8 +30,8 @@ OIDs repeat across clusters and databases. The table's identity is therefore a h
 database's OID, the cluster's system identifier and the transaction that created the table. The
 transaction distinguishes clusters that were cloned from one image. A standby has the same values.
 
-Whenever the sink accepts a changed table, it stores a random token in an extra row of mpq_source.
-For a resend, the same transaction resets the queue's offset. The token is part of the identity, so
+Whenever the sink accepts a changed table, it stores a random nonce in an extra row of mpq_source.
+For a resend, the same transaction resets the queue's offset. The nonce is part of the identity, so
 a standby or backup from before that moment counts as another table.
 
 Both tables are keyed by UUID. The queue's own UUID is used for the first name under which it sends
@@ -412,8 +412,8 @@ class PostgresTables:
         Also update `receipt`, with which the next call compares the table. `last` is the offset of
         the last stored record, which must have been read before this call.
         """
-        token = f"(SELECT host FROM mpq_source WHERE queue = '{self._repair_key}')"
-        where = f"concat({_IDENTITY}, {token}), {self._location_query()}, {_PARTITIONS}"
+        nonce = f"(SELECT host FROM mpq_source WHERE queue = '{self._repair_key}')"
+        where = f"concat({_IDENTITY}, {nonce}), {self._location_query()}, {_PARTITIONS}"
         try:
             *found, oldest = self._fetch_in_fixed_format(
                 f"SELECT {where}, "

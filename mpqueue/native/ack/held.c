@@ -13,7 +13,7 @@
  * I2. A mark and its frame are durable before the cursor slot that depends on them is written.
  * I3. record.held_items is the number of unresolved held entries. If a new consumer finds fewer
  *     held items, it reports the difference as lost (see held_load.c).
- * I4. Every marked entry has a segment record, which keeps the segment mapped unless its file is
+ * I4. Every marked entry keeps its segment mapped unless its file is
  *     missing or unusable. Updating a mark therefore never returns an error.
  *
  * The Spin model is tests/models/spin/held.pml. */

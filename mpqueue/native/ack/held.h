@@ -11,7 +11,7 @@
  * nearly full, small runs are freed too (ALL). */
 enum mpq_holes { MPQ_HOLES_NONE, MPQ_HOLES_LARGE, MPQ_HOLES_ALL };
 
-/* A "segment record": the consumer's state for a segment file that contains slow, delayed or
+/* The consumer's state for a segment file that contains slow, delayed or
  * retried items. */
 struct mpq_held_segment {
     uint64_t generation;

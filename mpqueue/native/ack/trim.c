@@ -118,7 +118,7 @@ static uint64_t trim_segment(const struct trim *trim, const struct mpq_held_segm
     return shared ? 0 : bytes;
 }
 
-/* Finds the first segment after segment->generation that needs trimming, and copies its record into
+/* Finds the first segment after segment->generation that needs trimming, and copies its state into
  * *segment. Sets *min_hole to the size in bytes of the smallest hole to make. Returns false if
  * there is no such segment. */
 static bool next_to_trim(struct mpq_consumer *consumer, struct mpq_held_segment *segment,

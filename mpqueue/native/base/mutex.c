@@ -14,7 +14,7 @@
 #define PAUSE_MAX_NS 800000
 
 #ifndef NDEBUG
-MPQ_THREAD_LOCAL char mpq_thread_marker;
+MPQ_THREAD_LOCAL char mpq_thread_tag;
 #endif
 
 static bool try_lock(struct mpq_mutex *mutex)

@@ -20,15 +20,15 @@
 struct mpq_mutex {
     _Atomic uint32_t held;
 #ifndef NDEBUG
-    const char *_Atomic owner; /* the holder's &mpq_thread_marker, or NULL */
+    const char *_Atomic owner; /* the holder's &mpq_thread_tag, or NULL */
 #endif
 };
 
 /* Debug builds record the owning thread, so that locking preconditions can be asserted. */
 #ifndef NDEBUG
-extern MPQ_THREAD_LOCAL char mpq_thread_marker;
+extern MPQ_THREAD_LOCAL char mpq_thread_tag;
 #define MPQ_MUTEX_SET_OWNER(mutex, thread) mpq_store((mutex)->owner, thread)
-#define MPQ_MUTEX_OWNED(mutex) (mpq_load((mutex)->owner) == &mpq_thread_marker)
+#define MPQ_MUTEX_OWNED(mutex) (mpq_load((mutex)->owner) == &mpq_thread_tag)
 #else
 #define MPQ_MUTEX_SET_OWNER(mutex, thread) ((void)0)
 #endif
@@ -58,7 +58,7 @@ static inline void mpq_mutex_lock(struct mpq_mutex *mutex)
                                                                   memory_order_relaxed),
                          0))
         mpq_mutex_wait(mutex);
-    MPQ_MUTEX_SET_OWNER(mutex, &mpq_thread_marker);
+    MPQ_MUTEX_SET_OWNER(mutex, &mpq_thread_tag);
 }
 
 static inline void mpq_mutex_unlock(struct mpq_mutex *mutex)

@@ -32,7 +32,7 @@ class Tables(Broker):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self.tables = [b"first", b"second"]
-        self.tokens: dict[tuple[int, str, str], bytes] = {}  # Each repair stores a new one.
+        self.nonces: dict[tuple[int, str, str], bytes] = {}  # Each repair stores a new one.
         self.writes: list[list[tuple[list[Record], int]]] = [[], []]  # Undo logs for rollbacks.
 
     def open(self, source: Source) -> None:
@@ -43,7 +43,7 @@ class Tables(Broker):
 
     def was_replaced(self) -> bool:
         seq, empty = (self.end() or (0, -1))[1], all(each.body == GONE for each in self.stream)
-        identity = self.tables[self.server] + self.tokens.get(self.key, b"")
+        identity = self.tables[self.server] + self.nonces.get(self.key, b"")
         self.receipt, replaced = renew(self.receipt, identity, b"", seq, empty)
         return replaced
 
@@ -54,7 +54,7 @@ class Tables(Broker):
                 raise SinkRefused("the table was replaced; pass --acked resend")
             if choice == "resend":
                 self.stream.clear()
-            self.tokens[self.key] = uuid4().bytes
+            self.nonces[self.key] = uuid4().bytes
             self.was_replaced()
         return super().last_offset()
 
@@ -171,11 +171,11 @@ class StorageWorld(World):
         self.truncate(broker.server)
         for stream in broker.streams.values():  # A mapping proxy cannot be copied.
             stream[:] = [each._replace(headers=dict(each.headers)) for each in stream]
-        snapshot = deepcopy((broker.streams, broker.tokens, broker.writes))
+        snapshot = deepcopy((broker.streams, broker.nonces, broker.writes))
         self.run(kill_at=kill_at)
         for _ in range(sends):
             self.send()
-        broker.streams, broker.tokens, broker.writes = snapshot
+        broker.streams, broker.nonces, broker.writes = snapshot
 
     def use_backup(self) -> None:
         self.paths.append(self.directory / f"backup{len(self.paths)}")
