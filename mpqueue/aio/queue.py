@@ -283,6 +283,9 @@ class AsyncQueue(Generic[T]):
                     return job.result()
                 except (Full, LockTimeout) as error:
                     if (wait := next_wait(deadline)) == 0:
+                        # Rather than fail, take any space that was left to a larger put.
+                        if (claimed := try_now()) is not None:
+                            return claimed
                         raise
                     coordinator.report_blocked(error)
                     if isinstance(error, LockTimeout):

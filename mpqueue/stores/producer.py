@@ -10,6 +10,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import ExitStack
 from copy import copy
 from functools import cache
 from itertools import compress, repeat
@@ -48,6 +49,7 @@ from mpqueue.stores.stats import Counters
 T = TypeVar("T", default=bytes)
 
 NOT_WRITTEN = (NoSpace, LockTimeout, Closed, QueueRemoved)
+_NO_PROGRESS_S = 3.0  # Less than the 5 seconds after which a put is reported as deadlocked.
 
 
 class ProducerMixin(StdlibMixin[T], Generic[T]):
@@ -64,6 +66,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
     _sealed: bool
     _is_shutdown: bool
     _wants_space: bool
+    _blocked_puts: dict[object, int]  # The sizes of the puts that wait for space, oldest first.
     _poison: list[Poisoned]
     _encode: Any
     _cipher: Any
@@ -260,21 +263,27 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
                     raise retries.same_key(self.path, accepted=len(keyed))
                 return keyed
             return self._put(bodies, timeout).span
-        limit = min(self.capacity or layout.BATCH_MAX, layout.BATCH_MAX)
         deadline = deadline_after(timeout)
         ranges: list[range] = []
         seqs: list[int] = []
-        for at in range(0, len(bodies), limit):
-            part, left = bodies[at : at + limit], time_left(deadline)
+        at = 0
+        while at < len(bodies):
+            room = len(bodies) if self.capacity is None else self.capacity - self._depth
+            limit = max(1, min(room, layout.BATCH_MAX))
+            # Only a part of one item waits, because there might never be room for a larger one.
+            part, left = bodies[at : at + limit], 0 if limit > 1 else time_left(deadline)
             try:
                 if names is not None:
                     seqs += self._append_keyed(part, names[at : at + limit], left)
                 else:
                     ranges.append(self._put(part, left).span)
             except BaseException as error:
+                if isinstance(error, Full) and limit > 1:
+                    continue  # Another thread has taken the space.
                 done = len(part) if getattr(error, "accepted", 0) else 0
                 error.accepted = at + done  # type: ignore[attr-defined]
                 raise
+            at += len(part)
         return ranges if names is None else seqs
 
     def batch(self, timeout: float | None = None) -> Batch[T]:
@@ -398,7 +407,8 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         bounded: bool,
     ) -> Put:
         given, full = values, False
-        with self._state_lock:
+        caller, woken_at = object(), 0.0
+        with self._state_lock, ExitStack() as cleanup:
             while True:
                 if hashes:
                     fresh = self._dedup.fresh(hashes)
@@ -410,16 +420,23 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
                     raise Sealed(f"{self.path}: the queue is sealed; nothing was put")
                 if self._is_shutdown:
                     raise Sealed(f"{self.path}: this handle was shut down; open the queue again")
-                if self.capacity is None or self._depth + len(values) <= self.capacity:
-                    break
-                self._counters["full"] += not full
-                full = True
                 left = time_left(deadline)
-                if left is not None and left <= 0:
+                expired = left is not None and left <= 0
+                fits = self.capacity is None or self._depth + len(values) <= self.capacity
+                if fits and (not full or expired or not self._must_yield(len(values), woken_at)):
+                    break
+                if not full:
+                    full = True
+                    self._counters["full"] += 1
+                    self._blocked_puts[caller] = len(values)
+                    cleanup.callback(self._blocked_puts.pop, caller, None)
+                if expired:
                     raise Full(f"{self.path}: the queue is full at capacity={self.capacity}")
                 self._wants_space = True
                 woken = self._space.wait(POLL_S if left is None else min(left, POLL_S))
-                if left is None and not woken:
+                if woken:
+                    woken_at = time.monotonic()
+                elif left is None:
                     # Release the lock, because _put_blocked() needs it to read the queue
                     # statistics.
                     self._state_lock.release()
@@ -440,6 +457,20 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
             if not put.done:
                 self._waiting.append(put)
         return put
+
+    def _must_yield(self, count: int, woken_at: float) -> bool:
+        """Return whether a waiting put must leave the free space to an older, larger one.
+
+        It need not if the consumer has no ready item or has stopped freeing space, because the
+        larger put might then never fit. `woken_at` is when space was last freed. The lock is held.
+        """
+        consumer = self._own_consumer()
+        return (
+            count < next(iter(self._blocked_puts.values()))
+            and consumer is not None
+            and not 0 < self._depth <= len(consumer._in_flight) + len(self._delays)
+            and time.monotonic() - woken_at < _NO_PROGRESS_S
+        )
 
     def _note_keys(self, put: Put, hashes: Sequence[bytes | None], fresh: Sequence[int]) -> None:
         """Add a put's new deduplication keys to the index and to its commit.

@@ -182,6 +182,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         self._prefix = prefix
         self._pid = os.getpid()
         self._closed = self._is_shutdown = self._wants_space = False
+        self._blocked_puts = {}
         # This is an RLock so that `_guard` can check whether the current thread holds it.
         self._state_lock = threading.RLock()
         self._space = Condition(self._state_lock)

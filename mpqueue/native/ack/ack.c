@@ -59,7 +59,11 @@ void mpq_resolve_commit(struct mpq_consumer *consumer)
         /* Make the commit visible before mpq_wake_next() checks for waiting producers. Otherwise a
          * producer could miss both the freed space and the wakeup. */
         atomic_thread_fence(memory_order_seq_cst);
-        mpq_wake_next(queue, &control->space_event, &control->space_waiting);
+        /* If one put has priority, wake all of them, because it may not be the next in line. */
+        if (mpq_load(control->priority_enforced) != 0)
+            mpq_wake(queue, &control->space_event, &control->space_waiting);
+        else
+            mpq_wake_next(queue, &control->space_event, &control->space_waiting);
     }
     if (consumer->isolation.blocking || mpq_drained(consumer))
         mpq_wake(queue, &control->items_event, &control->items_waiting);

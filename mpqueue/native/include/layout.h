@@ -697,6 +697,15 @@ struct mpq_control {
     /* The monotonic time until which the consumer withholds ready items in order to retry one item
      * alone (see retry/isolation.c), or 0. It is only used for diagnosis. */
     _Atomic uint64_t isolated_until_ns;
+    /* The waiting put that gets free space first (see producer/priority.c). These fields change
+     * only under the header lock, and their times are monotonic. */
+    _Atomic uint64_t priority_items; /* 0 if there is no such put */
+    _Atomic uint64_t priority_bytes;
+    _Atomic uint64_t priority_since_ns;
+    _Atomic uint64_t priority_renewed_ns;
+    _Atomic uint64_t priority_enforced; /* nonzero if other puts may be waiting for that put */
+    _Atomic uint64_t progress_items; /* the count of resolved items that a waiting put last saw */
+    _Atomic uint64_t progress_ns; /* when progress_items last changed */
     _Alignas(MPQ_LINE) _Atomic uint32_t flush_event[2]; /* indexed by the flush ticket's parity */
     _Atomic uint32_t flush_waiting[2];
     _Alignas(MPQ_LINE) _Atomic uint32_t segment_event;

@@ -86,10 +86,12 @@ struct mpq_error {
 /* A special deadline for a caller that must not block its thread, such as a greenlet. The caller
  * first passes a deadline of 0. If the call times out, the caller sleeps outside the core and
  * retries with this value. It acts like 0, with two differences:
- * - A put that finds the queue still full does not increment the `full` statistic again.
+ * - A put counts as waiting (see producer/priority.c), and does not increment `full` again.
  * - mpq_reserve_wait() does its usual work after a sleep, such as flushing overdue items, before it
  *   returns MPQ_TIMEOUT. */
 #define MPQ_DEADLINE_REPEAT UINT64_C(1)
+/* A deadline that acts like 0, except that a put does not increment the `full` statistic. */
+#define MPQ_DEADLINE_UNCOUNTED UINT64_C(2)
 
 struct mpq_call {
     /* The deadline, as an absolute CLOCK_MONOTONIC time. 0 is a deadline that has already passed,
@@ -345,9 +347,8 @@ bool mpq_dedup_contains(struct mpq_queue *queue, const uint8_t *key, size_t leng
 MPQ_CHECKED mpq_status mpq_put_dedup(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
                                      const struct mpq_call *call, uint64_t *ticket,
                                      struct mpq_error *error);
-/* Returns how many items from the start of `items` fit in one atomic batch. Only the limits on the
- * size of a batch are considered, not the space that is currently free. The result is at least 1,
- * even if the first item is too large. */
+/* Returns how many items from the start of `items` fit in one atomic batch and in the space that is
+ * free now. The result is at least 1, even if the queue is full or the first item is too large. */
 uint32_t mpq_batch_fit(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count);
 
 /* Waits until a flush numbered `ticket` or later completes, and runs that flush itself if

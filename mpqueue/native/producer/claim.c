@@ -35,6 +35,7 @@
 #include "log/segment.h"
 #include "producer/body.h"
 #include "producer/dedup.h"
+#include "producer/priority.h"
 
 /* How long a clock reading is reused, in CPU ticks (about 10 us). */
 #define STAMP_TICKS (1u << 15)
@@ -110,7 +111,7 @@ static mpq_status fail_full(struct mpq_queue *queue, uint32_t reason, struct mpq
 
 static MPQ_INLINE mpq_status check_capacity(struct mpq_queue *queue,
                                             const struct mpq_tail_snapshot *tail, uint32_t count,
-                                            uint64_t bytes, enum mpq_claim_kind kind,
+                                            uint64_t bytes, const struct mpq_claim *claim,
                                             struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
@@ -124,10 +125,17 @@ static MPQ_INLINE mpq_status check_capacity(struct mpq_queue *queue,
     uint64_t used = tail->bytes > consumer.totals.resolved_bytes
                         ? tail->bytes - consumer.totals.resolved_bytes
                         : 0;
-    if (capacity != 0 && items + count > capacity)
-        return fail_full(queue, MPQ_FULL_CAPACITY, error);
-    if (max_bytes != 0 && used + bytes > max_bytes && (items != 0 || kind != MPQ_CLAIM_MOVE))
-        return fail_full(queue, MPQ_FULL_BYTES, error);
+    const uint64_t limited_bytes = max_bytes != 0 ? bytes : 0;
+    const bool too_many = capacity != 0 && items + count > capacity;
+    if (too_many || (max_bytes != 0 && used + bytes > max_bytes &&
+                     (items != 0 || claim->kind != MPQ_CLAIM_MOVE))) {
+        if (claim->waiting)
+            mpq_priority_request(queue, count, limited_bytes);
+        return fail_full(queue, too_many ? MPQ_FULL_CAPACITY : MPQ_FULL_BYTES, error);
+    }
+    if (claim->waiting &&
+        !mpq_priority_admits(queue, count, limited_bytes, items, consumer.totals.resolved_items))
+        return fail_full(queue, capacity != 0 ? MPQ_FULL_CAPACITY : MPQ_FULL_BYTES, error);
     return MPQ_OK;
 }
 
@@ -139,7 +147,7 @@ static MPQ_INLINE mpq_status check_limits(struct mpq_queue *queue,
     if (MPQ_UNLIKELY(!mpq_claim_adds_items(claim->kind)))
         return MPQ_OK;
     const uint64_t generation = MPQ_POSITION_GEN(tail->position);
-    const mpq_status status = check_capacity(queue, tail, count, bytes, claim->kind, error);
+    const mpq_status status = check_capacity(queue, tail, count, bytes, claim, error);
     return status == MPQ_OK && mpq_ring_is_spare(queue, generation)
                ? mpq_fail_ring_full(queue, generation, 0, error)
                : status;

@@ -43,6 +43,7 @@ static inline bool mpq_claim_adds_items(enum mpq_claim_kind kind)
 struct mpq_claim {
     struct mpq_dedup_batch *dedup; /* NULL if the put has no deduplication keys */
     enum mpq_claim_kind kind;
+    bool waiting; /* the put has waited for space, and is willing to wait again */
     bool delayed; /* some item in the claim has a due time */
     struct mpq_segment *segment;
     uint64_t offset, bytes; /* offset and total extent of the claimed frames */
@@ -55,9 +56,9 @@ struct mpq_claim {
 };
 
 /* Allocates sequence numbers and space for `items`. Records the allocation in `guard`, so that it
- * can be canceled after a SIGBUS. The caller holds queue->mutex and has set claim->kind and
- * claim->dedup. With deduplication, `items` must be dedup->new_items. After MPQ_AGAIN or MPQ_FULL,
- * claim->need gives the condition to meet before retrying. */
+ * can be canceled after a SIGBUS. The caller holds queue->mutex and has set claim->kind,
+ * claim->waiting and claim->dedup. With deduplication, `items` must be dedup->new_items. After
+ * MPQ_AGAIN or MPQ_FULL, claim->need gives the condition to meet before retrying. */
 mpq_status mpq_claim(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count,
                      const struct mpq_lock_wait *wait, struct mpq_guard *guard,
                      struct mpq_claim *claim, struct mpq_error *error);

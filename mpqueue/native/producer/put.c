@@ -188,6 +188,7 @@ static inline mpq_status batch_try(struct mpq_queue *queue, const struct mpq_ite
     struct attempt attempt;
     attempt.claim.dedup = keyed;
     attempt.claim.kind = MPQ_CLAIM_PUT;
+    attempt.claim.waiting = false;
     mpq_status status = keyed != NULL ? attempt_dedup_put(queue, keyed, NULL, &attempt, error)
                                       : attempt_put(queue, items, count, NULL, &attempt, error);
     if (MPQ_LIKELY(status == MPQ_OK))
@@ -306,7 +307,9 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
     attempt.claim.kind = claim_kind;
     const bool repeated = call->deadline_ns == MPQ_DEADLINE_REPEAT || next_put_repeats;
     next_put_repeats = false;
-    bool counted_full = !mpq_claim_adds_items(claim_kind) || repeated;
+    const bool uncounted = call->deadline_ns == MPQ_DEADLINE_UNCOUNTED;
+    attempt.claim.waiting = repeated;
+    bool counted_full = !mpq_claim_adds_items(claim_kind) || repeated || uncounted;
     struct mpq_waiter waiter = {0};
     bool slept = false;
     for (;;) {
@@ -327,7 +330,8 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
                          : prepare_segment(queue, items, count, &attempt.claim, call, error);
             is_full = status == MPQ_FULL;
             if (mpq_claim_adds_items(claim_kind))
-                record_allocation(queue, status, attempt.claim.need_bytes, counted_full, error);
+                record_allocation(queue, status, attempt.claim.need_bytes,
+                                  counted_full && !uncounted, error);
         } else if (status == MPQ_AGAIN && attempt.claim.need == MPQ_NEED_HIGH_WATER_MARK) {
             /* Raise the limit on sequence numbers that is stored on disk. It can never be lowered,
              * so first verify the checksum of the current number, from which it is computed. */
@@ -351,7 +355,12 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
             const bool armed = waiter.event != NULL;
             status = wait_for_space(queue, &waiter, call, error);
             slept |= armed && status != MPQ_TIMEOUT;
-            if (status == MPQ_TIMEOUT) {
+            attempt.claim.waiting |= armed && status != MPQ_TIMEOUT;
+            if (status == MPQ_TIMEOUT && attempt.claim.waiting && !repeated) {
+                /* Rather than fail, try once more to take space that was left to another put. */
+                attempt.claim.waiting = false;
+                status = MPQ_OK;
+            } else if (status == MPQ_TIMEOUT) {
                 if (error != NULL)
                     *error = full;
                 status = MPQ_FULL;
@@ -448,12 +457,16 @@ uint32_t mpq_batch_fit(struct mpq_queue *queue, const struct mpq_item_in *items,
 {
     struct mpq_control *control = queue->control;
     uint64_t capacity = mpq_load(control->capacity), max_bytes = mpq_load(control->max_bytes);
+    const struct mpq_tail_snapshot tail = mpq_tail_read(control);
+    const struct mpq_consumer_snapshot consumer = mpq_consumer_record_read(control);
+    const uint64_t depth = tail.items - mpq_min64(tail.items, consumer.totals.resolved_items);
+    const uint64_t used = tail.bytes - mpq_min64(tail.bytes, consumer.totals.resolved_bytes);
     uint64_t limit = queue->segment_size / 2;
     if (max_bytes != 0)
-        limit = mpq_min64(limit, max_bytes);
+        limit = mpq_min64(limit, max_bytes - mpq_min64(max_bytes, used));
     uint64_t bytes = 0;
     uint32_t fit = 0;
-    while (fit < count && fit < MPQ_BATCH_MAX && (capacity == 0 || fit < capacity)) {
+    while (fit < count && fit < MPQ_BATCH_MAX && (capacity == 0 || depth + fit < capacity)) {
         bytes += MPQ_FRAME_EXTENT(items[fit].ext_length, items[fit].length);
         if (bytes > limit)
             break;

@@ -63,33 +63,13 @@ static mpq_status gather(struct mpq_consumer *consumer, const uint64_t *seqs,
     return MPQ_OK;
 }
 
-/* Returns how many of the copies the queue `to` currently has room for. Returns 1 even if the queue
- * is full, so that the caller's put waits for space. */
-static uint32_t count_fitting(struct mpq_queue *to, const struct copies *copies)
-{
-    const uint64_t capacity = mpq_load(to->control->capacity);
-    const uint64_t max_bytes = mpq_load(to->control->max_bytes);
-    const struct mpq_tail_snapshot tail = mpq_tail_read(to->control);
-    const struct mpq_consumer_snapshot consumer = mpq_consumer_record_read(to->control);
-    uint64_t items = tail.items - mpq_min64(tail.items, consumer.totals.resolved_items);
-    uint64_t bytes = tail.bytes - mpq_min64(tail.bytes, consumer.totals.resolved_bytes);
-    const uint32_t fit = mpq_batch_fit(to, copies->in, copies->count);
-    for (uint32_t i = 0; i < fit; i++) {
-        bytes += MPQ_FRAME_EXTENT(copies->in[i].ext_length, copies->in[i].length);
-        items++;
-        if ((capacity != 0 && items > capacity) || (max_bytes != 0 && bytes > max_bytes))
-            return i == 0 ? 1 : i;
-    }
-    return fit;
-}
-
 static mpq_status send(struct mpq_queue *to, const struct copies *copies,
                        const struct mpq_call *call, uint32_t *count, struct mpq_error *error)
 {
     static const struct mpq_call nonblocking = {0, NULL, NULL},
                                  unbounded = {UINT64_MAX, NULL, NULL};
     uint64_t seq, ticket;
-    *count = count_fitting(to, copies);
+    *count = mpq_batch_fit(to, copies->in, copies->count);
     mpq_status status = mpq_put_moved(to, copies->in, *count, *count > 1 ? &nonblocking : call,
                                       &seq, &ticket, error);
     /* Another producer may have taken the space, or the disk may have room for fewer items. */

@@ -96,7 +96,7 @@ mpq_status waiter_end(struct waiter *waiter, mpq_status status)
 int greenlet_sleeper(struct state *state, uint64_t deadline_ns, PyObject **sleep)
 {
     *sleep = NULL;
-    if (deadline_ns == 0 || innermost) /* I3 */
+    if (deadline_ns == 0 || deadline_ns == MPQ_DEADLINE_UNCOUNTED || innermost) /* I3 */
         return 0;
     PyObject *monkey = PyImport_GetModule(state->gevent_name);
     PyObject *module = monkey ? PyImport_ImportModule("mpqueue._util.greenlets") : NULL;

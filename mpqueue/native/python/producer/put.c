@@ -481,10 +481,11 @@ static PyObject *batch_put_split(struct queue_object *self, struct put_batch *ba
             Py_DECREF(ranges);
             return done != 0 ? raise_with_accepted(done) : NULL;
         }
-        uint32_t fit = mpq_batch_fit(self->handle->queue, in, batch->count - done);
-        if (fit == 0)
-            fit = 1; /* Try the put anyway, so that the core reports why the item does not fit. */
-        status = batch_claim(self, in, fit, false, deadline, &first, &ticket, &error);
+        const struct put_part part = put_next_part(self, in, batch->count - done, deadline, status);
+        const uint32_t fit = part.count;
+        status = put_wait(self, in, fit, NULL, part.deadline_ns, &first, &ticket, &error);
+        if (put_part_must_shrink(part, status))
+            continue;
         if (status != MPQ_OK && status != MPQ_FLUSH) {
             error_set_accepted(status, &error, done, batch->count);
             break;

@@ -233,22 +233,26 @@ PyObject *batch_put_dedup(struct queue_object *self, struct put_batch *batch, Py
     PyObject *keys = !duplicates ? PyErr_NoMemory() : keys_stored(self->handle, key_list);
     uint8_t *buffer = keys ? keys_encode(keys, batch) : NULL;
     PyObject *seqs = buffer ? PyList_New(0) : NULL;
-    while (seqs && done < batch->count && status == MPQ_OK) {
+    while (seqs && done < batch->count) {
         const struct mpq_item_in *in = batch->in + done;
         if (!handle_if_open(self)) { /* another thread closed the queue */
             status = MPQ_INTERRUPTED;
             break;
         }
-        const uint32_t fit =
-            atomic ? batch->count : mpq_batch_fit(self->handle->queue, in, batch->count - done);
-        status = batch_put(self, in, fit, deadline, seqs, duplicates, &ticket, &error);
+        const struct put_part part =
+            atomic ? (struct put_part){batch->count, deadline}
+                   : put_next_part(self, in, batch->count - done, deadline, status);
+        status =
+            batch_put(self, in, part.count, part.deadline_ns, seqs, duplicates, &ticket, &error);
         if (status == MPQ_OK || status == MPQ_FLUSH) {
             needs_flush |= status == MPQ_FLUSH;
             newest = ticket > newest ? ticket : newest;
             status = MPQ_OK;
-            done += fit;
-        } else if (!atomic) {
-            error_set_accepted(status, &error, done, batch->count);
+            done += part.count;
+        } else if (!put_part_must_shrink(part, status)) {
+            if (!atomic)
+                error_set_accepted(status, &error, done, batch->count);
+            break;
         }
     }
     if (needs_flush) {

@@ -43,6 +43,19 @@ mpq_status put_wait(struct queue_object *self, const struct mpq_item_in *in, uin
     return status;
 }
 
+struct put_part put_next_part(struct queue_object *self, const struct mpq_item_in *in,
+                              uint32_t count, uint64_t deadline_ns, mpq_status previous)
+{
+    const uint32_t fit = previous == MPQ_OK ? mpq_batch_fit(self->handle->queue, in, count) : 1;
+    return (struct put_part){fit, fit > 1 ? MPQ_DEADLINE_UNCOUNTED : deadline_ns};
+}
+
+bool put_part_must_shrink(struct put_part part, mpq_status status)
+{
+    return part.deadline_ns == MPQ_DEADLINE_UNCOUNTED &&
+           (status == MPQ_FULL || status == MPQ_LOCK_TIMEOUT || status == MPQ_TIMEOUT);
+}
+
 mpq_status flush_wait(struct queue_object *self, uint64_t ticket, struct mpq_error *error)
 {
     struct waiter waiter;

@@ -12,4 +12,18 @@ mpq_status put_wait(struct queue_object *self, const struct mpq_item_in *in, uin
 /* Waits for the flush identified by `ticket`, with the GIL released. */
 mpq_status flush_wait(struct queue_object *self, uint64_t ticket, struct mpq_error *error);
 
+/* One atomic batch of a put_many(atomic=False), and the deadline to put it with. */
+struct put_part {
+    uint32_t count;
+    uint64_t deadline_ns;
+};
+
+/* Chooses the next part from the `count` remaining items. `previous` is the status of the last
+ * part. Only a part of one item waits, because there might never be room for a larger one. */
+struct put_part put_next_part(struct queue_object *self, const struct mpq_item_in *in,
+                              uint32_t count, uint64_t deadline_ns, mpq_status previous);
+
+/* Returns true if a part that failed with `status` should be retried with only its first item. */
+bool put_part_must_shrink(struct put_part part, mpq_status status);
+
 #endif

@@ -1,0 +1,17 @@
+/* priority.h - Keep smaller puts from starving a larger one while the queue is full. */
+#ifndef MPQ_PRODUCER_PRIORITY_H
+#define MPQ_PRODUCER_PRIORITY_H
+
+#include "include/mpq.h"
+
+/* Records that a waiting put of `items` items and `bytes` bytes still does not fit. `bytes` is 0 if
+ * the queue has no max_bytes. The caller holds the header lock. */
+void mpq_priority_request(struct mpq_queue *queue, uint64_t items, uint64_t bytes);
+
+/* Returns true if a waiting put that now fits may proceed, or false if it must leave the space to
+ * the priority put. `depth` and `resolved` are the queue's counts of unresolved and resolved items.
+ * The caller holds the header lock. */
+bool mpq_priority_admits(struct mpq_queue *queue, uint64_t items, uint64_t bytes, uint64_t depth,
+                         uint64_t resolved);
+
+#endif
