@@ -9,10 +9,8 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import os
 import secrets
-import signal
 import stat
 import time
 from collections.abc import Iterator
@@ -21,7 +19,7 @@ from typing import Any
 
 from mpqueue._model import layout
 from mpqueue._native import xxh64
-from mpqueue._util import descriptors, log
+from mpqueue._util import descriptors, linux, log
 from mpqueue._util.queue_files import open_file, read_file
 from mpqueue.exceptions import FormatError, NoSpace, QueueInUse
 from mpqueue.reader.files import check_version
@@ -124,10 +122,7 @@ def _require_unused(path: Path) -> None:
     except FileNotFoundError:
         return
     try:
-        # If another process opens the file during the lease, the kernel sends SIGIO, which kills
-        # this process by default. Request SIGURG instead, which is ignored by default.
-        fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)
-        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+        linux.take_read_lease(descriptor)
     except BlockingIOError:
         raise QueueInUse(
             errno.EAGAIN,

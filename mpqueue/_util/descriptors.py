@@ -140,7 +140,7 @@ class Descriptor:
         # Tag the open file by setting its I/O signal number, which has no other effect without
         # O_ASYNC. The tag reveals if other code closes `fd` and reopens the same file under the
         # same number.
-        fcntl.fcntl(fd, fcntl.F_SETSIG, next(_TAGS))
+        linux.set_io_signal(fd, next(_TAGS))
         self._fd, self._path, self._identity = fd, path, _identify(fd)
         self._closer = weakref.finalize(self, _close, fd, self._identity)
         self._closer.atexit = False  # Other exit handlers may still use the file.
@@ -196,7 +196,7 @@ def _drop_inherited_locks() -> None:
     """Reopen the locked files in a forked child, so that it does not keep its parent's locks."""
     for fd in [each._fd for each in _LOCKED if not (each.closed or each.lost)]:
         with contextlib.suppress(OSError), closing(linux.reopen(fd)) as new:
-            fcntl.fcntl(new, fcntl.F_SETSIG, fcntl.fcntl(fd, fcntl.F_GETSIG))
+            linux.set_io_signal(new, linux.io_signal(fd))
             os.dup2(new, fd, inheritable=False)
 
 
@@ -206,7 +206,7 @@ os.register_at_fork(after_in_child=_drop_inherited_locks)
 def _identify(fd: int) -> tuple[int, int, int] | None:
     try:
         device, inode, _ = file_status(fd)
-        return device, inode, fcntl.fcntl(fd, fcntl.F_GETSIG)
+        return device, inode, linux.io_signal(fd)
     except OSError:
         return None
 

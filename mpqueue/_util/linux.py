@@ -1,13 +1,16 @@
 """The interfaces that only Linux has, such as /proc, OFD locks and pipe sizes.
 
-The C core keeps its equivalents in native/base/linux.c.
+The C core keeps its equivalents in native/base/linux.c. This module must import only the standard
+library, because the script in process_reaper.py loads it without the package.
 """
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import functools
 import os
+import select
 import signal
 import struct
 import termios
@@ -19,6 +22,7 @@ _FLOCK = struct.Struct("hhqqi4x")  # struct flock: type, whence, start, length a
 _SYS_CLOSE_RANGE, _CLOSE_RANGE_UNSHARE = 436, 2  # The same on every architecture.
 _NETWORKED = ("nfs", "cifs", "smb")
 TCP_ESTABLISHED, TCP_CLOSED, TCP_CLOSE_WAIT = 1, 7, 8
+POLL_PEER_CLOSED = select.POLLRDHUP
 
 
 class Process(NamedTuple):
@@ -43,6 +47,14 @@ def process(pid: int) -> Process | None:
 def processes() -> Iterator[Process]:
     """Yield the status of every visible process."""
     return filter(None, (process(int(path.name)) for path in Path("/proc").glob("[0-9]*")))
+
+
+def group_leaders_with(variable: bytes) -> Iterator[int]:
+    """Yield the PIDs of the process group leaders whose environment has this NAME=VALUE entry."""
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+        with contextlib.suppress(OSError), open(f"/proc/{pid}/environ", "rb") as file:
+            if variable in file.read().split(b"\0") and os.getpgid(pid) == pid:
+                yield pid
 
 
 def boot_id() -> str:
@@ -111,6 +123,24 @@ def reopen(descriptor: int) -> int:
     return os.open(descriptor_link(descriptor), mode)
 
 
+def io_signal(descriptor: int) -> int:
+    """Return the number that set_io_signal() stored for an open file, or 0."""
+    return fcntl.fcntl(descriptor, fcntl.F_GETSIG)
+
+
+def set_io_signal(descriptor: int, number: int) -> None:
+    """Choose the signal that the kernel sends instead of SIGIO for an open file."""
+    fcntl.fcntl(descriptor, fcntl.F_SETSIG, number)
+
+
+def take_read_lease(descriptor: int) -> None:
+    """Take a read lease on a file, or raise BlockingIOError if the file is open for writing."""
+    # The kernel signals the lease's holder if a writer opens the file. Request SIGURG, which is
+    # ignored, because the default SIGIO would kill this process.
+    set_io_signal(descriptor, signal.SIGURG)
+    fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+
+
 def has_other_writer(descriptor: int) -> bool:
     """Return whether a file is known to be open for writing apart from `descriptor`.
 
@@ -118,27 +148,25 @@ def has_other_writer(descriptor: int) -> bool:
     during the test. It loses its offset and locks. Only the file's owner or root gets an answer.
     """
     link = descriptor_link(descriptor)
-    flags, tag = fcntl.fcntl(descriptor, fcntl.F_GETFL), fcntl.fcntl(descriptor, fcntl.F_GETSIG)
+    flags, tag = fcntl.fcntl(descriptor, fcntl.F_GETFL), io_signal(descriptor)
 
-    def replace(flags: int, signal_number: int) -> None:
+    def replace(flags: int) -> None:
         with open(os.open(link, flags), "rb", buffering=0) as new:
-            fcntl.fcntl(new, fcntl.F_SETSIG, signal_number)
+            set_io_signal(new.fileno(), tag)
             os.dup2(new.fileno(), descriptor, inheritable=False)
 
     if not os.access(link, os.R_OK | os.W_OK, effective_ids=True):
         return False
     try:
-        # The kernel signals the lease's holder if a writer opens the file. Request SIGURG, which is
-        # ignored, because the default SIGIO would kill this process.
-        replace(os.O_RDONLY, signal.SIGURG)
-        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+        replace(os.O_RDONLY)
+        take_read_lease(descriptor)
         fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
     except BlockingIOError:  # Network filesystems also refuse leases for other reasons.
         return not filesystem(Path(descriptor_path(descriptor)).parent).startswith(_NETWORKED)
     except OSError:
         pass
     finally:
-        replace(flags, tag)
+        replace(flags)
     return False
 
 
@@ -225,6 +253,18 @@ def grow_pipe(descriptor: int, size: int) -> None:
 def resize_pipe(descriptor: int, size: int) -> None:
     """Set the capacity of a pipe to `size` bytes, rounded up to a power of two."""
     fcntl.fcntl(descriptor, fcntl.F_SETPIPE_SZ, size)
+
+
+def watch_writes(pipe: int) -> select.epoll:
+    """Return an object whose poll() waits for a write to a pipe, even if it has unread data."""
+    writes = select.epoll()
+    writes.register(pipe, select.EPOLLIN | select.EPOLLET)
+    return writes
+
+
+def move_bytes(source: int, target: int, size: int) -> int:
+    """Move up to `size` bytes between two pipes with splice(2), and return their number."""
+    return os.splice(source, target, size)
 
 
 def tee(source: int, target: int, size: int) -> int:

@@ -7,6 +7,7 @@ unexpected end of file means that the consumer has died.
 from __future__ import annotations
 
 import contextlib
+import os
 import secrets
 import subprocess
 import sys
@@ -18,7 +19,7 @@ RUN_ID_VARIABLE = b"MPQUEUE_EXEC"
 # anything.
 #
 # The consumer can die after starting a subprocess but before registering it. To find such a
-# subprocess, the reaper also searches /proc for process group leaders that have
+# subprocess, the reaper also searches for process group leaders that have
 # `ProcessReaper.run_id` in their environment. It repeats the search after 0.1 seconds, because the
 # environment of a process that is still in exec is not visible yet.
 _SCRIPT = """
@@ -31,19 +32,19 @@ for line in sys.stdin.buffer:
     if 0 in groups:
         sys.exit()
 
-def has_run_id(pid):
-    with open(f"/proc/{pid}/environ", "rb") as file:
-        return os.fsencode(sys.argv[1]) in file.read().split(b"\\0") and os.getpgid(pid) == pid
-
-for pause in (0, 0.1):
-    time.sleep(pause)
-    for pid in [*groups, *(int(name) for name in os.listdir("/proc") if name.isdigit())]:
+def kill(groups):
+    for group in groups:
         try:
-            if pid in groups or has_run_id(pid):
-                os.killpg(pid, signal.SIGKILL)
+            os.killpg(group, signal.SIGKILL)
         except OSError:
             pass
-    groups.clear()
+
+kill(groups)
+sys.path.append(sys.argv[2])
+import linux
+for pause in (0, 0.1):
+    time.sleep(pause)
+    kill(linux.group_leaders_with(os.fsencode(sys.argv[1])))
 """
 
 
@@ -54,8 +55,9 @@ class ProcessReaper:
         """Start the reaper in its own session, out of reach of signals to the consumer's group."""
         self.run_id = secrets.token_hex(16).encode()
         """A random ID that each subprocess needs in its environment for the helper to find it."""
+        variable = RUN_ID_VARIABLE + b"=" + self.run_id
         self._process = subprocess.Popen(
-            [sys.executable, "-I", "-S", "-c", _SCRIPT, RUN_ID_VARIABLE + b"=" + self.run_id],
+            [sys.executable, "-I", "-S", "-B", "-c", _SCRIPT, variable, os.path.dirname(__file__)],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,

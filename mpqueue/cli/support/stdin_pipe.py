@@ -135,7 +135,7 @@ class _Socket:
         self._connection = stack.enter_context(socket.socket(fileno=os.dup(descriptor)))
         self._flags = socket.MSG_PEEK
         self._closed = select.poll()
-        self._closed.register(descriptor, select.POLLRDHUP)
+        self._closed.register(descriptor, linux.POLL_PEER_CLOSED)
         self._has_messages = self._connection.type != socket.SOCK_STREAM
 
     def peek(self, size: int) -> bytes:
@@ -168,10 +168,7 @@ class _Pipe:
         self._readable, self._writable = select.poll(), select.poll()
         self._readable.register(descriptor, select.POLLIN)
         self._writable.register(self._writing, select.POLLOUT)
-        # A pipe with unread data is always readable, so detect further writes with edge-triggered
-        # epoll.
-        self._writes = stack.enter_context(select.epoll())
-        self._writes.register(descriptor, select.EPOLLIN | select.EPOLLET)
+        self._writes = stack.enter_context(linux.watch_writes(descriptor))
 
     def peek(self, size: int) -> bytes:
         return self._read_copy(self._copy(size))
@@ -179,7 +176,7 @@ class _Pipe:
     def take(self, size: int) -> bytes:
         # In a pipe in packet mode (O_DIRECT), read(2) discards the rest of a packet that it reads
         # in part. splice(2) leaves the rest in the pipe.
-        return self._read_copy(os.splice(self._descriptor, self._writing, size))
+        return self._read_copy(linux.move_bytes(self._descriptor, self._writing, size))
 
     def _read_copy(self, size: int) -> bytes:
         parts = []
