@@ -59,6 +59,7 @@ Kind = Literal[
     "rejected",
     "undecodable",
     "missing_key",
+    "unwritable",  # A file that outlives the job cannot be written, so the pool must stop.
     # The job is waiting for space in the queue. `position` is the queue's activity counter; see
     # progress_of().
     "blocked",
@@ -77,12 +78,13 @@ class Report(NamedTuple):
     reason: str = ""  # The text to store with a dead letter.
     details: str = ""  # The complete traceback.
     delay: float | None = None
+    errno: int | None = None
 
 
 def _exit_if_closed(descriptor: int) -> None:
     """Exit if the application has closed `descriptor`, even if its number is in use again."""
     try:
-        if fcntl.fcntl(descriptor, fcntl.F_GETSIG) == _TAG:
+        if linux.io_signal(descriptor) == _TAG:
             return
     except OSError:
         pass
@@ -120,6 +122,7 @@ class WorkerEnd:
     stdout: Connection | None = None
     delimiter: bytes = b""
     failed: bool = False  # Whether a job of the current batch has failed.
+    unwritable: bool = False  # Whether the worker must skip all further jobs.
 
     def redirect_stdout(self) -> None:
         """Send stdout to the supervisor, if it collects the output of jobs."""
@@ -127,7 +130,7 @@ class WorkerEnd:
             os.dup2(self.stdout.fileno(), 1)
             _reopen_stdout()
             os.set_inheritable(self.stdout.fileno(), False)
-            fcntl.fcntl(self.stdout, fcntl.F_SETSIG, _TAG)
+            linux.set_io_signal(self.stdout.fileno(), _TAG)
 
     def end_output(self) -> None:
         """Mark the end of a job's output. Call this once per job, before reporting the job."""
@@ -147,12 +150,12 @@ class WorkerEnd:
         os.setpgid(0, 0)
         descriptor = self.lifeline.fileno()
         fcntl.fcntl(descriptor, fcntl.F_SETOWN, -os.getpid())
-        fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGKILL)
+        linux.set_io_signal(descriptor, signal.SIGKILL)
         fcntl.fcntl(descriptor, fcntl.F_SETFL, os.O_ASYNC)
         if self.lifeline.poll():  # The supervisor has already died.
             os._exit(1)
         self.permits.setblocking(True)  # The application may have set a default socket timeout.
-        fcntl.fcntl(self.permits, fcntl.F_SETSIG, _TAG)
+        linux.set_io_signal(self.permits.fileno(), _TAG)
         for end in (self.permits, self.batch, self.lifeline):
             os.set_inheritable(end.fileno(), False)
 
@@ -169,7 +172,7 @@ class WorkerEnd:
                 batch, ordered = pickle.load(file)
             position, self.failed = 0, False
             while permit == JOB:
-                if ordered and self.failed:
+                if self.unwritable or (ordered and self.failed):
                     self.end_output()
                     self.send(Report("skipped", position))
                 else:
@@ -197,6 +200,7 @@ class WorkerEnd:
         _exit_if_closed(self.permits.fileno())
         if report.kind in ("failed", "still_running"):
             self.failed = True
+        self.unwritable |= report.kind == "unwritable"
         self.permits.sendall(json.dumps(report).encode() + b"\n")
 
 

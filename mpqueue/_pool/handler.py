@@ -98,7 +98,8 @@ def _serve(
         files = output.OpenFiles(inherited)
         stray_errors.install()
         stray_errors.collect_kept_tasks()  # The tasks that exist now belong to no job.
-        _flush_quietly(files)
+        with contextlib.suppress(Exception):  # Keep buffered text out of the first job's output.
+            files.flush()
         end.end_output()
         for path in output.truncated_files() - preloaded:
             end.send(Report("truncated", cause=path))
@@ -150,7 +151,7 @@ def _run_jobs(
                 else:
                     end.send(Report("undecodable", position, cause, cause))
                 continue
-        job.running = fields
+        job.running, report = fields, None
         stray_errors.errors.clear()
         earlier_failures = len(stray_errors.thread_failures)
         before = uncommitted.puts_started()
@@ -172,18 +173,18 @@ def _run_jobs(
             del stray_errors.thread_failures[earlier_failures:]
             result = None
             stray_errors.collect_kept_tasks()
-            _flush_quietly(files)
-            end.end_output()
-            end.send(_report(position, error))
-        else:
-            end.end_output()
+            report = _report(position, error)
+            stream_error = error if output.is_stream_error(error) else None
+        if report is not None:
+            # The exceptions must be freed first, because their tracebacks keep files open.
+            stray_errors.errors.clear()
+            if lasting := files.lasting_error() or stream_error:
+                cause = f"{lasting.strerror}: {lasting.filename or 'an output file'}"
+                report = Report("unwritable", position, cause, errno=lasting.errno)
+        end.end_output()
+        if report is not None:
+            end.send(report)
         job.running = None
-
-
-def _flush_quietly(files: output.OpenFiles) -> None:
-    """Flush and ignore errors, so that buffered text does not join the next job's output."""
-    with contextlib.suppress(Exception):
-        files.flush()
 
 
 def _report(position: int, error: BaseException) -> Report:

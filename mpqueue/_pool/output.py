@@ -26,7 +26,7 @@ import traceback
 import weakref
 from collections.abc import Callable, Iterable
 from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType, ModuleType
-from typing import Any
+from typing import Any, TypeGuard
 
 from mpqueue._pool import compressed, stray_errors
 from mpqueue._util import linux
@@ -156,6 +156,12 @@ class OpenFiles:
         """The path of a compressed file that was open during the last flush(), or ""."""
         for reference in self._files:
             _watch(reference())
+        for stream in (sys.__stdout__, sys.__stderr__):
+            with contextlib.suppress(OSError, ValueError):  # The stream was closed or detached.
+                # A buffered pipe or device keeps the unwritten data, so a flush finds its error.
+                if _is_regular(stream) or type(getattr(stream, "buffer", None)) is io.FileIO:
+                    raw = _layers(stream)[-1]
+                    raw.write = functools.partial(_write_standard_stream, raw)
         original, recording = builtins.open, _RecordingOpen(self._record)
         # Some modules, such as tarfile, keep their own reference to open().
         for name, module in list(sys.modules.items()):
@@ -232,6 +238,19 @@ class OpenFiles:
                     f"an uncompressed file: {linux.descriptor_path(descriptor)}"
                 )
 
+    def lasting_error(self) -> OSError | None:
+        """Flush after a failed job, and return any error that would also fail the next jobs."""
+        with contextlib.suppress(Exception):
+            self.flush()
+            return None
+        gc.collect()  # Close the files that only the failed job used.
+        with contextlib.suppress(Exception):
+            try:
+                self.flush()
+            except OSError as error:
+                return error
+        return None
+
     def _changed_compressed_files(self) -> Files:
         """Return the open compressed files that were written to since the last call."""
         changed = []
@@ -251,6 +270,24 @@ class OpenFiles:
                     self._positions[file] = position
                     changed.append(reference)
         return changed
+
+
+def _write_standard_stream(raw: io.FileIO, data: Any) -> int:
+    """Write to the file behind stdout or stderr, and let is_stream_error() recognize a failure.
+
+    A later flush cannot detect the failure, because an unbuffered or large write leaves no data.
+    """
+    try:
+        return io.FileIO.write(raw, data)
+    except OSError as error:
+        if error.errno:  # A signal handler can raise TimeoutError, which has no error number.
+            error.filename, vars(error)["_mpqueue_from_stream"] = raw.name, True
+        raise
+
+
+def is_stream_error(error: BaseException) -> TypeGuard[OSError]:
+    """Return whether `error` was raised by a write to the file behind stdout or stderr."""
+    return "_mpqueue_from_stream" in vars(error)
 
 
 def _watch(file: Any) -> None:

@@ -166,6 +166,8 @@ class WorkerPool(Generic[T]):
             ConsumerBusy: Another consumer still held the role after `wait` seconds.
             MpqueueError: The queue failed, for example because the disk is full. Unfinished jobs
                 stay queued.
+            OSError: A worker cannot write to stdout or to a file that stays open between jobs.
+                Unfinished jobs stay queued.
             RuntimeError: The pool is already running.
         """
         scheduler = self._run(Monitor(), until_empty)

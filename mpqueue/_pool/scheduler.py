@@ -236,6 +236,10 @@ class Scheduler(Supervisor):
         elif report.kind == "missing_key":
             self.deliveries.release([item])
             self.stop(KeyMismatch(report.cause))
+        elif report.kind == "unwritable":
+            self.deliveries.release([item])
+            advice = "unfinished jobs stay queued. Restart the pool when the file can be written"
+            self.stop(OSError(report.errno, f"{report.cause}; {advice}"))
         else:
             self.summary.undecodable += report.kind == "undecodable"
             self.deliveries.reject(item, report.reason, report.cause)

@@ -161,7 +161,9 @@ def test_linux_specific_code_is_in_the_base_layer() -> None:
 
 
 def test_the_package_has_its_linux_specific_code_in_one_module() -> None:
-    pattern = re.compile(r'"/proc\b|\bF_OFD_|\bCDLL\b|PIPE_SZ|O_TMPFILE|memfd_create|sched_[gs]et')
+    pattern = re.compile(
+        r'"/proc\b|\bF_OFD_|\bCDLL\b|PIPE_SZ|O_TMPFILE|memfd_create|sched_[gs]et'
+        r"|\.F_[GS]ET(SIG|LEASE)|\.(epoll|splice|ioctl)\(|POLLRDHUP"
+    )
     users = {path.name for path in NATIVE.parent.rglob("*.py") if pattern.search(path.read_text())}
-    # The reaper is a script that runs without importing mpqueue.
-    assert users == {"linux.py", "process_reaper.py"}
+    assert users == {"linux.py"}

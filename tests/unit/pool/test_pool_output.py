@@ -557,6 +557,34 @@ def test_a_full_stderr_does_not_fail_jobs(tmp_path: Path) -> None:
         assert (code, len(q), len(q.dead), q.stats().items_nacked) == (74, 0, 0, 0)
 
 
+@FORK
+@pytest.mark.parametrize("kind", ["file", "stdout", "stderr", "unbuffered", "device"])
+def test_a_full_log_stops_the_pool_without_using_up_attempts(
+    open_queue: OpenQueue, tmp_path: Path, kind: str
+) -> None:
+    def connect() -> None:
+        resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 20, 1 << 20))
+        raw = io.FileIO("/dev/full" if kind == "device" else str(tmp_path / "full"), "w")
+        raw.seek(1 << 20)
+        binary = raw if kind in ("unbuffered", "device") else io.BufferedWriter(raw)
+        kept.append(io.TextIOWrapper(binary, line_buffering=kind != "file"))
+        if kind == "stderr":
+            sys.stderr = sys.__stderr__ = kept[-1]
+        elif kind != "file":
+            sys.stdout = sys.__stdout__ = kept[-1]
+
+    def handle(value: bytes) -> None:
+        (tmp_path / "last").write_bytes(value)
+        if value == b"3":
+            print("finished", file=kept[-1])
+
+    with pytest.raises(OSError, match=r"(File too large|No space).*/full.*stay queued"):
+        work(q := open_queue(), handle, 7, initializer=connect)
+    assert (len(q.dead), (tmp_path / "last").read_bytes()) == (0, b"3")
+    with q.consumer() as consumer:
+        assert [item.attempts for item in consumer.drain(ack="on_read")] == [1] * 4
+
+
 def test_a_signal_does_not_hide_an_unclean_exit() -> None:
     assert mpqueue.Summary(signal=15, unclean_exits=1).exit_code == 74
 
