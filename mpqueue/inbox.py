@@ -12,7 +12,7 @@ acks the item without repeating the effect.
 #       happened if the item was moved, or was put before this Inbox was created. Its marker is then
 #       kept until all items that were queued at the time of the ack are resolved.
 #     - Markers of items with a `once-id` header, and the last markers of a crashed consumer, are
-#       kept for at least `keep` seconds.
+#       kept for at least `keep` seconds, and while any queued item has the same identity.
 # I4  A marker is inserted as incomplete and completed just before the commit. A committed
 #     incomplete marker means that the block called commit(), so the effect may be partial. Such a
 #     marker is never pruned, because it has no sequence number to show that its item is resolved.
@@ -20,6 +20,7 @@ acks the item without repeating the effect.
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple, Self, TypeVar
@@ -31,7 +32,7 @@ from mpqueue._sinks import database
 from mpqueue._sinks.database import Connection, TransactionError, WeakDurability
 from mpqueue._util import log, uncommitted
 from mpqueue._util.yield_check import refuse_yield
-from mpqueue.exceptions import Poisoned, StaleItem, UnsettledItem
+from mpqueue.exceptions import NotAQueue, Poisoned, QueueInUse, StaleItem, UnsettledItem
 from mpqueue.pipeline import _CHECK, _once_id, identity
 
 __all__ = ["Inbox", "TransactionError", "WeakDurability"]
@@ -42,6 +43,7 @@ _KEEP_S = 7 * 86400.0
 _PRUNE_EVERY = 1000
 # An item's row in the inbox table has this `seq` until the item's once() block has finished.
 _INCOMPLETE = -1
+_IDS_PER_DELETE = 500
 
 _in_block: set[int] = set()  # The id() of each connection that is inside a once() block.
 
@@ -92,7 +94,8 @@ class Inbox:
         consumer: The consumer that reserves the items.
         table: The marker table, which is created if necessary.
         keep: The minimum number of seconds to keep the marker of an item with a `once-id` header,
-            or a marker left by a consumer that crashed. Other markers can be removed sooner.
+            or a marker left by a consumer that crashed. Such a marker also stays while a duplicate
+            of its item is queued. Other markers can be removed sooner.
         allow_weak: Accept database settings under which a power cut can undo a commit. The
             effect of an acked item can then be lost.
 
@@ -132,6 +135,7 @@ class Inbox:
         self._connection_id = id(connection)
         self._consumer = consumer
         self._keep = keep
+        self._acks_since_expiry = math.inf
         self._first_new = consumer.queue.stats().next_seq
         self._acked: list[_Acked] = []
         # The items whose transactions have committed, but whose acks are left to an enclosing
@@ -403,6 +407,7 @@ class Inbox:
 
     def _record_ack(self, item: Item[Any]) -> None:
         key, name, seq = identity(item), item.id, item.seq
+        self._acks_since_expiry += 1
         original = name.startswith(self._consumer.queue.uuid) and name.endswith(f":{seq}")
         self._acked.append(_Acked(key, seq, key != name, original and seq >= self._first_new))
 
@@ -417,11 +422,13 @@ class Inbox:
             MpqueueError: `consumer.checkpoint()` failed.
         """
         self._collect_enclosed()
-        # Read the floor (the lowest unresolved sequence number) before the checkpoint, so that the
-        # checkpoint makes every ack below the floor durable.
+        # Examine the queue before the checkpoint, so that the checkpoint makes the ack of every
+        # item that was found to be resolved durable.
         now = self._consumer.queue.stats()
-        self._consumer.checkpoint()
         queue, table = self._consumer.queue._files_uuid, self._table
+        cutoff = time.time() - self._keep
+        expired = self._expired(cutoff, now.depth)
+        self._consumer.checkpoint()
         # A marker is deleted once all items below the sequence number in its `settled_below` column
         # are resolved. Normally that covers every item now in the queue, because one may be a copy
         # of the acked item. One slow item can therefore keep markers for a long time. If the acked
@@ -442,13 +449,41 @@ class Inbox:
             deleted = self._database.run(
                 f"DELETE FROM {table} WHERE queue = ? AND settled_below <= ?", [queue, now.floor]
             )
-            deleted += self._database.run(
-                f"DELETE FROM {table} WHERE queue = ? AND marked_at < ? AND seq >= 0 AND seq < ? "
-                "AND settled_below IS NULL",
-                [queue, time.time() - self._keep, now.floor],
-            )
+            for start in range(0, len(expired), _IDS_PER_DELETE):
+                ids = expired[start : start + _IDS_PER_DELETE]
+                # The unary plus keeps SQLite from choosing an index other than the primary key.
+                deleted += self._database.run(
+                    f"DELETE FROM {table} WHERE queue = ? AND id IN ({', '.join('?' * len(ids))}) "
+                    "AND +marked_at < ? AND seq >= 0 AND seq < ? AND +settled_below IS NULL",
+                    [queue, *ids, cutoff, now.floor],
+                )
         self.pruned += deleted
         self._acked.clear()
+
+    def _expired(self, cutoff: float, depth: int) -> list[str]:
+        """Return the IDs of the markers from before `cutoff` that match no queued item.
+
+        This reads the whole queue. To keep the cost per item constant, it returns nothing until the
+        numbers of acks and of old markers have both reached a tenth of the queue's `depth`.
+        """
+        if self._acks_since_expiry < depth // 10:
+            return []
+        self._acks_since_expiry = 0
+        queue = self._consumer.queue
+        sql = (
+            f"SELECT id FROM {self._table} "
+            "WHERE queue = ? AND marked_at < ? AND seq >= 0 AND settled_below IS NULL"
+        )
+        rows = self._database.read(sql, [queue._files_uuid, cutoff])
+        expired = {database.text(key) for (key,) in rows}
+        if len(expired) <= depth // 10:
+            return []
+        # If the queue or its items are being moved, leave the markers for a later call.
+        with contextlib.suppress(NotAQueue, QueueInUse):
+            for item in queue._unresolved():
+                expired.discard(_once_id(item.body, item.headers) or item.id)
+            return sorted(expired)
+        return []
 
     def close(self) -> None:
         """Prune the markers. The connection and the consumer stay open."""

@@ -10,7 +10,7 @@ import inspect
 import os
 import time
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Literal, Self, TypedDict, Unpack, overload
 
@@ -414,6 +414,15 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
     def _free_on_disk(self, now: dict[str, Any], options: Options) -> int:
         allocated, kept, empty = now["allocated_free_bytes"], now["kept_segments"], not now["depth"]
         return sizing.free_on_disk(self.path, options.segment_size, allocated, kept, empty)
+
+    def _unresolved(self) -> Iterator[Any]:
+        """Yield the ready, delayed and in-flight items without delivering them."""
+        from mpqueue.reader.inspect import Inspection
+
+        with Inspection(self.path) as view:
+            if view.meta.files_uuid != self._files_uuid:
+                raise NotAQueue(f"{self.path}: another queue is now at this path")
+            yield from view.items()
 
     def _exhausted(self) -> bool:
         return sizing.is_full(self._stats()["free_bytes"], 0, 0)

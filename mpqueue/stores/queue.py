@@ -16,8 +16,9 @@ import struct
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from copy import copy
+from types import SimpleNamespace
 from typing import Any, Generic, Literal, Self
 from weakref import WeakValueDictionary, finalize, proxy, ref
 
@@ -40,6 +41,7 @@ from mpqueue.stores.dedup import DedupWindow
 from mpqueue.stores.delays import Delays
 from mpqueue.stores.entry import CIPHERS, ITEMS, KEYS, META
 from mpqueue.stores.in_flight import BUSY_POLL_S, POLL_S
+from mpqueue.stores.item import StoreItem
 from mpqueue.stores.producer import NOT_WRITTEN, ProducerMixin
 from mpqueue.stores.put import Put
 from mpqueue.stores.reentry import ReentryGuard
@@ -165,6 +167,19 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
     @property
     def _files_uuid(self) -> str:
         return self.uuid
+
+    def _unresolved(self) -> Iterator[StoreItem[T]]:
+        """Yield the ready, delayed and in-flight items without delivering them."""
+        consumer: Any = SimpleNamespace(queue=self)
+        seq = 0
+        # Also read the items that arrive during the scan, because they may have been requeued.
+        for _ in range(2 * len(self) + 1):
+            found = self.store.seek(entries.key_of(self._prefix, seq + 1))
+            if found is None or not found[0].startswith(self._prefix):
+                return
+            seq = entries.seq_of(found[0])
+            yield StoreItem(consumer, seq, entries.unpack(found[1]), 0, None)
+        raise QueueInUse(errno.EAGAIN, f"{self.path}: items arrive too fast to be listed")
 
     def _keys(self) -> KeyState:
         """Return the state of the queue's encryption keys. See `codecs.keys`."""

@@ -371,6 +371,28 @@ def test_inbox_rows_that_may_still_be_needed_are_kept_for_the_keep_period(
     assert backend.count("mpqueue_inbox") == 0
 
 
+@pytest.mark.parametrize("state", ["ready", "in flight", "moved"])
+def test_a_marker_does_not_expire_while_a_duplicate_is_queued(
+    backend: Backend, q: mpqueue.Queue, state: str
+) -> None:
+    connection = backend.connect()
+    for number in "121":
+        q.put(number.encode(), headers={"once-id": number})
+    with q.consumer() as c, Inbox(connection, c) as inbox:
+        with inbox.once_many(c.reserve_many(2)):
+            pass
+        if state == "moved":
+            c.requeue(c.reserve())
+        duplicate = c.reserve() if state == "in flight" else None
+        with mock.patch("time.time", return_value=time.time() + 30 * 86400):
+            inbox.prune()
+            assert backend.count("mpqueue_inbox") == 1
+            with inbox.once(duplicate or c.reserve()) as fresh:
+                assert not fresh
+            inbox.prune()
+        assert backend.count("mpqueue_inbox") == 0
+
+
 def test_pruning_is_automatic(
     sqlite: Backend, q: mpqueue.Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -91,3 +91,17 @@ def test_an_ack_before_the_commit_is_refused(consumer: Any, inbox: Any, method: 
     with inbox.once_many(consumer.reserve_many(3)) as fresh:
         assert [item.body for item in fresh] == [b"a", b"b", b"c"]
     assert inbox.fresh == 3
+
+
+def test_a_marker_expires_only_after_its_duplicate_is_acked(
+    consumer: Any, inbox: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    consumer.reserve(0).ack()
+    for _ in range(2):
+        consumer.queue.put(b"job", headers={"once-id": "same"})
+    for number in range(2):
+        with consumer.reserve(0) as item, inbox.once(item):
+            pass
+        monkeypatch.setattr("time.time", lambda: 1e10)
+        inbox.prune()
+        assert (inbox.fresh, inbox.pruned) == (1, number)
