@@ -364,9 +364,10 @@ class Traced:
 
 
 def _item_attributes(item: mpqueue.Item) -> Attributes:
+    # Reading `item.body` would count as starting to process the item.
     return {
         "messaging.message.id": item.id,
-        "messaging.message.body.size": memoryview(item.body).nbytes,
+        "messaging.message.body.size": memoryview(item._stored_body).nbytes,
     }
 
 

@@ -126,6 +126,10 @@ class StoreItem(Generic[T]):
         return self._headers
 
     @property
+    def _stored_body(self) -> bytes:
+        return self._entry.body
+
+    @property
     def _stored_headers(self) -> dict[str, str]:
         return extension.unpack_headers(self._metadata().get(layout.EXT_HEADERS, b""))
 

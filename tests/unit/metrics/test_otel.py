@@ -354,3 +354,11 @@ def test_tracing_a_batch_does_not_start_its_items(q: mpqueue.Queue, traced: otel
         assert {item.body: item.attempts for item in items} == {b"read": 2, b"unread": 1}
         for item in items:
             item.ack()
+
+
+def test_tracing_a_reserve_does_not_start_the_item(q: mpqueue.Queue, traced: otel.Traced) -> None:
+    q.put(b"unread")
+    for _ in range(2):
+        with q.consumer() as consumer:
+            item = traced.reserve(consumer)
+            assert item.attempts == 1

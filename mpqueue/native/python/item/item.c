@@ -684,6 +684,7 @@ static PyMemberDef item_members[] = {
     {"_on_drop", T_OBJECT_EX, offsetof(struct item_object, on_drop), 0,
      "A callback that receives the seq if the item is deallocated while in flight. The\n"
      "callback must not refer to the item, because that cycle would never be collected."},
+    {"_stored_body", T_OBJECT_EX, offsetof(struct item_object, body), READONLY, "See otel.py."},
     {"_blocks", T_UINT, offsetof(struct item_object, blocks), 0, "The depth of `with` blocks."},
     {"_puts_started", T_ULONGLONG, offsetof(struct item_object, entered.puts), READONLY,
      "The value of puts_started() when the processing of the item began."},
