@@ -7,7 +7,6 @@ import contextlib
 import functools
 import itertools
 import os
-import re
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -149,15 +148,6 @@ class _BatchWriter:
                     self._put_plain(entries[middle:])
                     return
                 if not isinstance(error, Full):
-                    # The message counts only the items of this batch. run() reports the total.
-                    error.args = tuple(
-                        re.sub(r"; \d+ of \d+ items were already put$", "", arg)
-                        if isinstance(arg, str)
-                        else arg
-                        for arg in error.args
-                    )
-                    if isinstance(error, OSError) and error.strerror:
-                        error.strerror = error.args[1]
                     raise
                 # The batch did not fit, but some of its items might.
                 rest, wait = entries[accepted:], wait and self._drop

@@ -82,7 +82,7 @@ def test_partial_put_reports_the_number_of_accepted_items(
 ) -> None:
     q = open_queue(capacity=6000, key_window=10_000, durability="none")
     keys = [b"%d" % number for number in range(9000)] if keyed else None
-    with pytest.raises(mpqueue.Full, match="; 6000 of 9000 items were already put") as full:
+    with pytest.raises(mpqueue.Full, match="\n6000 of 9000 items were already put") as full:
         q.put_many([b"x"] * 9000, atomic=False, block=False, keys=keys)
     assert full.value.accepted == len(q) == 6000
 

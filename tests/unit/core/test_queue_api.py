@@ -195,7 +195,7 @@ def test_put_many_is_all_or_nothing(open_queue: OpenQueue) -> None:
     with pytest.raises(mpqueue.Full) as full:
         q.put_many([b"y"] * 5000, atomic=False, block=False)
     assert full.value.accepted == len(q) - 5100
-    assert f"; {full.value.accepted} of 5000 items were already put" in str(full.value)
+    assert full.value.__notes__ == [f"{full.value.accepted} of 5000 items were already put"]
 
 
 def test_batch_commits_on_leaving_and_not_on_an_exception(open_queue: OpenQueue) -> None:

@@ -486,10 +486,8 @@ static PyObject *batch_put_split(struct queue_object *self, struct put_batch *ba
         status = put_wait(self, in, fit, NULL, part.deadline_ns, &first, &ticket, &error);
         if (put_part_must_shrink(part, status))
             continue;
-        if (status != MPQ_OK && status != MPQ_FLUSH) {
-            error_set_accepted(status, &error, done, batch->count);
+        if (status != MPQ_OK && status != MPQ_FLUSH)
             break;
-        }
         needs_flush |= status == MPQ_FLUSH;
         status = MPQ_OK;
         done += fit;
@@ -509,10 +507,9 @@ static PyObject *batch_put_split(struct queue_object *self, struct put_batch *ba
     if (status == MPQ_OK)
         return ranges;
     Py_XDECREF(ranges);
-    if (status == MPQ_INTERRUPTED && done != 0)
-        return raise_with_accepted(done);
     error.accepted = done;
-    return error_raise(self->state, status, &error);
+    error_raise(self->state, status, &error);
+    return raise_partial_put(done, batch->count);
 }
 
 /* Implements put_many() and _put_encoded(). If `encoded` is true, the items are already encoded,

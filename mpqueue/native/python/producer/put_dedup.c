@@ -250,8 +250,6 @@ PyObject *batch_put_dedup(struct queue_object *self, struct put_batch *batch, Py
             status = MPQ_OK;
             done += part.count;
         } else if (!put_part_must_shrink(part, status)) {
-            if (!atomic)
-                error_set_accepted(status, &error, done, batch->count);
             break;
         }
     }
@@ -275,10 +273,9 @@ PyObject *batch_put_dedup(struct queue_object *self, struct put_batch *batch, Py
         return seqs || done == 0 ? seqs : raise_with_accepted(done);
     const bool failed = seqs != NULL;
     Py_XDECREF(seqs);
-    if (!failed || (status == MPQ_INTERRUPTED && done == 0))
+    if (!failed)
         return NULL;
-    if (status == MPQ_INTERRUPTED)
-        return raise_with_accepted(done);
     error.accepted = done;
-    return error_raise(self->state, status, &error);
+    error_raise(self->state, status, &error);
+    return atomic && done == 0 ? NULL : raise_partial_put(done, batch->count);
 }

@@ -153,13 +153,18 @@ PyObject *raise_with_accepted(uint64_t accepted)
     return NULL;
 }
 
-void error_set_accepted(mpq_status status, struct mpq_error *error, uint32_t done, uint32_t count)
+PyObject *raise_partial_put(uint32_t done, uint32_t count)
 {
-    if (status == MPQ_INTERRUPTED) /* a Python exception is set and *error is unused */
-        return;
-    const size_t used = strlen(error->message);
-    snprintf(error->message + used, sizeof error->message - used,
-             "; %u of %u items were already put", done, count);
+    PyObject *type, *value, *traceback;
+    PyErr_Fetch(&type, &value, &traceback);
+    PyErr_NormalizeException(&type, &value, &traceback);
+    if (done < count) {
+        PyObject *note = PyUnicode_FromFormat("%u of %u items were already put", done, count);
+        Py_XDECREF(note ? PyObject_CallMethod(value, "add_note", "N", note) : NULL);
+        error_ignore();
+    }
+    PyErr_Restore(type, value, traceback);
+    return done != 0 ? raise_with_accepted(done) : NULL;
 }
 
 PyObject *error_format(struct state *state, mpq_status status, const char *format, ...)

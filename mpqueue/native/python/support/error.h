@@ -32,8 +32,9 @@ void error_report(PyObject *source);
 int signals_check(void);
 /* Sets the `accepted` attribute of the current exception and returns NULL. */
 PyObject *raise_with_accepted(uint64_t accepted);
-/* Appends the number of accepted items to the error message of a non-atomic put_many. */
-void error_set_accepted(mpq_status status, struct mpq_error *error, uint32_t done, uint32_t count);
+/* Records in the current exception that put_many() accepted `done` of `count` items, both as the
+ * `accepted` attribute and as a note for the traceback. Returns NULL. */
+PyObject *raise_partial_put(uint32_t done, uint32_t count);
 /* Raises the exception for a status with a printf-style message, and returns NULL. */
 PyObject *error_format(struct state *state, mpq_status status, const char *format, ...)
     __attribute__((format(printf, 3, 4)));
