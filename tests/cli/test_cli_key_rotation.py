@@ -30,7 +30,13 @@ def _put_with_new_key(path: Path) -> None:
 @pytest.mark.parametrize("added", ADDED)
 @pytest.mark.parametrize(
     "command",
-    ["work -j1 builtins:len", "exec -- cat", "logd --file log", "get --follow --undecodable skip"],
+    [
+        "work -j1 builtins:len",
+        "exec -- cat",
+        "logd --file log",
+        "get --follow",
+        "get --follow --undecodable skip",
+    ],
 )
 def test_a_command_uses_the_new_key_or_stops(
     spool: Path, tmp_path: Path, command: str, added: str

@@ -234,6 +234,8 @@ class _ItemWriter:
             try:
                 body = bytes(item.value)
             except CodecError as failure:
+                if self._policy != "keep":
+                    require_key(self._consumer.queue, item.body)
                 self.undecodable = True
                 output.report(str(failure))
                 if self._policy == "stop":
@@ -272,8 +274,6 @@ class _ItemWriter:
 
     def _handle_undecodable(self, item: mpqueue.Item) -> None:
         """Dead-letter, delete or keep an undecodable item, as --undecodable specifies."""
-        if self._policy != "keep":
-            require_key(self._consumer.queue, item.body)
         if self._policy == "dead":
             try:
                 item.dead_letter("cannot be decoded")
