@@ -73,8 +73,7 @@ static MPQ_INLINE mpq_status check_accepting(struct mpq_queue *queue,
                         "%s: queue files were deleted or replaced while in use; close the queue in "
                         "every process, then open it again",
                         queue->path);
-    if (MPQ_UNLIKELY(mpq_load(queue->replaced)) && claim_kind == MPQ_CLAIM_PUT &&
-        mpq_detect_replacement(queue))
+    if (MPQ_UNLIKELY(mpq_load(queue->replaced)) && claim_kind == MPQ_CLAIM_PUT)
         return mpq_fail_replaced(queue, error);
     if (mpq_load(control->fault) != 0)
         return mpq_fail(error, MPQ_INTERNAL,
@@ -448,6 +447,8 @@ static MPQ_INLINE mpq_status claim_frames(struct mpq_queue *queue, const struct 
     if (status != MPQ_OK)
         return status;
     claim->need = MPQ_NEED_NOTHING;
+    if (MPQ_UNLIKELY(mpq_load(queue->replaced)))
+        (void)mpq_detect_replacement(queue); /* The queue may have been moved back. */
     const uint64_t now_ns = timestamp(queue);
     claim->enqueued_at = now_ns;
     uint64_t entered[ROLL_MAX + 1];

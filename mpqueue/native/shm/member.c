@@ -388,6 +388,7 @@ void mpq_remember_root(struct mpq_queue *queue)
 
 bool mpq_detect_replacement(struct mpq_queue *queue)
 {
+    MPQ_ASSERT_HEADER_UNLOCKED(queue);
     mpq_io *io = queue->io;
     char name[PATH_MAX];
     struct stat meta, root;
