@@ -215,10 +215,10 @@ class QueueRemoved(_SystemError, FileNotFoundError):
 
     Under the "sync" and "group" policies, the next put detects this. Under the other policies, the
     next flush, durable ack or close does. Truncating the control file also causes this error, but
-    renaming the directory does not.
+    renaming the directory does not, except when the dead letters are read.
 
     This error is also raised if another queue appears at the handle's path, for example after a
-    rename. No items are lost in that case. A waiting consumer raises it once the original queue has
+    rename. No items are lost in that case. A consumer raises it once the original queue has
     no items that are ready or in flight.
 
     A `StoreQueue` raises this error at the next write after its store was deleted, replaced or

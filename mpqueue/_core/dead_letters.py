@@ -10,6 +10,7 @@ duration of the call, independently of the main queue's consumer.
 
 from __future__ import annotations
 
+import errno
 import inspect
 import math
 import os
@@ -147,6 +148,13 @@ class DeadLetters(Generic[T]):
         if isinstance(self._queue, mpqueue.Queue):
             with suppress(Closed):
                 self._queue._check_path()  # The dead letters at the path may be another queue's.
+                path = self._queue.path
+                if not os.path.exists(f"{path}/meta") and self._queue.stats().dead_items:
+                    raise QueueRemoved(
+                        errno.ENOENT,
+                        f"{path}: cannot read the dead letters because the queue was moved or "
+                        "removed; reopen it at its current path",
+                    )
         if not os.path.isdir(self.path):
             return False
         from mpqueue._util.queue_files import has_queue

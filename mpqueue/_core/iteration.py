@@ -29,7 +29,7 @@ __all__ = ["IterationMixin", "LoopState", "ack_on_read", "release_if_interrupted
 
 # How often a waiting loop checks the items that the caller has not settled yet.
 _CHECK_INTERVAL_S = 0.1
-_DRAIN_TIMEOUT_S = 1.0  # How long drain() waits for an unfinished put.
+_DRAIN_FLUSH_S = 1.0  # How long drain() waits for an unfinished put before it flushes.
 _DRAIN_POLL_S = 0.002
 # The loop raises if the leases of this many items keep expiring. Fewer may just be jobs that hang.
 _LIVELOCK_ITEMS = 32
@@ -196,7 +196,7 @@ class _Drain(_Follow[T]):
         self._end = consumer._end_seq()
 
     def _reserve(self) -> Item[T] | None:
-        deadline = None
+        deadline, warned = None, False
         while True:
             found, self._first, incomplete, isolating = self._consumer._reserve_range(
                 self._first, self._end
@@ -204,20 +204,19 @@ class _Drain(_Follow[T]):
             item: Item[T] | None = found
             if item is not None or self._dropped or not (incomplete or isolating):
                 return item
-            # No item is available yet, for one of two reasons. If a producer is in the middle of a
-            # put, wait until the deadline. If an item must be retried with no other item in flight,
-            # set no deadline, because the consumer already limits that wait.
-            if not isolating:
-                deadline = deadline or time.monotonic() + _DRAIN_TIMEOUT_S
+            if not isolating:  # A producer is in the middle of a put.
+                deadline = deadline or time.monotonic() + _DRAIN_FLUSH_S
                 if time.monotonic() >= deadline:
-                    log.warn(
-                        "%s: drain() ended early because a put did not finish within %g s; the "
-                        "remaining items stay queued. Call drain() again, or run `mpqueue doctor` "
-                        "to find the producer",
-                        self._path,
-                        _DRAIN_TIMEOUT_S,
-                    )
-                    return None
+                    if not warned:
+                        log.warn(
+                            "%s: drain() is waiting for a put that has not finished within %g s; "
+                            "run `mpqueue doctor` to find the producer",
+                            self._path,
+                            _DRAIN_FLUSH_S,
+                        )
+                    # An interrupted put can leave an item that its producer never flushes.
+                    self._consumer.queue.flush()
+                    deadline, warned = None, True
             time.sleep(_DRAIN_POLL_S)
 
 
@@ -291,7 +290,7 @@ class IterationMixin(Generic[T]):
 
         Each item is delivered at most once, even if it is nacked. Items put after this call are
         left in the queue, as are items that are in flight when the pass reaches them. Items that
-        become due during the pass may be left too. The pass waits up to one second for a producer
+        become due during the pass may be left too. Like reserve(), the pass waits for a producer
         that is in the middle of a put, and for a limited time for each item that must be retried
         with no other item in flight.
 

@@ -18,7 +18,7 @@ from mpqueue._native import is_shutdown
 from mpqueue._util import blame
 from mpqueue._util.interrupts import defer_signals
 from mpqueue.exceptions import NoSpace, Sealed
-from mpqueue.stores import attempts, isolation
+from mpqueue.stores import attempts
 from mpqueue.stores import entry as entries
 from mpqueue.stores.base import Op
 from mpqueue.stores.entry import key_of
@@ -28,6 +28,7 @@ from mpqueue.stores.settle import SettleMixin
 
 T = TypeVar("T", default=bytes)
 
+_ISOLATION_POLL_S = 0.1
 _DISCARD_BATCH = 256  # A small commit needs little space on a full disk.
 
 
@@ -70,7 +71,8 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             item = self._next(deliver=True, seqs=range(first, end))
             with self._lock:
                 more = bool(self._returned) or self._read_seq < end
-                isolating = more and self._isolation.refused and not self.queue._immediate_shutdown
+                paused = (more and self._isolation.refused) or self._returned.count_deferred() > 0
+                isolating = paused and not self.queue._immediate_shutdown
         if item is None:
             return None, first, False, isolating
         return self._deliver_one(item), max(first, item.seq + 1), False, False
@@ -102,7 +104,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                 if queue._immediate_shutdown or (queue._is_shutdown and queue._depth == 0):
                     raise Sealed(f"{queue.path}: this handle was shut down")
                 isolating = self._isolation.blocks()
-                if not isolating and (self._returned or self._read_seq < queue._written):
+                if not isolating and (self._has_deliverable() or self._read_seq < queue._written):
                     return True
                 if queue._sealed and queue._depth == 0:
                     raise Sealed(f"{queue.path}: the queue is sealed and drained")
@@ -115,16 +117,25 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                     ends.append(self._isolation.until)
                 queue._items.wait(max(0.0, min(ends) - now))
 
+    def _has_deliverable(self) -> bool:
+        """Return whether `_returned` has an item that need not wait for the suspect in flight."""
+        withheld = self._returned.count_deferred() if self._isolation.has_other_suspect() else 0
+        return len(self._returned) > withheld
+
     def _pop_ready(self, seqs: range | None) -> int | None:
         """Take the next ready item in delivery order, and return its sequence number.
 
         Return None if there is none. During drain(), `seqs` is the range that the pass has yet to
         visit. The caller holds the lock.
         """
+        withheld = self._isolation.has_other_suspect()
+        if not withheld and not self._isolation.is_turn_of_others():
+            self._returned.end_deferral()
         if seqs is None:
-            unread_first = self._isolation.is_turn_of_others()
-            return self._returned.pop(self._advance, self.queue._written, unread_first)
-        return self._returned.pop_in_pass(self._advance, seqs)
+            seq = self._returned.pop(self._advance, self.queue._written)
+        else:
+            seq = self._returned.pop_in_pass(self._advance, seqs)
+        return self._returned.pop_deferred() if seq is None and not withheld else seq
 
     def _advance(self, end: int) -> int | None:
         """Return the next unread sequence number below `end` that is not delayed, or None.
@@ -138,13 +149,18 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         return None
 
     def _next(
-        self, deliver: bool, seqs: range | None = None, max_bytes: float = math.inf
+        self,
+        deliver: bool,
+        seqs: range | None = None,
+        max_bytes: float = math.inf,
+        retire: bool = True,
     ) -> StoreItem[T] | None:
         """Mark the next ready item as in flight and return it, or return None.
 
         If `deliver` is false, no attempt is counted and the caller must make the item ready again.
         The same applies to an item that is larger than `max_bytes`; its `_delivery` is None.
         `seqs`, if given, is the range that a single pass over the queue has yet to visit.
+        If `retire` is false, an item that has no attempts left is returned, not dead-lettered.
         """
         with self._reserve_lock:
             while True:
@@ -157,7 +173,9 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                         return None
                     delivery = self._in_flight[seq] = Delivery()
                 try:
-                    item = self._read(seq, delivery, deliver, max_bytes, inherited=seq >= unread)
+                    item = self._read(
+                        seq, delivery, deliver, max_bytes, retire, inherited=seq >= unread
+                    )
                 except BaseException:
                     with self._lock:
                         if self._in_flight.get(seq) is delivery:
@@ -167,7 +185,14 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                     return item
 
     def _read(
-        self, seq: int, delivery: Delivery, deliver: bool, max_bytes: float, *, inherited: bool
+        self,
+        seq: int,
+        delivery: Delivery,
+        deliver: bool,
+        max_bytes: float,
+        retire: bool,
+        *,
+        inherited: bool,
     ) -> StoreItem[T] | None:
         """Load a reserved item from the store, and count its delivery if `deliver` is true.
 
@@ -187,8 +212,9 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             if self._must_wait(seq, before, deliver):
                 return None
         elif attempts.exhausted(queue, before):
-            self._retire(StoreItem(self, seq, entry, before, delivery))
-            return None
+            if retire:
+                self._retire(StoreItem(self, seq, entry, before, delivery))
+                return None
         elif (
             inherited
             and attempts.failed_repeatedly(queue, before)
@@ -228,11 +254,12 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             elif not deliver:
                 return False
             elif self._isolation.has_other_suspect(seq):
-                self._postpone(seq, isolation.POSTPONE_S)
+                self._returned.rank_deferred(seq)
+                self._return(seq)
             elif count < queue.max_attempts:
                 return False
-            elif self._isolation.others_go_first(self._returned.has_rank(seq)):
-                self._returned.rank_suspect(seq)
+            elif self._isolation.others_go_first(self._returned.is_deferred(seq)):
+                self._returned.rank_deferred(seq)
                 self._return(seq)
             elif (delay := self._isolation.admit(seq, count - queue.max_attempts)) is not None:
                 self._postpone(seq, delay)
@@ -313,10 +340,12 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         if self.peek() is not None:
             return 0.0
         with self._lock:
-            if self._returned:  # An item has become due since the peek.
+            if self._has_deliverable():  # An item has become due since the peek.
                 return 0.0
-            delays = self.queue._delays
-            return max(0.0, delays.next_due() - time.monotonic()) if delays else None
+            delay = max(0.0, self.queue._delays.next_due() - time.monotonic())
+            if self._returned:  # These items are waiting for the suspect in flight.
+                return min(delay, _ISOLATION_POLL_S)
+            return delay if self.queue._delays else None
 
     def _skip_gap(self, seq: int) -> None:
         """Drop the reservation of a `seq` that is not in the store, and skip to the next item.
@@ -510,7 +539,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         """
         with self._reserve_lock:
             self._guard.check()
-            if (item := self._next(deliver=False)) is None:
+            if (item := self._next(deliver=False, retire=False)) is None:
                 return None
             with self._lock:  # A late ack or nack of an expired delivery must not race the commit.
                 self._expired.pop(item.seq, None)

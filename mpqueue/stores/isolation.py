@@ -11,7 +11,7 @@ I2  The time limit doubles with each attempt, at most _DOUBLINGS_MAX times. An i
     long time to crash the consumer is thus eventually still alone in flight when it does.
 I3  Items that were in flight during a crash wait _EXCLUSION_FACTOR times as long as other items
     before they are delivered alongside a suspect, because they are likely to cause another crash.
-I4  Suspects and unread items take turns. Unread items therefore do not have to wait until every
+I4  Suspects and other items take turns. Other items therefore do not have to wait until every
     suspect has been retried. A suspect stays ready while it waits for its turn.
 I5  A suspect waits up to LIMIT_S for the items in flight, and delivery pauses meanwhile. An item
     that is still in flight after that is a "long job". No suspect can be alone until the long job
@@ -27,7 +27,7 @@ import time
 from collections.abc import Mapping
 
 LIMIT_S = 10.0
-POSTPONE_S = 0.25  # The delay of an item that must wait while another one is retried alone.
+_BRIEF_PAUSE_S = 0.25  # How long a suspect that is not alone in flight blocks other items.
 # After this many seconds of retrying items one at a time to find the cause of a crash, new items
 # get a turn, so that they are not blocked until all the retries are done.
 _TURN_S = 2.0
@@ -96,17 +96,17 @@ class Isolation:
         self._reported |= seq != 0
         return seq
 
-    def has_other_suspect(self, seq: int) -> bool:
-        """Return whether item `seq` must wait while another item is being retried alone."""
+    def has_other_suspect(self, seq: int = 0) -> bool:
+        """Return whether a suspect other than `seq` is being retried alone (I3)."""
         other = self._suspect != seq and self._suspect in self._in_flight
         return other and time.monotonic() < self._exclusion_end
 
     def is_turn_of_others(self) -> bool:
-        """Return whether unread items currently go before suspects (I4)."""
+        """Return whether other items currently go before suspects (I4)."""
         return self._next_turn != 0 and time.monotonic() < self._next_turn
 
     def others_go_first(self, moved_back: bool) -> bool:
-        """Return whether the suspect that is next should be moved behind the unread items.
+        """Return whether the suspect that is next should be moved behind the other items.
 
         Args:
             moved_back: Whether the suspect was already behind them, which means that their turn
@@ -163,7 +163,7 @@ class Isolation:
         self._suspect, self._extra = seq, extra
         # If other items are still in flight, this item cannot be retried alone, so pause deliveries
         # only briefly. The pause keeps reserve_many() from adding more items to its batch.
-        self.until = now + (_time_limit(extra) if alone else POSTPONE_S)
+        self.until = now + (_time_limit(extra) if alone else _BRIEF_PAUSE_S)
         self._turn_began = self._turn_began or now
         self._exclusion_end = period_end
         return None

@@ -18,7 +18,7 @@ I2  If the consumer crashed during an item's second or later attempt, all unread
 I3  Repeated failures do not starve each other. Retries are delivered in the order in which they
     became due. Among the items that I2 moves back, the one with the fewest attempts is first.
 
-Two other kinds of items can be moved back too: a suspect that waits for its turn (see
+Two other kinds of items can be moved back too: an item that isolation has deferred (see
 isolation.py), and an item that the application keeps releasing.
 """
 
@@ -33,15 +33,16 @@ OTHERS_PER_FAILURE = 1000
 # always below these values.
 _FIRST_CRASHED_RANK = 1 << 64
 _FIRST_RETRY_RANK = 2 << 64
+_DEFERRED_RANK = 3 << 64
 
 
 class ReadyItems:
     """The items that the consumer has already read past and that are ready for delivery again.
 
     They are sorted by a number called the rank, and then by sequence number. The rank of an
-    ordinary item is 0, and that of a suspect that waits for its turn is 1. Repeated failures follow
+    ordinary item is 0, and that of an item whose deferral has ended is 1. Repeated failures follow
     in three groups: retries that were already due when the consumer found them, items that were in
-    flight during a crash, and other retries.
+    flight during a crash, and other retries. Deferred items come last.
     """
 
     def __init__(self) -> None:
@@ -98,9 +99,29 @@ class ReadyItems:
         """
         self._ranks[seq] = _FIRST_CRASHED_RANK + attempts
 
-    def rank_suspect(self, seq: int) -> None:
-        """Order a suspect directly after the ordinary items. Call this before adding the item."""
-        self._ranks[seq] = 1
+    def rank_deferred(self, seq: int) -> None:
+        """Order an item last until end_deferral() is called. Call this before adding the item."""
+        self._ranks[seq] = _DEFERRED_RANK
+
+    def is_deferred(self, seq: int) -> bool:
+        """Return whether an item is deferred."""
+        return self._ranks.get(seq) == _DEFERRED_RANK
+
+    def count_deferred(self) -> int:
+        """Return the number of deferred items."""
+        return len(self._sorted) - bisect.bisect_left(self._sorted, (_DEFERRED_RANK, 0))
+
+    def end_deferral(self) -> None:
+        """Order the deferred items directly after the ordinary items."""
+        for _ in range(self.count_deferred()):
+            seq = self._sorted.pop()[1]
+            self._ranks[seq] = 1
+            self.add(seq)
+
+    def pop_deferred(self) -> int | None:
+        """Remove and return the first deferred seq, or return None."""
+        count = self.count_deferred()
+        return self._sorted.pop(-count)[1] if count else None
 
     def has_rank(self, seq: int) -> bool:
         """Return whether an item was moved back in the delivery order since its last delivery."""
@@ -114,18 +135,16 @@ class ReadyItems:
         """Deliver the unread items below the seq `end` before items that failed repeatedly."""
         self._others_end = max(self._others_end, end)
 
-    def pop(self, read: Callable[[int], int | None], end: int, unread_first: bool) -> int | None:
-        """Remove and return the next seq to deliver, or return None.
+    def pop(self, read: Callable[[int], int | None], end: int) -> int | None:
+        """Remove and return the next seq to deliver that is not deferred, or return None.
 
         Args:
             read: Advances the read position, and returns the next ready seq below its argument.
             end: The end of the readable sequence numbers.
-            unread_first: Whether all unread items go before the items that were moved back.
         """
-        if not self._sorted:
+        if not self._sorted or self._sorted[0][0] == _DEFERRED_RANK:
             return read(end)
-        others_end = end if unread_first else self._others_end
-        if self._sorted[0][0] and (seq := read(others_end)) is not None:
+        if self._sorted[0][0] and (seq := read(self._others_end)) is not None:
             return seq
         return self._sorted.pop(0)[1]
 
@@ -134,7 +153,7 @@ class ReadyItems:
 
         `seqs` is the range of sequence numbers that the pass has not visited yet. Items that were
         moved back in the delivery order come at the end of the pass. A repeated failure that became
-        ready during the pass is left in the queue.
+        ready during the pass is left in the queue, as are deferred items.
         """
         if seqs.start == 0:
             self._pass_end = self._next_retry_rank

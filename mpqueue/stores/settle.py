@@ -426,7 +426,8 @@ class SettleMixin(InFlight[T], Generic[T]):
         Return the key's hash and the sequence number under which it is stored, or None if it is not
         stored. The caller must delete it from the store.
         """
-        key = item._metadata().get(layout.EXT_KEY)
+        metadata = item._metadata()
+        key = None if layout.EXT_REDRIVEN in metadata else metadata.get(layout.EXT_KEY)
         seq = int(item.id.rpartition(":")[2])
         # Compare the hash, because sequence numbers can be reused.
         if key is None or self.queue.store.get(key_of(KEYS, seq)) != (digest := hash_of(key)):
@@ -444,6 +445,8 @@ class SettleMixin(InFlight[T], Generic[T]):
         was_parked = metadata.get(layout.EXT_REASON) == PARKED.encode()
         count = extension.integer(metadata, layout.EXT_ATTEMPTS)
         kept = attempts.carry_over(queue, count) if was_parked else {}
+        if layout.EXT_KEY in metadata:
+            kept[layout.EXT_REDRIVEN] = b"\1"
         self._move(items[0], queue, kept, timeout)
         return 1
 

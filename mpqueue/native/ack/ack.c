@@ -65,7 +65,7 @@ void mpq_resolve_commit(struct mpq_consumer *consumer)
         else
             mpq_wake_next(queue, &control->space_event, &control->space_waiting);
     }
-    if (consumer->isolation.blocking || mpq_drained(consumer))
+    if (consumer->isolation.blocking || consumer->isolation.deferred || mpq_drained(consumer))
         mpq_wake(queue, &control->items_event, &control->items_waiting);
     mpq_cursor_writer_notify(consumer);
 }

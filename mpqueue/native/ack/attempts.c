@@ -69,14 +69,20 @@ mpq_status mpq_entry_mark(struct mpq_consumer *consumer, struct mpq_entry *entry
                                                entry->seq, error) == NULL)
         return error->status;
     uint64_t due = 0;
+    uint16_t attempts = entry->attempts;
     if (entry->state == MPQ_ENTRY_DELAYED) {
         due = mpq_delay_due(consumer, entry);
         mpq_atomic_max(&consumer->queue->control->delayed_end,
                        entry->position + (entry->extent >> 5));
         consumer->cursor_dirty = true;
+        /* A mark with a due time is always confirmed. Store a suspect as an item with one attempt
+         * left, as compaction does, so that the next consumer does not dead-letter it. */
+        const uint32_t limit = mpq_attempts_limit(consumer);
+        if (!entry->confirmed && limit != 0)
+            attempts = (uint16_t)mpq_min64(attempts, limit - 1);
     }
     mpq_held_write(consumer, entry->position,
-                   mpq_mark_held(entry->attempts, entry->confirmed, due));
+                   mpq_mark_held(attempts, entry->confirmed || due != 0, due));
     entry->marked = true;
     return MPQ_OK;
 }

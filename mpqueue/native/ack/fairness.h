@@ -10,10 +10,12 @@
 /* The heap consumer->ready delivers the item with the lowest rank first. The rank is normally a
  * seq. An item that has failed at least twice usually gets a higher rank in one of three ranges,
  * which start at these values. fairness.c lists the exceptions. The first range also holds the
- * suspects that are waiting for their turn (see retry/isolation.c). */
+ * items that isolation no longer defers (see retry/isolation.c). */
 #define MPQ_RANK_OVERDUE (1ULL << 62) /* a retry left by an earlier consumer, already due */
 #define MPQ_RANK_CRASHED (2ULL << 62) /* an item that was in flight when a consumer crashed */
 #define MPQ_RANK_RETRY (3ULL << 62) /* any other retry */
+/* The items that isolation has deferred follow all others. */
+#define MPQ_RANK_DEFERRED (7ULL << 61)
 
 /* Called when this consumer finds a ready item that an earlier consumer did not ack. If the item
  * has failed at least twice, returns a rank that places it behind the other ready items, and
@@ -42,13 +44,12 @@ void mpq_fairness_note_failure(struct mpq_consumer *consumer, const struct mpq_e
 uint64_t mpq_fairness_note_release(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
 /* Returns true if the next unread item should be delivered before the ready item that has this
- * rank. Only an item that was moved to one of the three ranges above can be overtaken. It is
- * overtaken while the scan is below others_end, and also while suspects must wait for their next
- * turn. */
+ * rank. A deferred item is always overtaken. Any other item that was moved back is overtaken while
+ * the scan is below others_end. */
 static inline bool mpq_scan_goes_first(const struct mpq_consumer *consumer, uint64_t rank)
 {
-    return rank >= MPQ_RANK_OVERDUE && (consumer->read_seq < consumer->fairness.others_end ||
-                                        mpq_now(consumer) < consumer->isolation.next_turn_ns);
+    return rank >= (consumer->read_seq < consumer->fairness.others_end ? MPQ_RANK_OVERDUE
+                                                                       : MPQ_RANK_DEFERRED);
 }
 
 #endif

@@ -50,13 +50,13 @@ struct mpq_isolation {
      * fields identify the oldest such delivery, so that later suspects do not wait for it again.
      * Both are 0 until that happens. */
     uint64_t long_job_seq, long_job_token;
-    /* Suspects and unread items take turns at being delivered. This is when the suspects' current
+    /* Suspects and other items take turns at being delivered. This is when the suspects' current
      * turn began, or 0. */
     uint64_t turn_began_ns;
-    uint64_t next_turn_ns; /* Until this time, unread items go before suspects. */
+    uint64_t next_turn_ns; /* Until this time, other items go before suspects. */
     uint16_t attempts; /* the attempt count of item `seq` before its latest delivery */
     bool waiting; /* An item will be retried alone once the items in flight have finished. */
-    bool excluded; /* An item was postponed because another one is being retried alone. */
+    bool deferred; /* Ready items may have a rank of MPQ_RANK_DEFERRED or higher. */
     bool reported; /* mpq_take_suspect() has already reported an isolated retry. */
     bool blocking; /* The last reserve delivered nothing so that an item can be retried alone. */
 };
@@ -160,6 +160,7 @@ struct mpq_consumer {
     /* The number of consecutive waits after which the log had unread frames, but the consumer still
      * could not read them, for example because they were not flushed yet. */
     uint32_t idle_waits;
+    uint64_t next_path_check_ns; /* when an empty reserve next checks the path of the queue */
     bool peeking; /* A peek is in progress, so corruption must not be recorded as a loss. */
     bool has_pending_error; /* The next reserve must report pending_error. */
     struct mpq_error pending_error;

@@ -139,7 +139,7 @@ mpq_status mpq_next_delay(struct mpq_consumer *consumer, uint64_t *ns, struct mp
         return status;
     const bool locked = mpq_consumer_lock_if_local(consumer);
     *ns = mpq_timers_next_timeout(consumer);
-    if (consumer->isolation.blocking)
+    if (consumer->isolation.blocking || consumer->isolation.deferred)
         *ns = mpq_min64(*ns, ISOLATION_POLL_NS);
     else if (consumer->ready.count != 0) /* Another thread has ended a delay since the peek. */
         *ns = 0;

@@ -11,6 +11,8 @@
 #include "base/error.h"
 #include "shm/control.h"
 #include "shm/handle.h"
+#include "shm/member.h"
+#include "shm/wait.h"
 #include "ack/ack.h"
 #include "ack/attempts.h"
 #include "ack/corruption.h"
@@ -114,6 +116,8 @@ static mpq_status next_in_range(struct mpq_consumer *consumer, struct mpq_range 
         entry = mpq_ready_from(consumer, MPQ_RANK_OVERDUE);
     while (entry != NULL && mpq_separate(consumer, entry));
     if (entry == NULL || mpq_heap_rank(&consumer->ready, entry) >= consumer->fairness.pass_end)
+        entry = mpq_ready_from(consumer, MPQ_RANK_DEFERRED);
+    if (entry == NULL || mpq_isolation_withholds(consumer, entry))
         return MPQ_EMPTY;
     range->next = range->end;
     return read_ready(consumer, entry, out, error);
@@ -136,7 +140,7 @@ static inline mpq_status next_known(struct mpq_consumer *consumer, struct mpq_sc
     if (MPQ_UNLIKELY(mpq_heap_min(&consumer->ready) >= MPQ_RANK_CRASHED)) {
         while (consumer->ready.count != 0 && mpq_separate(consumer, mpq_heap_top(&consumer->ready)))
             ;
-        if (consumer->ready.count == 0)
+        if (!mpq_has_deliverable(consumer))
             return mpq_scan_next(consumer, out, error);
     }
     return read_ready(consumer, mpq_heap_top(&consumer->ready), out, error);
@@ -231,7 +235,7 @@ static bool check_pending_slow(struct mpq_consumer *consumer, struct mpq_error *
 static inline bool check_pending(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     return MPQ_UNLIKELY(mpq_has_leases(consumer) || consumer->delays.count != 0 ||
-                        consumer->has_pending_error) &&
+                        consumer->isolation.deferred || consumer->has_pending_error) &&
            check_pending_slow(consumer, error);
 }
 
@@ -272,11 +276,29 @@ static mpq_status reserve_one(struct mpq_consumer *consumer, struct mpq_range *r
     return MPQ_OK;
 }
 
-static mpq_status empty_or_sealed(struct mpq_consumer *consumer, struct mpq_error *error)
+/* Reports another queue at the handle's path to a consumer that polls instead of waiting. The check
+ * needs a system call, so it runs only as often as it does during a wait. */
+static mpq_status poll_path(struct mpq_consumer *consumer, struct mpq_error *error)
+{
+    const uint64_t now = mpq_now(consumer);
+    if (now < consumer->next_path_check_ns)
+        return MPQ_OK;
+    if (mpq_detect_replacement(consumer->queue))
+        return mpq_check_replaced(consumer, error);
+    consumer->next_path_check_ns = now + MPQ_WAIT_INTERVAL_NS;
+    return MPQ_OK;
+}
+
+static mpq_status empty_or_sealed(struct mpq_consumer *consumer, const struct mpq_range *range,
+                                  struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
     if (!mpq_drained(consumer)) {
         mpq_status status = mpq_check_control(queue, error);
+        /* A drain() that has delivered items ends normally, because an error would make
+         * list(drain(ack="on_read")) discard them. */
+        if (status == MPQ_OK && (range == NULL || range->first == 0))
+            status = poll_path(consumer, error);
         if (status != MPQ_OK)
             return status;
         if (consumer->notify_started)
@@ -306,11 +328,12 @@ static mpq_status reserve_guarded(struct mpq_consumer *consumer, struct mpq_rang
                 : reserve_one(consumer, range, 1, item, UINT64_MAX, buffer, error);
     if (status == MPQ_EMPTY && range != NULL) {
         range->incomplete = is_incomplete(consumer, range);
-        range->isolating = consumer->isolation.blocking &&
-                           (consumer->ready.count != 0 || consumer->read_seq < range->end);
+        range->isolating = consumer->isolation.blocking
+                               ? consumer->ready.count != 0 || consumer->read_seq < range->end
+                               : mpq_ready_from(consumer, MPQ_RANK_DEFERRED) != NULL;
     }
     if (status == MPQ_EMPTY)
-        status = empty_or_sealed(consumer, error);
+        status = empty_or_sealed(consumer, range, error);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
 }
@@ -368,7 +391,7 @@ static mpq_status reserve_many_guarded(struct mpq_consumer *consumer, struct mpq
     if (*taken != 0 && status == MPQ_CORRUPT)
         mpq_defer_error_locked(consumer, error);
     if (*taken == 0 && status == MPQ_EMPTY)
-        status = empty_or_sealed(consumer, error);
+        status = empty_or_sealed(consumer, NULL, error);
     /* The next item does not fit in this batch. Its put may have woken only this thread, so wake
      * another thread to take it. */
     if (*taken == 0 && status == MPQ_TOO_LARGE)
@@ -444,7 +467,7 @@ static mpq_status run_guarded(struct mpq_consumer *consumer, struct mpq_run *run
     if (run->count != 0 && status == MPQ_CORRUPT) /* Report the loss on the next call. */
         mpq_defer_error_locked(consumer, error);
     if (run->count == 0 && status == MPQ_EMPTY)
-        status = empty_or_sealed(consumer, error);
+        status = empty_or_sealed(consumer, NULL, error);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
 }
@@ -491,7 +514,7 @@ static mpq_status peek_guarded(struct mpq_consumer *consumer, struct mpq_item *i
         memset(item, 0, sizeof *item);
         mpq_item_from_frame(consumer, &out, NULL, item);
     } else if (status == MPQ_EMPTY) {
-        status = empty_or_sealed(consumer, error);
+        status = empty_or_sealed(consumer, NULL, error);
     }
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
@@ -514,14 +537,14 @@ static mpq_status skip_guarded(struct mpq_consumer *consumer, uint64_t *seq,
         status = MPQ_AGAIN;
     else if (scan_is_next(consumer))
         status = mpq_scan_ahead(consumer, error);
-    if ((status == MPQ_OK || status == MPQ_EMPTY) && consumer->ready.count != 0) {
+    if ((status == MPQ_OK || status == MPQ_EMPTY) && mpq_has_deliverable(consumer)) {
         const struct mpq_entry *entry = mpq_heap_top(&consumer->ready);
         *seq = entry->seq;
         mpq_resolve(consumer, *seq, entry->extent, MPQ_RESOLVE_SKIP);
         mpq_resolve_commit(consumer);
         status = MPQ_OK;
     } else if (status == MPQ_EMPTY) {
-        status = empty_or_sealed(consumer, error);
+        status = empty_or_sealed(consumer, NULL, error);
     }
     if (status == MPQ_OK)
         consumer->compacted = 0;

@@ -57,7 +57,7 @@ bool mpq_reserve_has_work(struct mpq_consumer *consumer, bool rescan)
         return true;
     const bool readable = mpq_visible_limit(consumer->queue) > consumer->read_position &&
                           (rescan || !consumer->blocked_on_claim);
-    return (readable || consumer->ready.count != 0) && !mpq_isolation_blocks(consumer);
+    return (readable || mpq_has_deliverable(consumer)) && !mpq_isolation_blocks(consumer);
 }
 
 /* Returns true if the caller should not sleep, because a reserve could make progress or the
@@ -199,19 +199,14 @@ static mpq_status check_claim(struct mpq_consumer *consumer, bool *finished,
     return status;
 }
 
-/* Fails if another queue is at the handle's path and no item is ready or in flight. Delayed items
- * do not postpone the error, because they must not block the ready items of the other queue. */
-static mpq_status check_replaced(struct mpq_consumer *consumer, struct mpq_error *error)
+mpq_status mpq_check_replaced(struct mpq_consumer *consumer, struct mpq_error *error)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
-    if (!mpq_detect_replacement(queue))
-        return MPQ_OK;
-    mpq_mutex_lock(&consumer->mutex);
     const struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
     const uint64_t resolved = mpq_consumer_record_read(queue->control).totals.resolved_items;
     const bool busy = consumer->in_flight != 0 || tail.position > consumer->read_position ||
                       atomic_load(&consumer->closing) != 0 || mpq_reserve_has_work(consumer, false);
-    mpq_mutex_unlock(&consumer->mutex);
     if (busy)
         return MPQ_OK;
     mpq_store(queue->replacement_reported, true);
@@ -267,8 +262,11 @@ static mpq_status wait_once(struct mpq_consumer *consumer, const struct mpq_call
         return status;
     /* No item arrived, so check whether the queue was deleted or replaced. */
     status = mpq_check_files_exist(queue, error);
-    if (status == MPQ_OK)
-        status = check_replaced(consumer, error);
+    if (status == MPQ_OK && mpq_detect_replacement(queue)) {
+        mpq_mutex_lock(&consumer->mutex);
+        status = mpq_check_replaced(consumer, error);
+        mpq_mutex_unlock(&consumer->mutex);
+    }
     if (status != MPQ_OK)
         return status;
     queue->callbacks->finish_settings(queue);

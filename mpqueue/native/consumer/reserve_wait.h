@@ -18,6 +18,11 @@ bool mpq_head_orphaned(struct mpq_consumer *consumer, bool map);
  * counts as work. The caller holds consumer->mutex. */
 bool mpq_reserve_has_work(struct mpq_consumer *consumer, bool rescan);
 
+/* Called when another queue is at the handle's path. Fails unless an item is ready or in flight.
+ * Delayed items do not postpone the error, because they must not block the ready items of the other
+ * queue. The caller holds consumer->mutex. */
+mpq_status mpq_check_replaced(struct mpq_consumer *consumer, struct mpq_error *error);
+
 /* Wakes one thread that is waiting for items, if there is one. A put wakes only one thread, so a
  * thread that sees an item but does not take it must call this. */
 void mpq_reserve_wake_another(struct mpq_consumer *consumer);

@@ -149,6 +149,9 @@ _Static_assert(offsetof(struct mpq_frame, header_hash) == 32, "hashed bytes are 
 /* Present if `mpqueue import` generated the item's deduplication key from its ID. Dead-lettering
  * the item does not release such a key. The value is a single byte, always 1. */
 #define MPQ_EXT_IMPORT_KEY 11u
+/* Present if the item has a deduplication key and was redriven. Such an item takes no part in
+ * deduplication, because a newer item may have its key. The value is a single byte, always 1. */
+#define MPQ_EXT_REDRIVEN 12u
 
 /* ---- segments -------------------------------------------------------------------------------- */
 

@@ -244,6 +244,13 @@ uint64_t mpq_original_seq(const struct mpq_queue *queue, const uint8_t *ext, siz
     return first < seq ? first : seq;
 }
 
+const uint8_t *mpq_extension_key(const uint8_t *ext, size_t ext_length, size_t *length)
+{
+    if (mpq_extension_find(ext, ext_length, MPQ_EXT_REDRIVEN, length) != NULL)
+        return NULL;
+    return mpq_extension_find(ext, ext_length, MPQ_EXT_KEY, length);
+}
+
 uint64_t mpq_frame_due(const struct mpq_segment *segment, uint64_t offset,
                        const struct mpq_frame *header)
 {

@@ -80,29 +80,38 @@ static mpq_status fail_no_queue(const struct mpq_queue *queue, const char *reaso
                     queue->path, reason);
 }
 
+/* Returns the name of the queue's directory relative to *parent. A nested queue is created through
+ * the descriptor of its parent, because the parent may have been renamed. */
+static const char *directory_name(const struct mpq_open_args *args, int *parent)
+{
+    const bool relative = args->nested && args->create;
+    *parent = relative ? args->parent_fd : AT_FDCWD;
+    return relative ? strrchr(args->path, '/') + 1 : args->path;
+}
+
 static mpq_status open_directory(struct mpq_queue *queue, const struct mpq_open_args *args,
                                  bool *created, struct mpq_error *error)
 {
     mpq_io *io = queue->io;
     const int flags = O_RDONLY | O_DIRECTORY | (args->nested ? O_NOFOLLOW : 0);
     *created = false;
-    int fd = io->open(io, AT_FDCWD, queue->path, flags, 0);
+    int parent;
+    const char *name = directory_name(args, &parent);
+    int fd = io->open(io, parent, name, flags, 0);
     if (fd < 0 && errno == ENOENT && args->create) {
         mpq_status status = mpq_options_check(&args->options, error);
         /* Fail before mkdir, so that invalid options do not leave a directory behind. */
         if (status != MPQ_OK)
             return status;
-        const int rc = args->nested ? io->mkdir(io, args->parent_fd, strrchr(queue->path, '/') + 1,
-                                                mpq_directory_mode(args->options.file_mode))
-                                    : io->mkdir(io, AT_FDCWD, queue->path, 0700);
-        if (rc != 0 && errno != EEXIST)
+        const mode_t mode = args->nested ? mpq_directory_mode(args->options.file_mode) : 0700;
+        if (io->mkdir(io, parent, name, mode) != 0 && errno != EEXIST)
             return mpq_fail_errno(
                 error,
                 errno == ENOENT
                     ? "%s: cannot create the directory because its parent does not exist"
                     : "%s: cannot create the directory",
                 queue->path);
-        fd = io->open(io, AT_FDCWD, queue->path, flags, 0);
+        fd = io->open(io, parent, name, flags, 0);
         *created = true;
     }
     if (mpq_descriptor_adopt(io, &queue->directory, fd) >= 0)
@@ -443,8 +452,11 @@ static mpq_status open_and_attach(struct mpq_queue *queue, const struct mpq_open
             mpq_fail(error, MPQ_REMOVED,
                      "%s: the directory was removed while the queue was being opened", queue->path);
     /* Remove the directory that this failed call created. rmdir does nothing unless it is empty. */
-    if (status != MPQ_OK && created_directory)
-        (void)queue->io->rmdir(queue->io, AT_FDCWD, queue->path);
+    if (status != MPQ_OK && created_directory) {
+        int parent;
+        const char *name = directory_name(args, &parent);
+        (void)queue->io->rmdir(queue->io, parent, name);
+    }
     return status;
 }
 
@@ -459,7 +471,8 @@ static mpq_status open_new(const struct mpq_open_args *args, const struct mpq_ca
         mpq_free(queue);
         return status;
     }
-    mpq_remember_root(queue);
+    if (!args->nested) /* Only the parent queue reports another queue at its path. */
+        mpq_remember_root(queue);
     mpq_settings_finish(queue);
     mpq_interval_open(queue);
     *out = queue;

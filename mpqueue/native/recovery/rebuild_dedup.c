@@ -171,9 +171,8 @@ static void read_frames(struct mpq_rebuild_state *r, struct mpq_segment *segment
         const uint8_t *ext = segment->base + offset + MPQ_FRAME_HEADER;
         const size_t ext_length = info.header.ext_length;
         size_t length;
-        const uint8_t *key = info.code == MPQ_READY
-                                 ? mpq_extension_find(ext, ext_length, MPQ_EXT_KEY, &length)
-                                 : NULL;
+        const uint8_t *key =
+            info.code == MPQ_READY ? mpq_extension_key(ext, ext_length, &length) : NULL;
         if (key != NULL && mpq_body_is_valid(queue, segment, offset, &info.header)) {
             struct key_entry key_entry = {
                 .seq = mpq_original_seq(queue, ext, ext_length, info.header.seq)};

@@ -15,8 +15,7 @@
  *     can cause a duplicate but not a loss. */
 #include "retry/dead_letter.h"
 
-#include <errno.h>
-#include <fcntl.h>
+#include <limits.h>
 #include <pthread.h>
 #include <stdio.h>
 #include <string.h>
@@ -117,36 +116,16 @@ uint64_t mpq_dead_letter_discard(struct mpq_consumer *consumer, uint64_t end)
 
 /* ---- opening dead/, with dead->mutex held */
 
-/* Fails with MPQ_REMOVED if queue->path no longer leads to this queue. The dead-letter queue is
- * opened by path, so after a rename the dead letters could end up in another queue. */
-static mpq_status check_not_renamed(struct mpq_queue *queue, struct mpq_error *error)
-{
-    char name[4096];
-    struct stat now;
-    const int length = snprintf(name, sizeof name, "%s/meta", queue->path);
-    const bool fits = length >= 0 && (size_t)length < sizeof name;
-    const bool exists = fits && queue->io->stat(queue->io, AT_FDCWD, name, &now) == 0;
-    if (fits && !exists && errno != ENOENT && errno != ENOTDIR)
-        return mpq_fail_errno(error, "%s: cannot stat the meta file", queue->path);
-    if (!exists || now.st_ino != queue->meta_inode || now.st_dev != queue->meta_device)
-        return mpq_fail(error, MPQ_REMOVED,
-                        "%s: cannot store dead letters because the queue was moved or removed; "
-                        "reopen it at its current path",
-                        queue->path);
-    return MPQ_OK;
-}
-
 static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_ASSERT_PTHREAD_LOCKED(&consumer->dead_letters->mutex);
     struct mpq_queue *queue = consumer->queue;
     mpq_io *io = queue->io;
     const struct mpq_call call = {io->monotonic_ns(io) + RETRY_NS, NULL, NULL};
-    char name[4096];
-    mpq_status status = check_not_renamed(queue, error);
+    char name[PATH_MAX + sizeof MPQ_DEAD_LETTER_DIR];
+    mpq_status status = mpq_check_files_exist(queue, error);
     if (status != MPQ_OK || consumer->dead_letters->queue != NULL)
         return status;
-    /* The path fits in `name`, because check_not_renamed() built a path of the same length. */
     (void)snprintf(name, sizeof name, "%s/" MPQ_DEAD_LETTER_DIR, queue->path);
     struct mpq_open_args args = {.path = name,
                                  .create = true,
@@ -234,7 +213,7 @@ static mpq_status release_key(struct mpq_consumer *consumer, uint64_t seq,
      * item again. */
     if (mpq_extension_find(item->ext, item->ext_length, MPQ_EXT_IMPORT_KEY, &length) != NULL)
         return MPQ_OK;
-    const uint8_t *key = mpq_extension_find(item->ext, item->ext_length, MPQ_EXT_KEY, &length);
+    const uint8_t *key = mpq_extension_key(item->ext, item->ext_length, &length);
     if (key == NULL || consumer->queue->dedup == NULL)
         return MPQ_OK;
     pthread_mutex_lock(&consumer->cursor_mutex); /* Reclamation also writes the `keys` file. */

@@ -6,6 +6,9 @@
  * ack/attempts.c). A suspect is delivered again with no other item in flight, and becomes a dead
  * letter only if it fails while it is still alone.
  *
+ * An item that has to wait because of I3 or I4 is "deferred". It stays ready, but is ranked behind
+ * all other items.
+ *
  * I1. A suspect in flight blocks the delivery of other items only for a limited time. Otherwise the
  *     queue would stall if the suspect is slow, or if the application needs a second item before it
  *     settles the first. After mpq_keep_order() there is no limit, because no item may overtake
@@ -16,9 +19,9 @@
  * I3. Items that were in flight during a crash are kept apart from a suspect for longer: up to
  *     EXCLUSION_FACTOR times the limit of I2. One of them may crash the consumer again, and the
  *     cause would then still be unknown.
- * I4. Suspects and unread items take turns at being delivered, so that the time for which unread
- *     items wait does not grow with the number of suspects. A suspect stays ready while it waits
- *     for its turn. That turn begins early if the consumer runs out of unread items.
+ * I4. Suspects and other items take turns at being delivered, so that the time for which other
+ *     items wait does not grow with the number of suspects. The turn of the suspects begins early
+ *     if no other item is ready.
  * I5. Before a suspect is delivered, delivery pauses for up to ISOLATION_NS so that the items in
  *     flight can finish. If some do not, the oldest is recorded as a "long job". As long as that
  *     job stays in flight, there is no further pause: suspects are delivered alongside it, and
@@ -40,8 +43,8 @@
  * caps that time at about 43 minutes. */
 #define DOUBLINGS_MAX 8u
 #define EXCLUSION_FACTOR 6u
-#define POSTPONE_NS (250 * MPQ_MS)
-/* After retrying items alone for this long, the consumer gives unread items a turn. */
+#define BRIEF_PAUSE_NS (250 * MPQ_MS)
+/* After retrying items alone for this long, the consumer gives other items a turn. */
 #define TURN_NS (2000 * MPQ_MS)
 
 static bool suspect_in_flight(struct mpq_consumer *consumer)
@@ -70,7 +73,7 @@ void mpq_isolation_set_blocking(struct mpq_consumer *consumer, bool blocking)
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_isolation *isolation = &consumer->isolation;
     uint64_t until = blocking ? isolation->until_ns : 0;
-    if (!blocking && isolation->excluded && suspect_excludes(consumer))
+    if (!blocking && isolation->deferred && suspect_excludes(consumer))
         until = isolation->exclusion_end_ns;
     if (until != mpq_load(consumer->queue->control->isolated_until_ns))
         mpq_store(consumer->queue->control->isolated_until_ns, until);
@@ -106,9 +109,39 @@ static mpq_status postpone(struct mpq_consumer *consumer, struct mpq_entry *entr
     return MPQ_AGAIN;
 }
 
-/* Returns true if unread items should be delivered before this suspect (I4). Also switches turns:
+static mpq_status defer(struct mpq_consumer *consumer, struct mpq_entry *entry)
+{
+    consumer->isolation.deferred = true;
+    mpq_heap_set(&consumer->ready, entry, MPQ_RANK_DEFERRED | entry->seq);
+    return MPQ_AGAIN;
+}
+
+bool mpq_isolation_withholds(struct mpq_consumer *consumer, const struct mpq_entry *entry)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    return mpq_heap_rank(&consumer->ready, entry) >= MPQ_RANK_DEFERRED &&
+           suspect_excludes(consumer);
+}
+
+void mpq_isolation_end_deferral(struct mpq_consumer *consumer)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    struct mpq_isolation *isolation = &consumer->isolation;
+    if (!isolation->deferred || suspect_excludes(consumer) ||
+        mpq_now(consumer) < isolation->next_turn_ns)
+        return;
+    isolation->deferred = false;
+    /* Lowering a rank moves only nodes that the loop has already visited. */
+    for (uint32_t i = 1; i <= consumer->ready.count; i++) {
+        const struct mpq_heap_node node = consumer->ready.nodes[i];
+        if (node.rank >= MPQ_RANK_DEFERRED)
+            mpq_heap_set(&consumer->ready, node.entry, MPQ_RANK_OVERDUE | node.entry->seq);
+    }
+}
+
+/* Returns true if other items should be delivered before this suspect (I4). Also switches turns:
  * if the suspects' turn began at least TURN_NS ago, it ends now. For example, if it began 3 seconds
- * ago, unread items get the next 3 seconds. Their turn is shortened if the two turns together would
+ * ago, other items get the next 3 seconds. Their turn is shortened if the two turns together would
  * exceed twice ISOLATION_NS. */
 static bool others_go_first(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
@@ -117,8 +150,8 @@ static bool others_go_first(struct mpq_consumer *consumer, const struct mpq_entr
     if (began != 0 && now - began >= TURN_NS) {
         isolation->next_turn_ns = began + 2 * mpq_min64(now - began, ISOLATION_NS);
         isolation->turn_began_ns = 0;
-    } else if (mpq_heap_rank(&consumer->ready, entry) >= MPQ_RANK_OVERDUE) {
-        /* This suspect was moved behind the unread items earlier, and is now next again. Either
+    } else if (mpq_heap_rank(&consumer->ready, entry) >= MPQ_RANK_DEFERRED) {
+        /* This suspect was moved behind the other items earlier, and is now next again. Either
          * their time is up or none of them is ready, so end their turn. */
         isolation->next_turn_ns = 0;
     }
@@ -153,9 +186,8 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_isolation *isolation = &consumer->isolation;
-    isolation->excluded = suspect_excludes(consumer);
-    if (isolation->excluded)
-        return postpone(consumer, entry, POSTPONE_NS, error);
+    if (suspect_excludes(consumer))
+        return defer(consumer, entry);
     if (isolation->period_began_ns == 0 || consumer->supervised)
         isolation->period_began_ns = mpq_now(consumer);
     const uint64_t period = EXCLUSION_FACTOR * time_limit(consumer, entry);
@@ -166,10 +198,8 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
         isolation->seq = isolation->wait_end_ns = 0;
         return MPQ_OK;
     }
-    if (others_go_first(consumer, entry)) {
-        mpq_heap_set(&consumer->ready, entry, MPQ_RANK_OVERDUE | entry->seq);
-        return MPQ_AGAIN;
-    }
+    if (others_go_first(consumer, entry))
+        return defer(consumer, entry);
     if (consumer->in_flight == 0) {
         isolation->wait_end_ns = 0;
     } else if (!long_job_in_flight(consumer)) {
@@ -200,7 +230,7 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
     /* If other items are still in flight, this item cannot be retried alone, so block further
      * deliveries only briefly. That still keeps the current reserve_many() from adding more items
      * to its batch. */
-    isolation->until_ns = deadline(consumer, alone ? time_limit(consumer, entry) : POSTPONE_NS);
+    isolation->until_ns = deadline(consumer, alone ? time_limit(consumer, entry) : BRIEF_PAUSE_NS);
     isolation->exclusion_end_ns = period_end;
     return MPQ_OK;
 }

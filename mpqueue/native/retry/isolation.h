@@ -15,8 +15,21 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
 
 /* Returns true if `item` must wait because another item is being retried alone. This applies, for a
  * limited time, if `item` may itself have caused an earlier crash or batch failure. The caller then
- * passes `item` to mpq_isolate(), which delays it. */
+ * passes `item` to mpq_isolate(), which defers it. */
 bool mpq_isolation_excludes(struct mpq_consumer *consumer, const struct mpq_scan_result *item);
+
+/* Returns true if a ready item was deferred and must still wait for the suspect in flight. */
+bool mpq_isolation_withholds(struct mpq_consumer *consumer, const struct mpq_entry *entry);
+
+/* Returns true if the ready heap has an item that isolation does not withhold. */
+static inline bool mpq_has_deliverable(struct mpq_consumer *consumer)
+{
+    return consumer->ready.count != 0 &&
+           !mpq_isolation_withholds(consumer, mpq_heap_top(&consumer->ready));
+}
+
+/* Moves the deferred items ahead of the repeated failures if they no longer have to wait. */
+void mpq_isolation_end_deferral(struct mpq_consumer *consumer);
 
 /* Returns true if delivery is paused so that one item can be retried alone. The pause includes the
  * wait for earlier deliveries to finish, and ends at its time limit. */

@@ -18,6 +18,7 @@
 #include "base/error.h"
 #include "shm/handle.h"
 #include "shm/sigbus.h"
+#include "log/frame.h"
 #include "producer/put.h"
 #include "ack/failure_history.h"
 
@@ -149,6 +150,9 @@ static void append_metadata(struct mpq_item_copy *copy, const struct mpq_queue *
     const bool stays_dead = args->target == MPQ_COPY_TO_TAIL && inherited->reason != NULL;
     if (!inherited->origin)
         append_origin(copy, from, item);
+    size_t length;
+    if (redrive && mpq_extension_key(copy->bytes, copy->in.ext_length, &length) != NULL)
+        (void)append(copy, MPQ_EXT_REDRIVEN, "\1", 1);
     uint32_t attempts = redrive || stays_dead ? inherited->attempts : item->attempts;
     if (args->max_attempts != 0 && !stays_dead)
         attempts = (uint32_t)mpq_min64(attempts, args->max_attempts - 1);

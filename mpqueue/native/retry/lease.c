@@ -18,6 +18,7 @@
 #include "ack/fairness.h"
 #include "ack/inflight.h"
 #include "ack/timer.h"
+#include "retry/isolation.h"
 #include "retry/lease_start.h"
 #include "retry/nack.h"
 
@@ -67,6 +68,7 @@ mpq_status mpq_process_deadlines(struct mpq_consumer *consumer, struct mpq_error
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const mpq_status status = mpq_has_leases(consumer) ? expire_leases(consumer, error) : MPQ_OK;
+    mpq_isolation_end_deferral(consumer);
     return status == MPQ_OK && consumer->delays.count != 0 ? mpq_delays_expire(consumer, error)
                                                            : status;
 }

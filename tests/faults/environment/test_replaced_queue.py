@@ -46,6 +46,38 @@ def test_consumer_finishes_its_items_before_it_raises(spool: Path, how: str) -> 
     assert drain(spool.with_name("old")) == []
 
 
+@pytest.mark.parametrize("call", ["reserve", "reserve_many", "wait", "drain"])
+def test_polling_consumer_raises(spool: Path, call: str) -> None:
+    with mpqueue.Queue(spool) as q, q.consumer() as c:
+        poll = {
+            "reserve": lambda: c.reserve(0),
+            "reserve_many": lambda: c.reserve_many(2, timeout=0),
+            "wait": lambda: c.wait(0),
+            "drain": lambda: list(c.drain()),
+        }[call]
+        q.put(b"own")
+        replace(spool)
+        assert [item.body for item in c.drain(ack="on_read")] == [b"own"]
+        for _ in range(2):
+            with reported():
+                poll()
+
+
+@pytest.mark.parametrize("earlier", [0, 1])
+def test_dead_letters_follow_a_renamed_queue(spool: Path, earlier: int) -> None:
+    with mpqueue.Queue(spool, max_attempts=1) as q, q.consumer() as c:
+        q.put_many([b"x"] * (earlier + 2))
+        if earlier:
+            c.reserve().dead_letter()
+        moved = spool.rename(spool.with_name("moved"))
+        c.reserve().dead_letter()
+        c.reserve().nack()
+        with pytest.raises(mpqueue.QueueRemoved, match="was moved or removed"):
+            q.dead.peek()
+    with mpqueue.Queue(moved) as q:
+        assert (len(q), len(q.dead), spool.exists()) == (0, earlier + 2, False)
+
+
 def test_delayed_item_does_not_hide_the_other_queue_from_an_event_loop(spool: Path) -> None:
     with mpqueue.Queue(spool) as q, q.consumer() as c:
         q.put(b"later", delay=3600)

@@ -350,6 +350,82 @@ static void all_suspects_share_one_period(void)
     end();
 }
 
+static mpq_status drain_one(struct mpq_range *range, uint32_t id)
+{
+    struct mpq_item item;
+    const mpq_status status = mpq_reserve_into(consumer, range, NULL, &item, &error);
+    if (status == MPQ_OK) {
+        CHECK(memcmp(item.body, &id, sizeof id) == 0);
+        mpq_segment_release(item.segment);
+        ack((struct delivery){.seq = item.seq, .token = item.token});
+        range->first = range->next;
+    }
+    return status;
+}
+
+static void a_drain_includes_a_suspect_that_waits_for_a_slow_one(void)
+{
+    const struct mpq_call now = {.deadline_ns = 0};
+    struct mpq_range range = {0};
+    uint64_t ns;
+    prepare(2);
+    CHECK_EQ(mpq_end_seq(consumer, &range.end, &error), MPQ_OK);
+    const struct delivery slow = take(0);
+    monotonic += LIMIT;
+    CHECK_EQ(drain_one(&range, 2), MPQ_OK);
+    CHECK_EQ(drain_one(&range, 3), MPQ_OK);
+    CHECK(drain_one(&range, 1) == MPQ_EMPTY && range.isolating);
+    CHECK_EQ(mpq_reserve_wait(consumer, &now, &error), MPQ_TIMEOUT);
+    CHECK(mpq_next_delay(consumer, &ns, &error) == MPQ_OK && ns != 0 && ns != UINT64_MAX);
+    ack(slow);
+    CHECK_EQ(drain_one(&range, 1), MPQ_OK);
+    CHECK(drain_one(&range, 1) == MPQ_EMPTY && !range.isolating);
+    end();
+}
+
+static void repeated_failures_take_turns_with_suspects(void)
+{
+    start(4, 3);
+    set_backoff(SECOND);
+    for (uint32_t id = 0; id < 5; id++)
+        PUT(id, 8, 0);
+    for (uint32_t id = 0; id < 2; id++) {
+        nack(take(id), 0);
+        nack(take(id), (id + 1) * SECOND);
+    }
+    for (uint32_t attempt = 0; attempt < 3; attempt++) {
+        uint64_t items, bytes;
+        for (uint32_t id = 2; id < 5; id++)
+            (void)take(id);
+        CHECK_EQ(mpq_rewind(consumer, &items, &bytes, &error), MPQ_OK);
+    }
+    const struct delivery slow = take(2);
+    monotonic += 3 * SECOND;
+    ack(slow);
+    ack(take(0));
+    monotonic += 3 * SECOND;
+    ack(take(3));
+    ack(take(4));
+    ack(take(1));
+    end();
+}
+
+static void a_released_suspect_keeps_its_delay_and_its_last_attempt(void)
+{
+    prepare(2);
+    const struct delivery first = take(0);
+    CHECK_EQ(mpq_nack_delayed(consumer, first.seq, first.token, false, SECOND, &error), MPQ_OK);
+    rebuild();
+    for (uint32_t id = 1; id < 4; id++)
+        ack(take(id));
+    CHECK_EMPTY();
+    monotonic += SECOND + DUE_UNIT;
+    nack(take(0), 0);
+    CHECK_EMPTY();
+    CHECK_EQ(stats().dead_items, 1);
+    end();
+}
+
 int main(void)
 {
     RUN(an_item_that_was_alone_is_not_retried);
@@ -369,5 +445,8 @@ int main(void)
     RUN(slow_suspects_take_turns_with_other_items);
     RUN(suspects_resume_as_soon_as_no_other_item_is_ready);
     RUN(all_suspects_share_one_period);
+    RUN(a_drain_includes_a_suspect_that_waits_for_a_slow_one);
+    RUN(repeated_failures_take_turns_with_suspects);
+    RUN(a_released_suspect_keeps_its_delay_and_its_last_attempt);
     return 0;
 }

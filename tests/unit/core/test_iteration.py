@@ -15,6 +15,7 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue
+from mpqueue._core import iteration
 from mpqueue.aio import AsyncQueue
 from mpqueue.cli.commands.get import _ItemWriter
 from mpqueue.stores import MemoryStore, StoreQueue
@@ -339,3 +340,14 @@ def test_a_generator_cannot_yield_inside_the_block_of_a_batch(open_queue: OpenQu
             list(bodies())
         assert len(q) == 1
         batch.ack()
+
+
+def test_drain_flushes_a_put_that_its_producer_does_not_flush(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(iteration, "_DRAIN_FLUSH_S", 0)
+    q = open_queue(durability="group")
+    with q.consumer() as c:
+        q.put(b"flushed")
+        q._claim(b"unflushed", None, 0)
+        assert [item.body for item in c.drain(ack="on_read")] == [b"flushed", b"unflushed"]

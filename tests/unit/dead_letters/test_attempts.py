@@ -272,12 +272,10 @@ def test_moved_queue_does_not_write_dead_letters_to_its_old_path(spool: Path) ->
             item = c.reserve()
             spool.rename(moved)
             mpqueue.Queue(spool).close()
-            with pytest.raises(mpqueue.QueueRemoved, match="was moved or removed"):
-                item.dead_letter()
+            item.dead_letter()
             assert not (spool / "dead").exists()
             shutil.rmtree(spool)
             moved.rename(spool)
-            item.dead_letter()
         assert len(q.dead) == 1
 
 

@@ -714,7 +714,7 @@ def test_no_item_from_a_crash_joins_a_slow_suspect(
 def test_drain_waits_for_an_isolated_suspect(
     open_one: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(iteration, "_DRAIN_TIMEOUT_S", 0)
+    monkeypatch.setattr(iteration, "_DRAIN_FLUSH_S", 0)
     q = open_one(max_attempts=1)
     put(q, 4)
     crash_with(q, 2)

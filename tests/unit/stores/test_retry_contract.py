@@ -68,11 +68,57 @@ def test_max_bytes_applies_to_the_item_after_a_separated_one(open_one: Open) -> 
         consumer.ack_many(batch)
 
 
-def test_drain_warns_if_it_stops_at_an_unfinished_put(
+def test_drain_waits_for_an_unfinished_put_and_warns_once(
     open_one: Open, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(iteration, "_DRAIN_TIMEOUT_S", 0)
+    monkeypatch.setattr(iteration, "_DRAIN_FLUSH_S", 0)
     with open_one().consumer() as consumer:
-        assert not list(consumer.drain()) and "drain() ended early" not in caplog.text
-        monkeypatch.setattr(type(consumer), "_reserve_range", lambda *_: (None, 0, True, False))
-        assert not list(consumer.drain()) and "drain() ended early" in caplog.text
+        assert not list(consumer.drain()) and "drain() is waiting" not in caplog.text
+        seqs = put(consumer.queue, 2)
+        blocked, real = [(None, 0, True, False)] * 3, type(consumer)._reserve_range
+        monkeypatch.setattr(
+            type(consumer), "_reserve_range", lambda *a: blocked.pop() if blocked else real(*a)
+        )
+        assert [item.seq for item in consumer.drain(ack="on_read")] == seqs
+        assert caplog.text.count("drain() is waiting") == 1
+
+
+def test_the_delay_of_a_released_suspect_survives_a_close(open_one: Open) -> None:
+    put(open_one(max_attempts=1), 2)
+    crash_with(open_one(max_attempts=1), 2)
+    with open_one(max_attempts=1).consumer() as consumer:
+        consumer.reserve().release(3600)
+    with open_one(max_attempts=1).consumer() as consumer:
+        assert [item.body for item in consumer.drain(ack="on_read")] == [b"1"]
+        assert (len(consumer.queue), len(consumer.queue.dead)) == (1, 0)
+
+
+def test_skip_discards_a_first_item_that_has_no_attempts_left(open_one: Open) -> None:
+    first, second = put(open_one(max_attempts=1), 2)
+    crash_with(open_one(max_attempts=1), 1)
+    with open_one(max_attempts=1).consumer() as consumer:
+        assert consumer.skip() == first
+        assert consumer.take(0).seq == second
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("reopen", [False, True])
+def test_a_redriven_item_does_not_release_the_key_of_a_new_item(
+    open_one: Open, reopen: bool
+) -> None:
+    q = open_one(key_window=8)
+    q.put(b"old", key="k")
+    with q.consumer() as consumer:
+        consumer.reserve().dead_letter()
+    if reopen:
+        q = open_one(key_window=8)
+    seq = q.put(b"new", key="k")
+    with q.consumer() as consumer:
+        new = consumer.reserve()
+        for _ in range(2):
+            assert q.dead.redrive() == 1
+            consumer.requeue(consumer.reserve())
+            consumer.reserve().dead_letter()
+            assert (q.put(b"duplicate", key="k"), len(q)) == (seq, 1)
+        new.dead_letter()
+        assert q.put(b"corrected", key="k") > seq

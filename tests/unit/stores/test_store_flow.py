@@ -390,3 +390,38 @@ def test_a_delayed_item_does_not_distort_the_age_of_the_backlog(clock: Clock) ->
         assert queue.stats().oldest_ready_age_seconds >= 60
         clock.ahead += 1e6
         assert 60 <= queue.stats().oldest_ready_age_seconds < 1e6
+
+
+def test_drain_includes_a_suspect_that_waits_for_a_slow_one(
+    clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with with_suspects(2, 1) as queue, queue.consumer() as consumer:
+        items = consumer.drain()
+        slow = next(items)
+        clock.ahead += isolation.LIMIT_S
+        next(items).ack()
+        assert consumer.reserve(0) is None and not consumer.wait(0)
+        assert consumer.next_delay() > 0
+        monkeypatch.setattr(time, "sleep", lambda _: slow.ack())
+        with next(items) as last:
+            assert last.body == b"1" and slow.settled
+        assert not list(items)
+
+
+def test_repeated_failures_take_turns_with_suspects(
+    clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(time, "monotonic", lambda: 1 + clock.ahead)
+    with StoreQueue(MemoryStore(), max_attempts=3) as queue, queue.consumer() as consumer:
+        queue.put_many([b"0", b"1", b"2", b"3", b"4"])
+        for _ in range(2):
+            consumer.reserve().nack(0)
+            consumer.reserve().nack(2)
+        for _ in range(3):
+            batch = consumer.reserve_many(3)
+            assert consumer.rewind()[0] == len(batch)
+        with consumer.reserve():
+            clock.ahead += 3
+        assert consumer.take(0).body == b"0"
+        clock.ahead += 4
+        assert [consumer.take(0).body for _ in range(3)] == [b"3", b"4", b"1"]

@@ -303,7 +303,7 @@ def _consumer(view: Inspection, now: Stats) -> Iterator[str]:
 def _isolation(view: Inspection, now: Stats) -> Iterator[str]:
     """Report a consumer that has paused delivery in order to retry one item alone."""
     control = view.source.control
-    waiting = now.ready_items + now.delayed_items  # Suspects are delayed while they wait.
+    waiting = now.ready_items + now.delayed_items  # A suspect may be delayed.
     if control is None or not (now.consumer_pid and waiting and now.reserved_items):
         return
     if (left := control.values["isolated_until_ns"] / 1e9 - time.monotonic()) > 0:
