@@ -4,6 +4,7 @@ Only two changes are known to be safe: adding new tables as partitions, and drop
 Any other change counts as a replacement, unless readers had already deleted all of the queue's rows
 (the table was *drained*). Removing a default partition is safe only if it had none of those rows.
 It receives rows of any age, so its removal does not suggest that readers have finished with them.
+For the same reason, removing a hash partition is never safe unless the table was drained.
 
 Restoring a partition from an old dump looks like those two safe changes: the partition is dropped,
 and another one receives its rows. After a drop that may have removed rows, either of these signs
@@ -40,10 +41,21 @@ _MODULUS = 1 << 16
 # A hash partition accepts 1/modulus of all values, so the shares of a complete set add up to 1.
 _INCOMPLETE = (
     "SELECT relid FROM pg_partition_tree('mpq_message') "
-    "JOIN pg_partitioned_table ON partrelid = relid WHERE partstrat = 'h' AND 1 IS DISTINCT FROM "
+    "JOIN pg_partitioned_table ON partrelid = relid, LATERAL "
     "(SELECT round(sum(1.0 / substring(pg_get_expr(relpartbound, oid) FROM '[0-9]+')::int), 12) "
-    "FROM pg_inherits JOIN pg_class ON oid = inhrelid WHERE inhparent = relid AND partstrat = 'h')"
+    "FROM pg_inherits JOIN pg_class ON oid = inhrelid WHERE inhparent = relid AND partstrat = 'h' "
+    "AND oid <= %(highest)s::oid) AS shares (total) "
+    "WHERE partstrat = 'h' AND coalesce(total <> 1, partrelid <= %(highest)s::oid)"
 )
+
+
+def find_incomplete(session: Any, highest: int = (1 << 32) - 1) -> Any:
+    """Return the name of a table that lacks a hash partition, or None.
+
+    Partitions with an OID above `highest` are treated as if they had not been created yet.
+    """
+    found = session.execute(_INCOMPLETE, {"highest": highest}).fetchone()
+    return found and found[0]
 
 
 def check_hash_partitions(session: Any) -> None:
@@ -52,9 +64,9 @@ def check_hash_partitions(session: Any) -> None:
     Only `forward --check` calls this function. A running forwarder retries a rejected write
     instead, because the operator may be creating the partitions one at a time.
     """
-    if found := session.execute(_INCOMPLETE).fetchone():
+    if table := find_incomplete(session):
         raise SinkRefused(
-            f"{found[0]} lacks a hash partition, so writes can fail; create a partition for every "
+            f"{table} lacks a hash partition, so writes can fail; create a partition for every "
             "remainder, or pass --allow-weak"
         )
 
@@ -65,6 +77,7 @@ def compare_partitions(
     drained: bool,
     default_used: bool,
     has_copies: Callable[[list[int], bool], bool],
+    incomplete: Callable[[int], object],
 ) -> tuple[int, bool]:
     """Compare the table's partitions with `summary`, their 96-bit digest from the last check.
 
@@ -75,6 +88,7 @@ def compare_partitions(
     made, and `default_used` is true if a default partition may have had any in that time.
     `has_copies` returns whether another program may have inserted rows of the queue. It receives
     the OIDs of the new partitions, and whether the drop happened after `summary` was made.
+    `incomplete` is `find_incomplete()` without its first parameter.
     """
     highest, dropped, *before = _SUMMARY.unpack(summary.to_bytes(_SUMMARY.size))
     fields = (line.partition(b") TO (")[0].split(maxsplit=3) for line in listing.splitlines())
@@ -91,6 +105,7 @@ def compare_partitions(
         rewritten = any(table <= highest for table in added.values())
         replaced |= rewritten or gone != _sums({oid: dropped}) or dropped in map(hashes.get, added)
         replaced |= default_used and dropped == _hash(b'"DEFAULT"')
+        replaced |= bool(incomplete(highest))
     if dropped and not replaced:
         starts = sorted((parent, _start(bounds), file) for _, file, parent, bounds in lines)
         last = {parent: start for parent, start, file in starts if file not in added}

@@ -61,13 +61,14 @@ def renew(
     empty: bool,
     timeline: int = 0,
     count_rows: Callable[[list[int] | None, int], int] = lambda partitions, until: 0,
+    incomplete: Callable[[int], object] = lambda highest: None,
 ) -> tuple[int, bool]:
     """Return a new receipt, and whether unread rows may have been lost since the previous one.
 
     `listing` describes the partitions, `seq` is the sequence number of the sink offset, and `empty`
     is true if the table has none of the queue's rows. If `previous` is 0, nothing is checked.
     `count_rows` counts the queue's rows up to a sequence number, in the partitions with the given
-    OIDs or, for None, in the default partitions.
+    OIDs or, for None, in the default partitions. `incomplete` is passed to `compare_partitions()`.
     """
     saved, table = Receipt.unpack(previous), _native.xxh64(identity) >> 32 or 1
     if foreign := saved.table != table:
@@ -85,7 +86,9 @@ def renew(
     # received none since, and still has none. Rows that reappear come from a restore.
     drained = previous > 0 and empty and not (saved.occupied or advance)
     used = bool(saved.default_rows or advance)
-    partitions, replaced = compare_partitions(saved.partitions, listing, drained, used, has_copies)
+    partitions, replaced = compare_partitions(
+        saved.partitions, listing, drained, used, has_copies, incomplete
+    )
     counts = seq % _SEQ_MODULUS, min(rows, ROWS_LIMIT - 1), not empty
     receipt = Receipt(table, *counts, min(timeline, 0xFFFF), partitions)
     return receipt.pack(), bool(previous) and (foreign or replaced)

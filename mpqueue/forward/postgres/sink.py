@@ -40,13 +40,13 @@ records. Any other name is a separate source, with a UUID derived from the queue
 
 from __future__ import annotations
 
-import contextlib
 import json
 import re
 import struct
 import uuid
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import takewhile
 from operator import attrgetter
 from typing import Any
@@ -69,7 +69,7 @@ from mpqueue.forward.postgres.hosts import (
     identify,
     read_timeline,
 )
-from mpqueue.forward.postgres.partitions import check_hash_partitions
+from mpqueue.forward.postgres.partitions import check_hash_partitions, find_incomplete
 from mpqueue.forward.postgres.receipt import ROWS_LIMIT, after_write, is_former_primary, renew
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (
@@ -268,7 +268,7 @@ class PostgresTables:
         self.name = " ".join(["postgresql", *place])
         # `address` includes the user and the options, because they can select a different schema.
         # `name` omits them, because it is shown in messages and they can contain secrets.
-        keys = ("user", "host", "port", "dbname", "options")
+        keys = ("user", "host", "port", "dbname", "options", "hostaddr", "service")
         self.address = "postgresql " + " ".join(f"{k}={given[k]}" for k in keys if k in given)
         self._server_options = str(given.get("options", ""))
         self.prefetch: Callable[[], None] = lambda: None
@@ -428,9 +428,8 @@ class PostgresTables:
         )
         identity += self._server.cluster.encode()
         timeline, empty = read_timeline(self._session), oldest is None
-        receipt, replaced = renew(
-            self.receipt, identity, listing, last[1], empty, timeline, self._count_rows
-        )
+        checks = self._count_rows, partial(find_incomplete, self._session)
+        receipt, changed = renew(self.receipt, identity, listing, last[1], empty, timeline, *checks)
         self._resends_everything = False  # On a former primary, only missing records are resent.
         if is_former_primary(self.receipt, receipt) and not self._acked():
             raise SinkUnavailable(
@@ -439,7 +438,7 @@ class PostgresTables:
                 "promoted server and stop this one. To keep this one instead, pass --acked resend"
             )
         self.receipt = receipt
-        return replaced
+        return changed
 
     def _count_rows(self, partitions: list[int] | None, until: int) -> int:
         """Count this queue's rows up to the sequence number `until`, stopping at ROWS_LIMIT.
@@ -476,7 +475,8 @@ class PostgresTables:
         if (choice := self._acked()) is None:
             problem = (
                 "mpq_message may have been replaced, truncated or rewritten, as a whole or in some "
-                "partitions, or a default partition was removed, so unread rows may have been lost"
+                "partitions, or a hash or default partition was removed, so unread rows may have "
+                "been lost"
             )
             raise SinkRefused(
                 f"{problem if replaced else IN_DOUBT}. Pass --acked resend to send the acked "
@@ -715,7 +715,7 @@ class PostgresTables:
                 )
         return set(found)
 
-    @contextlib.contextmanager
+    @contextmanager
     def _errors(self, hidden: str = "") -> Iterator[None]:
         """Translate PostgreSQL errors into sink errors, without the option values in `hidden`."""
         try:

@@ -13,6 +13,7 @@ from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once
 from mpqueue.cli import main
 from mpqueue.forward import Forwarder, SinkRefused, SinkUnavailable, open_sink
+from mpqueue.forward.probe import address_of
 from mpqueue.forward.reconcile import Reconciler
 from test_forwarder import MemorySink
 from test_refusals import Schema, postgres, schema
@@ -376,3 +377,63 @@ def test_check_fails_until_every_hash_partition_exists(
             f"FOR VALUES WITH (MODULUS {modulus}, REMAINDER {remainder})"
         )
     assert main(["forward", q.path, url, "--check"]) == 0
+
+
+@pytest.mark.parametrize("then", ["nothing", "split", "drained"])
+def test_dropping_a_hash_partition_requires_a_choice(
+    schema: Schema, forward_once: ForwardOnce, then: str
+) -> None:
+    def create(modulus: int, *remainders: int) -> None:
+        for each in remainders:
+            client.execute(
+                f"CREATE TABLE IF NOT EXISTS part{each} PARTITION OF mpq_message "
+                f"FOR VALUES WITH (MODULUS {modulus}, REMAINDER {each})"
+            )
+
+    q, url, client = schema
+    client.execute(
+        "ALTER TABLE mpq_message RENAME TO old; "
+        "CREATE TABLE mpq_message (LIKE old INCLUDING ALL) PARTITION BY HASH (seq)"
+    )
+    create(2, 0, 1)
+    q.put_many([b"x"] * 10)
+    forward_once(url)
+    if then == "drained":
+        client.execute("DELETE FROM mpq_message")
+        forward_once(url)
+    client.execute("DROP TABLE part1")
+    if then == "split":
+        create(4, 1, 3)
+    forward_once(url, code=0 if then == "drained" else 7)
+    create(4, 1, 3)
+    forward_once(url, "--acked=resend")
+    assert client.execute("SELECT FROM mpq_message").rowcount == (0 if then == "drained" else 10)
+
+
+def test_a_range_can_be_dropped_while_a_new_one_receives_its_hash_partitions(
+    schema: Schema, forward_once: ForwardOnce
+) -> None:
+    q, url, client = schema
+    client.execute(
+        "ALTER TABLE mpq_message RENAME TO old; "
+        "CREATE TABLE mpq_message (LIKE old) PARTITION BY RANGE (seq); "
+        "CREATE TABLE a PARTITION OF mpq_message FOR VALUES FROM (1) TO (2)"
+    )
+    q.put(b"x")
+    forward_once(url)
+    client.execute(
+        "CREATE TABLE b PARTITION OF mpq_message FOR VALUES FROM (2) TO (3) PARTITION BY HASH (seq)"
+        "; CREATE TABLE b0 PARTITION OF b FOR VALUES WITH (MODULUS 2, REMAINDER 0); DROP TABLE a"
+    )
+    forward_once(url)
+
+
+@pytest.mark.parametrize("option", ["hostaddr", "service"])
+def test_an_option_that_selects_the_server_is_part_of_the_address(
+    option: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pytest.importorskip("psycopg")
+    (tmp_path / "services").write_text("[127.0.0.1]\n[127.0.0.2]\n")
+    monkeypatch.setenv("PGSERVICEFILE", str(tmp_path / "services"))
+    sinks = [open_sink(f"postgresql:///db?{option}=127.0.0.{n}") for n in (1, 2)]
+    assert address_of(sinks[0]) != address_of(sinks[1])
