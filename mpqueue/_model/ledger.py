@@ -90,6 +90,10 @@ class Span(NamedTuple):
         return [Span(first, last, min(self.records, width), self.kind)]
 
 
+Sent = Callable[[int, int], Sequence[Span]]
+"""A function that returns the ranges of sent items between two sequence numbers."""
+
+
 class Change(NamedTuple):
     """An edit to the list of sent items, which replaces the range (after, until] with `spans`."""
 
@@ -397,7 +401,7 @@ class Ledger:
 
     def count_missing(self, sink: Position) -> int:
         """Return an upper bound on the confirmed records that a sink with this offset lacks."""
-        return _count(self.between(sink, self.confirmed)) if sink < self.confirmed else 0
+        return count_possible(self.between(sink, self.confirmed)) if sink < self.confirmed else 0
 
     def rewind(self, position: Position, records: int) -> Position:
         """Return the sink offset that results if the last `records` records are lost.
@@ -421,7 +425,7 @@ class Ledger:
 
     def advance(self, position: Position) -> int:
         """Record that the sink now ends at `position`, and count the newly confirmed records."""
-        newly = _count(self.between(self.confirmed, position))
+        newly = count_possible(self.between(self.confirmed, position))
         self.sink, self.confirmed = position, max(self.confirmed, position)
         return newly
 
@@ -445,7 +449,7 @@ class Ledger:
         missing = [span for each in ranges for span in self.between(*each)]
         kept = [span for one, two in pairwise(ranges) for span in self.between(one[1], two[0])]
         exact = all(span.kind == Kind.SENT for span in missing)
-        return Change(ranges[0][0], ranges[-1][1], kept, _count(missing), exact)
+        return Change(ranges[0][0], ranges[-1][1], kept, count_possible(missing), exact)
 
     def apply(self, change: Change) -> None:
         """Apply a change to the ledger.
@@ -473,13 +477,15 @@ class Ledger:
         stored = bisect_right(self.spans, min(self.sink, self.confirmed), key=_LAST)
         old = self.spans[: max(0, min(stored, len(self.spans) - keep))]
         if len(old) > 1:
-            self.spans[: len(old)] = [Span(old[0].first, old[-1].last, _count(old), Kind.SUMMARY)]
+            self.spans[: len(old)] = [
+                Span(old[0].first, old[-1].last, count_possible(old), Kind.SUMMARY)
+            ]
 
     def _replace_missing(self, until: Position, spans: Sequence[Span]) -> Change:
         missing = self.between(self.sink, min(until, self.confirmed))
-        resent = _count(part for span in spans for part in span.clip(0, self.confirmed))
+        resent = count_possible(part for span in spans for part in span.clip(0, self.confirmed))
         exact = all(span.kind == Kind.SENT for span in missing)
-        return Change(self.sink, until, spans, max(0, _count(missing) - resent), exact)
+        return Change(self.sink, until, spans, max(0, count_possible(missing) - resent), exact)
 
     def _overlap(self, after: Position, until: Position) -> slice:
         spans = self.spans
@@ -488,8 +494,14 @@ class Ledger:
         )
 
 
-def _count(spans: Iterable[Span]) -> int:
+def count_possible(spans: Iterable[Span]) -> int:
+    """Return an upper bound on the number of records that were sent."""
     return sum(span.records for span in spans)
+
+
+def count_certain(spans: Iterable[Span]) -> int:
+    """Return a lower bound on the number of records that were sent."""
+    return sum(span.records for span in spans if span.kind == Kind.SENT)
 
 
 def _joined(spans: Iterable[Span]) -> list[Span]:

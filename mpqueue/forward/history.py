@@ -6,7 +6,7 @@ forwarder's record of the positions that it has sent. See `mpqueue._model.ledger
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -94,6 +94,23 @@ def possibly_sent(queue: Queue[Any], after: Position, until: Position) -> list[S
                 spans += everything.clip(after, position_of((roll.epoch, roll.previous_seq - 1)))
             after = position_of((roll.epoch, roll.base_seq - 1))
     return spans + everything.clip(after, until)
+
+
+def presumed_items(queue: Queue[Any], spans: Sequence[Span]) -> Iterator[Position]:
+    """Yield the positions in `spans` that are only presumed sent, and have an undelayed item.
+
+    Such a span can also include gaps and, if its segment was reclaimed, delayed items.
+    """
+    presumed = Ledger()
+    presumed.spans = [span for span in spans if span.kind == Kind.PRESUMED]
+    if not presumed.spans:
+        return
+    with reader.inspect(queue.path) as view:
+        for found in view.items(offset_of(presumed.spans[0].first)[1], unacked_only=False):
+            if (position := position_of((found.epoch, found.seq))) > presumed.end:
+                return
+            if presumed.was_sent(position) and layout.EXT_NOT_BEFORE not in found.extension:
+                yield position
 
 
 def is_delayed(queue: Queue[Any], position: Position) -> bool:

@@ -17,7 +17,7 @@ sink must also check that the receipt describes the one that it finds.
 from __future__ import annotations
 
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any, NamedTuple
@@ -33,6 +33,7 @@ from mpqueue._model.ledger import (
     Departures,
     Omissions,
     Position,
+    Span,
     at_new_address,
     check_bases,
     checked,
@@ -444,6 +445,7 @@ class Prober:
             notes=self._file.notes,
             offered=(state.offered_epoch, state.offered_seq),
             sent=partial(self.ledger.between_seqs, *share),
+            count_presumed=self._count_presumed,
         )
         if queue._encode is not None:
             source = source._replace(decrypted_from=queue.options.codec)
@@ -454,18 +456,30 @@ class Prober:
             self._sink.close()
             self._sink.open(source)
             last = self._sink.last_offset()
-            text = getattr(self._sink, "_load_omissions", lambda: None)()
+            omissions = self._load_omissions()
         self.unverified.update(dict.fromkeys(getattr(self._sink, "unverified", ())))
-        self._stores_omissions = text is not None
+        self._stores_omissions, self._omissions = omissions is not None, omissions or Omissions()
+        self._omitted.update(self._omissions.between(share[0], min(share[1], position_of(last))))
+        return last
+
+    def _load_omissions(self) -> Omissions | None:
+        """Return the omissions of the open sink, or None if it cannot store any."""
+        if (text := getattr(self._sink, "_load_omissions", lambda: None)()) is None:
+            return None
         try:
-            self._omissions = Omissions.parse(text) if text else Omissions()
+            return Omissions.parse(text) if text else Omissions()
         except (ValueError, TypeError):
             raise SinkRefused(
                 f"the sink's list of lost and dead-lettered items is malformed ({text!r:.60}), so "
                 f"another program may have changed it. {_START_OVER}"
             ) from None
-        self._omitted.update(self._omissions.between(share[0], min(share[1], position_of(last))))
-        return last
+
+    def _count_presumed(self, spans: Sequence[Span]) -> int:
+        """Implement `Source.count_presumed`."""
+        positions = list(history.presumed_items(self._queue, spans))
+        if not positions or (omissions := self._load_omissions()) is None:
+            return 0  # Without the omissions, any of the items may be a dead letter.
+        return sum(not omissions.between(each - 1, each) for each in positions)
 
     def _explains(self, last: Offset, state: State) -> bool:
         """Return whether this queue can have sent the sink's last record, at the offset `last`."""

@@ -75,6 +75,10 @@ class Source(NamedTuple):
     holds evidence that is too large for the receipt, and can be outdated or from another sink."""
     heartbeat: Callable[[], object] = lambda: None
     """For the built-in sinks only. A function to call regularly during a long check."""
+    count_presumed: Callable[[Sequence[Any]], int] = lambda spans: 0
+    """For the built-in sinks only. Given a result of `sent()` up to the sink offset, this function
+    returns a lower bound on the items that the sink must have although they are only presumed sent.
+    It can read the queue's files and call `_load_omissions()`."""
 
 
 class Records:

@@ -16,10 +16,7 @@ from collections.abc import Callable, Sequence
 from io import BytesIO
 from typing import NamedTuple
 
-from mpqueue._model.ledger import Kind, Span, offset_of
-
-Sent = Callable[[int, int], Sequence[Span]]
-"""A function that returns the ranges of sent items between two sequence numbers."""
+from mpqueue._model.ledger import Sent, Span, count_certain, count_possible, offset_of
 
 MODULUS = 1 << 16
 UNKNOWN = -1
@@ -87,17 +84,24 @@ class Receipt(NamedTuple):
         most = max(0, now.seq - self.seq) - count_certain(sent(now.seq, self.seq))
         return Receipt() if self.added and now.added > self.added + most else self
 
-    def count_omitted(self, now: Receipt, sent: Sent) -> int:
+    def count_omitted(
+        self,
+        now: Receipt,
+        sent: Sent,
+        count_presumed: Callable[[Sequence[Span]], int] = lambda spans: 0,
+    ) -> int:
         """Return a lower bound on the sent entries that were never added to the current stream.
 
         `self` and `now` are the earlier and the current counters. The result is positive if, for
-        example, the stream was replaced by an incomplete copy.
+        example, the stream was replaced by an incomplete copy. See `Source` for `count_presumed`.
         """
-        if not now.added and not (now.seq and self.added):
+        if not now.added and not (now.seq and self.is_counted):
             return 0
         change = now.seq - self.seq  # A rollback removes at most one entry per sequence number.
         if change > 0:
-            change = max(1, count_certain(sent(self.seq, now.seq))) if self.is_counted else 1
+            spans = sent(self.seq, now.seq) if self.is_counted else ()
+            short = now.added - self.added < count_possible(spans)
+            change = max(1, count_certain(spans) + (count_presumed(spans) if short else 0))
         elif (undone := sent(now.seq, self.seq)) and offset_of(undone[-1].last)[1] == self.seq:
             change = max(change, -count_possible(undone))
         return max(0, self.added + change - now.added)
@@ -117,13 +121,3 @@ class Receipt(NamedTuple):
         earlier = max(self.removed, limit - (limit - self.removed) % MODULUS)
         excess = now.removed - earlier - count_possible(sent(self.trimmed, after))
         return max(0, min(excess, candidates))
-
-
-def count_possible(spans: Sequence[Span]) -> int:
-    """Return an upper bound on the number of records that were sent."""
-    return sum(span.records for span in spans)
-
-
-def count_certain(spans: Sequence[Span]) -> int:
-    """Return a lower bound on the number of records that were sent."""
-    return sum(span.records for span in spans if span.kind == Kind.SENT)

@@ -24,12 +24,12 @@ from typing import Any
 from redis import exceptions as errors
 
 from mpqueue import _native
-from mpqueue._model.ledger import offset_of
+from mpqueue._model.ledger import Sent, count_certain, count_possible, offset_of
 from mpqueue._model.offset import Offset
 from mpqueue._util.plural import count
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.redis.primary import FAILURES, IS_CLUSTER, IS_SENTINEL, Primary, sink_error
-from mpqueue.forward.redis.receipt import MODULUS, Receipt, Sent, count_certain
+from mpqueue.forward.redis.receipt import MODULUS, Receipt
 from mpqueue.forward.sink import (
     IN_DOUBT,
     RecordRefused,
@@ -108,7 +108,14 @@ class RedisStream:
         self._key = self._rollback_risk = ""
         self._last_id = _NO_ID
         self._server = 0  # A hash of the server's run ID, which changes at every restart.
+        self._term = 0  # A hash that changes at every restart and every promotion.
+        # For each stream, the term of the last check and the deficit of each consumer group.
+        self._deficits: dict[str, tuple[int, dict[str, int]]] = {}
         self._body_max, self._size_setting = 0, ""
+
+    @property
+    def _notes(self) -> str:
+        return json.dumps({"redis": self._deficits})
 
     @property
     def receipt(self) -> int:
@@ -121,6 +128,10 @@ class RedisStream:
         self._key = f"mpq:{source.name}:{source.uuid}"
         self._receipt, self._acked = Receipt.unpack(source.receipt), source.acked
         self._sent, self._in_doubt = source.sent, source.in_doubt
+        self._count_presumed = source.count_presumed
+        # Keep the unsaved counts of other streams, such as that of the queue's former name.
+        saved = json.loads(source.notes or "{}").get("redis", {})
+        self._deficits = saved | self._deficits | {self._key: saved.get(self._key, (0, {}))}
         try:
             self._client = self._primary.connect(self._key)
             with suppress(errors.ResponseError):  # The name is optional, and may be denied.
@@ -147,6 +158,7 @@ class RedisStream:
                 repaired = self._in_doubt or self._receipt.server
                 self._receipt = Receipt(server=self._server if repaired else 0)
                 self._last_id, self._in_doubt = _NO_ID, False
+                self._deficits[self._key] = self._term, {}
                 return None
             raise sink_error(error, self._primary.reached, self._key) from None
         self._last_id = _last_id(found)
@@ -288,7 +300,8 @@ class RedisStream:
         before, now = self._receipt, _counters(stream)
         trimmed, deleted = _removed_until(stream)
         known = before.baseline_for(now, self._sent)
-        omitted = known.count_omitted(now, self._sent) if "entries-added" in stream else 0
+        counted = "entries-added" in stream
+        omitted = known.count_omitted(now, self._sent, self._count_presumed) if counted else 0
         # --acked resend cannot fill the gap, because Redis accepts no id below the last one.
         if omitted and self._acked() != "skip":
             raise SinkRefused(
@@ -305,10 +318,12 @@ class RedisStream:
             self._in_doubt = True  # A restart or failover may have brought back a damaged stream.
         elif before.server:
             now = now._replace(server=self._server)
-        unread = 0
         changed |= (now.removed - known.removed) % MODULUS != 0
+        unread, groups = 0, None
         if changed and not (intact or self._options.allow_weak):
-            unread = self._count_removed_unread(stream, known)
+            unread, groups = self._count_removed_unread(stream, known)
+        elif changed or self._deficits[self._key][0] != self._term:
+            groups = self._groups(stream)
         if (unread or (self._in_doubt and not intact)) and self._acked() != "skip":
             problem = (
                 f"at least {count(unread, 'item', 'were')} removed from {self._key} without being "
@@ -317,49 +332,79 @@ class RedisStream:
             )
             raise SinkRefused(f"{problem if unread else IN_DOUBT}. {_RECOVERY}")
         self._receipt, self._in_doubt = now, False
-        removed = not intact if "entries-added" in stream else self._sent(0, trimmed)
+        if groups is not None:
+            deficits = {g["name"].hex(): self._deficit(stream, g)[1] for g in groups}
+            self._deficits[self._key] = self._term, deficits
+        removed = not intact if counted else self._sent(0, trimmed)
         if removed and not self._was_read(stream, max(trimmed, deleted)):
             self.unverified.append(
                 "whether removed entries were read, because no consumer group shows that they were"
             )
 
-    def _was_read(self, stream: dict[str, Any], seq: int) -> bool:
-        """Return whether a consumer group is known to have read the entries up to `seq`."""
-        with suppress(errors.NoPermissionError):
-            groups = self._client.xinfo_groups(self._key) if stream["groups"] else ()
-            ends = (_seq(group["last-delivered-id"]) for group in filter(_may_have_read, groups))
-            return any(end >= seq or not self._sent(end, seq) for end in ends)
-        return False
+    def _groups(self, stream: dict[str, Any]) -> Any:
+        """Return the stream's consumer groups, or None if the user may not list them."""
+        try:
+            return self._client.xinfo_groups(self._key) if stream["groups"] else ()
+        except errors.NoPermissionError:
+            return None
 
-    def _count_removed_unread(self, stream: dict[str, Any], known: Receipt) -> int:
+    def _was_read(self, stream: dict[str, Any], seq: int) -> bool:
+        """Return whether a consumer group that is in use has passed the entries up to `seq`."""
+        groups = filter(_may_have_read, self._groups(stream) or ())
+        ends = (_seq(group["last-delivered-id"]) for group in groups)
+        return any(end >= seq or not self._sent(end, seq) for end in ends)
+
+    def _count_removed_unread(self, stream: dict[str, Any], known: Receipt) -> tuple[int, Any]:
         """Return a lower bound on the newly removed entries that no consumer group has processed.
 
         `stream` is the result of XINFO STREAM, and `known` has the counters of the last check. The
         groups are read after the stream, so a concurrent reader cannot cause a false alarm. A
         stream without groups gives no evidence, because readers that use XREAD leave no trace.
 
-        A group's `entries-read` cannot show that the group has skipped entries. Redis 8 includes
-        the skipped entries in that count, and on Redis 7.0 the count is too low after a failover.
+        The second result is the list of groups on which the count is based.
         """
-        if not stream["groups"]:
-            return 0
         deadline = time.monotonic() + _ACK_WAIT_S
         while True:
-            try:
-                groups = self._client.xinfo_groups(self._key)
-            except errors.NoPermissionError:
+            if (groups := self._groups(stream)) is None:
                 self.unverified.append(
                     "whether removed entries were read, because XINFO GROUPS is not permitted"
                 )
-                return 0
-            unread = [self._count_unread(stream, group, known) for group in groups]
+                return 0, None
+            unread = [
+                max(self._count_unread(stream, group, known), self._count_skipped(stream, group))
+                for group in groups
+            ]
             pending = [self._count_trimmed_pending(stream, group, known) for group in groups]
             totals = list(map(sum, zip(unread, pending, strict=True)))
             used = compress(totals, map(_may_have_read, groups))
             total = min(used, default=max(totals, default=0))
             if not total or all(unread) or time.monotonic() >= deadline:
-                return total
+                return total, groups
             time.sleep(_ACK_WAIT_S / 10)
+
+    def _deficit(self, stream: dict[str, Any], group: dict[str, Any]) -> tuple[int, int]:
+        """Return a lower and an upper bound on a consumer group's deficit.
+
+        The deficit is the number of entries that the group has not counted as read and can no
+        longer read, because it has passed them or they were removed.
+        """
+        if group.get("entries-read") is None:
+            return 0, 0  # When Redis recomputes an unknown count, it includes all earlier entries.
+        lag, last = stream["entries-added"] - group["entries-read"], _seq(_last_id(stream))
+        delivered, (trimmed, deleted) = _seq(group["last-delivered-id"]), _removed_until(stream)
+        most = min(stream["length"], count_possible(self._sent(max(delivered, trimmed), last)))
+        least = count_certain(self._sent(max(delivered, trimmed, deleted), last))
+        return lag - most, max(0, lag - least)
+
+    def _count_skipped(self, stream: dict[str, Any], group: dict[str, Any]) -> int:
+        """Return a lower bound on the growth of a group's deficit since the last check.
+
+        This reveals removed entries that the group has already passed, unless the server counts
+        them as read, as Redis 8 does. A restart or failover can lower the group's count.
+        """
+        term, deficits = self._deficits[self._key]
+        growth = self._deficit(stream, group)[0] - deficits.get(group["name"].hex(), 0)
+        return growth if term and term == self._term else 0
 
     def _count_unread(self, stream: dict[str, Any], group: dict[str, Any], known: Receipt) -> int:
         """Return a lower bound on the newly removed entries that a consumer group never read."""
@@ -445,6 +490,8 @@ class RedisStream:
             info = self._client.info()  # Managed servers often forbid CONFIG but allow INFO.
         self._check_role(info)
         self._server = _native.xxh64(str(info.get("run_id")).encode()) >> 48 or 1
+        term = f"{info.get('run_id')} {info.get('master_replid')}"
+        self._term = _native.xxh64(term.encode()) if "run_id" in info else 0
         self._rollback_risk = ""
         replicated = info.get("connected_slaves") or info.get("repl_backlog_active")
         if replicated or self._primary.topology in ("sentinel", "cluster"):

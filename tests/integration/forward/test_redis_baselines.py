@@ -7,13 +7,15 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from conftest import OpenQueue
 from forward_rig import Forward, ForwardOnce, forward, forward_once, run_server, wait_for_exit
-from mpqueue._model.ledger import Change, Kind, Ledger, Span
-from mpqueue.forward.redis.receipt import UNKNOWN, Receipt, Sent
+from mpqueue._model.ledger import Change, Kind, Ledger, Sent, Span
+from mpqueue.forward import RecordRefused, open_sink
+from mpqueue.forward.redis.receipt import UNKNOWN, Receipt
 
 __all__ = ["forward", "forward_once"]  # fixtures
 
@@ -159,3 +161,80 @@ def test_an_upgrade_does_not_report_an_accepted_deletion_again() -> None:
     old, now = Receipt.unpack(int.from_bytes(b"rd3" + fields)), Receipt(10, 10, 4, 8, removed=5)
     for before in old, Receipt.unpack(old.pack()):
         assert before.count_removed_after(4, now, 8, ledger_of(10, Kind.SENT)) == 0
+
+
+@pytest.mark.parametrize("acked", [False, True])
+@pytest.mark.parametrize(("edit", "kept"), [("copy", 3), ("copy", 0), ("trim", 3)])
+def test_a_power_cut_does_not_hide_an_incomplete_copy(
+    server: Any,
+    client: Any,
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    spool: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    acked: bool,
+    edit: str,
+    kept: int,
+) -> None:
+    def write(sink: Any, batch: Any) -> Any:
+        if not durable:
+            durable.update({name: (spool / name).read_bytes() for name in undone})
+        if batch[0].body == b"bad":
+            raise RecordRefused("too large")
+        return original(sink, batch[:1])
+
+    original, durable = type(open_sink(server.url)).write, dict[str, bytes]()
+    undone = ["forward", "progress"] + ["cursor"] * (not acked)
+    with open_queue() as q:  # The sink receives only the last of these items.
+        q.put(b"delayed", delay=3600)
+        q.put_many([b"bad", b"x"])
+    with mock.patch("mpqueue.forward.redis.sink.RedisStream.write", write):
+        forward_once(server.url, code=9)
+    for name, data in durable.items():
+        (spool / name).write_bytes(data)
+    monkeypatch.setenv("MPQ_BOOT_ID", str(uuid.uuid4()))
+    key, ids = read(client, 11)
+    if edit == "copy":
+        client.delete(key)
+        client.xgroup_create(key, "g", "0", mkstream=True)
+        for name in ids[11 - kept :]:
+            client.xadd(key, {"d": "x"}, name)
+        client.execute_command("XSETID", key, ids[-1])
+        for _ in range(2):
+            assert f" {11 - kept} acked items were never added" in forward_once(server.url, code=7)
+        client.rename(key, "copy")
+    else:
+        client.xtrim(key, kept, approximate=False)
+    forward_once(server.url)
+    bodies = [fields[b"d"] for _, fields in client.xrange(key)]
+    assert bodies.count(b"x") == (11 if edit == "copy" else kept)
+
+
+@pytest.mark.parametrize("restart", [False, True])
+@pytest.mark.parametrize("skipped", [0, 3])
+def test_a_group_that_reads_past_a_trim_does_not_hide_it(
+    server: Any, client: Any, forward_once: ForwardOnce, skipped: int, restart: bool
+) -> None:
+    def process(entries: int) -> None:
+        client.xreadgroup("g", "reader", {key: ">"}, entries, noack=True)
+
+    forward_once(server.url)
+    key, ids = read(client, 2)
+    if restart:  # A restart or failover can lower the group's count, which is not a loss.
+        client.xgroup_setid(key, "g", ids[1], entries_read=1)
+        client.xtrim(key, 9, approximate=False)
+        server.kill()
+        server.start()
+        client.connection_pool.disconnect()
+        forward_once(server.url)
+    client.xtrim(key, 8 - skipped, approximate=False)
+    process(2)
+    if skipped:
+        if client.xinfo_groups(key)[0]["entries-read"] == 7:
+            pytest.skip("this version of Redis counts skipped entries as read")
+        assert "at least 3 items were removed" in forward_once(server.url, code=7)
+        forward_once(server.url, "--acked=skip")
+    forward_once(server.url)
+    process(10)
+    client.xtrim(key, 0, approximate=False)
+    forward_once(server.url)
