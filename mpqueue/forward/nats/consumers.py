@@ -64,6 +64,12 @@ class Baseline(NamedTuple):
     lost: int = 0  # A hash of the leader's id and its list of lost messages.
     limits: Mapping[str, int] = {}  # The size limits that discard messages if they are lowered.
     replicas: Mapping[str, Any] = {}  # Each replica's server id and unchecked restarts, by name.
+    stored: int = 0  # A lower bound for the subject's messages, plus the messages sent since then.
+    last_item: int | None = None  # The queue's sequence number for the last item before the check.
+
+    def after_send(self, messages: int) -> Baseline:
+        """Return the baseline after the stream has stored more messages of the subject."""
+        return self._replace(last_seq=self.last_seq + messages, stored=self.stored + messages)
 
 
 class Snapshot(NamedTuple):
@@ -79,6 +85,7 @@ class Snapshot(NamedTuple):
     # For each consumer's subject filter, the stream's state with the message count of each matching
     # subject. These states are read after `state`.
     matching: Mapping[str, Any] = {}
+    own_removed: int = 0  # A lower bound for the subject's messages removed since the last check.
 
     def count_excluded(self, filters: Sequence[str], position: int) -> int:
         """Return a lower bound for the stored messages after `position` that no filter matches."""
@@ -201,6 +208,8 @@ def compare(before: Baseline, now: Consumers, stream: Snapshot) -> list[Finding]
         missed = max(0, _count_missed(before, old, new, stream)) if durable else 0
         # If the consumer seems to have missed more messages than were removed, assume a reset.
         excess = missed > max(0, stream.removed_after - before.removed)
+        # On an older server, a purge of the subject can also make a consumer skip other messages.
+        excess &= stream.version >= _MODERN or new.in_memory or stream.own_removed <= 0
         reset = old is not None and (excess or _has_restarted(old, new))
         acked = old is not None and not (missed or reset) and _had_acked(old, stream)
         findings.append(Finding(new.name, acked, plausible, missed, reset, main))
@@ -236,13 +245,12 @@ def _has_restarted(old: Progress, new: Progress) -> bool:
 
 def _count_missed(before: Baseline, old: Progress | None, new: Progress, stream: Snapshot) -> int:
     if not old:
-        if new.filtered:
-            return 0
         checked = before.last_seq or before.oldest  # A check of a new stream saves only a time.
         if checked and not before.consumers and new.from_start:
-            return new.own_ahead + new.skipped - before.removed
+            skipped = 0 if new.filtered else new.own_ahead + new.skipped - before.removed
+            return max(skipped, stream.own_removed - new.deliveries)
         # An earlier consumer may have received the messages that this one has skipped.
-        return 0 if new.deliveries else new.start - new.skipped
+        return 0 if new.deliveries or new.filtered else new.start - new.skipped
     expected = old.may_skip
     if new.filtered:
         # The consumer also skips the new messages of other publishers. Its position was read after
@@ -250,4 +258,9 @@ def _count_missed(before: Baseline, old: Progress | None, new: Progress, stream:
         last_seq = max(stream.state.last_seq, new.skipped + new.deliveries)
         expected = max(0, expected + max(0, last_seq - before.last_seq) - new.excluded)
     skipped = new.skipped - old.skipped
-    return new.own_ahead - expected + (max(0, skipped) if stream.version >= _MODERN else skipped)
+    if stream.version >= _MODERN:
+        skipped = max(0, skipped)
+    # Of the newly removed messages ahead of the consumer, at most `others` had another subject.
+    others = stream.state.last_seq - stream.state.messages - before.removed - stream.own_removed
+    ahead = min(stream.own_removed, new.ahead - old.ahead - int(others) + min(0, skipped))
+    return max(ahead, new.own_ahead - expected + skipped)

@@ -16,6 +16,18 @@ from mpqueue.forward.nats.chain import Link
 from mpqueue.forward.nats.consumers import Finding
 from mpqueue.forward.nats.receipt import DISTRUSTED, Receipt, hash_offset
 
+# These phrases describe what `forward --check` reports as unknown.
+UNVERIFIED = (
+    "when the server syncs to disk, because clients cannot read sync_interval",
+    "whether this user may publish, because only a publish would show it",
+    "whether delivered messages were acked or discarded, because NATS counts both as acked",
+)
+UNVERIFIED_IN_CLUSTER = (
+    "whether every replica has sync_interval: always; without it, a power cut on even one replica "
+    "can lose messages that then appear to have been purged or consumed"
+)
+UNLISTED = "whether removed messages were delivered, because the consumers could not be listed"
+
 
 class Verdict(Enum):
     """What happened to the missing messages."""
@@ -71,6 +83,8 @@ class Evidence:
     removed: bool = False
     elected: bool = False  # Whether the leader has changed since the previous check.
     consumers: Sequence[Finding] = ()
+    # Whether messages of an interrupted batch may be gone, and no consumer accounts for them.
+    unconfirmed_unread: bool = False
     deferred: bool = False  # Whether a consumer missed messages that no check has classified.
     earlier_reason: str = ""  # Why an earlier run stopped, if the operator has not yet responded.
     # Describes how the last confirmed message has moved or vanished, if it has.
@@ -97,8 +111,10 @@ class Evidence:
         return classify(self)[0] is Verdict.POSSIBLY_LOST
 
     @property
-    def only_unconfirmed_suspect(self) -> bool:
-        """Whether readers removed all confirmed messages, but a later one may have been lost."""
+    def unconfirmed_suspect(self) -> bool:
+        """Whether a missing message may have been lost, given that its item is still queued."""
+        if self.unconfirmed_unread and not self.weak:
+            return True
         undrained = Receipt.unpack(self.receipt)._replace(undrained=True).pack()
         return self.drained and replace(self, receipt=undrained).suspect
 

@@ -59,6 +59,13 @@ class Removals:
                 states[each] = info["state"]
         return states
 
+    async def count_stored(self, subject: str, state: Any) -> tuple[int, int]:
+        """Count the subject's messages, and the stream's removals since `state` was read."""
+        check_leader(info := await self._request("STREAM.INFO", subjects_filter=subject))
+        now = info["state"]
+        removed = now["last_seq"] - now["messages"] - (state.last_seq - state.messages)
+        return now.get("subjects", {}).get(subject, 0), removed
+
     def gaps(self) -> list[int] | None:
         """Return the sorted sequence numbers that the server last listed as removed, or None."""
         return None if self._listed is None else sorted(self._listed)

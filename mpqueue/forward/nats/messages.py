@@ -15,12 +15,14 @@ import base64
 import json
 from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime, timedelta
+from functools import partial
 from time import monotonic
 from typing import Any
 
 from nats.js import errors as js_errors
 
 from mpqueue import _native
+from mpqueue._model.ledger import Kind, Sent, offset_of
 from mpqueue._model.offset import Offset
 from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, Link, NextLink, find_break, last_between
 from mpqueue.forward.nats.errors import WRONG_LAST_SEQUENCE, describe_rejection
@@ -153,22 +155,34 @@ class Messages:
         return links, numbers, contiguous
 
     async def find_gap(
-        self, deleted: set[int] | None, whole: bool, reordered: bool, until: Offset
+        self, deleted: set[int] | None, whole: bool, reordered: bool, until: Offset, sent: Sent
     ) -> tuple[Offset, int] | None:
         """Return the last message before the subject's first gap, or None if there is no gap.
 
         `deleted` is the server's list of removed messages. Without it, all messages are read, and
         the chain must reach the offset `until`. If `whole` is true, it also counts as a gap if the
         queue's first messages are missing. If `reordered` is true, they may follow later ones.
+
+        `sent` is `Source.sent`. An item that it lists must be in the chain. The forwarder links
+        past an item that it counts as lost, but a rollback of the queue's disk erases that count.
         """
+
+        async def read(next_link: NextLink, seq: int) -> Link | None:
+            link = await next_link(seq)
+            if not link or link.after[1] + 1 == link.offset[1]:
+                return link
+            spans = sent(link.after[1], link.offset[1] - 1)
+            skipped = (offset_of(span.last) for span in spans if span.kind == Kind.SENT)
+            return link._replace(after=max(skipped, default=link.after))
+
         holes = None if deleted is None else sorted(n for n in deleted if n - 1 not in deleted)
         while True:
-            first = await self.next_link(1)
+            first = await read(self.next_link, 1)
             if whole and (first is None or first.after != NO_OFFSET):
                 if first and reordered:
-                    return await find_break(self.scan(), (NO_OFFSET, 0), None, until)
+                    return await find_break(partial(read, self.scan()), (NO_OFFSET, 0), None, until)
                 return NO_OFFSET, 0
-            next_link = self.scan() if holes is None else self.next_link
+            next_link = partial(read, self.scan() if holes is None else self.next_link)
             gap = first and await find_break(next_link, (first.offset, first.seq), holes, until)
             # Accept the gap only if the message before it still exists. Otherwise a reader removed
             # the oldest messages during the search, so search again.

@@ -1,4 +1,4 @@
-"""Find out whether NATS servers belong to one cluster, and whether they have restarted."""
+"""Manage the connection to NATS servers, and check their topology and their restarts."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ import time
 from collections.abc import Mapping
 from typing import Any
 from urllib.parse import urlsplit
+
+from nats import errors
 
 from mpqueue.forward.nats.errors import FORBIDDEN
 from mpqueue.forward.sink import SinkRefused, SinkUnavailable
@@ -42,6 +44,20 @@ def parse_url(url: str) -> tuple[str, list[str], Any]:
         for parts in listed
     ]
     return name, addresses, shared_login(listed)  # The client does not percent-decode a URL.
+
+
+async def disconnect(client: Any, timeout_s: float) -> None:
+    """Close the client, if there is one, and cancel all other tasks of the event loop."""
+    if client is not None:
+        # Abort first, because close() would wait for a stalled server to read pending data.
+        with contextlib.suppress(AttributeError):  # The client never connected.
+            client._transport._io_writer.transport.abort()
+        with contextlib.suppress(errors.Error, OSError):
+            await asyncio.wait_for(client.close(), timeout_s)
+    others = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in others:
+        task.cancel()
+    await asyncio.gather(*others, return_exceptions=True)
 
 
 class Servers:

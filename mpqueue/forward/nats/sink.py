@@ -26,9 +26,9 @@ from nats.aio.client import Client
 from nats.js import api
 from nats.js import errors as js_errors
 
-from mpqueue._model.ledger import NO_EVIDENCE
+from mpqueue._model.ledger import NO_EVIDENCE, count_certain
 from mpqueue._model.offset import Offset
-from mpqueue.forward.nats import consumers, marker, retention
+from mpqueue.forward.nats import consumers, evidence, marker, retention
 from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, find_break
 from mpqueue.forward.nats.consumers import Baseline
 from mpqueue.forward.nats.create import create_stream
@@ -57,7 +57,7 @@ from mpqueue.forward.nats.receipt import (
     without_survivor,
 )
 from mpqueue.forward.nats.rollout import Rollout
-from mpqueue.forward.nats.servers import Servers, parse_url
+from mpqueue.forward.nats.servers import Servers, disconnect, parse_url
 from mpqueue.forward.nats.timeout import unless_stalled
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (
@@ -73,22 +73,12 @@ from mpqueue.forward.url import combine
 T = TypeVar("T")
 
 _HEARTBEAT_S = 0.25
-_UNVERIFIED = (
-    "when the server syncs to disk, because clients cannot read sync_interval",
-    "whether this user may publish, because only a publish would show it",
-    "whether delivered messages were acked or discarded, because NATS counts both as acked",
-)
-_UNVERIFIED_IN_CLUSTER = (
-    "whether every replica has sync_interval: always; without it, a power cut on even one replica "
-    "can lose messages that then appear to have been purged or consumed"
-)
-_UNLISTED = "whether removed messages were delivered, because the consumers could not be listed"
 
 
 class NatsSubject:
     """A `Sink` that publishes to a JetStream subject."""
 
-    unverified: tuple[str, ...] = _UNVERIFIED
+    unverified: tuple[str, ...] = evidence.UNVERIFIED
     _offset_is_exact = True  # False if messages after the reported offset may have been delivered.
 
     def __init__(self, url: str, options: SinkOptions) -> None:
@@ -135,7 +125,7 @@ class NatsSubject:
         """Implement `Sink.open`."""
         self.close()
         self._uuid, self._confirmed = source.uuid, source.confirmed
-        self._heartbeat, self._has_written = source.heartbeat, False
+        self._heartbeat, self._sent, self._has_written = source.heartbeat, source.sent, False
         self.receipt, self._offset_read = source.receipt, False
         self._acked, self._offered, self._in_doubt = source.acked, source.offered, source.in_doubt
         saved = Receipt.unpack(source.receipt)
@@ -147,8 +137,13 @@ class NatsSubject:
         self._subject = f"mpq.{source.name}.{source.uuid}"
         # Keep the unsaved baselines of other subjects, such as that of the queue's former name.
         loaded = consumers.load_baselines(source.notes)
-        own = {self._subject: loaded.get(self._subject, Baseline())}
-        self._baselines = loaded | self._baselines | own
+        own = loaded.get(self._subject, Baseline())
+        if source.confirmed and source.receipt > 0 and own.last_item is not None:
+            # Only a check saves the baseline, so add the messages that were confirmed after it.
+            item = max(own.last_item, source.confirmed[1])
+            sent = count_certain(source.sent(own.last_item, item))
+            own = own.after_send(sent)._replace(last_item=item)
+        self._baselines = loaded | self._baselines | {self._subject: own}
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._thread.start()
@@ -171,7 +166,8 @@ class NatsSubject:
         """Implement `Sink.close`."""
         if self._thread is None:
             return
-        asyncio.run_coroutine_threadsafe(self._disconnect(), self._loop).result()
+        work, self._client = disconnect(self._client, self._options.timeout_s), None
+        asyncio.run_coroutine_threadsafe(work, self._loop).result()
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._thread = None
@@ -278,11 +274,11 @@ class NatsSubject:
             text = f"the stream {self._stream} begins at message {first} but ends at {last}"
             raise SinkRefused(f"{text}, so new messages would be unreadable; {RESTART}")
         self._clustered = config.num_replicas > 1 or self._running.is_remote(found.cluster)
-        cluster, self.unverified = found.cluster if self._clustered else None, _UNVERIFIED
+        cluster, self.unverified = found.cluster if self._clustered else None, evidence.UNVERIFIED
         if cluster:
             digest = hash_settings(self._created, retention.storage_settings(settings))
             self._rollout.observe(digest, cluster.leader, cluster.replicas or (), asked_at)
-            self.unverified += (_UNVERIFIED_IN_CLUSTER, *self._rollout.unverified)
+            self.unverified += (evidence.UNVERIFIED_IN_CLUSTER, *self._rollout.unverified)
         else:
             self._rollout.reset()
         if self._clustered and self._leader not in ("", leader):
@@ -389,19 +385,6 @@ class NatsSubject:
             self._reordered = seq = highest
         return self._receipt_for(seq, offset)
 
-    async def _disconnect(self) -> None:
-        client, self._client = self._client, None
-        if client is not None:
-            # Abort first, because close() would wait for a stalled server to read pending data.
-            with contextlib.suppress(AttributeError):  # The client never connected.
-                client._transport._io_writer.transport.abort()
-            with contextlib.suppress(errors.Error, OSError):
-                await asyncio.wait_for(client.close(), self._options.timeout_s)
-        others = asyncio.all_tasks() - {asyncio.current_task()}
-        for task in others:
-            task.cancel()
-        await asyncio.gather(*others, return_exceptions=True)
-
     async def _find_last(self) -> tuple[Offset | None, int]:
         """Return the offset and receipt of the last stored message before any missing one.
 
@@ -446,13 +429,14 @@ class NatsSubject:
         if await self._read_marker() != current:
             raise SinkUnavailable(f"the stream {self._stream} was changed during a check")
         verdict, reason = classify(seen)
-        if verdict is Verdict.UNVERIFIED and not (gaps and seen.drained):
+        if verdict is Verdict.UNVERIFIED and not (gaps and (seen.drained or not any(end))):
             self._warn_once(
                 f"cannot verify that the messages removed from the stream {self._stream} were "
                 f"processed, because {reason}; they will not be resent"
             )
         leader = "" if gaps or self._leader.endswith(" None") else self._leader
-        baseline = baseline._replace(leader=leader, reason="", replicas=replicas)
+        item = max(end, found or end, self._messages.own_offset(last) or end, self._repair_until)[1]
+        baseline = baseline._replace(leader=leader, reason="", replicas=replicas, last_item=item)
         self._baselines[self._subject] = baseline
         if not gaps:
             return found, receipt
@@ -505,12 +489,13 @@ class NatsSubject:
         weak = retention.find_weakness(settings, self._subject, version, clustered=False)
         same_leader = not self._clustered or saved.has_leader(self._running.ids[:1])
         seen.elected = changed and not (same_leader or weak or seen.suspect)
+        stored, later = await self._removals.count_stored(self._subject, state)
         listed = await self._optional.list_consumers(seen.elected) if self._has_consumers() else ()
         if self._has_consumers() and not listed:
-            self.unverified += (_UNLISTED,)
+            self.unverified += (evidence.UNLISTED,)
             if listed is None or before.consumers:
                 if changed:
-                    self._warn_once(f"cannot yet verify {_UNLISTED}")
+                    self._warn_once(f"cannot yet verify {evidence.UNLISTED}")
                 seen.removed = seen.elected  # Postpone the decision, unless the leader changed.
                 return before
         end = (saved.offset == hash_offset(seen.confirmed) and saved.seq) or state.last_seq
@@ -522,11 +507,20 @@ class NatsSubject:
         if listed and removed != before.removed:
             filters = {f for each in listed for f in consumers.filters_for(each, self._subject)}
             filters -= {">", *settings["subjects"]}
-            stream = stream._replace(matching=await self._removals.matching(filters))
+            matching = await self._removals.matching(filters)
+            stream = stream._replace(matching=matching, own_removed=before.stored - stored - later)
         now = consumers.read_progress(listed, stream)
         if seen.has_sent and not weak:
             seen.removed = changed or removed != before.removed
             seen.consumers = consumers.compare(before, now, stream)
+        if seen.removed and not self._offset_read and (last := await self._messages.last()):
+            # The messages of an interrupted batch were attributed to other publishers above. After
+            # a reboot, `batch` is 0, and the forwarder reads that batch back instead.
+            batch = count_certain(self._sent(seen.confirmed[1], self._messages.offset(last)[1]))
+            with_batch = stream._replace(own_removed=stream.own_removed + batch)
+            findings = consumers.compare(before.after_send(batch), now, with_batch)
+            unread = all(each.missed for each in findings if each.main)
+            seen.unconfirmed_unread = batch > 0 and unread
         for each in (each for each in seen.consumers if each.missed and each.main):
             seen.deferred = bool((before.removed - saved.removed) % REMOVED_MODULUS)
             if not seen.removed:
@@ -536,7 +530,8 @@ class NatsSubject:
                     f"the consumer {each.name} has skipped at least {each.missed} messages, unless "
                     "it was reset; the stream may still have them, so read them before purging it"
                 )
-        return Baseline(now, state.last_seq, removed, oldest, "", state.bytes, state.last_seq)
+        baseline = Baseline(now, state.last_seq, removed, oldest, "", state.bytes, state.last_seq)
+        return baseline if stream.deleted is None else baseline._replace(stored=stored)
 
     async def _find_corruption(self, ends: list[int], newest: bool) -> bool:
         """Return whether the server has lost messages that it does not list as removed.
@@ -614,7 +609,7 @@ class NatsSubject:
         # though another replica has kept running.
         restarted = bool(seen.lowered) or not saved.has_survivor(seen.running)
         restarted |= self._clustered and not self._offset_read
-        unsure = restarted or seen.only_unconfirmed_suspect
+        unsure = restarted or seen.unconfirmed_suspect
         if unsure and not gaps and end < self._messages.offset(last) <= self._offered:
             # Look for a gap among the messages that were sent but not confirmed. Their items are
             # still queued, so a missing one is simply resent, even if a reader removed it.
@@ -637,7 +632,7 @@ class NatsSubject:
                 until = end if saved.reordered and last.seq >= saved.seq else NO_OFFSET
                 deleted = None if read_all else (await self._removals.deleted(self._state))[1]
                 whole, reordered = seen.suspect or undone, read_all and not self._readers_remove
-                gap = await self._messages.find_gap(deleted, whole, reordered, until)
+                gap = await self._messages.find_gap(deleted, whole, reordered, until, self._sent)
                 # _follow_chain() detects that the subject ends too early only if readers do not
                 # remove messages.
                 if not gap and self._readers_remove and self._messages.offset(last) < end:
@@ -752,7 +747,7 @@ class NatsSubject:
         await self._check_nothing_discarded(min(acks[number]["seq"] for number in range(accepted)))
         before = self._baselines[self._subject]
         fresh = sum(not acks[number].get("duplicate") for number in range(accepted))
-        self._baselines[self._subject] = before._replace(last_seq=before.last_seq + fresh)
+        self._baselines[self._subject] = before.after_send(fresh)
         self._last = self._confirmed = batch[accepted - 1].offset
         *earlier, seq = (acks[number]["seq"] for number in range(accepted))
         earlier.append(Receipt.unpack(self.receipt).seq)

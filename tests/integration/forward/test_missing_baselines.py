@@ -11,8 +11,8 @@ import pytest
 
 from brokers import Nats
 from conftest import OpenQueue
-from forward_rig import ForwardOnce, forward_once
-from mpqueue.forward import Forwarder, open_sink
+from forward_rig import ForwardOnce, bodies, forward_once
+from mpqueue.forward import Forwarder, history, open_sink
 from mpqueue.forward.reconcile import Reconciler
 from test_nats_removals import create_stream, nats, server
 
@@ -29,12 +29,12 @@ def send_without_confirming(q: Any, url: str) -> None:
     assert len(q) == len(ITEMS)
 
 
-def read(nats: Nats, number: int) -> list[bytes]:
+def read(nats: Nats, number: int, **config: Any) -> list[bytes]:
     """Create a durable consumer if there is none, ack `number` messages and return their bodies."""
     found = []
 
     async def run(js: Any) -> None:
-        await js.add_consumer("mpq", durable_name="reader", ack_policy="explicit")
+        await js.add_consumer("mpq", durable_name="reader", ack_policy="explicit", **config)
         reader = await js.pull_subscribe_bind("reader", "mpq")
         for _ in range(number):
             (message,) = await reader.fetch(timeout=60)
@@ -77,6 +77,18 @@ def test_purged_messages_of_an_unconfirmed_batch_are_resent_only_if_unread(
     assert sorted(read(nats, stored)) == ITEMS[consumed:]
 
 
+@pytest.mark.exhaustive
+def test_purged_messages_of_an_unconfirmed_batch_are_resent_if_there_is_no_consumer(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    q = open_queue()
+    create_stream(nats)
+    send_without_confirming(q, nats.url)
+    nats.call(lambda js: js.purge_stream("mpq", keep=2))
+    forward_once(nats.url)
+    assert sorted(each.body for each in nats.stored(q.uuid)) == ITEMS
+
+
 @pytest.mark.parametrize("complete", [True, False])
 def test_output_files_are_checked_after_a_switch_to_another_sink_and_back(
     open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path, complete: bool
@@ -91,3 +103,86 @@ def test_output_files_are_checked_after_a_switch_to_another_sink_and_back(
     forward_once(f"file:{path}", code=0 if complete else 7)
     forward_once(f"file:{path}", "--acked=resend")
     assert len(path.read_text().splitlines()) == len(ITEMS)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("late", [False, True], ids=["early consumer", "late consumer"])
+@pytest.mark.parametrize("last_step", ["write", "ack", "check"])
+@pytest.mark.parametrize("consumed", [0, 8])
+def test_a_filter_does_not_hide_a_purge_of_the_first_batch(
+    nats: Nats,
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    late: bool,
+    last_step: str,
+    consumed: int,
+) -> None:
+    q, config = open_queue(), {"filter_subject": "mpq.spool.>"}
+    create_stream(nats, others=2)
+    if not late:
+        read(nats, 0, **config)
+    q.put_many(ITEMS)
+    method = "confirm" if last_step == "write" else "verify"
+    stop = mock.patch.object(Reconciler, method, side_effect=KeyboardInterrupt)
+    no_busy_check = mock.patch("mpqueue.forward.forwarder._BUSY_CHECK_S", 600)
+    with stop, no_busy_check, pytest.raises(KeyboardInterrupt):
+        Forwarder(q, open_sink(nats.url)).run(once=True)
+    if last_step == "check":
+        forward_once(nats.url)
+    read(nats, consumed, **config)
+    nats.call(lambda js: js.purge_stream("mpq", keep=2))
+    if not consumed and last_step != "write":
+        assert "missed at least 8" in forward_once(nats.url, code=7)
+        forward_once(nats.url, "--acked=resend")
+    text = forward_once(nats.url)
+    assert consumed or "will not be resent" not in text
+    assert sorted(each.body for each in nats.stored(q.uuid)) == ITEMS[consumed:]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("pattern", ["mpq.>", "mpq.spool.>"])
+@pytest.mark.parametrize("purged", ["mpq.spool.>", "mpq.other"])
+def test_a_purge_of_one_subject_is_a_loss_only_for_that_subject(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, pattern: str, purged: str
+) -> None:
+    q = open_queue()
+    create_stream(nats)
+    for subject in "mpq.oldest", "mpq.other":
+        nats.call(lambda js, subject=subject: js.publish(subject, b""))
+    read(nats, 0, filter_subject=pattern)
+    q.put_many(ITEMS)
+    forward_once(nats.url)
+    nats.call(lambda js: js.purge_stream("mpq", subject=purged))
+    forward_once(nats.url, code=0 if purged == "mpq.other" else 7)
+    forward_once(nats.url, "--acked=resend")
+    assert bodies(nats, q) == ITEMS
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("kept", "retain"), [(0, 600), (2, 600), (2, 0)])
+def test_a_snapshot_of_the_queue_does_not_hide_a_later_loss_of_acked_items(
+    nats: Nats,
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    tmp_path: Path,
+    kept: int,
+    retain: int,
+) -> None:
+    q, stored = open_queue(retain=retain), history.missing_records
+    create_stream(nats)
+    q.put_many(ITEMS[:kept])
+    forward_once(nats.url)
+    nats.snapshot()
+    q.put_many(ITEMS[kept:])
+    forward_once(nats.url)
+    q.checkpoint()
+    snapshot = shutil.copytree(q.path, tmp_path / "snapshot")
+    nats.roll_back()
+    with mock.patch.object(history, "missing_records", lambda *a: list(stored(*a))[-2:]):
+        forward_once(nats.url, code=5)
+    assert "has a gap" in forward_once(nats.url, path=snapshot, code=7)
+    forward_once(nats.url, "--acked=resend", path=snapshot, code=0 if retain else 5)
+    forward_once(nats.url, path=snapshot)
+    assert {each.body for each in nats.stored(q.uuid)} == set(
+        ITEMS if retain else ITEMS[:2] + ITEMS[8:]
+    )

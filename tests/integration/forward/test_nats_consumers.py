@@ -211,8 +211,7 @@ def test_the_removal_of_unacked_messages_is_reported_once(
 def test_a_deletion_inside_a_wildcard_stream_is_reported(nats: Nats, open_queue: OpenQueue) -> None:
     stream = Stream(nats, open_queue(), "limits", "mpq.>")
     nats.call(lambda js: js.delete_msg("mpq", 5))
-    stream.check()
-    assert "possibly of other subjects" in stream.warnings[0]
+    stream.check("gap after item 4.*the consumer reader missed at least 1")
 
 
 def test_redeliveries_that_equal_a_loss_at_an_election_are_reported(
