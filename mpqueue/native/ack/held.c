@@ -146,14 +146,18 @@ void mpq_held_count_detached(struct mpq_consumer *consumer)
             held->segments[i].items == 0 || mpq_held_needs_trim(consumer, &held->segments[i]);
 }
 
+bool mpq_disk_is_short(struct mpq_queue *queue, uint64_t segments)
+{
+    return mpq_filesystem_free_bytes(queue->io, mpq_dir_fd(queue)) <
+           (segments + DISK_MARGIN) * queue->segment_size;
+}
+
 void mpq_held_check_disk(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     const uint64_t detached = mpq_load(queue->control->held_segments);
-    consumer->held.disk_short =
-        detached != 0 && mpq_filesystem_free_bytes(queue->io, mpq_dir_fd(queue)) <
-                             (detached + DISK_MARGIN) * queue->segment_size;
+    consumer->held.disk_short = detached != 0 && mpq_disk_is_short(queue, detached);
 }
 
 struct mpq_segment *mpq_held_mapping(struct mpq_consumer *consumer,

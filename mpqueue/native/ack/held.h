@@ -93,6 +93,9 @@ void mpq_held_count_detached(struct mpq_consumer *consumer);
  * plus DISK_MARGIN segments. */
 void mpq_held_check_disk(struct mpq_consumer *consumer);
 
+/* Returns true if the disk would be nearly full with `segments` more segments. */
+bool mpq_disk_is_short(struct mpq_queue *queue, uint64_t segments);
+
 /* Returns the segment's mapping without adding a reference, or NULL if it has none. Periodically
  * releases the pages of the detached segments, to keep the resident set small. */
 struct mpq_segment *mpq_held_mapping(struct mpq_consumer *consumer,

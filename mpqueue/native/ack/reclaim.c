@@ -64,12 +64,23 @@ static bool is_reusable(struct mpq_queue *queue, uint64_t generation)
     return true;
 }
 
+/* Subtracts a freed segment from the space that a refused put needs, so that retention resumes as
+ * soon as enough segments are freed. */
+static void reduce_refused(struct mpq_control *control, uint64_t bytes)
+{
+    uint64_t refused = mpq_load(control->refused_bytes);
+    if (refused != 0 && mpq_load(control->retain_ns) != 0)
+        (void)atomic_compare_exchange_strong(&control->refused_bytes, &refused,
+                                             refused - mpq_min64(refused, bytes));
+}
+
 static bool free_segment(struct mpq_queue *queue, uint64_t generation, bool *kept)
 {
     struct mpq_control *control = queue->control;
     struct mpq_ring_entry *entry = mpq_ring_at(queue, generation);
     const uint64_t bytes = mpq_load(entry->bytes);
     const bool known = mpq_load(entry->generation) == generation;
+    reduce_refused(control, known ? bytes & ~MPQ_RING_CORRUPT : queue->segment_size);
     *kept = known && bytes == queue->segment_size && may_keep(queue, generation) &&
             is_reusable(queue, generation);
     if (*kept) {
@@ -126,6 +137,10 @@ static bool may_retain(struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;
     if (mpq_load(control->retain_ns) == 0)
+        return false;
+    /* Leave disk space for the next segments. A put can still be refused, because its item is large
+     * or because of a quota, which the filesystem's free space does not show. */
+    if (mpq_disk_is_short(queue, 0) || mpq_load(control->refused_bytes) != 0)
         return false;
     uint64_t needed = MPQ_POSITION_GEN(mpq_tail_position(control)) + 2;
     /* Retain acked segments only while max_segments leaves room for two segments after the tail. If
@@ -246,6 +261,18 @@ static uint64_t next_to_free(struct mpq_consumer *consumer, uint64_t after)
     return found;
 }
 
+/* Records that cleanup was attempted for the segments numbered below `end`, and recounts those that
+ * stay on disk. Returns true if any of them still has space to free. */
+static bool count_detached(struct mpq_consumer *consumer, uint64_t end)
+{
+    mpq_mutex_lock(&consumer->mutex);
+    consumer->reclaimed = mpq_max64(consumer->reclaimed, end);
+    mpq_held_count_detached(consumer);
+    const bool unfreed = consumer->held.unfreed;
+    mpq_mutex_unlock(&consumer->mutex);
+    return unfreed;
+}
+
 /* Frees the old segments that were kept for unresolved items, once those items are durably resolved
  * and any `retain` period has ended. */
 static void free_detached(struct mpq_consumer *consumer)
@@ -260,20 +287,10 @@ static void free_detached(struct mpq_consumer *consumer)
             continue;
         /* This call frees the consumer's in-memory state for the segment. */
         (void)is_needed(consumer, generation);
+        if (mpq_load(queue->control->retain_ns) != 0)
+            (void)count_detached(consumer, 0); /* may_retain() needs the new count. */
         freed = true;
     }
-}
-
-/* Records that cleanup was attempted for the segments numbered below `end`, and recounts those that
- * stay on disk. Returns true if any of them still has space to free. */
-static bool count_detached(struct mpq_consumer *consumer, uint64_t end)
-{
-    mpq_mutex_lock(&consumer->mutex);
-    consumer->reclaimed = mpq_max64(consumer->reclaimed, end);
-    mpq_held_count_detached(consumer);
-    const bool unfreed = consumer->held.unfreed;
-    mpq_mutex_unlock(&consumer->mutex);
-    return unfreed;
 }
 
 static void reclaim_segments(struct mpq_consumer *consumer)
@@ -286,9 +303,10 @@ static void reclaim_segments(struct mpq_consumer *consumer)
     const uint64_t end =
         MPQ_POSITION_GEN(mpq_min64(consumer->slot_position[0], consumer->slot_position[1]));
     const uint64_t used = mpq_ring_used(queue, 0);
-    advance_ring(consumer, end);
+    /* Detached segments are older, so free them first if retained items must make room. */
+    free_detached(consumer);
     if (mpq_load(control->poison_errno) == 0)
-        free_detached(consumer);
+        advance_ring(consumer, end);
     if (count_detached(consumer, end) && !may_retain(queue)) {
         mpq_trim(consumer);
         (void)count_detached(consumer, end);

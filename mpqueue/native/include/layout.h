@@ -692,7 +692,8 @@ struct mpq_control {
     _Alignas(MPQ_LINE) _Atomic uint32_t space_event;
     _Atomic uint32_t space_waiting;
     /* The size of the last segment that a put could not allocate on disk. A put that succeeds in
-     * allocating a segment resets this to 0. It is only used for diagnosis. */
+     * allocating a segment resets this to 0. If `retain` is set, the consumer frees retained
+     * segments and subtracts their sizes until this is 0. */
     _Atomic uint64_t refused_bytes;
     /* The sequence number of the last item that could not be dead-lettered, or 0. The item may have
      * been resolved since. It is only used for diagnosis. */

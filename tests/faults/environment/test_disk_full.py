@@ -523,3 +523,53 @@ def test_an_undecodable_item_stays_queued_without_blocking_others(
     with mpqueue.Queue(path, raw=True) as q:
         assert (len(q), [letter.body for letter in q.dead]) == (0, [b"not encrypted"])
     mpqueue.destroy(path)
+
+
+RETAINED = """
+from mpqueue.reader import inspect
+
+def pass_items(count):
+    for _ in range(count):
+        q.put(bytes(20000))
+        c.reserve(0).ack()
+        q.checkpoint()
+
+def retained():
+    with inspect(q.path) as view:
+        return sum(1 for _ in view.items(unacked_only=False))
+
+q = mpqueue.Queue(args[0], segment_size=65536, retain=3600)
+c = q.consumer()
+fill(1 << 20)
+"""
+
+
+def test_retained_items_do_not_fill_the_disk(disk: Path) -> None:
+    run(FILL + RETAINED + "pass_items(50); assert retained() >= 16, retained()", disk / "spool")
+
+
+def test_the_oldest_retained_items_are_deleted_first_after_a_rebuild(disk: Path) -> None:
+    script = """
+pass_items(30)
+q.close()
+os.unlink(os.path.join(args[0], b"control"))
+q = mpqueue.Queue(args[0])
+c = q.consumer()
+pass_items(12)
+with inspect(q.path) as view:
+    assert sum(item.seq > 30 for item in view.items(unacked_only=False)) == 12
+assert retained() > 12
+"""
+    run(FILL + RETAINED + script, disk / "spool")
+
+
+def test_retained_items_are_deleted_for_a_put_that_was_refused(disk: Path) -> None:
+    script = """
+pass_items(20)
+assert retained() == 20
+no_space(lambda: q.put(bytes(450000)))
+q.checkpoint()
+assert retained() > 2
+q.put(bytes(450000))
+"""
+    run(FILL + RETAINED + script, disk / "spool")
