@@ -52,7 +52,8 @@ def read_loss_bounds(control: Control | None, meta: Meta) -> LossBounds:
     resolved = max((consumer["totals"][0] for consumer in consumers), default=-1)
     end = max((tail["position"] for tail in tails), default=-1)
     if not this_boot:
-        return LossBounds(0, min(accepted, values["durable_items"]), resolved, end)
+        flushed = min(max(0, end), values["durable_position"])
+        return LossBounds(flushed, min(accepted, values["durable_items"]), resolved, end)
     return LossBounds(max(0, end), accepted, resolved, end)
 
 

@@ -4,11 +4,13 @@
  * A long range is a range of missing numbers that exceeds the ack window, as such a jump does.
  *
  * I1. Losses are counted by sequence number. Numbers that were already resolved or never issued do
- *     not count. The count for a long range is limited to the number of items that are missing
- *     according to the queue's totals, but that limit is at least 1, so the loss is still reported.
+ *     not count. A long range counts as one item, plus as many as the queue's totals show to be
+ *     missing after every other range has been counted.
  * I2. The window start does not pass the start of a lost range until the whole range is counted.
  * I3. Corrupt bytes are quarantined (copied to corrupt/), if space allows, before the consumer
- *     skips them. */
+ *     skips them.
+ * I4. A lost item stays unresolved until the consumer reports it. The totals are the only record of
+ *     the items that are missing from a long range or from the end of the log. */
 #include "ack/corruption.h"
 
 #include "base/error.h"
@@ -20,7 +22,6 @@
 #include "log/segment.h"
 #include "ack/ack.h"
 #include "ack/inflight.h"
-#include "ack/recount.h"
 #include "ack/window.h"
 
 static void format_loss(struct mpq_queue *queue, uint64_t generation, uint64_t offset,
@@ -85,36 +86,215 @@ static uint64_t count_unissued(const struct mpq_queue *queue, uint64_t first, ui
     return to > from ? to - from : 0;
 }
 
-/* Returns the lowest sequence number that a frame at position `from` could have had. This is
- * normally consumer->read_seq. It can be higher at the start of a segment or an epoch, if the
- * numbers in between were never issued or were already counted as lost. */
-static uint64_t first_seq_at(struct mpq_consumer *consumer, uint64_t from)
+/* Returns the sequence number that follows the last item of segment `generation`. That segment may
+ * be corrupt, so the sequence number is read from a later segment or from the tail. Returns
+ * UINT64_MAX and sets `error` if a later segment cannot be mapped but may be intact. */
+static uint64_t seq_at_end(struct mpq_queue *queue, uint64_t generation, uint64_t seq,
+                           const struct mpq_tail_snapshot *tail, struct mpq_error *error)
 {
-    struct mpq_queue *queue = consumer->queue;
-    const struct mpq_segment *segment = consumer->segment;
-    const uint64_t first = consumer->read_seq;
-    struct mpq_roll roll;
-    if (MPQ_POSITION_OFF(from) == MPQ_SEGMENT_FIRST && segment != NULL &&
-        segment->generation == MPQ_POSITION_GEN(from) && mpq_roll_read(queue, segment, &roll) &&
-        roll.base_seq > first)
-        return roll.base_seq;
-    if (count_unissued(queue, first, first + 1) != 0)
-        return mpq_load(queue->control->epoch_first_seq);
-    return first;
+    for (uint64_t next = generation + 1; next <= MPQ_POSITION_GEN(tail->position); next++) {
+        struct mpq_roll roll;
+        mpq_guarded_lock(queue);
+        struct mpq_segment *segment = mpq_segment_map(queue, next, error);
+        bool found = segment != NULL && mpq_roll_read(queue, segment, &roll);
+        struct mpq_frame_info info;
+        if (!found && segment != NULL &&
+            mpq_frame_read(queue, segment, MPQ_SEGMENT_FIRST, seq, &info) == MPQ_FRAME_VALID) {
+            roll.previous_seq = info.header.seq;
+            found = true;
+        }
+        mpq_guarded_unlock(queue);
+        if (found)
+            return roll.previous_seq;
+        if (segment == NULL && error->status != MPQ_CORRUPT)
+            return UINT64_MAX;
+    }
+    return mpq_issued_seq_end(queue->control, tail->next_seq);
 }
 
-/* Resolves the items [first, next_seq), stored at positions [from, to), as lost, and resumes the
- * scan at `to`. Seqs that were already resolved, or that the latest rebuild skipped, are not
+bool mpq_segment_is_truncated(struct mpq_queue *queue, const struct mpq_segment *segment,
+                              uint64_t seq)
+{
+    const struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
+    /* If seq_at_end() fails, mpq_skip_corruption() calls it again and reports the error. */
+    struct mpq_error ignored;
+    return mpq_segment_header_check(queue, segment->base, segment->bytes, segment->generation) !=
+               MPQ_OK &&
+           seq_at_end(queue, segment->generation, seq, &tail, &ignored) > seq;
+}
+
+/* The items [first, next_seq), which were stored at the unreadable positions [from, to). */
+struct lost_range {
+    uint64_t first, next_seq, from, to;
+};
+
+/* Returns the range that starts at the unreadable position `from`, where item `seq` was expected.
+ * `segment` is NULL if the file is missing. If seq_at_end() fails, next_seq is UINT64_MAX. */
+static struct lost_range find_range(struct mpq_queue *queue, struct mpq_segment *segment,
+                                    uint64_t from, uint64_t seq,
+                                    const struct mpq_tail_snapshot *tail, struct mpq_error *error)
+{
+    const uint64_t generation = MPQ_POSITION_GEN(from), offset = MPQ_POSITION_OFF(from);
+    const bool last = MPQ_POSITION_GEN(tail->position) == generation;
+    const uint64_t limit = last ? MPQ_POSITION_OFF(tail->position) : UINT64_MAX;
+    struct lost_range range = {.first = seq, .from = from};
+    /* A segment or an epoch can start with a higher number, if the numbers in between were never
+     * issued or were already counted as lost. */
+    struct mpq_roll roll;
+    if (offset == MPQ_SEGMENT_FIRST && segment != NULL && mpq_roll_read(queue, segment, &roll) &&
+        roll.base_seq > seq)
+        range.first = roll.base_seq;
+    else if (count_unissued(queue, seq, seq + 1) != 0)
+        range.first = mpq_load(queue->control->epoch_first_seq);
+    struct mpq_frame_info info;
+    uint64_t found = 0;
+    if (segment != NULL)
+        found = mpq_frame_search(queue, segment, offset + MPQ_FRAME_ALIGN, limit, seq, true, &info);
+    if (found != 0) {
+        range.next_seq = info.header.seq;
+        const uint64_t pads = mpq_frame_pads_before(queue, segment, offset + MPQ_FRAME_ALIGN, found,
+                                                    seq, &range.next_seq);
+        range.to = MPQ_POSITION(generation, pads != 0 ? pads : found);
+    } else {
+        range.to = last ? tail->position : MPQ_POSITION(generation + 1, 0);
+        range.next_seq = seq_at_end(queue, generation, seq, tail, error);
+    }
+    return range;
+}
+
+static uint64_t count_issued(const struct mpq_queue *queue, const struct lost_range *range)
+{
+    return range->next_seq - range->first - count_unissued(queue, range->first, range->next_seq);
+}
+
+static bool is_long(const struct mpq_queue *queue, const struct lost_range *range)
+{
+    return count_issued(queue, range) > queue->initial_options.window_items &&
+           range->first < mpq_load(queue->control->epoch_previous_seq);
+}
+
+/* The unresolved items, including the lost items that have not been reported yet (I4). */
+struct backlog {
+    uint64_t items; /* Each long range counts as one item. */
+    uint64_t bytes; /* Lost items are left out, because an overestimate could block puts forever. */
+    uint64_t seq; /* the sequence number that the count expects next */
+    bool incomplete; /* A segment cannot be mapped, but may be intact. */
+    bool has_long_range;
+};
+
+static void count_range(struct mpq_consumer *consumer, const struct lost_range *range,
+                        struct backlog *found)
+{
+    found->seq = range->next_seq;
+    if (is_long(consumer->queue, range)) {
+        found->has_long_range = true;
+        found->items++;
+        return;
+    }
+    found->items += count_issued(consumer->queue, range);
+    for (uint64_t seq = range->first; seq < range->next_seq && mpq_in_window(consumer, seq); seq++)
+        found->items -= mpq_is_acked(consumer->queue, seq);
+}
+
+/* Counts the items from `position` to the end of its segment. This function must find the same lost
+ * ranges as step() in consumer/scan.c. */
+static void count_segment(struct mpq_consumer *consumer, uint64_t position,
+                          const struct mpq_tail_snapshot *tail, struct backlog *found)
+{
+    struct mpq_queue *queue = consumer->queue;
+    const uint64_t generation = MPQ_POSITION_GEN(position);
+    struct mpq_error error;
+    struct mpq_segment *segment = mpq_segment_acquire(queue, generation, &error);
+    found->incomplete |= segment == NULL && error.status != MPQ_CORRUPT;
+    while (position < tail->position && MPQ_POSITION_GEN(position) == generation) {
+        const uint64_t offset = MPQ_POSITION_OFF(position);
+        struct mpq_frame_info frame;
+        const enum mpq_frame_result result =
+            segment == NULL ? MPQ_FRAME_CORRUPT
+                            : mpq_frame_read(queue, segment, offset, found->seq, &frame);
+        if (result == MPQ_FRAME_VALID) {
+            position += frame.extent >> 5;
+            if (frame.code == MPQ_PAD)
+                continue;
+            found->seq = frame.header.seq + 1;
+            if (!mpq_is_acked(queue, frame.header.seq)) {
+                found->items++;
+                found->bytes += frame.extent;
+            }
+            continue;
+        }
+        if (result == MPQ_FRAME_END && offset + MPQ_FRAME_ALIGN >= segment->bytes &&
+            !mpq_segment_is_truncated(queue, segment, found->seq))
+            break;
+        const struct lost_range range =
+            find_range(queue, segment, position, found->seq, tail, &error);
+        if (range.next_seq == UINT64_MAX)
+            found->incomplete = true;
+        else if (range.next_seq > range.first)
+            count_range(consumer, &range, found);
+        position = range.to;
+    }
+    mpq_segment_release(segment);
+}
+
+static struct backlog count_backlog(struct mpq_consumer *consumer,
+                                    const struct mpq_tail_snapshot *tail)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    const struct mpq_consumer_snapshot *record = &consumer->record;
+    struct backlog found = {.items = record->held_items, .seq = record->window_start};
+    for (uint32_t i = 0; i < consumer->held.count; i++)
+        found.bytes += consumer->held.segments[i].bytes;
+    uint64_t generation = mpq_max64(MPQ_POSITION_GEN(record->window_position),
+                                    mpq_load(consumer->queue->control->oldest_generation));
+    for (; generation <= MPQ_POSITION_GEN(tail->position); generation++) {
+        const uint64_t start = MPQ_POSITION(generation, MPQ_SEGMENT_FIRST);
+        count_segment(consumer, mpq_max64(start, record->window_position), tail, &found);
+    }
+    return found;
+}
+
+/* Returns the greatest number of items that the next long range can have (I1). */
+static uint64_t long_range_limit(struct mpq_consumer *consumer)
+{
+    struct mpq_tail_snapshot tail;
+    if (!mpq_tail_read_verified(consumer->queue->control, &tail))
+        return UINT64_MAX;
+    const uint64_t known =
+        consumer->record.totals.resolved_items + count_backlog(consumer, &tail).items;
+    return 1 + tail.items - mpq_min64(known, tail.items);
+}
+
+void mpq_recount(struct mpq_consumer *consumer)
+{
+    struct mpq_tail_snapshot tail;
+    if (!mpq_tail_read_verified(consumer->queue->control, &tail))
+        return;
+    struct mpq_totals *totals = &consumer->record.totals;
+    const struct backlog found = count_backlog(consumer, &tail);
+    const uint64_t resolved = tail.items - mpq_min64(found.items, tail.items);
+    /* If a long range remains, `resolved` is only an upper bound. */
+    if (!found.incomplete && (!found.has_long_range || resolved < totals->resolved_items))
+        totals->resolved_items = resolved;
+    totals->resolved_bytes = tail.bytes - mpq_min64(found.bytes, tail.bytes);
+    consumer->record_changed = true;
+    mpq_resolve_commit(consumer);
+}
+
+/* Resolves the items of a range as lost, and resumes the scan after it.
+ * Seqs that were already resolved, or that the latest rebuild skipped, are not
  * counted. Returns MPQ_CORRUPT if any item was lost, and MPQ_OK if none was.
  *
  * The item `first` is resolved last, so the window start stays there until the whole range is
  * counted. If this process dies partway through, the next consumer finds the range again and counts
  * the remaining items. */
-static mpq_status record_loss(struct mpq_consumer *consumer, uint64_t first, uint64_t from,
-                              uint64_t to, uint64_t next_seq, struct mpq_error *error)
+static mpq_status record_loss(struct mpq_consumer *consumer, const struct lost_range *range,
+                              struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
+    const uint64_t first = range->first, next_seq = range->next_seq;
+    const uint64_t from = range->from, to = range->to;
     const uint64_t extent = MPQ_POSITION_GEN(from) == MPQ_POSITION_GEN(to) ? (to - from) << 5 : 0;
     uint64_t lost = 0;
     if (next_seq > first) {
@@ -122,10 +302,7 @@ static mpq_status record_loss(struct mpq_consumer *consumer, uint64_t first, uin
         if (status != MPQ_OK)
             return status;
         const bool first_lost = !mpq_is_acked(queue, first);
-        const bool may_hide_jump = next_seq - first > queue->initial_options.window_items &&
-                                   first < mpq_load(queue->control->epoch_previous_seq);
-        const uint64_t limit =
-            may_hide_jump ? mpq_max64(mpq_count_missing(consumer), 1) : UINT64_MAX;
+        const uint64_t limit = is_long(queue, range) ? long_range_limit(consumer) : UINT64_MAX;
         const struct mpq_scan_result unreadable = {.frame.header.seq = first};
         struct mpq_entry *entry = mpq_window_append(consumer, &unreadable, MPQ_ENTRY_LOST);
         uint64_t seq = first + 1;
@@ -164,46 +341,6 @@ static mpq_status record_loss(struct mpq_consumer *consumer, uint64_t first, uin
                                  extent, error);
 }
 
-/* Returns the sequence number that follows the last item of segment `generation`. That segment may
- * be corrupt, so the sequence number is read from a later segment or from the tail. Returns
- * UINT64_MAX and sets `error` if a later segment cannot be mapped but may be intact. */
-static uint64_t seq_at_end(struct mpq_consumer *consumer, uint64_t generation,
-                           const struct mpq_tail_snapshot *tail, struct mpq_error *error)
-{
-    struct mpq_queue *queue = consumer->queue;
-    for (uint64_t next = generation + 1; next <= MPQ_POSITION_GEN(tail->position); next++) {
-        struct mpq_roll roll;
-        mpq_guarded_lock(queue);
-        struct mpq_segment *segment = mpq_segment_map(queue, next, error);
-        bool found = segment != NULL && mpq_roll_read(queue, segment, &roll);
-        struct mpq_frame_info info;
-        if (!found && segment != NULL &&
-            mpq_frame_read(queue, segment, MPQ_SEGMENT_FIRST, consumer->read_seq, &info) ==
-                MPQ_FRAME_VALID) {
-            roll.previous_seq = info.header.seq;
-            found = true;
-        }
-        mpq_guarded_unlock(queue);
-        if (found)
-            return roll.previous_seq;
-        if (segment == NULL && error->status != MPQ_CORRUPT)
-            return UINT64_MAX;
-    }
-    return mpq_issued_seq_end(queue->control, tail->next_seq);
-}
-
-bool mpq_segment_is_truncated(struct mpq_consumer *consumer, const struct mpq_segment *segment)
-{
-    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    struct mpq_queue *queue = consumer->queue;
-    const struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
-    /* If seq_at_end() fails, mpq_skip_corruption() calls it again and reports the error. */
-    struct mpq_error ignored;
-    return mpq_segment_header_check(queue, segment->base, segment->bytes, segment->generation) !=
-               MPQ_OK &&
-           seq_at_end(consumer, segment->generation, &tail, &ignored) > consumer->read_seq;
-}
-
 /* Counts the consecutive missing or unusable segment files from `generation` up to the tail. The
  * caller has found that the first one is missing or unusable, so the result is at least 1. */
 static uint64_t count_missing_segments(struct mpq_queue *queue, uint64_t generation,
@@ -236,30 +373,14 @@ mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment
     const struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
     const uint64_t from = consumer->read_position;
     const uint64_t generation = MPQ_POSITION_GEN(from), offset = MPQ_POSITION_OFF(from);
-    const bool last = MPQ_POSITION_GEN(tail.position) == generation;
-    const uint64_t limit = last ? MPQ_POSITION_OFF(tail.position) : UINT64_MAX;
-    uint64_t to, next_seq;
-    struct mpq_frame_info info;
-    uint64_t found = 0;
-    if (segment != NULL)
-        found = mpq_frame_search(queue, segment, offset + MPQ_FRAME_ALIGN, limit,
-                                 consumer->read_seq, true, &info);
-    if (found != 0) {
-        next_seq = info.header.seq;
-        const uint64_t pads = mpq_frame_pads_before(queue, segment, offset + MPQ_FRAME_ALIGN, found,
-                                                    consumer->read_seq, &next_seq);
-        found = pads != 0 ? pads : found;
-        to = MPQ_POSITION(generation, found);
-    } else {
-        to = last ? tail.position : MPQ_POSITION(generation + 1, 0);
-        next_seq = seq_at_end(consumer, generation, &tail, error);
-        if (next_seq == UINT64_MAX)
-            return error->status;
-    }
+    const struct lost_range range =
+        find_range(queue, segment, from, consumer->read_seq, &tail, error);
+    if (range.next_seq == UINT64_MAX)
+        return error->status;
     if (segment != NULL)
         mpq_quarantine(queue, segment, offset,
-                       found != 0 ? found : mpq_min64(limit, segment->bytes));
-    status = record_loss(consumer, first_seq_at(consumer, from), from, to, next_seq, error);
+                       mpq_min64(offset + ((range.to - from) << 5), segment->bytes));
+    status = record_loss(consumer, &range, error);
     if (status == MPQ_CORRUPT && segment == NULL)
         mpq_counter_add(queue->control->lost_segments,
                         count_missing_segments(queue, generation, tail.position));

@@ -13,8 +13,13 @@ mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment
                                struct mpq_error *error);
 
 /* Returns true if the segment's header does not match its file, as after truncation, and the
- * segment may have had items that the scan has not reached. */
-bool mpq_segment_is_truncated(struct mpq_consumer *consumer, const struct mpq_segment *segment);
+ * segment may have had items from `seq` on. */
+bool mpq_segment_is_truncated(struct mpq_queue *queue, const struct mpq_segment *segment,
+                              uint64_t seq);
+
+/* Recomputes the totals of resolved items and bytes, by subtracting the unresolved items from the
+ * totals at the tail. The caller holds consumer->mutex. */
+void mpq_recount(struct mpq_consumer *consumer);
 
 /* Records a loss in the statistics and in the handle's pending events, describes it in `error`, and
  * returns MPQ_CORRUPT. */

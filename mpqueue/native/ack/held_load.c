@@ -22,7 +22,6 @@
 #include "ack/corruption.h"
 #include "ack/inflight.h"
 #include "ack/fairness.h"
-#include "ack/recount.h"
 #include "ack/timer.h"
 
 static mpq_status load_item(struct mpq_consumer *consumer, struct mpq_scan_result *item,
@@ -196,5 +195,5 @@ void mpq_held_reconcile(struct mpq_consumer *consumer, uint64_t expected)
         record->totals.resolved_items -=
             mpq_min64(record->held_items - expected, record->totals.resolved_items);
     if (record->held_items != expected)
-        mpq_recount_bytes(consumer);
+        mpq_recount(consumer);
 }

@@ -25,7 +25,7 @@
 #include "ack/held_load.h"
 #include "ack/inflight.h"
 #include "ack/reclaim.h"
-#include "ack/recount.h"
+#include "ack/corruption.h"
 #include "retry/dead_letter.h"
 #include "retry/lease.h"
 #include "consumer/copies.h"

@@ -252,7 +252,7 @@ static enum step step(struct mpq_consumer *consumer, struct mpq_scan_result *out
     if (MPQ_LIKELY(result == MPQ_FRAME_VALID))
         return step_frame(consumer, out, error);
     if (result == MPQ_FRAME_END && out->offset + MPQ_FRAME_ALIGN >= out->segment->bytes &&
-        !mpq_segment_is_truncated(consumer, out->segment)) {
+        !mpq_segment_is_truncated(queue, out->segment, consumer->read_seq)) {
         consumer->read_position = MPQ_POSITION(generation + 1, 0);
         return STEP_CONTINUE;
     }

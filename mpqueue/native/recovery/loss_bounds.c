@@ -49,11 +49,12 @@ static void read_records(const struct mpq_control *head, bool same_boot,
         const struct mpq_tail *tail = &head->tail[i];
         const struct mpq_consumer_record *record = &head->consumer_record[i];
         if (tail_is_valid(tail)) {
-            uint64_t items = mpq_load(tail->items);
-            if (same_boot)
-                bounds->position = mpq_max64(bounds->position, mpq_load(tail->position));
-            else
+            uint64_t items = mpq_load(tail->items), position = mpq_load(tail->position);
+            if (!same_boot) {
                 items = mpq_min64(items, mpq_load(head->durable_items));
+                position = mpq_min64(position, mpq_load(head->durable_position));
+            }
+            bounds->position = mpq_max64(bounds->position, position);
             bounds->accepted = mpq_max64(bounds->accepted, items);
         }
         if (consumer_record_is_valid(record)) {

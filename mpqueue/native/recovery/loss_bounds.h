@@ -8,7 +8,7 @@
 /* Lifetime totals recovered from a control file that is outdated or partly corrupt. */
 struct mpq_loss_bounds {
     uint64_t accepted; /* a lower bound on the number of items ever put, or 0 if unknown */
-    uint64_t position; /* tail position if the file belongs to the current boot, or 0 */
+    uint64_t position; /* A power cut cannot have torn the data before this position. */
     /* The sequence number and position at which the bitmap of recent acks starts, or 0 if the
      * cursor file's values must be used. */
     uint64_t window_start, window_position;

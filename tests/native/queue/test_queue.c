@@ -8,7 +8,7 @@
 #include "log/segment.h"
 #include "log/segment_prepare.h"
 #include "ack/inflight.h"
-#include "ack/recount.h"
+#include "ack/corruption.h"
 
 #include "fixture.h"
 
