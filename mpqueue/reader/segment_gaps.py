@@ -59,7 +59,15 @@ def missing_before(
         found_frame: Whether the scan has found any frame yet.
     """
     frames: list[Frame] = []
+    window_position = source.acks.window_position
+    window_generation, _ = layout.position_parts(window_position)
     for before, after in pairwise([*opened, into]):
+        roll = before.roll if before.generation != window_generation else None
+        if roll is not None and expected < roll.previous_seq <= first_seq:
+            # Files are missing before a segment that has no readable item.
+            at = (*layout.position_parts(end), 0)
+            frames.append(Frame(LOST, expected, roll.previous_seq - expected, *at))
+            expected = roll.previous_seq
         if before.roll is not None and expected >= before.roll.previous_seq:
             # A new epoch skips sequence numbers, which must not count as lost.
             expected = max(expected, min(before.roll.base_seq, first_seq))
@@ -80,8 +88,7 @@ def missing_before(
             frames.append(Frame(TORN if torn else LOST, expected, until - expected, *at))
         expected = until
     ended = first_seq if into.roll is None else min(into.roll.previous_seq, first_seq)
-    window_position = source.acks.window_position
-    if into.generation != layout.position_parts(window_position)[0] and ended > expected:
+    if into.generation != window_generation and ended > expected:
         new_file = not found_frame and window_position == layout.position(into.generation - 1, 0)
         start = layout.position(into.generation, layout.SEGMENT_FIRST)
         if new_file:

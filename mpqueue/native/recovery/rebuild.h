@@ -47,7 +47,7 @@ struct mpq_rebuild_state {
     /* The number of items that are missing after the last frame. The consumer reports them as
      * lost. */
     uint64_t missing_end;
-    bool missing_head; /* files are missing before the first frame */
+    bool missing_head; /* items are missing before the first frame */
     bool any_file; /* A segment at or above the window start has a valid header. */
     bool restored; /* This is the first open of a backup, which does not count as a recovery. */
     bool upgraded; /* This rebuild upgrades an older format, which does not count as a recovery. */

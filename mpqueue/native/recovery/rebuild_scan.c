@@ -588,37 +588,6 @@ static void skip_to_base(struct mpq_rebuild_state *r, struct mpq_segment *segmen
         r->next = mpq_max64(r->next, mpq_min64(roll.base_seq, first_seq));
 }
 
-/* Calls close_segment() for the segments found->list[from] to found->list[to - 1]. The segment at
- * index `to` contains an item, so its record of where the previous segment ended is reliable. The
- * caller counts the items of any segment files that are missing in between. */
-static mpq_status close_up_to(struct mpq_rebuild_state *r, const struct mpq_generations *found,
-                              uint32_t from, uint32_t to, uint64_t first_seq,
-                              struct mpq_error *error)
-{
-    mpq_status status = MPQ_OK;
-    for (uint32_t i = from; i < to && status == MPQ_OK; i++) {
-        struct mpq_segment *segment = mpq_rebuild_map(r, found->list[i], &status, error);
-        if (segment == NULL)
-            continue;
-        skip_to_base(r, segment, first_seq);
-        uint64_t upto = r->next;
-        if (found->list[i + 1] == found->list[i] + 1) {
-            struct mpq_segment *after = mpq_rebuild_map(r, found->list[i + 1], &status, error);
-            const uint64_t ended = previous_end_seq(r, after);
-            if (ended != 0)
-                upto = mpq_min64(ended, first_seq);
-            else if (i + 1 == to)
-                upto = first_seq;
-            mpq_segment_release(after);
-        }
-        if (status == MPQ_OK)
-            close_segment(r, segment, upto);
-        r->next = mpq_max64(r->next, upto);
-        mpq_segment_release(segment);
-    }
-    return status;
-}
-
 /* Rewrites the header of segment `to` to say that the preceding items ended at sequence number
  * `next`. Recovery has already counted the missing items from there on, and this keeps the consumer
  * or a later recovery from counting them again. */
@@ -637,6 +606,48 @@ static void resolve_before(struct mpq_rebuild_state *r, struct mpq_segment *to, 
         return;
     roll.previous_seq = next;
     mpq_roll_write(r->queue, to, &roll);
+}
+
+/* Calls close_segment() for the segments found->list[from] to found->list[to - 1]. The segment at
+ * index `to` contains an item, so its record of where the previous segment ended is reliable. The
+ * caller counts the items of any segment files that are missing directly before it. */
+static mpq_status close_up_to(struct mpq_rebuild_state *r, const struct mpq_generations *found,
+                              uint32_t from, uint32_t to, uint64_t first_seq,
+                              struct mpq_error *error)
+{
+    mpq_status status = MPQ_OK;
+    for (uint32_t i = from; i < to && status == MPQ_OK; i++) {
+        struct mpq_segment *segment = mpq_rebuild_map(r, found->list[i], &status, error);
+        if (segment == NULL)
+            continue;
+        /* Even a segment without a readable item shows where the previous one ended. The consumer
+         * uses that record to count the items of missing files, so recovery must use it too. */
+        struct mpq_roll roll;
+        if (mpq_roll_read(r->queue, segment, &roll) && r->next < roll.previous_seq &&
+            roll.previous_seq <= first_seq &&
+            found->list[i] != MPQ_POSITION_GEN(r->window_position)) {
+            (void)count_missing(r, true, roll.previous_seq);
+            if (r->options->repair)
+                resolve_before(r, segment, r->next, first_seq);
+            r->next = roll.previous_seq;
+        }
+        skip_to_base(r, segment, first_seq);
+        uint64_t upto = r->next;
+        if (found->list[i + 1] == found->list[i] + 1) {
+            struct mpq_segment *after = mpq_rebuild_map(r, found->list[i + 1], &status, error);
+            const uint64_t ended = previous_end_seq(r, after);
+            if (ended != 0)
+                upto = mpq_min64(ended, first_seq);
+            else if (i + 1 == to)
+                upto = first_seq;
+            mpq_segment_release(after);
+        }
+        if (status == MPQ_OK)
+            close_segment(r, segment, upto);
+        r->next = mpq_max64(r->next, upto);
+        mpq_segment_release(segment);
+    }
+    return status;
 }
 
 /* Counts the items that are missing between the last scanned frame and segment found->list[i],
@@ -665,7 +676,6 @@ static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_ge
         const bool here = r->last == 0 && r->window_position == MPQ_POSITION(found->list[i] - 1, 0);
         const bool guaranteed = !here || is_guaranteed(r, found->list[i], MPQ_SEGMENT_FIRST);
         const bool missing = count_missing(r, guaranteed, ended) != 0 && guaranteed;
-        r->missing_head |= missing && r->last == 0;
         /* A repair counts the missing files here. After a normal rebuild, the consumer counts them
          * when it reaches them. */
         if (missing && r->options->repair)
@@ -674,6 +684,7 @@ static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_ge
                 (r->last == 0 ? MPQ_POSITION_GEN(r->window_position) : found->list[i - 1] + 1);
         r->next = ended;
     }
+    r->missing_head |= r->last == 0 && r->unresolved != unresolved;
     const bool resolved = r->next > next && r->unresolved == unresolved;
     for (uint32_t k = open + 1; resolved && k < i && status == MPQ_OK; k++) {
         struct mpq_segment *between = mpq_rebuild_map(r, found->list[k], &status, error);

@@ -104,6 +104,36 @@ def test_a_flushed_item_is_not_torn_if_the_watermark_record_is_deleted(
     assert drain(spool, ".") == ([1, 1], 2)
 
 
+def test_a_missing_segment_before_one_without_readable_items_is_counted(
+    spool: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for bodies in ([b"x"] * 3, [b"only item"], [b"."] * 2, [b"newest item"] * 4):
+        monkeypatch.setenv("MPQ_BOOT_ID", str(uuid.uuid4()))
+        with mpqueue.Queue(spool) as q:
+            q.put_many(bodies)
+    segments = sorted(spool.glob("segment-*"))
+    segments[0].unlink()
+    segments[3].unlink()
+    overwrite_header(spool, b"only item")
+    for _ in range(2):
+        monkeypatch.setenv("MPQ_BOOT_ID", str(uuid.uuid4()))
+        assert verify(spool).counts.lost == 8
+        mpqueue.Queue(spool).close()
+    assert drain(spool, ".") == ([3, 1, 4], 8)
+
+
+def test_the_consumer_does_not_repeat_a_loss_that_repair_has_counted(spool: Path) -> None:
+    with mpqueue.Queue(spool, segment_size=1 << 16) as q:
+        for body in (b"acked", bytes(49000), b"only item".ljust(49100), b".", b"."):
+            q.put(body)
+        with q.consumer() as consumer:
+            consumer.reserve().ack()
+    min(spool.glob("segment-*")).unlink()
+    overwrite_header(spool, b"only item")
+    assert mpqueue.repair(spool).lost_items == 2
+    assert drain(spool, ".") == ([], 2)
+
+
 @pytest.mark.parametrize("case", range(8))
 def test_each_accepted_item_is_delivered_or_reported_once(
     spool: Path, monkeypatch: pytest.MonkeyPatch, seed: int, case: int
