@@ -26,7 +26,7 @@ from typing import Any, NamedTuple, Self, TypeVar
 
 from mpqueue._core import retries
 from mpqueue._core.consumer import Consumer, Item
-from mpqueue._native import body_of, interrupts
+from mpqueue._native import BatchLoop, body_of, interrupts
 from mpqueue._sinks import database
 from mpqueue._sinks.database import Connection, TransactionError, WeakDurability
 from mpqueue._util import log, uncommitted
@@ -59,8 +59,12 @@ class _WatchedList(list[T]):
     """A list that detects an unfinished loop. `reached` is the most elements any loop visited."""
 
     reached = 0
+    _left_at = 0  # BatchLoop sets this if `break` or `return` ended the last loop.
 
     def __iter__(self) -> Iterator[T]:
+        return BatchLoop(self, self._visit())
+
+    def _visit(self) -> Iterator[T]:
         for number, element in enumerate(super().__iter__(), 1):
             self.reached = max(self.reached, number)
             yield element
@@ -249,9 +253,10 @@ class Inbox:
                         "queued; catch the exception outside the block"
                     )
                 uncommitted.refuse_uncommitted(before, exempt=_in_block)
-                if 0 < pending.reached < len(pending):
+                if pending._left_at or 0 < pending.reached < len(pending):
+                    last = pending._left_at or pending.reached
                     raise UnsettledItem(
-                        f"the loop over once_many() ended at item {pending.reached} of "
+                        f"the loop over once_many() ended at item {last} of "
                         f"{len(pending)}, so the transaction was rolled back and the items stay "
                         "queued; finish the loop before leaving the block"
                     )

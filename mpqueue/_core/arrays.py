@@ -54,7 +54,7 @@ def reserve(
     found = consumer._reserve_run(ReservedArray, min(n, _ROWS_MAX), kind.itemsize, timeout)
     row = numpy.empty(1, kind)  # numpy expands a nested dtype into dimensions.
     shape, strides = (len(found), *row.shape[1:]), (found._stride, *row.strides[1:])
-    found.array = numpy.ndarray(shape, row.dtype, found._data, 0, strides)
+    found._array = numpy.ndarray(shape, row.dtype, found._data, 0, strides)
     return found
 
 

@@ -1,6 +1,9 @@
 """Groups of in-flight items, as returned by reserve_buffer() and reserve_array()."""
 
+import sys
+
 from mpqueue import _native
+from mpqueue._util.loop_variable import is_in_loop_header
 from mpqueue._util.numpy_types import Array
 
 
@@ -39,15 +42,24 @@ class ReservedBatch(_native.Reserved):
 
 
 class ReservedArray(_native.Reserved):
-    """Several in-flight items as one numpy array. They are settled as in `ReservedBatch`.
-
-    Attributes:
-        array: A read-only array that maps the segment file directly. It stays valid after the ack
-            and after close, and prevents the file from being reused while it exists.
-    """
+    """Several in-flight items as one numpy array. They are settled as in `ReservedBatch`."""
 
     __module__ = "mpqueue"
 
-    __slots__ = ("array",)
+    __slots__ = ("_array",)
 
-    array: Array
+    _array: Array
+
+    @property
+    def array(self) -> Array:
+        """A read-only array that maps the segment file directly.
+
+        It stays valid after the ack and after close, and prevents the file from being reused while
+        it exists.
+        """
+        caller = sys._getframe().f_back
+        if caller is None or not is_in_loop_header(caller.f_code, caller.f_lasti):
+            return self._array
+        from mpqueue._core.watched_array import watch
+
+        return watch(self._array, self, caller.f_code)

@@ -27,6 +27,14 @@ def is_loop_variable(frame: FrameType, value: object) -> bool:
 
 
 @code_cache
+def is_in_loop_header(code: CodeType, offset: int) -> bool:
+    """Return whether the instruction at `offset` helps to compute the iterable of a `for` loop."""
+    rest = (each.opname for each in dis.get_instructions(code) if each.offset > offset)
+    ends = (name for name in rest if name.startswith(("FOR_ITER", "STORE_", "POP_", "RETURN_")))
+    return next(ends, None) == "FOR_ITER"
+
+
+@code_cache
 def _target(code: CodeType, offset: int) -> str | None:
     rest = (each for each in dis.get_instructions(code) if each.offset >= offset)
     step = next(rest, None)

@@ -14,6 +14,7 @@
 #include "python/support/semaphore.h"
 #include "python/support/state.h"
 #include "python/handle/waiter.h"
+#include "python/checks/batch_loop.h"
 #include "python/checks/block_events.h"
 #include "python/checks/interrupts.h"
 #include "python/checks/shutdown.h"
@@ -203,6 +204,7 @@ static int module_exec(PyObject *module)
         type_add(module, &item_spec, NULL, &state->item_type) < 0 ||
         type_add(module, &typed_item_spec, state->item_type, &state->typed_item_type) < 0 ||
         type_add(module, &view_spec, NULL, &state->view_type) < 0 ||
+        type_add(module, &batch_loop_spec, NULL, &state->batch_loop_type) < 0 ||
         type_add(module, &tasks_spec, NULL, &state->tasks_type) < 0 ||
         type_add(module, &fast_method_spec, NULL, &state->fast_method_type) < 0 ||
         type_add(module, &reserved_spec, NULL, &state->reserved_type) < 0)
@@ -235,6 +237,7 @@ static int module_traverse(PyObject *module, visitproc visit, void *arg)
     Py_VISIT(state->view_type);
     Py_VISIT(state->reserved_type);
     Py_VISIT(state->tasks_type);
+    Py_VISIT(state->batch_loop_type);
     Py_VISIT(state->fast_method_type);
     Py_VISIT(state->running_loop);
     Py_VISIT(state->record_read);
@@ -258,6 +261,7 @@ static int module_clear(PyObject *module)
     Py_CLEAR(state->view_type);
     Py_CLEAR(state->reserved_type);
     Py_CLEAR(state->tasks_type);
+    Py_CLEAR(state->batch_loop_type);
     Py_CLEAR(state->fast_method_type);
     Py_CLEAR(state->running_loop);
     Py_CLEAR(state->record_read);

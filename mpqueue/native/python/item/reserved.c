@@ -344,6 +344,8 @@ static int settle(struct reserved_object *self, PyObject *which, enum outcome ou
     if (settling.count)
         settle_gathered(self, &settling);
     self->settled |= whole;
+    if (outcome == OUTCOME_NACK && !whole && count == 0)
+        self->rest_is_empty |= PySlice_Check(which) || PyRange_Check(which);
     if (outcome == OUTCOME_NACK)
         dead_letter_exhausted(self, positions, whole ? self->count : (size_t)count);
     PyMem_Free(positions);
@@ -454,11 +456,15 @@ static PyObject *reserved_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
     return Py_NewRef(object);
 }
 
-/* Returns true if the application started a loop over the batch, and an item that the loop did not
- * reach is still unsettled. */
+/* Returns true if a loop over the batch ended before an item that is still unsettled. After a
+ * `break` at the last item, that item counts too, unless the application nacked the empty rest of
+ * the batch to state that it has processed everything. */
 static bool has_unread_item(const struct reserved_object *self)
 {
-    for (size_t i = self->reached; self->iterated && i < self->count; i++)
+    size_t first = self->iterated ? self->reached : self->count;
+    if (self->left_at)
+        first = self->left_at - (self->left_at == self->count && !self->rest_is_empty);
+    for (size_t i = first; i < self->count; i++)
         if (!self->done || !self->done[i])
             return true;
     return false;
@@ -475,7 +481,7 @@ static PyObject *refuse_unread(struct reserved_object *self)
                      "block returned the unsettled items to the queue instead of acking them. "
                      "Before leaving the loop, call batch.nack(slice(position, None)) for the "
                      "unprocessed items, or batch.ack() if all are finished",
-                     mpq_path(self->role->handle->queue), self->reached, self->count);
+                     mpq_path(self->role->handle->queue), self->left_at ? self->left_at - 1 : self->reached, self->count);
     Py_XDECREF(module);
     Py_XDECREF(kind);
     return NULL;
@@ -528,8 +534,9 @@ static Py_ssize_t reserved_length(PyObject *object)
 
 static PyObject *reserved_iter(PyObject *object)
 {
-    ((struct reserved_object *)object)->iterated = 1;
-    return PySeqIter_New(object);
+    struct reserved_object *self = (struct reserved_object *)object;
+    self->iterated = 1;
+    return PyObject_CallFunction((PyObject *)self->role->state->batch_loop_type, "ON", object, PySeqIter_New(object));
 }
 
 static PyObject *reserved_item(PyObject *object, Py_ssize_t index)
@@ -635,6 +642,8 @@ static PyMethodDef reserved_methods[] = {
 static PyMemberDef reserved_members[] = {
     {"_data", T_OBJECT_EX, offsetof(struct reserved_object, data), READONLY,
      "The concatenated bodies from _reserve_buffer(), or the frames from _reserve_run()."},
+    {"_left_at", T_ULONG, offsetof(struct reserved_object, left_at), 0,
+     "The number of items that the last loop had received at a `break` or `return`, or 0."},
     {"_stride", T_ULONGLONG, offsetof(struct reserved_object, stride), READONLY,
      "The distance in bytes between the starts of consecutive bodies from _reserve_run()."},
     {NULL, 0, 0, 0, NULL},

@@ -23,9 +23,11 @@ struct reserved_object {
     size_t count, capacity; /* number of items, and number of entries allocated */
     size_t used; /* buffer only: the total size of the bodies */
     size_t reached; /* the number of leading items that the application has read one by one */
+    size_t left_at; /* See I1 in python/checks/batch_loop.c. */
     struct block_events entered; /* the event counters when the `with` block was entered */
     unsigned signals; /* the value of `signals_handled` at the delivery */
     char iterated; /* The application has started a loop over the batch. */
+    char rest_is_empty; /* An empty slice or range was nacked, as after the last item. */
     char settled; /* the batch was settled as a whole */
     char rejected; /* A nack had invalid arguments, so the `with` block must not ack any item. */
 };

@@ -38,7 +38,7 @@ struct fast_state {
 struct state {
     PyObject *make_error; /* mpqueue.exceptions._from_native */
     PyTypeObject *queue_type, *consumer_type, *item_type, *typed_item_type, *view_type;
-    PyTypeObject *reserved_type, *tasks_type, *fast_method_type;
+    PyTypeObject *reserved_type, *tasks_type, *fast_method_type, *batch_loop_type;
     PyObject *names[SIGNATURES][ARGUMENTS_MAX]; /* interned argument names */
     PyObject *raise, *drop; /* interned values of on_full */
     PyObject *free_list[FREE_LIST_MAX]; /* deallocated Items, kept for reuse */

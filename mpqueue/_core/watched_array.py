@@ -1,0 +1,41 @@
+"""Notice a `break` or `return` in `for row in batch.array`.
+
+That requires a subclass of ndarray. Some libraries reject subclasses, so `ReservedArray.array`
+returns one only in the header of a `for` loop.
+"""
+
+from __future__ import annotations
+
+import sys
+from types import CodeType
+from typing import Any
+
+import numpy
+from numpy.typing import NDArray
+
+from mpqueue._native import BatchLoop
+
+
+class _WatchedArray(numpy.ndarray):  # type: ignore[type-arg, unused-ignore]
+    batch: object = None
+    code: CodeType | None = None
+
+    def __iter__(self) -> Any:
+        rows = iter(numpy.asarray(self))
+        # Ignore loops in other functions, such as a library's search for the first valid row.
+        return BatchLoop(self.batch, rows) if sys._getframe(1).f_code is self.code else rows
+
+    def __getitem__(self, key: Any) -> Any:
+        part = numpy.asarray(self)[key]
+        return watch(part, self.batch, self.code) if isinstance(key, str) else part
+
+    def __array_wrap__(self, array: Any, *_: Any) -> Any:
+        """Return the result of a computation as a plain array or scalar."""
+        return numpy.asarray(array)[()]
+
+
+def watch(array: NDArray[Any], batch: object, code: CodeType | None) -> NDArray[Any]:
+    """Return a view that tells `batch` how the loops in `code` over its rows or fields end."""
+    view = array.view(_WatchedArray)
+    view.batch, view.code = batch, code
+    return view

@@ -1,0 +1,101 @@
+/* batch_loop.c - The BatchLoop type: an iterator that notices `break` and `return`.
+ *
+ * A `break` at the last item makes the same calls to an iterator as a complete loop over
+ * zip(results, batch). The two differ only in the instruction that discards the iterator, which is
+ * POP_TOP for `break` and `return`. The type is written in C because a finalizer in Python could
+ * swallow a KeyboardInterrupt.
+ *
+ * I1. When BatchLoop(batch, iterator) is discarded, it sets batch._left_at to the number of items
+ *     that it has returned if `break` or `return` ended the loop, and to 0 otherwise. */
+#include "python/checks/batch_loop.h"
+
+#include "python/support/error.h"
+
+struct batch_loop {
+    PyObject_HEAD PyObject *batch, *iterator;
+    size_t position; /* the number of items returned so far, or 0 after the end */
+};
+
+/* Returns 1 if `frame` is executing POP_TOP, 0 if not, or -1 on error. */
+static int is_at_pop_top(PyObject *frame)
+{
+    PyObject *code = (PyObject *)PyFrame_GetCode((PyFrameObject *)frame);
+    PyObject *bytecode = PyObject_GetAttrString(code, "co_code");
+    PyObject *offset = bytecode ? PyObject_GetAttrString(frame, "f_lasti") : NULL;
+    PyObject *opcode = offset ? PyObject_GetItem(bytecode, offset) : NULL;
+    PyObject *module = opcode ? PyImport_ImportModule("opcode") : NULL;
+    PyObject *names = module ? PyObject_GetAttrString(module, "opname") : NULL;
+    PyObject *name = names ? PyObject_GetItem(names, opcode) : NULL;
+    const int found = name ? PyUnicode_CompareWithASCIIString(name, "POP_TOP") == 0 : -1;
+    PyObject *owned[] = {code, bytecode, offset, opcode, module, names, name};
+    for (size_t i = 0; i < sizeof owned / sizeof *owned; i++)
+        Py_XDECREF(owned[i]);
+    return found;
+}
+
+/* Returns true if `break` or `return` is discarding an iterator, or if the check fails. The callers
+ * are checked too, because the current frame may be a generator that the `break` is closing. */
+static bool is_leaving_loop(void)
+{
+    int found = 0;
+    PyObject *frame = Py_XNewRef((PyObject *)PyEval_GetFrame());
+    while (frame && frame != Py_None && (found = is_at_pop_top(frame)) == 0)
+        field_replace(&frame, PyObject_GetAttrString(frame, "f_back"));
+    Py_XDECREF(frame);
+    error_ignore();
+    return found != 0;
+}
+
+static PyObject *loop_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(kwargs))
+{
+    PyObject *batch, *iterator;
+    if (!PyArg_ParseTuple(args, "OO:BatchLoop", &batch, &iterator) ||
+        !(iterator = PyObject_GetIter(iterator)))
+        return NULL;
+    struct batch_loop *self = (struct batch_loop *)PyType_GenericAlloc(type, 0);
+    if (self) {
+        self->batch = Py_NewRef(batch);
+        self->iterator = Py_NewRef(iterator);
+    }
+    Py_DECREF(iterator);
+    return (PyObject *)self;
+}
+
+static PyObject *loop_next(PyObject *object)
+{
+    struct batch_loop *self = (struct batch_loop *)object;
+    PyObject *item = PyIter_Next(self->iterator);
+    self->position = item ? self->position + 1 : 0;
+    return item;
+}
+
+static void loop_dealloc(PyObject *object)
+{
+    struct batch_loop *self = (struct batch_loop *)object;
+    PyObject *kind, *value, *traceback;
+    PyErr_Fetch(&kind, &value, &traceback);
+    PyObject *left_at = PyLong_FromSize_t(self->position && is_leaving_loop() ? self->position : 0);
+    if (!left_at || PyObject_SetAttrString(self->batch, "_left_at", left_at) < 0)
+        error_report(self->batch);
+    Py_XDECREF(left_at);
+    PyErr_Restore(kind, value, traceback);
+    Py_DECREF(self->iterator);
+    Py_DECREF(self->batch);
+    object_free(object);
+}
+
+static PyType_Slot loop_slots[] = {
+    {Py_tp_doc, "An iterator that tells a batch whether `break` or `return` ended a loop."},
+    {Py_tp_new, loop_new},
+    {Py_tp_dealloc, loop_dealloc},
+    {Py_tp_iter, PyObject_SelfIter},
+    {Py_tp_iternext, loop_next},
+    {0, NULL},
+};
+
+PyType_Spec batch_loop_spec = {
+    .name = "mpqueue._native.BatchLoop",
+    .basicsize = sizeof(struct batch_loop),
+    .flags = Py_TPFLAGS_DEFAULT,
+    .slots = loop_slots,
+};
