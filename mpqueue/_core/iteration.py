@@ -181,6 +181,7 @@ class _Follow(LoopState[T]):
             item: Item[T] | None = self._consumer.reserve(self._timeout)
             if item is not None or self._dropped or self._consumer._at_end():
                 return item
+            self._queue._reserve_blocked()
 
 
 class _Drain(_Follow[T]):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import sys
 import threading
 import time
@@ -18,7 +19,7 @@ from mpqueue._core.tasks import SLOW_WARN_SECONDS, STALL_WARN_SECONDS, TOO_MANY,
 from mpqueue._native import getpid
 from mpqueue._util import blocked_puts, log
 from mpqueue._util.plural import count
-from mpqueue.exceptions import Closed, ConsumerBusy, Full, UnfinishedTasks
+from mpqueue.exceptions import Closed, ConsumerBusy, Full, UnfinishedTasks, UnsettledItem
 
 if TYPE_CHECKING:
     from mpqueue._model.stats import Stats
@@ -76,11 +77,12 @@ class StdlibMixin(Generic[T]):
     _is_shutdown: bool
     # After shutdown(immediate=True), join() does not wait for undelivered items.
     _immediate_shutdown = False
-    # Describes a put's wait for space during which no item enters or leaves the queue: the
+    # Describes a put's or reserve's wait during which no item enters or leaves the queue: the
     # monotonic times of the first and latest checks, and the unchanged value of progress_of().
     _self_blocked = (0.0, 0.0, 0)
     _warned_of_stall = False
     _warned_in_join = False
+    _warned_in_reserve = False
 
     if TYPE_CHECKING:
 
@@ -190,8 +192,38 @@ class StdlibMixin(Generic[T]):
                 PUT_WARN_SECONDS,
             )
 
+    def _reserve_blocked(self, blocks_thread: bool = True) -> None:
+        """Warn or raise if the consumer is waiting for an item while its own items fill the queue.
+
+        This is called periodically during a wait without a timeout.
+        """
+        # Check the threads first, because the last worker may ack its item and exit meanwhile.
+        alone = blocks_thread and _sleeps_alone() and not signal.getitimer(signal.ITIMER_REAL)[0]
+        if not ((full := self._exhausted()) or self._producer_blocked()):
+            return
+        options: Any = getattr(self, "options", self)
+        stats = self.stats()
+        if options.lease_timeout or not 0 < stats.depth <= stats.reserved_items:
+            return
+        problem = (
+            f"{self.path}: the consumer is waiting for another item, but the queue is full because "
+            f"of the consumer's {count(stats.depth, 'unacked item')}"
+        )
+        remedy = (
+            "Ack items before waiting for more, collect batches with reserve_many(), or raise the "
+            "queue's limit"
+        )
+        seconds = self._stall()[0]
+        # If the queue is only too full for one producer's put, a smaller put can end the wait.
+        if alone and full and seconds >= STALL_WARN_SECONDS:
+            self._self_blocked = 0.0, 0.0, 0
+            raise UnsettledItem(f"{problem}, and the process has no other thread. {remedy}")
+        if seconds >= SLOW_WARN_SECONDS and not self._warned_in_reserve:
+            self._warned_in_reserve = True
+            log.warn("%s. Unless a job is still running, it may wait forever. %s", problem, remedy)
+
     def _stall(self) -> tuple[float, int]:
-        """Return how many seconds a put has waited without any item entering or leaving the queue.
+        """Return how many seconds a call has waited while no item entered or left the queue.
 
         The second result is the counter from progress_of(), which increases when an item does so.
         """

@@ -25,11 +25,13 @@ from mpqueue._native import is_shutdown, signals_handled
 from mpqueue._util.blame import is_shutdown_since
 from mpqueue.aio.executor import CloseJob, ThreadPool, deadline_of, next_wait
 from mpqueue.aio.throttle import RESERVES_PER_ITERATION, Throttle
-from mpqueue.exceptions import Closed, ConsumerBusy, Corrupt, Sealed
+from mpqueue.exceptions import Closed, ConsumerBusy, Corrupt, MpqueueError, Sealed
 
 T = TypeVar("T", default=bytes)
 R = TypeVar("R")
 Waiters: TypeAlias = OrderedDict[asyncio.Future[Any], Callable[[], Any]]
+
+_STALL_CHECK_S = 0.5
 
 
 class AsyncConsumer(Generic[T]):
@@ -72,6 +74,7 @@ class AsyncConsumer(Generic[T]):
         self._waiters: Waiters = OrderedDict()
         self._fd = -1
         self._watched = False
+        self._stall_timer: asyncio.TimerHandle | None = None
         self._throttle = Throttle()
         self._unreported: deque[Corrupt] = deque()
         self._acks_wait = False
@@ -306,7 +309,17 @@ class AsyncConsumer(Generic[T]):
         if not self._watched:
             loop.add_reader(self._fd, self._dispatch)
             self._watched = True
+        if self._stall_timer is None:
+            self._stall_timer = loop.call_later(_STALL_CHECK_S, self._check_stall)
         return loop
+
+    def _check_stall(self) -> None:
+        """Warn if unacked items keep the tasks waiting. Any task or callback may still ack them."""
+        self._stall_timer = None
+        if self._waiters and not self.closed:
+            self._watch()
+            with contextlib.suppress(MpqueueError, OSError):  # A reserve reports these errors.
+                self._queue._reserve_blocked(blocks_thread=False)
 
     def _unwatch(self) -> None:
         """Stop watching the descriptor. This must not be called in a forked child."""

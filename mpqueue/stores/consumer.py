@@ -113,7 +113,10 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                 ends += (due for due, _ in self._leases[:1])
                 if isolating:
                     ends.append(self._isolation.until)
-                queue._items.wait(max(0.0, min(ends) - now))
+                if not queue._items.wait(max(0.0, min(ends) - now)) and deadline == math.inf:
+                    break
+        queue._reserve_blocked()  # This can log, so the lock must not be held.
+        return True
 
     def _pop_ready(self, seqs: range | None) -> int | None:
         """Take the next ready item in delivery order, and return its sequence number.

@@ -328,3 +328,11 @@ bool mpq_is_in_flight(struct mpq_consumer *consumer, uint64_t seq, uint64_t toke
     mpq_consumer_unlock_if_local(consumer, locked);
     return in_flight;
 }
+
+bool mpq_any_in_flight(struct mpq_consumer *consumer)
+{
+    const bool locked = mpq_consumer_lock_if_local(consumer);
+    const bool any = consumer->in_flight != 0;
+    mpq_consumer_unlock_if_local(consumer, locked);
+    return any;
+}

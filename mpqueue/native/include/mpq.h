@@ -633,6 +633,8 @@ MPQ_CHECKED mpq_status mpq_lease_extend(struct mpq_consumer *consumer, uint64_t 
 /* Returns true if the delivery is still in flight: it has not been acked, nacked or otherwise
  * ended. Lease expiry alone does not end it. The consumer must be open. */
 bool mpq_is_in_flight(struct mpq_consumer *consumer, uint64_t seq, uint64_t token);
+/* Returns true if any delivery is in flight. The consumer must be open. */
+bool mpq_any_in_flight(struct mpq_consumer *consumer);
 /* Returns true if mpq_record_failure stores failure descriptions. If it does not, the caller can
  * avoid the cost of formatting one. */
 bool mpq_records_failures(struct mpq_consumer *consumer);

@@ -27,6 +27,22 @@
  * many sleeps, which together last about as long as one wait without gevent. */
 #define GREENLET_ROUNDS 10
 
+#define STALL_CHECK_NS 500000000u
+
+/* Calls Queue._reserve_blocked() periodically while items are in flight. Returns -1 if it raised. */
+static int report_blocked(struct consumer_object *self)
+{
+    const uint64_t now = mpq_monotonic_ns();
+    if (now < self->stall_check_ns || role_check(self->role, NULL) != MPQ_OK)
+        return 0;
+    self->stall_check_ns = now + STALL_CHECK_NS;
+    if (!mpq_any_in_flight(self->role->consumer))
+        return 0;
+    PyObject *result = PyObject_CallMethod(self->queue, "_reserve_blocked", NULL);
+    Py_XDECREF(result);
+    return result ? 0 : -1;
+}
+
 int wait_for_items(struct consumer_object *self, uint64_t deadline)
 {
     PyObject *sleep;
@@ -53,7 +69,7 @@ int wait_for_items(struct consumer_object *self, uint64_t deadline)
     if (signals_check() < 0)
         return -1;
     if (status == MPQ_OK)
-        return 1;
+        return deadline == FOREVER && report_blocked(self) < 0 ? -1 : 1;
     if (status == MPQ_TIMEOUT)
         return 0;
     return FAIL_STATUS(self->state, status, &error);

@@ -63,6 +63,7 @@ struct consumer_object {
     PyTypeObject *items; /* the class of delivered items; derives from TypedItem if `typed` */
     PyObject *pending; /* NULL or an exception that the next reserve raises */
     size_t batch_bytes; /* size of the last reserve_buffer result, used to size the next one */
+    uint64_t stall_check_ns; /* the earliest time of the next call to Queue._reserve_blocked() */
     char views;
     char opening; /* __init__ is waiting for the role with the GIL released */
     char typed; /* whether items are decoded by the queue's `decode` callable */
