@@ -21,6 +21,7 @@ EVENT_WEAK: Final[int]
 EVENT_LOCK_WAIT: Final[int]
 EVENT_RECOVERED: Final[int]
 EVENT_NO_SEMAPHORE: Final[int]
+EVENT_STALLED_PUT: Final[int]
 EVENT_DEAD: Final[int]
 SEMAPHORE_PREFIX: Final[str]
 
@@ -320,6 +321,7 @@ class Queue(Generic[_T]):
         lost_items: int,
         lost_bytes: int,
         holder: int,
+        producer: int,
         torn_items: int,
         at_most: int,
         dead: str,

@@ -631,6 +631,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         lost_items: int,
         lost_bytes: int,
         holder: int,
+        producer: int,
         torn_items: int,
         at_most: int,
         dead: str,
@@ -670,6 +671,15 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
                 "check whether that process is stopped",
                 path,
                 holder,
+            )
+        if events & _native.EVENT_STALLED_PUT:
+            log.warn(
+                "%s: delivery is paused because %s has not finished a put for more than 2 s. If "
+                "that process is stopped, for example by Ctrl-Z, resume it with `kill -CONT %s` "
+                "or kill it; otherwise, check the disk",
+                path,
+                f"process {producer}" if producer else "an unknown process",
+                producer or "PID",
             )
         if events & _native.EVENT_WEAK:
             log.warn_if_configured(

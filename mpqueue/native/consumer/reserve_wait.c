@@ -136,7 +136,11 @@ bool mpq_head_orphaned(struct mpq_consumer *consumer, bool map)
     const enum head head = read_head(consumer, map, &segment, &offset, &info);
     if (head != HEAD_VALID)
         return head == HEAD_UNREADABLE;
-    return info.code == MPQ_GAP || mpq_member_is_dead(queue, MPQ_STATE_INC(info.header.state));
+    if (info.code == MPQ_GAP || mpq_member_is_dead(queue, MPQ_STATE_INC(info.header.state)))
+        return true;
+    if (info.code == MPQ_CLAIMED)
+        mpq_note_unfinished_put(consumer, MPQ_STATE_INC(info.header.state));
+    return false;
 }
 
 /* Cancels the put of the next unread item if its producer died before finishing it. Returns true if

@@ -34,6 +34,22 @@ uint64_t mpq_visible_limit(const struct mpq_queue *queue)
     return mpq_tail_position(control);
 }
 
+#define STALLED_PUT_NS (2000 * MPQ_MS)
+
+void mpq_note_unfinished_put(struct mpq_consumer *consumer, uint64_t claimant)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    if (consumer->stall_position != consumer->read_position) {
+        consumer->stall_position = consumer->read_position;
+        consumer->stall_report_ns = mpq_now(consumer) + STALLED_PUT_NS;
+    } else if (mpq_now(consumer) >= consumer->stall_report_ns) {
+        consumer->stall_report_ns = UINT64_MAX;
+        const int64_t pid = mpq_member_pid(consumer->queue, claimant);
+        consumer->queue->event_info.producer_pid = pid < 0 ? 0 : (uint64_t)pid;
+        mpq_event_post(consumer->queue, MPQ_EVENT_STALLED_PUT);
+    }
+}
+
 enum step { STEP_CONTINUE, STEP_ITEM, STEP_STOP };
 
 static enum step stop(struct mpq_scan_result *out, mpq_status status)
@@ -153,6 +169,7 @@ static enum step step_frame(struct mpq_consumer *consumer, struct mpq_scan_resul
     if (out->frame.code == MPQ_CLAIMED) {
         const uint64_t claimant = MPQ_STATE_INC(header->state);
         if (!mpq_member_is_dead(queue, claimant)) {
+            mpq_note_unfinished_put(consumer, claimant);
             consumer->blocked_on_claim = true;
             mpq_store(queue->control->blocked_on_claim, claimant);
             return stop(out, MPQ_EMPTY);

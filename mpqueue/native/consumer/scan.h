@@ -9,6 +9,10 @@
 /* Returns the position up to which the durability policy allows the consumer to read. */
 uint64_t mpq_visible_limit(const struct mpq_queue *queue);
 
+/* Records that the frame at the read position is an unfinished put of the live member `claimant`.
+ * Posts MPQ_EVENT_STALLED_PUT once if the put stays unfinished. */
+void mpq_note_unfinished_put(struct mpq_consumer *consumer, uint64_t claimant);
+
 /* Advances the read position to the next deliverable item and describes that item in *out. The read
  * position stays at that item until the caller creates its entry. The scan passes over delayed
  * items and repeated failures, and adds them to the delay heap and the ready heap respectively.

@@ -764,8 +764,10 @@ uint32_t mpq_members(struct mpq_queue *queue, struct mpq_member_info *infos, uin
 /* An item could not be moved to the dead-letter queue, and the move will be retried.
  * mpq_event_info.dead_status gives the cause. */
 #define MPQ_EVENT_DEAD_LETTER_FAILED (1u << 6)
+/* The unfinished put of process mpq_event_info.producer_pid has blocked delivery for 2 s. */
+#define MPQ_EVENT_STALLED_PUT (1u << 7)
 struct mpq_event_info {
-    uint64_t lost_items, lost_bytes, lock_holder_pid, torn_items, recovered_at_most;
+    uint64_t lost_items, lost_bytes, lock_holder_pid, producer_pid, torn_items, recovered_at_most;
     mpq_status dead_status;
 };
 /* Returns and clears this handle's pending events (MPQ_EVENT_* bits), and stores their details in

@@ -7,6 +7,7 @@ a gap, and its consumer role must become available.
 from __future__ import annotations
 
 import os
+import select
 import signal
 import subprocess
 import sys
@@ -206,3 +207,22 @@ def test_children_continue_after_their_parent_is_killed(open_queue: OpenQueue, s
     # The kernel may release their file locks after it closes the pipe.
     while q.stats().members_alive > 1:
         time.sleep(0.001)
+
+
+@pytest.mark.exhaustive
+def test_the_consumer_warns_once_about_a_stopped_producer(
+    open_queue: OpenQueue, families: list[Family], caplog: pytest.LogCaptureFixture
+) -> None:
+    consumers = []
+    for durability in ("none", "group"):  # The two queues share the wait for the warning.
+        q = open_queue(durability, durability=durability, max_segments=8)
+        families.append(Family(q.path, "claim"))
+        _stop_in_put(q, families[-1].parent.pid)
+        consumers.append(q.consumer())
+    while caplog.text.count("kill -CONT") < 2:
+        for c in select.select(consumers, [], [])[0]:  # An event loop waits in the same way.
+            c.ack_many(c.reserve_many(100, timeout=0))
+    for c, family in zip(consumers, families, strict=True):
+        assert c.reserve(0.01) is None
+        assert caplog.text.count(f"`kill -CONT {family.parent.pid}`") == 1
+        c.close()

@@ -121,9 +121,10 @@ static int operation_wait(struct consumer_object *self, enum operation operation
                 return -1;
             continue;
         case MPQ_EMPTY:
-            if (timeout == 0)
-                return 0;
-            break;
+            if (timeout != 0)
+ break;
+events_report((struct queue_object *)self->queue);
+return 0;
         case MPQ_AGAIN: break;
         default: return FAIL_STATUS(self->state, status, &error);
         }

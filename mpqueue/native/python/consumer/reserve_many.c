@@ -11,6 +11,7 @@
 #include "python/support/error.h"
 #include "python/support/state.h"
 #include "python/handle/objects.h"
+#include "python/handle/handle.h"
 #include "python/handle/role.h"
 #include "python/item/item.h"
 #include "python/item/lease.h"
@@ -199,6 +200,8 @@ static int collector_run(struct consumer_object *self, struct collector *collect
     }
     collector_set_prefetched(self->role, collector, false);
     redelivery_report(self->role);
+if (collector->got == 0)
+events_report((struct queue_object *)self->queue);
     return 0;
 }
 

@@ -10,6 +10,7 @@
 #include "python/support/arguments.h"
 #include "python/support/error.h"
 #include "python/handle/objects.h"
+#include "python/handle/handle.h"
 #include "python/handle/role.h"
 #include "python/item/body.h"
 #include "python/item/reserved.h"
@@ -35,8 +36,9 @@ static int run_wait(struct consumer_object *self, struct mpq_run *run, uint64_t 
         }
         if (status != MPQ_EMPTY && status != MPQ_AGAIN)
             return FAIL_STATUS(self->state, status, &error);
-        if (last || (status == MPQ_EMPTY && timeout == 0))
-            return 0;
+        if (last || (status == MPQ_EMPTY && timeout == 0)) {
+events_report((struct queue_object *)self->queue);
+return 0;}
         const int more = wait_for_items(self, deadline);
         if (more < 0)
             return -1;

@@ -48,10 +48,10 @@ void events_report(struct queue_object *queue)
     uint32_t events = mpq_events_take(queue->handle->queue, &info);
     if (LIKELY(!events))
         return;
-    PyObject *done = PyObject_CallMethod((PyObject *)queue, "_report_events", "IKKKKKs",
+    PyObject *done = PyObject_CallMethod((PyObject *)queue, "_report_events", "IKKKKKKs",
                                          (unsigned)events, (unsigned long long)info.lost_items,
                                          (unsigned long long)info.lost_bytes,
-                                         (unsigned long long)info.lock_holder_pid,
+                                         (unsigned long long)info.lock_holder_pid, (unsigned long long)info.producer_pid,
                                          (unsigned long long)info.torn_items,
                                          (unsigned long long)info.recovered_at_most,
                                          mpq_status_name(info.dead_status));
