@@ -130,6 +130,8 @@ class AsyncConsumer(Generic[T]):
             if not future.done():
                 with contextlib.suppress(RuntimeError):  # The future's loop is already closed.
                     future.set_exception(self._closed_error())
+        if self._stall_timer is not None:
+            self._stall_timer.cancel()
         self._unwatch()
         if self._close_job is not None:
             await self._close_job.wait()

@@ -157,8 +157,8 @@ struct mpq_consumer {
     /* The position at which a waiting reserve found an item that a live producer was still writing,
      * or 0. */
     uint64_t claimed_at;
-    /* The position of the last unfinished put that blocked delivery, and the time at which to report
-     * it. That time is UINT64_MAX once the put has been reported. */
+    /* The position of the last unfinished put that blocked delivery, and the time at which to
+     * report it. That time is UINT64_MAX once the put has been reported. */
     uint64_t stall_position, stall_report_ns;
     /* The number of consecutive waits after which the log had unread frames, but the consumer still
      * could not read them, for example because they were not flushed yet. */

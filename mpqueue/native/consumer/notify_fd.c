@@ -29,7 +29,8 @@
 
 /* Returns true if the descriptor should become readable because a reserve might return an item or
  * an error. This includes the case where the last scan stopped at an unpublished frame, because
- * only another reserve can tell whether the scan can continue. A stalled put also needs a reserve, which logs the warning. */
+ * only another reserve can tell whether the scan can continue. A stalled put also needs a reserve,
+ * which logs the warning. */
 static bool should_signal(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);

@@ -211,11 +211,11 @@ def test_children_continue_after_their_parent_is_killed(open_queue: OpenQueue, s
 
 @pytest.mark.exhaustive
 def test_the_consumer_warns_once_about_a_stopped_producer(
-    open_queue: OpenQueue, families: list[Family], caplog: pytest.LogCaptureFixture
+    tmp_path: Path, families: list[Family], caplog: pytest.LogCaptureFixture
 ) -> None:
     consumers = []
     for durability in ("none", "group"):  # The two queues share the wait for the warning.
-        q = open_queue(durability, durability=durability, max_segments=8)
+        q = mpqueue.Queue(tmp_path / durability, durability=durability, max_segments=8)
         families.append(Family(q.path, "claim"))
         _stop_in_put(q, families[-1].parent.pid)
         consumers.append(q.consumer())
@@ -225,4 +225,4 @@ def test_the_consumer_warns_once_about_a_stopped_producer(
     for c, family in zip(consumers, families, strict=True):
         assert c.reserve(0.01) is None
         assert caplog.text.count(f"`kill -CONT {family.parent.pid}`") == 1
-        c.close()
+        c.queue.close()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import signal
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -78,9 +77,9 @@ def test_a_lease_ends_the_wait(open_queue: OpenQueue) -> None:
 
 
 @pytest.mark.parametrize("style", ["loop", "reserve"])
-def test_asyncio_warns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, style: str) -> None:
+def test_asyncio_warns(open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, style: str) -> None:
     async def main() -> None:
-        async with AsyncQueue(tmp_path / "q", capacity=1) as q, q.consumer() as c:
+        async with AsyncQueue(open_queue(capacity=1)) as q, q.consumer() as c:
             await q.put(b"a")
             loop = aiter(c)
             held = await anext(loop)

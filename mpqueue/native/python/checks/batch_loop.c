@@ -33,13 +33,23 @@ static int is_at_pop_top(PyObject *frame)
     return found;
 }
 
-/* Returns true if `break` or `return` is discarding an iterator, or if the check fails. The callers
- * are checked too, because the current frame may be a generator that the `break` is closing. */
+static bool is_generator(PyObject *frame)
+{
+    PyObject *code = (PyObject *)PyFrame_GetCode((PyFrameObject *)frame);
+    PyObject *flags = PyObject_GetAttrString(code, "co_flags");
+    const bool found = flags && (PyLong_AsLong(flags) & 0x20) != 0; /* inspect.CO_GENERATOR */
+    Py_DECREF(code);
+    Py_XDECREF(flags);
+    return found;
+}
+
+/* Returns true if `break` or `return` is discarding an iterator, or if the check fails. The caller
+ * of a generator is checked too, because its `break` may be closing that generator. */
 static bool is_leaving_loop(void)
 {
     int found = 0;
     PyObject *frame = Py_XNewRef((PyObject *)PyEval_GetFrame());
-    while (frame && frame != Py_None && (found = is_at_pop_top(frame)) == 0)
+    while (frame && frame != Py_None && (found = is_at_pop_top(frame)) == 0 && is_generator(frame))
         field_replace(&frame, PyObject_GetAttrString(frame, "f_back"));
     Py_XDECREF(frame);
     error_ignore();

@@ -29,7 +29,8 @@
 
 #define STALL_CHECK_NS 500000000u
 
-/* Calls Queue._reserve_blocked() periodically while items are in flight. Returns -1 if it raised. */
+/* Calls Queue._reserve_blocked() periodically while items are in flight. Returns -1 if it raised.
+ */
 static int report_blocked(struct consumer_object *self)
 {
     const uint64_t now = mpq_monotonic_ns();
@@ -122,9 +123,9 @@ static int operation_wait(struct consumer_object *self, enum operation operation
             continue;
         case MPQ_EMPTY:
             if (timeout != 0)
- break;
-events_report((struct queue_object *)self->queue);
-return 0;
+                break;
+            events_report((struct queue_object *)self->queue);
+            return 0;
         case MPQ_AGAIN: break;
         default: return FAIL_STATUS(self->state, status, &error);
         }

@@ -200,8 +200,8 @@ static int collector_run(struct consumer_object *self, struct collector *collect
     }
     collector_set_prefetched(self->role, collector, false);
     redelivery_report(self->role);
-if (collector->got == 0)
-events_report((struct queue_object *)self->queue);
+    if (collector->got == 0)
+        events_report((struct queue_object *)self->queue);
     return 0;
 }
 

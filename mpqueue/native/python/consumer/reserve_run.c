@@ -37,8 +37,9 @@ static int run_wait(struct consumer_object *self, struct mpq_run *run, uint64_t 
         if (status != MPQ_EMPTY && status != MPQ_AGAIN)
             return FAIL_STATUS(self->state, status, &error);
         if (last || (status == MPQ_EMPTY && timeout == 0)) {
-events_report((struct queue_object *)self->queue);
-return 0;}
+            events_report((struct queue_object *)self->queue);
+            return 0;
+        }
         const int more = wait_for_items(self, deadline);
         if (more < 0)
             return -1;

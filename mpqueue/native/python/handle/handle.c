@@ -51,7 +51,8 @@ void events_report(struct queue_object *queue)
     PyObject *done = PyObject_CallMethod((PyObject *)queue, "_report_events", "IKKKKKKs",
                                          (unsigned)events, (unsigned long long)info.lost_items,
                                          (unsigned long long)info.lost_bytes,
-                                         (unsigned long long)info.lock_holder_pid, (unsigned long long)info.producer_pid,
+                                         (unsigned long long)info.lock_holder_pid,
+                                         (unsigned long long)info.producer_pid,
                                          (unsigned long long)info.torn_items,
                                          (unsigned long long)info.recovered_at_most,
                                          mpq_status_name(info.dead_status));

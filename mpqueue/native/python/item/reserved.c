@@ -481,7 +481,8 @@ static PyObject *refuse_unread(struct reserved_object *self)
                      "block returned the unsettled items to the queue instead of acking them. "
                      "Before leaving the loop, call batch.nack(slice(position, None)) for the "
                      "unprocessed items, or batch.ack() if all are finished",
-                     mpq_path(self->role->handle->queue), self->left_at ? self->left_at - 1 : self->reached, self->count);
+                     mpq_path(self->role->handle->queue),
+                     self->left_at ? self->left_at - 1 : self->reached, self->count);
     Py_XDECREF(module);
     Py_XDECREF(kind);
     return NULL;
@@ -536,7 +537,8 @@ static PyObject *reserved_iter(PyObject *object)
 {
     struct reserved_object *self = (struct reserved_object *)object;
     self->iterated = 1;
-    return PyObject_CallFunction((PyObject *)self->role->state->batch_loop_type, "ON", object, PySeqIter_New(object));
+    return PyObject_CallFunction((PyObject *)self->role->state->batch_loop_type, "ON", object,
+                                 PySeqIter_New(object));
 }
 
 static PyObject *reserved_item(PyObject *object, Py_ssize_t index)
