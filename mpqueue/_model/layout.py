@@ -69,6 +69,7 @@ EXT_REASON: Final = 8
 EXT_HISTORY: Final = 9
 EXT_ENQUEUED: Final = 10
 EXT_IMPORT_KEY: Final = 11
+EXT_REDRIVEN: Final = 12
 
 SEGMENT_HEADER_A: Final = 0
 SEGMENT_HEADER_B: Final = 4096
@@ -289,7 +290,8 @@ CONTROL = Layout(
     "durable_bytes:Q flush_recent_ns:Q flushed_at_ns:Q torn_items:Q recovered_at_most:Q "
     "recoveries:Q "
     "~items_event:I items_waiting:I ~space_event:I space_waiting:I refused_bytes:Q "
-    "refused_dead_seq:Q isolated_until_ns:Q "
+    "refused_dead_seq:Q isolated_until_ns:Q priority_items:Q priority_bytes:Q priority_since_ns:Q "
+    "priority_renewed_ns:Q priority_enforced:Q progress_items:Q progress_ns:Q "
     "~flush_event:2I flush_waiting:2I ~segment_event:I segment_waiting:I "
     "large_body_generation:Q "
     "~next_incarnation:Q takeovers:Q segments_made:Q segments_reused:Q segments_removed:Q "
