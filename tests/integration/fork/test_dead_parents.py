@@ -127,7 +127,8 @@ def test_standby_gets_the_role_of_a_dead_parent(
 
 
 def _drain(consumer: mpqueue.Consumer) -> None:
-    for _ in consumer.drain(ack="on_read"):
+    consumer.queue.flush()
+    while consumer.take(0) is not None:  # drain() would wait for the stopped producer.
         pass
 
 
