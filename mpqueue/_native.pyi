@@ -21,6 +21,7 @@ EVENT_WEAK: Final[int]
 EVENT_LOCK_WAIT: Final[int]
 EVENT_RECOVERED: Final[int]
 EVENT_NO_SEMAPHORE: Final[int]
+EVENT_STALLED_PUT: Final[int]
 EVENT_DEAD: Final[int]
 SEMAPHORE_PREFIX: Final[str]
 
@@ -320,6 +321,7 @@ class Queue(Generic[_T]):
         lost_items: int,
         lost_bytes: int,
         holder: int,
+        producer: int,
         torn_items: int,
         at_most: int,
         dead: str,
@@ -471,6 +473,12 @@ class TypedItem(Item[_T_co]):
     """An item from a queue with a codec. Its `value` is decoded on first access."""
 
 @disjoint_base
+@final
+class BatchLoop:
+    def __new__(cls, batch: object, iterator: Iterator[Any], /) -> Self: ...
+    def __iter__(self) -> Self: ...
+    def __next__(self) -> Any: ...
+
 class Reserved:
     """The base class of mpqueue.ReservedBatch and mpqueue.ReservedArray."""
 

@@ -634,6 +634,8 @@ MPQ_CHECKED mpq_status mpq_lease_extend(struct mpq_consumer *consumer, uint64_t 
 /* Returns true if the delivery is still in flight: it has not been acked, nacked or otherwise
  * ended. Lease expiry alone does not end it. The consumer must be open. */
 bool mpq_is_in_flight(struct mpq_consumer *consumer, uint64_t seq, uint64_t token);
+/* Returns true if any delivery is in flight. The consumer must be open. */
+bool mpq_any_in_flight(struct mpq_consumer *consumer);
 /* Returns true if mpq_record_failure stores failure descriptions. If it does not, the caller can
  * avoid the cost of formatting one. */
 bool mpq_records_failures(struct mpq_consumer *consumer);
@@ -763,8 +765,10 @@ uint32_t mpq_members(struct mpq_queue *queue, struct mpq_member_info *infos, uin
 /* An item could not be moved to the dead-letter queue, and the move will be retried.
  * mpq_event_info.dead_status gives the cause. */
 #define MPQ_EVENT_DEAD_LETTER_FAILED (1u << 6)
+/* The unfinished put of process mpq_event_info.producer_pid has blocked delivery for 2 s. */
+#define MPQ_EVENT_STALLED_PUT (1u << 7)
 struct mpq_event_info {
-    uint64_t lost_items, lost_bytes, lock_holder_pid, torn_items, recovered_at_most;
+    uint64_t lost_items, lost_bytes, lock_holder_pid, producer_pid, torn_items, recovered_at_most;
     mpq_status dead_status;
 };
 /* Returns and clears this handle's pending events (MPQ_EVENT_* bits), and stores their details in
