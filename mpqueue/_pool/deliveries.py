@@ -109,6 +109,16 @@ class Deliveries:
         chosen = self._policy.backoff
         return not any(self._options.backoff if chosen is None else chosen)
 
+    def _load_options(self) -> None:
+        self._options = self.consumer.queue.options
+        self.consumer._supervise(self.max_attempts)
+
+    def has_attempts_left(self, item: Item[Any]) -> bool:
+        """Reload the options, which can change during a job, and return whether to retry `item`."""
+        with self._handling_errors():
+            self._load_options()
+        return item.attempts < self.max_attempts
+
     def reserve(self, limit: int, max_bytes: int) -> list[Item[Any]] | None:
         """Return up to `limit` items, or None if no item is ready.
 
@@ -118,8 +128,7 @@ class Deliveries:
         """
         items = []
         with self._handling_errors():
-            self._options = self.consumer.queue.options
-            self.consumer._supervise(self.max_attempts)
+            self._load_options()
             items = self.consumer.reserve_many(limit, max_bytes=max_bytes, timeout=0)
             if not items:
                 return None
@@ -203,7 +212,7 @@ class Deliveries:
             self._monitor.report(f"{describe(items)}: {cause}")
             with self._handling_errors():
                 for item in items:
-                    if item.attempts < self.max_attempts:
+                    if self.has_attempts_left(item):
                         self.begin([item])
                         item.nack(0, reason=cause)
 
@@ -253,9 +262,9 @@ class Deliveries:
             self._stop(BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE), "stdout"))
             return
         self._summary.failed += 1
+        last = not self.has_attempts_left(item)
         limit = self.max_attempts
         cause = f"{cause}, attempt {item.attempts} of {max(limit, item.attempts)}"
-        last = item.attempts >= limit
         if last and self._options.max_attempts != limit:
             self.reject(item, reason, cause, details)
             return

@@ -386,7 +386,7 @@ class Runner(Supervisor):
         the command's stderr.
         """
         if len(items) == 1:
-            retried = items[0].attempts < self.deliveries.max_attempts
+            retried = self.deliveries.has_attempts_left(items[0])
             if retried and self._args.jobs == 1 and self.deliveries.strict_order:
                 self.release_prefetched()  # The rest of the batch must not overtake the retry.
             self.deliveries.fail(items[0], cause, _failure_reason(cause, tail))
