@@ -1,4 +1,4 @@
-"""Decide when a bulk producer should stop waiting for space in a full queue."""
+"""Decide when a producer should stop waiting for space in a full queue."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import time
 from typing import TYPE_CHECKING, Any
 
 from mpqueue._util.display import human_time
+from mpqueue.exceptions import MpqueueError
 
 if TYPE_CHECKING:
     from mpqueue._core.queue import Queue
@@ -60,6 +61,17 @@ class Stall:
             return None
         failure = "removed no item" if removed == self._removed else "not reduced the backlog"
         return obstacle or f"the consumer has {failure} for {human_time(limit)}"
+
+
+def item_due_soon(consumer: Any, stats: Stats) -> bool:
+    """Return whether a delayed item may become ready within NO_PROGRESS_S.
+
+    An idle worker could ack that item, so a put that is waiting for space is not deadlocked yet.
+    """
+    try:
+        return bool(stats.delayed_items) and (consumer.next_delay() or 0) < NO_PROGRESS_S
+    except MpqueueError:  # The consumer's next reserve reports the error.
+        return True
 
 
 def _obstacle(stats: Stats) -> str | None:

@@ -15,11 +15,19 @@ from typing import TYPE_CHECKING, Any, Generic
 from typing_extensions import TypeVar
 
 from mpqueue._core import unwinding
+from mpqueue._core.stall import NO_PROGRESS_S
 from mpqueue._core.tasks import SLOW_WARN_SECONDS, STALL_WARN_SECONDS, TOO_MANY, Tasks
 from mpqueue._native import getpid
 from mpqueue._util import blocked_puts, log
 from mpqueue._util.plural import count
-from mpqueue.exceptions import Closed, ConsumerBusy, Full, UnfinishedTasks, UnsettledItem
+from mpqueue.exceptions import (
+    Closed,
+    ConsumerBusy,
+    Full,
+    MpqueueError,
+    UnfinishedTasks,
+    UnsettledItem,
+)
 
 if TYPE_CHECKING:
     from mpqueue._model.stats import Stats
@@ -28,12 +36,14 @@ T = TypeVar("T", default=bytes)
 
 _JOIN_POLL_SECONDS = 0.05
 PUT_WARN_SECONDS = 5.0
+PUT_WARNING = (
+    "%s: a put is waiting for space, and no item has been acked for %g seconds. It will keep "
+    "waiting. Check that a consumer is running. If the consumer is itself waiting for this put, "
+    "raise the queue's limit, put into another queue, or set a timeout"
+)
 
 consuming_handles: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
 """For each queue UUID, the handle in this process that last opened a consumer."""
-
-pool_queue = ""
-"""In a pool worker, the UUID of the pool's queue."""
 
 pool_is_deadlocked: Callable[[Any, int], bool] | None = (
     blocked_puts.is_deadlocked if blocked_puts.VARIABLE in os.environb else None
@@ -80,7 +90,7 @@ class StdlibMixin(Generic[T]):
     # Describes a put's or reserve's wait during which no item enters or leaves the queue: the
     # monotonic times of the first and latest checks, and the unchanged value of progress_of().
     _self_blocked = (0.0, 0.0, 0)
-    _warned_of_stall = False
+    _stall_check_at = 0.0  # The monotonic time of the next check in _warn_if_stalled().
     _warned_in_join = False
     _warned_in_reserve = False
 
@@ -130,14 +140,14 @@ class StdlibMixin(Generic[T]):
         return self.full()
 
     def _put_blocked(self) -> None:
-        """Warn or raise if a waiting put may be blocking the consumer that has to free the space.
+        """Raise if a waiting put is blocking the consumer, or warn if the queue makes no progress.
 
         This is called periodically while a put without a timeout waits for space.
         """
         if not (tasks := self._tasks.get(getpid())):
             self._refuse_deadlock()
-        elif tasks.put_blocked(self):
-            return
+        else:
+            tasks.put_blocked(self)
         self._warn_if_stalled()
 
     def _refuse_deadlock(self) -> None:
@@ -166,10 +176,12 @@ class StdlibMixin(Generic[T]):
     def _deadlock_error(self, cause: str) -> Full:
         """Return the error for a put that would wait forever, and restart the stall timer."""
         self._self_blocked = 0.0, 0.0, 0
+        duration = (
+            f"at least {NO_PROGRESS_S:g} seconds" if self.stats().delayed_items else "forever"
+        )
         return Full(
-            f"{self.path}: the queue is full, and put() would wait forever because {cause}; "
-            "nothing was put. Raise the queue's limit, put into another queue, or ack items "
-            "before putting more"
+            f"{self.path}: the queue is full, and the put would wait {duration} because {cause}. "
+            "Raise the queue's limit, put into another queue, or ack items before putting more"
         )
 
     def _process_consumes(self) -> bool:
@@ -178,19 +190,18 @@ class StdlibMixin(Generic[T]):
         return consumer is not None
 
     def _warn_if_stalled(self) -> None:
-        """Warn once if a put without a timeout may be blocking the queue's own consumer."""
-        if not self._process_consumes() and pool_queue != self.uuid:
+        """Warn once per handle if the queue makes no progress while a put waits for space."""
+        # Limit the rate of checks, because every ack can wake the put and stats() is slow.
+        if (now := time.monotonic()) < self._stall_check_at:
             return
-        if self._stall()[0] >= PUT_WARN_SECONDS and not self._warned_of_stall:
-            self._warned_of_stall = True
-            log.warn(
-                "%s: put() is waiting for space, and no item has been acked for %g seconds. This "
-                "process also processes the queue's items. If they cannot be acked until the put "
-                "returns, the put will wait forever. In that case, raise the queue's limit, put "
-                "into another queue, or pass a timeout",
-                self.path,
-                PUT_WARN_SECONDS,
-            )
+        self._stall_check_at = now + PUT_WARN_SECONDS / 10
+        try:
+            seconds = self._stall()[0]
+        except MpqueueError:  # The put reports the error itself.
+            return
+        if seconds >= PUT_WARN_SECONDS:
+            self._stall_check_at = float("inf")
+            log.warn(PUT_WARNING, self.path, PUT_WARN_SECONDS)
 
     def _reserve_blocked(self, blocks_thread: bool = True) -> None:
         """Warn or raise if the consumer is waiting for an item while its own items fill the queue.

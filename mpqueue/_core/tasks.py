@@ -36,6 +36,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from mpqueue._core import unwinding
 from mpqueue._core.iteration import ack_on_read, release_if_interrupted
+from mpqueue._core.stall import item_due_soon
 from mpqueue._core.task_flow import TaskFlow, Verdict
 from mpqueue._core.task_matching import Call, Delivery, choose, failed_items, reason_for
 from mpqueue._native import FastTasks, interrupts, is_exiting_after_ctrl_c
@@ -681,7 +682,7 @@ class Tasks(FastTasks):
                     self._retry_interrupted()
                     if (item := self.consumer.reserve(0)) is not None:
                         return item
-                self._check_stall(queue, stats, left)
+                self._check_stall(queue, stats, left, stats.delayed_items > 0)
             if left <= 0:
                 raise Empty(f"{queue.path}: no item was ready in time")
             if self._at_limit() and not self.consumer.closed:
@@ -689,25 +690,29 @@ class Tasks(FastTasks):
             elif (item := self.consumer.reserve(min(left, POLL_SECONDS))) is not None:
                 return item
 
-    def put_blocked(self, queue: StdlibMixin[Any]) -> bool:
+    def put_blocked(self, queue: StdlibMixin[Any]) -> None:
         """Warn or raise if a put waits for space that the unacked items from get() may occupy.
 
-        Return False, without checking, if there are none or this thread is not working on an item.
+        Do nothing if there are none or this thread is not working on an item.
         """
         self._leave_fast_path()
-        if applies := bool(self._count and get_ident() in self._workers):
+        if self._count and get_ident() in self._workers:
             self._put_blocked_at[get_ident()] = time.monotonic()
-            self._check_stall(queue, queue.stats(), math.inf)
-        return applies
+            stats = queue.stats()
+            expects_item = not stats.ready_items and item_due_soon(self.consumer, stats)
+            self._check_stall(queue, stats, math.inf, expects_item)
 
-    def _check_stall(self, queue: StdlibMixin[Any], stats: Stats, left: float) -> None:
+    def _check_stall(
+        self, queue: StdlibMixin[Any], stats: Stats, left: float, expects_item: bool
+    ) -> None:
         """Warn if unacked items from get() keep blocking the caller's get() or put().
 
         Raise UnfinishedTasks if no thread can be expected to ack those items. `left` is the number
-        of seconds until the caller's timeout.
+        of seconds until the caller's timeout. `expects_item` means that a delayed item may end the
+        wait.
         """
         withheld = stats.ready_items and self._at_limit()
-        full = not stats.delayed_items and _out_of_space(queue)
+        full = not expects_item and _out_of_space(queue)
         owes_acks = self._may_owe_acks()
         if not (self._count and (withheld or full)) or (self._lease < math.inf and not owes_acks):
             self._stall = None

@@ -106,7 +106,6 @@ def _serve(
         end.send(Report("ready"))
         pid = os.getpid()
         retries.job_id = lambda: job.running[1] if job.running else ""
-        stdlib_compat.pool_queue = application.queue.uuid
         stdlib_compat.pool_is_deadlocked = lambda queue, progress: (
             os.getpid() == pid
             and job.running is not None

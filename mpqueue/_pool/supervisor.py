@@ -18,7 +18,9 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 from mpqueue._core.queue import Queue
+from mpqueue._core.stall import item_due_soon
 from mpqueue._core.stdlib_compat import progress_of
+from mpqueue._model.stats import Stats
 from mpqueue._pool.deliveries import Deliveries, Items
 from mpqueue._pool.monitor import Monitor
 from mpqueue._pool.policy import Policy
@@ -177,14 +179,17 @@ class Supervisor(ABC):
         """Tell the reader of stdout if no item can be acked until it reads more."""
         with contextlib.suppress(MpqueueError):
             stats = self.queue.stats()
-            if self.output.full or not stats.ready_items + stats.delayed_items:
+            if self.output.full or not self._expects_item(stats):
                 self.output.announce_stall(self.queue.uuid, progress_of(stats))
+
+    def _expects_item(self, stats: Stats) -> bool:
+        return stats.ready_items > 0 or item_due_soon(self.deliveries.consumer, stats)
 
     def must_refuse_put(self, max_jobs: int) -> bool:
         """Return whether one job's put must raise Full to end a deadlock.
 
         There is a deadlock if every running job waits for space in the queue, no other job can
-        start, and no finished job is still waiting for its ack.
+        start soon, and no finished job is still waiting for its ack.
         """
         if self.stopping and self.policy.grace is not None:
             # Let the puts keep waiting. When the grace period ends, the jobs are stopped without
@@ -195,7 +200,7 @@ class Supervisor(ABC):
             stats, busy = self.queue.stats(), self.busy()
             progress = progress_of(stats)
             has_spare = len(busy) < max_jobs and not self.stopping
-            can_start = has_spare and stats.ready_items + stats.delayed_items > 0
+            can_start = has_spare and self._expects_item(stats)
             can_ack = stats.reserved_items > self.blocked_items()
             if not (can_start or can_ack) and all(each.blocked_at == progress for each in busy):
                 # Refuse only one put. Its job may now end and free space for the others.

@@ -88,9 +88,8 @@ def _report_errors(command: Callable[[], int]) -> int:
         elif isinstance(error, Full) and pipe_format.carries_jobs(0):
             output.report(
                 "the next run repeats each job whose output was not stored completely, so the "
-                "pipeline makes no progress unless that output fits in the queue all at once. Use "
-                "a smaller --batch, raise the queue's limit, or wait for space with "
-                "`put --on-full block`"
+                "pipeline makes no progress unless that output fits in the queue all at once. "
+                "Raise the queue's limit or, if the jobs run in batches, use a smaller --batch"
             )
     finally:
         try:

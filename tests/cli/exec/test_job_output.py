@@ -86,6 +86,29 @@ def test_a_deadlocked_pipeline_exits() -> None:
     assert _counts() == (2, 0)
 
 
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    "command", [f"cat | {PUT} q", f'sh -c "{PUT} q; kill \\$PPID"'], ids=["pipeline", "job"]
+)
+def test_a_long_delay_does_not_hide_a_deadlock(command: str) -> None:
+    with mpqueue.Queue("q", capacity=2) as queue:
+        queue.put(b"reminder", delay=86_400)
+        queue.put(b"1")
+    errors = _shell(f"{EXEC} -j2 -- {command}")
+    assert "would wait at least 300 seconds" in errors
+    assert "--on-full block" not in errors
+
+
+@pytest.mark.parametrize("command", ["exec", "work"])
+def test_max_attempts_can_be_raised_during_the_last_attempt(command: str) -> None:
+    Path("jobs.py").write_text(
+        "import mpqueue\ndef run(value): mpqueue.Queue('q').set_options(max_attempts=2); 1 / 0"
+    )
+    _fill(f"{MPQUEUE} set q max_attempts=2; false".encode(), max_attempts=1)
+    job = "-- sh" if command == "exec" else "jobs:run"
+    assert "attempt 2 of 2" in _shell(f"{MPQUEUE} {command} --until-empty -j1 q {job}")
+
+
 def test_jobs_of_an_encrypted_queue_store_no_plaintext() -> None:
     pytest.importorskip("cryptography")
     _shell(f"umask 077; echo 1 {bytes(range(32)).hex()} >key; echo secret | {PUT} q --key-file key")

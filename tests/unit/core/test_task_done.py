@@ -701,3 +701,29 @@ def test_deferred_acks_behind_a_slow_job_do_not_stop_deliveries(
         assert len(q) == 101
         other.submit(q.task_done).result()
         assert len(q) == 0
+
+
+def test_redrive_raises_instead_of_waiting_for_its_own_consumer(
+    opener: Open, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("mpqueue._core.stdlib_compat.STALL_WARN_SECONDS", 0)
+    monkeypatch.setattr(threading, "active_count", lambda: 1)
+    monkeypatch.delitem(sys.modules, "greenlet", raising=False)
+    with opener(capacity=1) as q, q.consumer() as consumer:
+        for job in jobs(2):
+            q.put(job)
+            consumer.reserve().dead_letter("failed")
+        with pytest.raises(mpqueue.Full, match=r"also the consumer.*1 dead letter was moved"):
+            q.dead.redrive(timeout=None)
+        assert (len(q), len(q.dead)) == (1, 1)
+
+
+@pytest.mark.usefixtures("no_grace")
+def test_a_long_delay_does_not_hide_a_blocked_put(opener: Open) -> None:
+    with opener(capacity=2) as q:
+        q.put(b"reminder", delay=86_400)
+        q.put(b"first")
+        q.get()
+        with pytest.warns(RuntimeWarning), pytest.raises(mpqueue.UnfinishedTasks):
+            q.put(b"second")
+        q.task_done()

@@ -41,6 +41,7 @@ PyObject *consumer_redrive(PyObject *object, PyObject *args)
     struct mpq_error error;
     struct waiter waiter;
     waiter_begin(&waiter, handle, deadline_after(timeout));
+    waiter.producer = timeout == FOREVER ? queue : NULL;
     mpq_status status = mpq_redrive(role->consumer, seqs, tokens, count, handle->queue,
                                     &waiter.call, &moved, &error);
     const bool gone = status == MPQ_STALE || status == MPQ_CORRUPT;
