@@ -85,6 +85,8 @@ _thread_puts: ContextVar[tuple[int, _Puts] | None] = ContextVar("mpqueue_puts", 
 # The puts of the task that is processing an item, and the identifier of its job or `with item:`
 # block. Child tasks inherit this variable, and use it to add their puts to the parent's.
 _block: ContextVar[tuple[_Puts, object] | None] = ContextVar("mpqueue_block", default=None)
+put_caller: ContextVar[int] = ContextVar("mpqueue_put_caller", default=0)
+"""During an async put, identifies the task that called it. Another task may be running the put."""
 
 
 def _own_puts() -> _Puts:
@@ -158,6 +160,9 @@ class _Call:
 
     started = False
 
+    def __init__(self) -> None:
+        self.caller = id(call_stack.calling_task())
+
     def __del__(self) -> None:
         if not self.started:
             _warn_if_exiting()
@@ -193,6 +198,7 @@ def recorded(function: F) -> F:
     @functools.wraps(function)
     async def run(call: _Call, puts: _Puts, number: int, args: Any, options: Any) -> Any:
         call.started = True
+        put_caller.set(call.caller)
         try:
             return await function(*args, **options)
         except asyncio.CancelledError:

@@ -1,4 +1,8 @@
-"""Keep the waiting puts of one event loop in FIFO order, and combine their flushes.
+"""Keep the waiting puts of one event loop in order, and combine their flushes.
+
+Puts write in FIFO order, and only the first one waits for space in a thread. If that put stalls,
+the puts of other tasks that may need less space get to try as well. The C core keeps them from
+starving the first put, as it does between processes (see native/producer/priority.c).
 
 After writing its item, a put may receive a ticket, which is a number that identifies the disk work
 that it must wait for. Each event loop gets its own coordinator, so a put that was abandoned when
@@ -10,11 +14,13 @@ from __future__ import annotations
 import asyncio
 import copy
 from collections import OrderedDict
+from dataclasses import dataclass, field
 from typing import Any
 
 from mpqueue._core.queue import Queue
+from mpqueue._core.stall import item_due_soon
 from mpqueue._core.stdlib_compat import consuming_handles
-from mpqueue._util.uncommitted import current_block
+from mpqueue._util.uncommitted import current_block, put_caller
 from mpqueue.aio.executor import ThreadPool
 from mpqueue.exceptions import Full, LockTimeout
 
@@ -23,89 +29,164 @@ _OWN_FLUSH = 2**64 - 1
 """The ticket of a put that needs its own flush, as under the "sync" durability policy."""
 
 
+@dataclass(eq=False, slots=True)
+class Turn:
+    """A put's place in the line of waiting puts."""
+
+    deadline: float | None
+    items: int
+    size: int
+    keyed: bool
+    caller: int = field(default_factory=put_caller.get)
+    block: object = field(default_factory=current_block)
+    ready: asyncio.Future[None] = field(default_factory=asyncio.Future)
+    """Completes when the put may try to write, or raises if the put must give up."""
+    timer: asyncio.TimerHandle | None = None
+    error: Full | LockTimeout | None = None
+    """The reason why the put's latest try failed."""
+    tried_in: int = -1
+    """The coordinator's round in which that try failed."""
+
+    def is_smaller(self, other: Turn) -> bool:
+        """Return whether this put needs less of the kind of space that `other` is waiting for."""
+        if getattr(other.error, "reason", None) == "capacity":
+            return self.items < other.items
+        return self.size < other.size
+
+
 class PutCoordinator:
     """The state shared by the puts of one event loop."""
 
     def __init__(self, queue: Queue[Any], threads: ThreadPool) -> None:
         self.loop = asyncio.get_running_loop()
-        self.turns: OrderedDict[asyncio.Future[None], asyncio.TimerHandle | None] = OrderedDict()
-        """The waiting puts, oldest first. Only the first one may write its item.
-
-        Each key is a *turn*, the future on which a put waits. Its value is the put's timeout timer.
-        """
-        self._expired: set[asyncio.Future[None]] = set()
-        # For each waiting put without a timeout, the `with item:` block that started it, if any.
-        self._blocks: dict[asyncio.Future[None], object] = {}
-        self._blocked: Full | LockTimeout | None = None
+        self.turns: OrderedDict[Turn, None] = OrderedDict()
+        """The waiting puts, oldest first."""
+        self._expired: set[Turn] = set()
+        self._round = 0  # Increases whenever a try of the first put fails.
+        self._stalled = False  # Whether the first put has failed more than once.
+        self._review_scheduled = False
+        self._deadlocked_since: float | None = None
         self._queue = queue
+        self._uuid = queue.uuid
         self._threads = threads
         self._unflushed: list[tuple[int, asyncio.Future[None]]] = []
         self._flushing = False
 
-    def join(self, deadline: float | None) -> asyncio.Future[None]:
-        """Add a put to the line of waiting puts, and return a future that completes on its turn.
+    @property
+    def first(self) -> Turn:
+        """The put that has waited longest."""
+        return next(iter(self.turns))
 
-        The caller must later pass the future to `leave`. If `deadline` has passed and the first put
-        in the line is waiting for free space or a lock, the future raises Full or LockTimeout. If
-        the first put is merely slow, the future keeps waiting.
+    def join(self, turn: Turn) -> None:
+        """Add a put to the line of waiting puts. The caller must later call `leave`.
+
+        If the deadline has passed and the put is behind one that is waiting for free space or a
+        lock, `turn.ready` raises Full or LockTimeout. Behind a slow write, it keeps waiting.
         """
-        turn = self.loop.create_future()
-        timer = None
         if not self.turns:
-            turn.set_result(None)
-        elif deadline is not None:
-            timer = self.loop.call_at(deadline, self._expire, turn)
-        self.turns[turn] = timer
-        if deadline is None:
-            self._blocks[turn] = current_block()
-        return turn
+            turn.ready.set_result(None)
+        elif turn.deadline is not None:
+            turn.timer = self.loop.call_at(turn.deadline, self._expire, turn)
+        self.turns[turn] = None
+        self._schedule_review()
 
-    def leave(self, turn: asyncio.Future[None]) -> None:
+    def leave(self, turn: Turn) -> None:
         """Remove a put that has finished writing or has given up, and let the next one write."""
-        was_first = next(iter(self.turns)) is turn
-        if (timer := self.turns.pop(turn)) is not None:
-            timer.cancel()
+        was_first = self.first is turn
+        del self.turns[turn]
+        if turn.timer is not None:
+            turn.timer.cancel()
         self._expired.discard(turn)
-        self._blocks.pop(turn, None)
         if was_first:
-            self._blocked = None
+            self._stalled, self._deadlocked_since = False, None
             # Wake the next put, unless it was canceled or has timed out. In that case, it will call
             # leave() itself and wake the put after it.
-            if self.turns and not (following := next(iter(self.turns))).done():
-                following.set_result(None)
+            if self.turns and not self.first.ready.done():
+                self.first.ready.set_result(None)
+        else:
+            self._schedule_review()
 
-    def report_blocked(self, error: Full | LockTimeout) -> None:
-        """Record that the first put is blocked, and fail the puts that timed out."""
-        self._blocked = error
-        while self._expired:
-            self._expire(self._expired.pop())
+    def report_blocked(self, turn: Turn, error: Full | LockTimeout) -> None:
+        """Record that a put could not write. It must await `turn.ready` before it tries again."""
+        if turn is self.first:
+            self._round += 1
+            self._stalled = turn.error is not None
+        else:
+            turn.ready = self.loop.create_future()
+        turn.error, turn.tried_in = error, self._round
+        self._schedule_review()
+        if turn is self.first and isinstance(error, Full) and self._stalled:
+            if any(each.deadline is None for each in self.turns):
+                self._queue._warn_if_stalled()
+            self._refuse_deadlock()
 
-    def refuse_deadlock(self, first: asyncio.Future[None]) -> None:
+    def _expire(self, turn: Turn) -> None:
+        self._expired.add(turn)
+        self._schedule_review()
+
+    def _schedule_review(self) -> None:
+        if (self._stalled or self._expired) and not (
+            self._review_scheduled or self.loop.is_closed()
+        ):
+            self._review_scheduled = True
+            self.loop.call_soon(self._review)
+
+    def _review(self) -> None:
+        """Let one put try to overtake the blocked first put, and fail the puts that timed out."""
+        self._review_scheduled = False
+        if not self.turns or (error := self.first.error) is None:
+            return
+        first = smallest = self.first
+        running = self._consuming_handle()._running_blocks()
+        origins = set()
+        for turn in self.turns:
+            # The puts of one task stay in order. A `with item:` block of this queue counts as a
+            # separate task, because an earlier put may need the space that its ack will free.
+            origin = turn.caller, turn.block in running and turn.block
+            may_overtake = origin not in origins and isinstance(error, Full)
+            origins.add(origin)
+            if turn is first:
+                continue
+            if turn.ready.done():
+                return  # This put will leave or report a failure, which schedules another review.
+            smaller, expired = turn.is_smaller(smallest), turn in self._expired
+            may_fit = smaller or (turn.keyed and turn.error is None)  # A duplicate needs no space.
+            if may_overtake and may_fit:
+                if expired or (self._stalled and turn.tried_in != self._round):
+                    turn.ready.set_result(None)
+                    return
+                if turn.error is not None:
+                    smallest = turn
+            elif expired:
+                turn.ready.set_exception(copy.copy(error))
+
+    def _consuming_handle(self) -> Any:
+        return consuming_handles.get(self._uuid, self._queue)
+
+    def _refuse_deadlock(self) -> None:
         """Fail the puts of the `with item:` blocks if all of those blocks are waiting for space.
 
-        The puts fail only after no item has entered or left the queue for DEADLOCK_SECONDS. The
-        first put in the line calls this method periodically, and passes its future from `join`.
+        They must have waited for DEADLOCK_SECONDS, during which no item entered or left the queue.
         """
-        queue = self._queue
-        running = consuming_handles.get(queue.uuid, queue)._running_blocks()
-        if not running or not running.issubset(self._blocks.values()):
+        queue, handle, now = self._queue, self._consuming_handle(), self.loop.time()
+        running, consumer = handle._running_blocks(), handle._own_consumer()
+        blocked = [each for each in self.turns if each.deadline is None and each.block in running]
+        if (
+            not (running and consumer is not None)
+            or running != {each.block for each in blocked}
+            or (not (stats := queue.stats()).ready_items and item_due_soon(consumer, stats))
+        ):
+            self._deadlocked_since = None
             return
-        if queue._stall()[0] < DEADLOCK_SECONDS:
+        self._deadlocked_since = self._deadlocked_since or now
+        if min(queue._stall()[0], now - self._deadlocked_since) < DEADLOCK_SECONDS:
             return
         error = queue._deadlock_error("every running `with item:` block is waiting for space")
-        for turn, block in self._blocks.items():
-            if block in running and not turn.done():
-                turn.set_exception(copy.copy(error))
-        if self._blocks.get(first) in running:
+        for turn in blocked:
+            if not turn.ready.done():
+                turn.ready.set_exception(copy.copy(error))
+        if self.first in blocked:
             raise error
-
-    def _expire(self, turn: asyncio.Future[None]) -> None:
-        if turn.done():
-            return
-        if self._blocked is None:
-            self._expired.add(turn)
-        else:
-            turn.set_exception(copy.copy(self._blocked))
 
     async def flushed(self, ticket: int) -> None:
         """Wait for the disk work that a put still needs after writing its item.

@@ -1,7 +1,7 @@
 """An asyncio wrapper around `Queue`.
 
 A put has two steps. Writing the item takes microseconds and is tried on the event loop. Writes that
-would block run in a thread, one at a time in FIFO order. If the durability policy requires a flush,
+would block run in a thread, in the order of their calls. If the durability policy requires a flush,
 the put then waits for it in a thread. Concurrent puts share that flush, except under the "sync"
 policy. `put_many()` always performs both steps in a thread.
 """
@@ -24,7 +24,7 @@ from mpqueue._model.options import PutOptions
 from mpqueue._util import uncommitted
 from mpqueue.aio.consumer import AsyncConsumer
 from mpqueue.aio.executor import CloseJob, ThreadPool, deadline_of, next_wait
-from mpqueue.aio.put_coordinator import PutCoordinator
+from mpqueue.aio.put_coordinator import PutCoordinator, Turn
 from mpqueue.exceptions import Corrupt, Full, LockTimeout
 
 T = TypeVar("T", default=bytes)
@@ -85,11 +85,14 @@ class AsyncQueue(Generic[T]):
     ) -> int:
         """Put one item and wait until it is as durable as the queue's policy requires.
 
-        Puts add their items in FIFO order, so a put can time out behind an earlier one that is
-        waiting for free space. If the call is canceled while it waits behind other puts, the item
-        is not added. If it is canceled during the flush, the item is in the queue. If it is
-        canceled while waiting for free space or the header lock, the item may still be added within
-        the next 0.25 seconds, ahead of the items of later puts.
+        Puts add their items in FIFO order, except that a put that fits can overtake another task's
+        put that does not. The calls made by one task, as in ``gather(q.put(a), q.put(b))``, stay in
+        order. A ``with item:`` block for an item of this queue counts as a separate task.
+
+        If the call is canceled while it waits behind other puts, the item is not added. If it is
+        canceled during the flush, the item is in the queue. If it is canceled while waiting for
+        free space or the header lock, the item may still be added within the next 0.25 seconds,
+        ahead of the task's later puts.
 
         Args:
             item: A bytes-like object, or a value that the queue's codec accepts.
@@ -129,7 +132,8 @@ class AsyncQueue(Generic[T]):
             def claim(left: float) -> tuple[int, int | None]:
                 return self.queue._claim(body, headers, left, key, delay)
 
-            claimed = await self._claim_in_order(deadline, claim, try_now)
+            turn = Turn(deadline, 1, len(body), key is not None)
+            claimed = await self._claim_in_order(turn, claim, try_now)
         seq, ticket = claimed
         if ticket is not None:
             await coordinator.flushed(ticket)
@@ -242,11 +246,12 @@ class AsyncQueue(Generic[T]):
         def put(left: float) -> range | list[int]:
             return self.queue._put_encoded(bodies, timeout=left, keys=named, delay=delay)
 
-        return await self._claim_in_order(deadline, put)
+        turn = Turn(deadline, len(bodies), sum(map(len, bodies)), keys is not None)
+        return await self._claim_in_order(turn, put)
 
     async def _claim_in_order(
         self,
-        deadline: float | None,
+        turn: Turn,
         claim: Callable[[float], R],
         try_now: Callable[[], R | None] = lambda: None,
     ) -> R:
@@ -257,7 +262,7 @@ class AsyncQueue(Generic[T]):
         after which its Full or LockTimeout exception propagates.
         """
         coordinator = self._get_coordinator()
-        turn = coordinator.join(deadline)
+        coordinator.join(turn)
         job: asyncio.Future[R] | None = None
 
         def leave(finished: asyncio.Future[R] | None) -> None:
@@ -267,7 +272,7 @@ class AsyncQueue(Generic[T]):
 
         try:
             try:
-                await turn
+                await turn.ready
             except Full:  # This put failed behind another one, so the core has not counted it.
                 self.queue._count_full()
                 raise
@@ -282,18 +287,17 @@ class AsyncQueue(Generic[T]):
                     await asyncio.wait([job])  # Unlike `await job`, this never cancels the future.
                     return job.result()
                 except (Full, LockTimeout) as error:
-                    if (wait := next_wait(deadline)) == 0:
+                    if next_wait(turn.deadline) == 0:
                         # Rather than fail, take any space that was left to a larger put.
                         if (claimed := try_now()) is not None:
                             return claimed
                         raise
-                    coordinator.report_blocked(error)
-                    if isinstance(error, LockTimeout):
-                        continue
-                attempt = functools.partial(_native.repeat_put, claim)
-                if deadline is None:
-                    self.queue._warn_if_stalled()
-                coordinator.refuse_deadlock(turn)
+                    blocked = error
+                coordinator.report_blocked(turn, blocked)
+                if isinstance(blocked, Full):
+                    attempt = functools.partial(_native.repeat_put, claim)
+                await turn.ready
+                wait = next_wait(turn.deadline) if turn is coordinator.first else 0.0
         finally:
             if job is not None and not job.done():
                 # The thread may still add the item, so make later puts wait until the thread ends.

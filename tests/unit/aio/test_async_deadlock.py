@@ -53,7 +53,7 @@ def test_a_put_waits_for_an_ack_from_a_callback(
     item = consumer and consumer.reserve()
     monkeypatch.setattr(producer, "_warn_if_stalled", count)
     asyncio.run(main())
-    assert caplog.text.count("is waiting for space") == (handle != "no consumer")
+    assert caplog.text.count("is waiting for space") == 1
 
 
 def test_a_put_in_another_thread_warns(
@@ -94,4 +94,63 @@ def test_puts_raise_once_every_job_is_waiting_for_space(
     queue, checks = open_queue(capacity=2), asyncio.Semaphore(0)
     queue.put_many([b"a", b"b"])
     monkeypatch.setattr(queue, "_warn_if_stalled", checks.release)
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("delay", [280, 86_400])
+def test_a_put_waits_only_for_an_item_that_is_due_soon(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, delay: int
+) -> None:
+    async def main() -> object:
+        async with AsyncQueue(queue) as q, q.consumer() as consumer:
+            with await consumer.reserve():
+                return (await asyncio.gather(q.put(b"link"), return_exceptions=True))[0]
+
+    queue, limits = open_queue(capacity=2), iter([2, 2])
+    queue.put(b"reminder", delay=delay)
+    queue.put(b"page")
+    monkeypatch.setattr(
+        queue, "_warn_if_stalled", lambda: queue.set_options(capacity=next(limits, 3))
+    )
+    assert isinstance(asyncio.run(main()), int if delay == 280 else mpqueue.Full)
+
+
+@pytest.mark.parametrize("duplicate", [False, True])
+def test_a_job_overtakes_a_put_that_needs_its_ack(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, duplicate: bool
+) -> None:
+    async def main() -> None:
+        queue = open_queue(capacity=1 if duplicate else 3, key_window=8)
+        async with asyncio.timeout(20), AsyncQueue(queue) as q, q.consumer() as consumer:
+            await q.put(b"old", key="old")
+            (await consumer.reserve()).ack()
+            await q.put(b"page")
+            blocked = asyncio.create_task(q.put_many([b"seed"] * queue.options.capacity))
+            await asyncio.sleep(0)
+            with await consumer.reserve():
+                seq = await q.put(b"link", key="old" if duplicate else None)
+            assert seq == (1 if duplicate else 3)
+            queue.set_options(capacity=None)
+            await blocked
+
+    monkeypatch.setattr("mpqueue.aio.put_coordinator.DEADLOCK_SECONDS", 30)
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("timeout", [None, 0])
+@pytest.mark.parametrize("limit", [{"capacity": 4}, {"max_bytes": 5000}], ids=["items", "bytes"])
+def test_only_other_tasks_overtake_a_batch(
+    open_queue: OpenQueue, limit: dict[str, int], timeout: int | None
+) -> None:
+    async def other(q: Any) -> Any:
+        return await asyncio.gather(q.put(b"aa", timeout), q.put(b"b", timeout))
+
+    async def main() -> None:
+        async with asyncio.timeout(20), AsyncQueue(open_queue(**limit)) as q:
+            await q.put(bytes(1000))
+            own = asyncio.gather(q.put_many([bytes(1000)] * 4), q.put(b"last"))
+            assert await asyncio.create_task(other(q)) == [2, 3]
+            q.queue.set_options(**dict.fromkeys(limit))
+            assert await own == [range(4, 8), 8]
+
     asyncio.run(main())
