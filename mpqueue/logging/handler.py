@@ -11,25 +11,31 @@ import contextlib
 import copy
 import logging
 import logging.handlers
+import math
 import threading
+import time
 from typing import Any
 
 import mpqueue
 from mpqueue._core.queue import Path
+from mpqueue._core.stdlib_compat import PUT_WARNING
 from mpqueue._native import getpid
 from mpqueue._util.plural import count
 from mpqueue.codecs.registry import decode_body
 from mpqueue.logging import record as records
 from mpqueue.logging import watch
 
+_NOTICE_INTERVAL_S = 60.0
+_NOTICE_BYTES = 4096  # Ample space for a warning about dropped records.
+
 
 class QueueHandler(logging.handlers.QueueHandler):
     """Put each log record into a queue as JSON.
 
-    If the queue is full, the record is dropped and counted in `dropped` and in the queue's
-    `items_dropped`. The next record that fits is preceded by a WARNING from the `mpqueue.logging`
-    logger that reports the count. The first drop of a series, and every other failure, goes to
-    `handleError`.
+    A record that does not fit is dropped and counted in `dropped` and in the queue's
+    `items_dropped`. The handler later puts a WARNING from the `mpqueue.logging` logger that reports
+    the count, at most once a minute until the queue is empty. Every failure goes to `handleError`,
+    except that a full queue is reported only for the first drop of a series.
 
     The handler works in threads, signal handlers and forked children. Unlike the standard handlers,
     it lets several threads run `emit()` at once, so a subclass must protect its own state.
@@ -86,6 +92,8 @@ class QueueHandler(logging.handlers.QueueHandler):
         self._pid = getpid()
         self.dropped = self._unreported_drops = 0
         self._dropping = False  # True from a drop until the warning about it has been put.
+        self._too_large = False  # Whether an unreported drop was due to the record's size.
+        self._notice_at = 0.0  # The monotonic time from which a warning may displace a record.
 
     def handle(self, record: logging.LogRecord) -> Any:
         """Filter and emit a record, without holding the handler's lock.
@@ -112,6 +120,9 @@ class QueueHandler(logging.handlers.QueueHandler):
         try:
             if self._pid != getpid():
                 self._after_fork()
+            if record.msg is PUT_WARNING and self.queue.path in (record.args or ()):
+                _print(record)  # The warning is about this queue, which has no space for it.
+                return
             if watch.listeners and (cause := watch.cause(self.queue.uuid)):
                 # A handler of this queue's listener is logging into the same queue. Writing the new
                 # record could log another one, and so on forever. To end that loop, mark the new
@@ -130,6 +141,13 @@ class QueueHandler(logging.handlers.QueueHandler):
             # listener sees the error and retries.
             elif watch.current() or self._count_drop(report=True):
                 self.handleError(record)
+        except (mpqueue.TooLarge, mpqueue.NoSpace) as error:
+            if not watch.current():  # A listener would retry or dead-letter the record.
+                self._too_large |= isinstance(error, mpqueue.TooLarge)
+                self._count_drop(report=True)
+                with contextlib.suppress(mpqueue.MpqueueError):
+                    self.queue._count_dropped()
+            self.handleError(record)
         except Exception:
             self.handleError(record)
 
@@ -160,7 +178,7 @@ class QueueHandler(logging.handlers.QueueHandler):
         if timeout and self._is_listener_thread():
             # This thread is the queue's consumer, so it would be waiting for itself to free space.
             timeout = 0.0
-        elif self._unreported_drops:
+        elif self._unreported_drops and self._notice_is_due(record):
             self._report_drops(timeout)
         self._put(record, timeout)
 
@@ -203,25 +221,50 @@ class QueueHandler(logging.handlers.QueueHandler):
             first, self._dropping = not self._dropping, True
             return first
 
-    def _report_drops(self, timeout: float) -> None:
-        """Put a warning with the number of dropped records, unless another thread is doing so."""
+    def _notice_is_due(self, record: bytes) -> bool:
+        """Return whether to put the warning about dropped records before `record`.
+
+        Under overload, each warning displaces a record and so causes another warning. Warnings are
+        therefore rate-limited, unless the queue is empty and can hold the record as well.
+        """
+        if time.monotonic() >= self._notice_at:
+            return True
+        with contextlib.suppress(mpqueue.MpqueueError):
+            if not len(self.queue):
+                limits = self.queue.options
+                needed = len(record) + _NOTICE_BYTES
+                return bool(limits.capacity != 1 and needed <= (limits.max_bytes or math.inf))
+        return False
+
+    def _report_drops(self, timeout: float, *, closing: bool = False) -> None:
+        """Put a warning with the number of dropped records, unless another thread is doing so.
+
+        The warning is printed instead if the put fails and cannot succeed later.
+        """
         with self.lock:
             drops, self._unreported_drops = self._unreported_drops, 0
         if not drops:
             return
+        cause = "was full or a record was too large" if self._too_large else "was full"
+        text = f"{count(drops, 'log record', 'were')} dropped: {self.queue.path} {cause}"
+        warning = records.notice(logging.WARNING, text)
         try:
-            text = f"{count(drops, 'log record', 'were')} dropped: {self.queue.path} was full"
-            warning = records.notice(logging.WARNING, text)
             try:
                 body = self.prepare(warning)
             except Exception:  # The formatter may need a custom attribute, such as a request ID.
                 body = records.encode(warning)
-            self._put(body, timeout)
-        except BaseException:
-            with self.lock:
-                self._unreported_drops += drops
-            raise
-        self._dropping = False
+            if closing:
+                self.queue.put_nowait(body)
+            else:
+                self._put(body, timeout)
+        except BaseException as error:
+            if not isinstance(error, Exception if closing else mpqueue.TooLarge):
+                with self.lock:
+                    self._unreported_drops += drops
+                raise
+            _print(warning)
+        self._dropping = self._too_large = False
+        self._notice_at = time.monotonic() + _NOTICE_INTERVAL_S
 
     def _after_fork(self) -> None:
         """Reset the counters, which a forked child must not inherit, and reattach to the queue."""
@@ -229,7 +272,7 @@ class QueueHandler(logging.handlers.QueueHandler):
             if self._pid == getpid():
                 return
             self.dropped = self._unreported_drops = 0
-            self._dropping = False
+            self._dropping = self._too_large = False
             # stats() reattaches the handle. The put would too, but its timeout may be too short for
             # that. Ignore any error here, because the put will report it.
             with contextlib.suppress(mpqueue.MpqueueError, OSError):
@@ -247,12 +290,22 @@ class QueueHandler(logging.handlers.QueueHandler):
             self.queue.flush()
 
     def close(self) -> None:
-        """Close the queue if the handler opened it; a later record opens it again."""
+        """Report any remaining drops, and close the queue if the handler opened it.
+
+        A later record opens the queue again.
+        """
         try:
+            if self._pid == getpid():
+                self._report_drops(0, closing=True)
             if self._path is not None:
                 self.queue.close()
         finally:
             super().close()
+
+
+def _print(record: logging.LogRecord) -> None:
+    if logging.lastResort is not None:
+        logging.lastResort.handle(record)
 
 
 def _close_if_replaced(queue: mpqueue.Queue) -> bool:

@@ -57,6 +57,7 @@ class QueueListener(logging.handlers.QueueListener):
     handlers, including `MemoryHandler`, are flushed after each record.
 
     During an outage, the failed handler is retried indefinitely while the others continue.
+    If its backlog fills the queue, the others receive an ERROR record and have to wait too.
     A record that is itself unwritable, for example because it is too long or lacks a field of the
     format, is dead-lettered after `max_attempts` attempts and reported to the handlers. If an
     item is not a log record, the handlers instead receive an ERROR record from the logger
@@ -137,6 +138,7 @@ class QueueListener(logging.handlers.QueueListener):
         # the item's sequence number and put time.
         self._progress: dict[tuple[int, float], watch.Write] = {}
         self._renew_at = 0.0
+        self._reported_backlog = False
         methods = [getattr(each, "__func__", None) for each in (self.handle, self.prepare)]
         self._is_customized = methods != _STANDARD_METHODS
         self._acks_wait = queue.options.durability == "sync"
@@ -218,6 +220,8 @@ class QueueListener(logging.handlers.QueueListener):
             for output in self._outputs():
                 if output.backlog and (self._limit if stopping else started >= output.retry_at):
                     self._retry(output, stopping)
+            if not (busy or stopping):
+                self._report_full_backlog()
             self._commit()
             if stopping and not len(self._unsettled) < BACKLOG_RECORDS <= count:
                 # Stop, unless reading was paused by too many unfinished records and the retries
@@ -228,6 +232,22 @@ class QueueListener(logging.handlers.QueueListener):
             read_until = now + (now - started)
             due = [each.retry_at - now for each in self._outputs() if each.backlog]
             wait = max(0, min([POLL_S, *due]))
+
+    def _report_full_backlog(self) -> None:
+        """Tell the handlers, once per outage, if a failed handler is blocking new records."""
+        failed = [x for x in self._outputs() if x.backlog and x.failures >= self._max_attempts]
+        queue, waiting = self._consumer.queue, len(self._unsettled)
+        if not failed:
+            self._reported_backlog = False
+        elif not self._reported_backlog and (
+            waiting >= BACKLOG_RECORDS or queue.full() or queue._producer_blocked()
+        ):
+            self._reported_backlog = True
+            self._report(
+                f"{queue.path}: the backlog of the failed handler {failed[0].handler!r} is full, "
+                "so no handler receives new records; repair or remove that handler, or give it a "
+                "queue of its own"
+            )
 
     def _outputs(self) -> list[watch.Output]:
         return [self._watch.root, *self._watch.outputs.values()]

@@ -246,6 +246,21 @@ def test_a_full_backlog_pauses_reading(
     assert failed.messages == working.messages == list("12345")
 
 
+def test_a_backlog_that_fills_the_queue_is_reported(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "PAUSE_S", 0.001)
+    q, failed, working = open_queue(capacity=2), Destination(down=True), logging.Handler()
+    reported = threading.Event()
+    working.emit = lambda record: "failed handler <Destination" in record.msg and reported.set()
+    put(q, "12")
+    with QueueListener(q, failed, working):
+        assert reported.wait(20)
+        failed.down = False
+        assert q.join(30)
+    assert failed.messages == ["1", "2"]
+
+
 def test_a_handler_that_rejects_the_test_message_continues(open_queue: OpenQueue) -> None:
     q, handler, numbers = open_queue(), logging.Handler(), []
     handler.emit = lambda record: numbers.append(int(record.msg))

@@ -99,7 +99,7 @@ def test_queue_failures_are_reported_without_raising(
     FAILURES[failure](q)
     log.info("lost")
     assert "--- Logging error ---" in capsys.readouterr().err
-    assert handler.dropped == 0, "dropped must count only records rejected by a full queue"
+    assert handler.dropped == (failure == "too large"), "only records that do not fit are counted"
 
 
 def test_formatting_error_is_reported_like_in_standard_handlers(
@@ -367,3 +367,42 @@ def test_logging_resumes_if_the_formatter_cannot_format_the_drop_warning(
     assert _messages(q) == ["ann: early"] * 2
     adapter.info("late")
     assert _messages(q) == [f"1 log record was dropped: {q.path} was full", "ann: late"]
+
+
+@pytest.mark.parametrize("capacity", [1, 3])
+def test_drop_warnings_do_not_displace_records(
+    logger: Logger, open_queue: OpenQueue, capacity: int
+) -> None:
+    log, handler = logger(q := open_queue(capacity=capacity))
+    messages = []
+    with q.consumer() as consumer:
+        for _ in range(10):
+            log.info("record")
+            log.info("record")
+            with consumer.reserve() as item:
+                messages.append(decode(item.body).getMessage())
+    assert messages.count("record") == 9
+    handler.close()
+    messages += _messages(q)
+    assert sum(int(text.split()[0]) for text in messages if text != "record") == handler.dropped
+
+
+def test_an_oversized_record_counts_as_dropped(logger: Logger, open_queue: OpenQueue) -> None:
+    log, handler = logger(q := open_queue(max_bytes=4096))
+    log.info("x" * 5000)
+    log.info("next")
+    assert handler.dropped == q.stats().items_dropped == 1
+    notice, last = _messages(q)
+    assert notice.endswith("too large") and last == "next"
+
+
+def test_the_warning_about_a_stalled_log_call_bypasses_the_queue(
+    logger: Logger, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    log, handler = logger(q := open_queue(capacity=1), timeout=None)
+    monkeypatch.setattr("mpqueue._core.stdlib_compat.PUT_WARN_SECONDS", 0)
+    monkeypatch.setattr(logging.getLogger("mpqueue"), "handlers", [handler])
+    monkeypatch.setattr(logging.lastResort, "emit", lambda _: q.set_options(capacity=9))
+    log.info("first")
+    log.info("second")
+    assert _messages(q) == ["first", "second"]

@@ -325,6 +325,15 @@ PyObject *queue_count_full(PyObject *object, PyObject *Py_UNUSED(ignored))
     Py_RETURN_NONE;
 }
 
+PyObject *queue_count_dropped(PyObject *object, PyObject *Py_UNUSED(ignored))
+{
+    struct queue_object *self = (struct queue_object *)object;
+    if (!handle_if_open(self))
+        return NULL;
+    mpq_count_dropped(self->handle->queue, 1);
+    Py_RETURN_NONE;
+}
+
 PyObject *queue_await_flush(PyObject *object, PyObject *number)
 {
     struct queue_object *self = (struct queue_object *)object;

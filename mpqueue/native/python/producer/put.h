@@ -18,6 +18,7 @@ PyObject *queue_claim(PyObject *object, PyObject *args);
 
 PyObject *queue_await_flush(PyObject *object, PyObject *number);
 PyObject *queue_count_full(PyObject *object, PyObject *ignored);
+PyObject *queue_count_dropped(PyObject *object, PyObject *ignored);
 PyObject *module_repeat_put(PyObject *module, PyObject *args);
 PyObject *module_body_of(PyObject *module, PyObject *object);
 /* Returns a tuple with an encoded snapshot of each item of a put_many. */

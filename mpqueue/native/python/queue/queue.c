@@ -487,6 +487,7 @@ static PyMethodDef queue_methods[] = {
      "For an import, pass the item's metadata instead of a delay. If an imported item is a\n"
      "duplicate, the seq is 0."},
     {"_check_key", queue_check_key, METH_O, "Validate a deduplication key as put() would."},
+    {"_count_dropped", queue_count_dropped, METH_NOARGS, "Increment `items_dropped`."},
     {"_count_full", queue_count_full, METH_NOARGS, "Increment the `full` statistic."},
     {"_await_flush", queue_await_flush, METH_O,
      "Wait for the flush identified by a ticket from _claim()."},
