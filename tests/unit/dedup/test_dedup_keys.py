@@ -247,6 +247,7 @@ def test_a_moved_item_keeps_its_key_when_a_power_cut_tears_the_original(
     first = q.put(b"original", key="k")
     with q.consumer() as consumer:
         cursor = (spool / "cursor").read_bytes()
+        control = (spool / "control").read_bytes()
         segment = min(spool.glob("segment-*"))
         header = segment.read_bytes()[: layout.SEGMENT_FIRST]  # It records no flush yet.
         before, moved = consumer.reserve_many(2)
@@ -254,6 +255,7 @@ def test_a_moved_item_keeps_its_key_when_a_power_cut_tears_the_original(
         before.nack()
     q.close()
     (spool / "cursor").write_bytes(cursor)
+    (spool / "control").write_bytes(control)
     frames = segment.read_bytes()[len(header) :]
     segment.write_bytes(header + frames.replace(b"original", bytes(8), 1))
     reboot(monkeypatch, "second")
