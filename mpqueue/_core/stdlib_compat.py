@@ -73,6 +73,13 @@ def progress_of(stats: Stats) -> int:
     return stats.next_seq + stats.items_resolved
 
 
+def _expects_signal() -> bool:
+    """Return whether a signal handler may run for a reason other than a shutdown."""
+    numbers = signal.SIGCHLD, signal.SIGHUP, signal.SIGIO, signal.SIGUSR1, signal.SIGUSR2
+    has_alarm = signal.getitimer(signal.ITIMER_REAL)[0] > 0
+    return has_alarm or any(callable(signal.getsignal(number)) for number in numbers)
+
+
 def _sleeps_alone() -> bool:
     """Return whether no other thread or greenlet can run while the caller is in time.sleep()."""
     # active_count() omits the threads that other libraries, such as Qt, have started. Greenlets run
@@ -209,7 +216,7 @@ class StdlibMixin(Generic[T]):
         This is called periodically during a wait without a timeout.
         """
         # Check the threads first, because the last worker may ack its item and exit meanwhile.
-        alone = blocks_thread and _sleeps_alone() and not signal.getitimer(signal.ITIMER_REAL)[0]
+        alone = blocks_thread and _sleeps_alone() and not _expects_signal()
         if not ((full := self._exhausted()) or self._producer_blocked()):
             return
         options: Any = getattr(self, "options", self)

@@ -27,9 +27,10 @@ def q(request: pytest.FixtureRequest, open_queue: OpenQueue) -> Iterator[Any]:
 
 @pytest.fixture(autouse=True)
 def _short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Hide the test runner's threads and alarm, and remove the grace periods."""
+    """Hide the test runner's threads and signals, and remove the grace periods."""
     monkeypatch.setattr(stdlib_compat, "_sleeps_alone", lambda: True)
     monkeypatch.setattr(signal, "getitimer", lambda _: (0.0, 0.0))
+    monkeypatch.setattr(signal, "getsignal", lambda _: signal.SIG_DFL)
     monkeypatch.setattr(stdlib_compat, "STALL_WARN_SECONDS", 0)
     monkeypatch.setattr(stdlib_compat, "SLOW_WARN_SECONDS", 0)
     monkeypatch.setattr("mpqueue.stores.consumer.POLL_S", 0.001)
@@ -88,3 +89,13 @@ def test_asyncio_warns(open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, s
                 assert item.body == b"warned"
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("number", [signal.SIGCHLD, signal.SIGUSR1])
+def test_a_signal_handler_may_end_the_wait(
+    q: Any, number: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(signal, "getsignal", {number: print}.get)
+    with q.consumer() as c, c.reserve(), c.reserve():
+        q._reserve_blocked()
+    assert "may wait forever" in caplog.text
