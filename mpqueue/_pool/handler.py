@@ -174,6 +174,7 @@ def _run_jobs(
             stray_errors.collect_kept_tasks()
             report = _report(position, error)
             stream_error = error if output.is_stream_error(error) else None
+            error.__traceback__ = None  # A future or a log record may keep the exception alive.
         if report is not None:
             # The exceptions must be freed first, because their tracebacks keep files open.
             stray_errors.errors.clear()

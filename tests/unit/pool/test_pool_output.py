@@ -596,3 +596,23 @@ def test_the_first_exit_with_status_0_states_the_remedy(
 ) -> None:
     assert work(open_queue(), lambda _: leave(0), max_attempts=2).done == 0
     assert "return instead of" in next(each for each in caplog.messages if "attempt 1" in each)
+
+
+@FORK
+def test_a_kept_exception_does_not_make_the_file_of_one_job_stop_the_pool(
+    open_queue: OpenQueue, tmp_path: Path
+) -> None:
+    def handle(value: bytes) -> None:
+        resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 20, 1 << 20))
+        file = (tmp_path / value.decode()).open("wb")
+        file.seek((value == b"1") << 20)
+        file.write(value)
+        try:
+            file.flush()
+        except OSError as error:
+            kept.append(error)  # A future or a buffered log record does this too.
+            raise
+        file.close()
+
+    work(q := open_queue(), handle, 3)
+    assert (len(q), [letter.body for letter in q.dead]) == (0, [b"1"])
