@@ -291,7 +291,7 @@ CONTROL = Layout(
     "recoveries:Q "
     "~items_event:I items_waiting:I ~space_event:I space_waiting:I refused_bytes:Q "
     "refused_dead_seq:Q isolated_until_ns:Q priority_items:Q priority_bytes:Q priority_since_ns:Q "
-    "priority_renewed_ns:Q priority_enforced:Q progress_items:Q progress_ns:Q "
+    "priority_renewed_ns:Q priority_enforced:Q progress_items:Q progress_ns:Q wanted_bytes:Q "
     "~flush_event:2I flush_waiting:2I ~segment_event:I segment_waiting:I "
     "large_body_generation:Q "
     "~next_incarnation:Q takeovers:Q segments_made:Q segments_reused:Q segments_removed:Q "

@@ -15,6 +15,7 @@ import asyncio
 import copy
 from collections import OrderedDict
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Any
 
 from mpqueue._core.queue import Queue
@@ -44,8 +45,7 @@ class Turn:
     timer: asyncio.TimerHandle | None = None
     error: Full | LockTimeout | None = None
     """The reason why the put's latest try failed."""
-    tried_in: int = -1
-    """The coordinator's round in which that try failed."""
+    expired: bool = False
 
     def is_smaller(self, other: Turn) -> bool:
         """Return whether this put needs less of the kind of space that `other` is waiting for."""
@@ -61,8 +61,12 @@ class PutCoordinator:
         self.loop = asyncio.get_running_loop()
         self.turns: OrderedDict[Turn, None] = OrderedDict()
         """The waiting puts, oldest first."""
-        self._expired: set[Turn] = set()
-        self._round = 0  # Increases whenever a try of the first put fails.
+        self._by_caller: dict[int, OrderedDict[Turn, None]] = {}
+        # The puts that _review() has yet to examine. Examining every put after each change would
+        # take quadratic time.
+        self._unreviewed: OrderedDict[Turn, None] = OrderedDict()
+        self._overtaking: Turn | None = None  # The put that is trying to overtake the first one.
+        self._smallest: Turn | None = None  # The smallest put to fail since the first one did.
         self._stalled = False  # Whether the first put has failed more than once.
         self._review_scheduled = False
         self._deadlocked_since: float | None = None
@@ -88,32 +92,45 @@ class PutCoordinator:
         elif turn.deadline is not None:
             turn.timer = self.loop.call_at(turn.deadline, self._expire, turn)
         self.turns[turn] = None
-        self._schedule_review()
+        self._by_caller.setdefault(turn.caller, OrderedDict())[turn] = None
+        if self._stalled:
+            self._schedule_review(turn)
 
     def leave(self, turn: Turn) -> None:
         """Remove a put that has finished writing or has given up, and let the next one write."""
         was_first = self.first is turn
-        del self.turns[turn]
+        own = self._by_caller[turn.caller]
+        del self.turns[turn], own[turn]
+        if not own:
+            del self._by_caller[turn.caller]
         if turn.timer is not None:
             turn.timer.cancel()
-        self._expired.discard(turn)
+        self._unreviewed.pop(turn, None)
+        if turn is self._overtaking:
+            self._overtaking = None
+            self._schedule_review(*islice((each for each in own if each.block == turn.block), 1))
         if was_first:
-            self._stalled, self._deadlocked_since = False, None
+            self._stalled, self._deadlocked_since, self._smallest = False, None, None
             # Wake the next put, unless it was canceled or has timed out. In that case, it will call
             # leave() itself and wake the put after it.
             if self.turns and not self.first.ready.done():
                 self.first.ready.set_result(None)
-        else:
-            self._schedule_review()
 
     def report_blocked(self, turn: Turn, error: Full | LockTimeout) -> None:
         """Record that a put could not write. It must await `turn.ready` before it tries again."""
+        if turn is self._overtaking:
+            self._overtaking = None
         if turn is self.first:
-            self._round += 1
-            self._stalled = turn.error is not None
+            self._stalled, self._smallest = turn.error is not None, turn
+            if self._stalled:
+                self._unreviewed = self.turns.copy()
         else:
             turn.ready = self.loop.create_future()
-        turn.error, turn.tried_in = error, self._round
+            if self._smallest is not None and turn.is_smaller(self._smallest):
+                self._smallest = turn
+            if turn.expired:
+                self._unreviewed[turn] = None
+        turn.error = error
         self._schedule_review()
         if turn is self.first and isinstance(error, Full) and self._stalled:
             if any(each.deadline is None for each in self.turns):
@@ -121,44 +138,45 @@ class PutCoordinator:
             self._refuse_deadlock()
 
     def _expire(self, turn: Turn) -> None:
-        self._expired.add(turn)
-        self._schedule_review()
+        turn.expired = True
+        self._schedule_review(turn)
 
-    def _schedule_review(self) -> None:
-        if (self._stalled or self._expired) and not (
-            self._review_scheduled or self.loop.is_closed()
-        ):
+    def _schedule_review(self, *turns: Turn) -> None:
+        self._unreviewed.update(dict.fromkeys(turns))
+        if self._unreviewed and not (self._review_scheduled or self.loop.is_closed()):
             self._review_scheduled = True
             self.loop.call_soon(self._review)
 
     def _review(self) -> None:
         """Let one put try to overtake the blocked first put, and fail the puts that timed out."""
         self._review_scheduled = False
-        if not self.turns or (error := self.first.error) is None:
+        if self._smallest is None or (error := self.first.error) is None:
             return
-        first = smallest = self.first
-        running = self._consuming_handle()._running_blocks()
-        origins = set()
-        for turn in self.turns:
-            # The puts of one task stay in order. A `with item:` block of this queue counts as a
-            # separate task, because an earlier put may need the space that its ack will free.
-            origin = turn.caller, turn.block in running and turn.block
-            may_overtake = origin not in origins and isinstance(error, Full)
-            origins.add(origin)
-            if turn is first:
+        while self._unreviewed and self._overtaking is None:
+            turn, _ = self._unreviewed.popitem(last=False)
+            if turn.ready.done() or not (turn.expired or self._stalled):
                 continue
-            if turn.ready.done():
-                return  # This put will leave or report a failure, which schedules another review.
-            smaller, expired = turn.is_smaller(smallest), turn in self._expired
+            smaller = turn.is_smaller(self.first if turn.expired else self._smallest)
             may_fit = smaller or (turn.keyed and turn.error is None)  # A duplicate needs no space.
-            if may_overtake and may_fit:
-                if expired or (self._stalled and turn.tried_in != self._round):
-                    turn.ready.set_result(None)
-                    return
-                if turn.error is not None:
-                    smallest = turn
-            elif expired:
+            if may_fit and isinstance(error, Full) and self._is_next_of_its_task(turn):
+                self._overtaking = turn
+                turn.ready.set_result(None)
+            elif turn.expired:
                 turn.ready.set_exception(copy.copy(error))
+
+    def _is_next_of_its_task(self, turn: Turn) -> bool:
+        """Return whether no earlier put of the same task is waiting.
+
+        A `with item:` block of this queue counts as a separate task, because an earlier put may
+        need the space that its ack will free.
+        """
+        own = self._by_caller[turn.caller]
+        if (oldest := next(iter(own))).block == turn.block:
+            return oldest is turn
+        running = self._consuming_handle()._running_blocks()
+        if turn.block in running:
+            return turn is next(each for each in own if each.block == turn.block)
+        return turn is next(each for each in own if each.block not in running)
 
     def _consuming_handle(self) -> Any:
         return consuming_handles.get(self._uuid, self._queue)

@@ -280,7 +280,7 @@ class AsyncQueue(Generic[T]):
                 return claimed
             # Make the first try without waiting, so that report_blocked() below promptly tells the
             # puts behind this one that the queue is full.
-            attempt, wait = claim, 0.0
+            attempt, wait, yields = claim, 0.0, False
             while True:
                 job = self._threads.start(contextvars.copy_context().run, attempt, wait)
                 try:
@@ -288,14 +288,16 @@ class AsyncQueue(Generic[T]):
                     return job.result()
                 except (Full, LockTimeout) as error:
                     if next_wait(turn.deadline) == 0:
+                        if not yields:
+                            raise
                         # Rather than fail, take any space that was left to a larger put.
-                        if (claimed := try_now()) is not None:
-                            return claimed
-                        raise
+                        attempt = functools.partial(_native.repeat_put, claim, False)
+                        wait, yields = 0.0, False
+                        continue
                     blocked = error
                 coordinator.report_blocked(turn, blocked)
                 if isinstance(blocked, Full):
-                    attempt = functools.partial(_native.repeat_put, claim)
+                    attempt, yields = functools.partial(_native.repeat_put, claim, True), True
                 await turn.ready
                 wait = next_wait(turn.deadline) if turn is coordinator.first else 0.0
         finally:

@@ -66,12 +66,11 @@ static bool is_reusable(struct mpq_queue *queue, uint64_t generation)
 
 /* Subtracts a freed segment from the space that a refused put needs, so that retention resumes as
  * soon as enough segments are freed. */
-static void reduce_refused(struct mpq_control *control, uint64_t bytes)
+static void reduce_wanted(struct mpq_control *control, uint64_t bytes)
 {
-    uint64_t refused = mpq_load(control->refused_bytes);
-    if (refused != 0 && mpq_load(control->retain_ns) != 0)
-        (void)atomic_compare_exchange_strong(&control->refused_bytes, &refused,
-                                             refused - mpq_min64(refused, bytes));
+    uint64_t wanted = mpq_load(control->wanted_bytes);
+    (void)atomic_compare_exchange_strong(&control->wanted_bytes, &wanted,
+                                         wanted - mpq_min64(wanted, bytes));
 }
 
 static bool free_segment(struct mpq_queue *queue, uint64_t generation, bool *kept)
@@ -80,7 +79,7 @@ static bool free_segment(struct mpq_queue *queue, uint64_t generation, bool *kep
     struct mpq_ring_entry *entry = mpq_ring_at(queue, generation);
     const uint64_t bytes = mpq_load(entry->bytes);
     const bool known = mpq_load(entry->generation) == generation;
-    reduce_refused(control, known ? bytes & ~MPQ_RING_CORRUPT : queue->segment_size);
+    reduce_wanted(control, known ? bytes & ~MPQ_RING_CORRUPT : queue->segment_size);
     *kept = known && bytes == queue->segment_size && may_keep(queue, generation) &&
             is_reusable(queue, generation);
     if (*kept) {
@@ -140,7 +139,7 @@ static bool may_retain(struct mpq_queue *queue)
         return false;
     /* Leave disk space for the next segments. A put can still be refused, because its item is large
      * or because of a quota, which the filesystem's free space does not show. */
-    if (mpq_disk_is_short(queue, 0) || mpq_load(control->refused_bytes) != 0)
+    if (mpq_disk_is_short(queue, 0) || mpq_load(control->wanted_bytes) != 0)
         return false;
     uint64_t needed = MPQ_POSITION_GEN(mpq_tail_position(control)) + 2;
     /* Retain acked segments only while max_segments leaves room for two segments after the tail. If
@@ -303,6 +302,7 @@ static void reclaim_segments(struct mpq_consumer *consumer)
     const uint64_t end =
         MPQ_POSITION_GEN(mpq_min64(consumer->slot_position[0], consumer->slot_position[1]));
     const uint64_t used = mpq_ring_used(queue, 0);
+    const uint64_t wanted = mpq_load(control->wanted_bytes);
     /* Detached segments are older, so free them first if retained items must make room. */
     free_detached(consumer);
     if (mpq_load(control->poison_errno) == 0)
@@ -311,6 +311,8 @@ static void reclaim_segments(struct mpq_consumer *consumer)
         mpq_trim(consumer);
         (void)count_detached(consumer, end);
     }
+    /* The refused put may never be repeated, so it must not end the retention of later items. */
+    reduce_wanted(control, wanted);
     mpq_guarded_lock(queue);
     mpq_segments_evict_freed(queue);
     mpq_guarded_unlock(queue);

@@ -692,8 +692,7 @@ struct mpq_control {
     _Alignas(MPQ_LINE) _Atomic uint32_t space_event;
     _Atomic uint32_t space_waiting;
     /* The size of the last segment that a put could not allocate on disk. A put that succeeds in
-     * allocating a segment resets this to 0. If `retain` is set, the consumer frees retained
-     * segments and subtracts their sizes until this is 0. */
+     * allocating a segment resets this to 0. It is only used for diagnosis. */
     _Atomic uint64_t refused_bytes;
     /* The sequence number of the last item that could not be dead-lettered, or 0. The item may have
      * been resolved since. It is only used for diagnosis. */
@@ -710,6 +709,9 @@ struct mpq_control {
     _Atomic uint64_t priority_enforced; /* nonzero if other puts may be waiting for that put */
     _Atomic uint64_t progress_items; /* the count of resolved items that a waiting put last saw */
     _Atomic uint64_t progress_ns; /* when progress_items last changed */
+    /* The disk space that a refused put needs. The consumer's next reclamation frees retained
+     * segments of up to this total size, and resets it to 0. */
+    _Atomic uint64_t wanted_bytes;
     _Alignas(MPQ_LINE) _Atomic uint32_t flush_event[2]; /* indexed by the flush ticket's parity */
     _Atomic uint32_t flush_waiting[2];
     _Alignas(MPQ_LINE) _Atomic uint32_t segment_event;

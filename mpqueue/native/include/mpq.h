@@ -365,8 +365,9 @@ MPQ_CHECKED mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket,
 MPQ_CHECKED mpq_status mpq_flush(struct mpq_queue *queue, const struct mpq_call *call,
                                  struct mpq_error *error);
 /* Sets whether this thread's next blocking put is a retry that the `full` statistic has already
- * counted. Unlike a put with MPQ_DEADLINE_REPEAT, that put can wait for space. */
-void mpq_put_set_repeat(bool repeat);
+ * counted. Unlike a put with MPQ_DEADLINE_REPEAT, that put can wait for space. If `yields` is true,
+ * it leaves free space to the priority put (see producer/priority.c). */
+void mpq_put_set_repeat(bool repeat, bool yields);
 /* Increments the `full` statistic. */
 void mpq_count_full(struct mpq_queue *queue);
 /* Adds `items` to the dropped_items statistic. Call this after discarding items because the queue

@@ -282,15 +282,18 @@ static void record_allocation(struct mpq_queue *queue, mpq_status status, uint64
     if (status == MPQ_OK || status == MPQ_NO_SPACE ||
         (status == MPQ_SYSTEM && error != NULL && error->os_errno == EFBIG))
         mpq_store(queue->control->refused_bytes, status == MPQ_OK ? 0 : bytes);
+    if (status == MPQ_OK || status == MPQ_NO_SPACE)
+        mpq_store(queue->control->wanted_bytes, status == MPQ_OK ? 0 : bytes);
     if (status == MPQ_NO_SPACE && !counted_full)
         mpq_count_full(queue);
 }
 
-static _Thread_local bool next_put_repeats;
+static _Thread_local bool next_put_repeats, next_put_yields;
 
-void mpq_put_set_repeat(bool repeat)
+void mpq_put_set_repeat(bool repeat, bool yields)
 {
     next_put_repeats = repeat;
+    next_put_yields = yields;
 }
 
 static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *items,
@@ -306,9 +309,9 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
     attempt.claim.dedup = keyed;
     attempt.claim.kind = claim_kind;
     const bool repeated = call->deadline_ns == MPQ_DEADLINE_REPEAT || next_put_repeats;
-    next_put_repeats = false;
     const bool uncounted = call->deadline_ns == MPQ_DEADLINE_UNCOUNTED;
-    attempt.claim.waiting = repeated;
+    attempt.claim.waiting = call->deadline_ns == MPQ_DEADLINE_REPEAT || next_put_yields;
+    next_put_repeats = next_put_yields = false;
     bool counted_full = !mpq_claim_adds_items(claim_kind) || repeated || uncounted;
     struct mpq_waiter waiter = {0};
     bool slept = false;

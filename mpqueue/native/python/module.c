@@ -135,7 +135,8 @@ static PyMethodDef functions[] = {
      "Delete the queue at a path. Return the name of its semaphore, which the caller removes.\n"
      "An optional function is called once the queue is locked, and can raise to keep the queue."},
     {"repeat_put", module_repeat_put, METH_VARARGS,
-     "Call put(timeout) for a put that the `full` statistic has already counted."},
+     "Call put(timeout) for a put that the `full` statistic has already counted.\n"
+     "If `yields` is true, the put leaves free space to a larger put that has priority."},
     {"repair", module_repair, METH_VARARGS,
      "Repair the queue at a path. Returns (items, gaps, lost_items, lost_bytes, torn_items,\n"
      "quarantined, cleared_poison, rebuilt)."},

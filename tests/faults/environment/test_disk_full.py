@@ -573,3 +573,29 @@ assert retained() > 2
 q.put(bytes(450000))
 """
     run(FILL + RETAINED + script, disk / "spool")
+
+
+def test_retention_resumes_after_a_put_that_can_never_fit(disk: Path) -> None:
+    script = """
+pass_items(12)
+no_space(lambda: q.put(bytes(4 << 20)))
+q.checkpoint()
+pass_items(20)
+with inspect(q.path) as view:
+    seqs = [item.seq for item in view.items(unacked_only=False)]
+assert seqs[-20:] == list(range(13, 33)), seqs
+"""
+    run(FILL + RETAINED + script, disk / "spool")
+
+
+def test_a_file_size_limit_does_not_delete_retained_items(disk: Path) -> None:
+    script = """
+import contextlib, resource
+pass_items(12)
+resource.setrlimit(resource.RLIMIT_FSIZE, (200000, 200000))
+with contextlib.suppress(OSError):
+    q.put(bytes(300000))
+q.checkpoint()
+assert (len(q), retained()) == (0, 12), retained()
+"""
+    run(FILL + RETAINED + script, disk / "spool")

@@ -12,6 +12,8 @@ import mpqueue
 from conftest import OpenQueue
 from mpqueue._core import stdlib_compat
 from mpqueue.aio import AsyncQueue, executor
+from mpqueue.aio.put_coordinator import Turn
+from put_priority import give_priority_to_a_batch
 
 
 @pytest.fixture(autouse=True)
@@ -154,3 +156,49 @@ def test_only_other_tasks_overtake_a_batch(
             assert await own == [range(4, 8), 8]
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("timeout", [None, 0])
+def test_the_cost_of_a_put_does_not_grow_with_the_number_of_waiting_puts(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, timeout: int | None
+) -> None:
+    async def main() -> None:
+        coordinator = AsyncQueue(open_queue())._get_coordinator()
+        coordinator.join(first := Turn(None, 1, 1, False))
+        for _ in range(2):
+            coordinator.report_blocked(first, mpqueue.Full())
+        for number in range(100):
+            coordinator.join(Turn(None, 1, 1, False, caller=number))
+            coordinator.join(turn := Turn(timeout, 1, 1, False))
+            await asyncio.gather(
+                asyncio.sleep(0) if timeout is None else turn.ready, return_exceptions=True
+            )
+            coordinator.leave(turn)
+
+    compared: list[Turn] = []
+    monkeypatch.setattr(Turn, "is_smaller", lambda turn, _: compared.append(turn))
+    asyncio.run(main())
+    assert len(compared) <= 500
+
+
+@pytest.mark.parametrize("many", [False, True])
+def test_a_put_takes_the_space_of_a_larger_put_instead_of_timing_out(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, many: bool
+) -> None:
+    async def main() -> None:
+        q = AsyncQueue(queue)
+        await (q.put_many([bytes(1 << 20)], timeout=60) if many else q.put(b"c", 60))
+
+    def next_wait(deadline: float) -> float:
+        if not queue.full():
+            return 0
+        consumer.take()
+        give_priority_to_a_batch(queue.path)
+        return 1
+
+    queue = open_queue(capacity=2)
+    queue.put_many([b"a", b"b"])
+    monkeypatch.setattr("mpqueue.aio.queue.next_wait", next_wait)
+    with queue.consumer() as consumer:
+        asyncio.run(main())
+    assert (len(queue), queue.stats().full) == (2, 1)

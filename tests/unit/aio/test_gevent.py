@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+import put_priority
 from conftest import RunPython
 
 pytest.importorskip("gevent")
@@ -125,3 +126,24 @@ def test_a_wait_that_cannot_switch_warns_once(run_python: RunPython, tmp_path: P
         assert warning.category is RuntimeWarning and "asyncio.md" in str(warning.message)
         """
     run_python(_script(body, "monkey.patch_all(thread=False); import mpqueue"), tmp_path / "q")
+
+
+@_cooperative
+def test_a_put_takes_the_space_of_a_larger_put_instead_of_timing_out(
+    run_python: RunPython, tmp_path: Path
+) -> None:
+    body = """
+        sys.path.append(sys.argv[2])
+        from put_priority import give_priority_to_a_batch
+
+        def free_space():
+            c.take()
+            give_priority_to_a_batch(q.path)
+
+        q.put_many([b"a", b"b"])
+        c = q.consumer()
+        freeing = gevent.spawn(free_space)
+        while raises(mpqueue.Full, q.put, b"c", timeout=0.02):
+            assert not freeing.dead
+        """
+    run_python(_script(body), tmp_path / "q", Path(put_priority.__file__).parent)

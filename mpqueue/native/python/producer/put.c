@@ -308,11 +308,12 @@ PyObject *queue_claim(PyObject *object, PyObject *args)
 PyObject *module_repeat_put(PyObject *Py_UNUSED(module), PyObject *args)
 {
     PyObject *put, *timeout;
-    if (!PyArg_ParseTuple(args, "OO:repeat_put", &put, &timeout))
+    int yields;
+    if (!PyArg_ParseTuple(args, "OpO:repeat_put", &put, &yields, &timeout))
         return NULL;
-    mpq_put_set_repeat(true);
+    mpq_put_set_repeat(true, yields);
     PyObject *result = UNLOCKED(PyObject_CallFunctionObjArgs(put, timeout, NULL));
-    mpq_put_set_repeat(false);
+    mpq_put_set_repeat(false, false);
     return result;
 }
 

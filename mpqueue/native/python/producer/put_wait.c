@@ -18,9 +18,10 @@ mpq_status put_wait(struct queue_object *self, const struct mpq_item_in *in, uin
     if (greenlet_sleeper(self->state, deadline_ns, &sleep) < 0)
         return MPQ_INTERRUPTED;
     mpq_status status;
+    uint64_t call_deadline_ns = sleep ? 0 : deadline_ns;
     for (unsigned round = 0;; round++) {
         struct waiter waiter;
-        waiter_begin(&waiter, handle, !sleep ? deadline_ns : round ? MPQ_DEADLINE_REPEAT : 0);
+        waiter_begin(&waiter, handle, call_deadline_ns);
         waiter.producer = producer;
         status = keyed
                      ? mpq_put_dedup(handle->queue, keyed, &waiter.call, ticket, error)
@@ -31,6 +32,12 @@ mpq_status put_wait(struct queue_object *self, const struct mpq_item_in *in, uin
         const int more = round && waiter_report_blocked(producer, handle) < 0
                              ? -1
                              : greenlet_sleep(sleep, round, deadline_ns);
+        if (more == 0 && status == MPQ_FULL && call_deadline_ns == MPQ_DEADLINE_REPEAT) {
+            /* Rather than fail, try once more to take space that was left to another put. */
+            call_deadline_ns = MPQ_DEADLINE_UNCOUNTED;
+            continue;
+        }
+        call_deadline_ns = MPQ_DEADLINE_REPEAT;
         if (more < 0)
             status = MPQ_INTERRUPTED;
         if (more <= 0 || (!handle->closing &&
