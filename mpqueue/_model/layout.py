@@ -244,7 +244,9 @@ CURSOR_SLOT = Layout(
 
 DEDUP_RECORD = Layout("mpq_dedup_record", 32, "hash:2Q seq:Q check:Q")
 DEDUP_SLOT = Layout("mpq_dedup_slot", 40, "hash:2Q seq:Q position:Q previous:Q")
-DEDUP_RING = Layout("mpq_dedup_ring", 128, "count:Q saved:Q corrupt:Q reserved:13Q")
+DEDUP_RING = Layout(
+    "mpq_dedup_ring", 128, "count:Q saved:Q corrupt:Q lost:Q lost_saved:Q reserved:11Q"
+)
 
 RING_ENTRY = Layout("mpq_ring_entry", 32, "state:Q generation:Q bytes:Q freed_at:Q")
 TAIL = Layout("mpq_tail", 40, "position:Q next_seq:Q items:Q bytes:Q check:Q")

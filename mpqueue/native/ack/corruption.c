@@ -20,6 +20,7 @@
 #include "log/frame.h"
 #include "log/quarantine.h"
 #include "log/segment.h"
+#include "producer/dedup.h"
 #include "ack/ack.h"
 #include "ack/inflight.h"
 #include "ack/window.h"
@@ -281,6 +282,16 @@ void mpq_recount(struct mpq_consumer *consumer)
     mpq_resolve_commit(consumer);
 }
 
+/* Releases the deduplication keys of the unresolved items in a range. */
+static void release_keys(struct mpq_consumer *consumer, const struct lost_range *range)
+{
+    uint64_t seq = range->first;
+    for (; seq < range->next_seq && mpq_in_window(consumer, seq); seq++)
+        if (!mpq_is_acked(consumer->queue, seq))
+            mpq_dedup_release_range(consumer->queue, seq, seq + 1);
+    mpq_dedup_release_range(consumer->queue, seq, range->next_seq);
+}
+
 /* Resolves the items of a range as lost, and resumes the scan after it.
  * Seqs that were already resolved, or that the latest rebuild skipped, are not
  * counted. Returns MPQ_CORRUPT if any item was lost, and MPQ_OK if none was.
@@ -301,6 +312,7 @@ static mpq_status record_loss(struct mpq_consumer *consumer, const struct lost_r
         const mpq_status status = mpq_window_make_room(consumer, next_seq - 1, error);
         if (status != MPQ_OK)
             return status;
+        release_keys(consumer, range);
         const bool first_lost = !mpq_is_acked(queue, first);
         const uint64_t limit = is_long(queue, range) ? long_range_limit(consumer) : UINT64_MAX;
         const struct mpq_scan_result unreadable = {.frame.header.seq = first};

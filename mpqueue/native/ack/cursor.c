@@ -25,6 +25,7 @@
 #include "shm/meta.h"
 #include "log/flush.h"
 #include "log/flush_timer.h"
+#include "producer/dedup_file.h"
 #include "ack/ack.h"
 #include "ack/inflight.h"
 #include "ack/reclaim.h"
@@ -150,6 +151,15 @@ failed:;
     return status;
 }
 
+/* Returns a number that changes with every delivery, nack and lease expiry. The cursor file stores
+ * the counts of these events, so a change means that the file is out of date even if no item was
+ * acked. */
+static uint64_t activity_count(const struct mpq_control *control)
+{
+    return mpq_load(control->delivered_items) + mpq_load(control->nacked_items) +
+           mpq_load(control->expired_leases);
+}
+
 mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
@@ -171,6 +181,11 @@ mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *er
         if (head->number >= consumer->cursor_number) {
             consumer->cursor_number = head->number;
             consumer->moves_flushed = head->moved_items;
+            /* A consumer that died may have delayed items after it wrote this slot. */
+            const bool current =
+                head->delivered_items + head->nacked_items + head->expired_leases ==
+                activity_count(queue->control);
+            consumer->retries_stored_at = current ? head->written_at : 0;
             newest = i;
         }
     }
@@ -196,15 +211,6 @@ static void fill_bitmap(const struct mpq_queue *queue, struct mpq_cursor_slot *h
         bitmap[i] = valid ? (uint32_t)value : 0;
     }
     head->window = words * 32;
-}
-
-/* Returns a number that changes with every delivery, nack and lease expiry. The cursor file stores
- * the counts of these events, so a change means that the file is out of date even if no item was
- * acked. */
-static uint64_t activity_count(const struct mpq_control *control)
-{
-    return mpq_load(control->delivered_items) + mpq_load(control->nacked_items) +
-           mpq_load(control->expired_leases);
 }
 
 static void snapshot(struct mpq_consumer *consumer)
@@ -289,7 +295,8 @@ static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *er
     if (head->moved_items != consumer->moves_flushed &&
         (status = mpq_flush_now(queue, error)) != MPQ_OK)
         return keep_dirty(consumer, status);
-    if ((status = mpq_held_sync(consumer, error)) != MPQ_OK)
+    if ((status = mpq_held_sync(consumer, error)) != MPQ_OK ||
+        (status = mpq_dedup_save_lost(queue, error)) != MPQ_OK)
         return keep_dirty(consumer, status);
     const int fd = mpq_file_fd(queue, &consumer->cursor_file, "cursor");
     if (fd < 0) {

@@ -18,6 +18,7 @@
 #include "log/mark.h"
 #include "log/quarantine.h"
 #include "log/segment.h"
+#include "producer/dedup.h"
 #include "ack/attempts.h"
 #include "ack/corruption.h"
 #include "ack/inflight.h"
@@ -82,6 +83,40 @@ static mpq_status load_segment(struct mpq_consumer *consumer, struct mpq_held_se
     return status;
 }
 
+/* Releases the deduplication keys of the seqs below the window start that have no readable frame,
+ * and returns the number of those seqs. Unless `all` is set, a run of such seqs is included only if
+ * there is corrupt data between the frames that surround it. */
+static uint64_t release_unreadable(struct mpq_consumer *consumer, bool all)
+{
+    struct mpq_queue *queue = consumer->queue;
+    const uint64_t end = consumer->record.window_start;
+    uint64_t next = 0, count = 0;
+    bool release = all;
+    for (uint32_t i = 0; i < consumer->held.count; i++) {
+        struct mpq_segment *mapping = consumer->held.segments[i].mapping;
+        struct mpq_roll roll;
+        if (mapping == NULL)
+            continue;
+        if (!release && mpq_roll_read(queue, mapping, &roll))
+            next = roll.base_seq;
+        struct mpq_frame_iter iter = mpq_frames_below(mapping, consumer->record.window_position);
+        for (; mpq_frame_next(queue, &iter); iter.corrupt_to = 0) {
+            const uint64_t seq = iter.frame.header.seq;
+            if ((release || iter.corrupt_to != 0) && next < seq) {
+                mpq_dedup_release_range(queue, next, seq);
+                count += seq - next;
+            }
+            next = seq + 1;
+            release = all;
+        }
+        release |= iter.corrupt_to != 0;
+    }
+    if (!release || next >= end)
+        return count;
+    mpq_dedup_release_range(queue, next, end);
+    return count + end - next;
+}
+
 /* Records the loss of `items` held items, which the previous consumer counted but this one cannot
  * find. Saves any corrupt data that may have contained them in corrupt/. */
 static void report_missing(struct mpq_consumer *consumer, uint64_t items)
@@ -103,6 +138,10 @@ static void report_missing(struct mpq_consumer *consumer, uint64_t items)
     }
     if (position == 0) /* No file has corrupt data, so a whole file must be missing. */
         mpq_counter_add(queue->control->lost_segments, 1);
+    /* Only the lost marks showed which items were held, so release the key of every candidate. If
+     * corrupt data cannot explain the loss, a file is missing, which looks like a reclaimed one. */
+    if (queue->dedup != NULL && release_unreadable(consumer, false) < items)
+        (void)release_unreadable(consumer, true);
     consumer->record.totals.lost_items += items;
     consumer->record.totals.resolved_items += items;
     struct mpq_error error;

@@ -115,6 +115,8 @@ struct mpq_consumer {
     uint64_t expired_seq;
     uint64_t highest_expired_seq; /* No item above this seq has ever had a lease expire. */
     uint64_t unreported_seq; /* the latest item whose lease expiry has not been reported, or 0 */
+    /* A wall-clock time that was read after previous consumers stored their retry delays, or 0. */
+    uint64_t retries_stored_at;
     uint64_t wall_offset; /* wall clock minus monotonic clock; see timer.c */
     uint64_t delays_checked_ns; /* when mpq_delays_expire() last made the due items ready */
     struct mpq_dead_letters *dead_letters; /* NULL until the first attempt to dead-letter an item */

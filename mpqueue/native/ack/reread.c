@@ -9,6 +9,7 @@
 #include "log/frame.h"
 #include "log/quarantine.h"
 #include "log/segment.h"
+#include "producer/dedup.h"
 #include "ack/ack.h"
 #include "ack/corruption.h"
 #include "ack/inflight.h"
@@ -107,6 +108,8 @@ mpq_status mpq_entry_record_loss(struct mpq_consumer *consumer, struct mpq_entry
     if (segment != NULL)
         mpq_quarantine(consumer->queue, segment, offset,
                        mpq_min64(offset + extent, segment->bytes));
+    mpq_dedup_release_lost(consumer->queue,
+                           mpq_dedup_identify(consumer->queue, segment, offset, entry->seq));
     mpq_resolve(consumer, entry->seq, extent, MPQ_RESOLVE_LOST);
     mpq_resolve_commit(consumer);
     mpq_segment_set_corrupt(consumer->queue, generation);

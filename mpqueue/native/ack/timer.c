@@ -12,6 +12,7 @@
 #include "ack/timer.h"
 
 #include "log/frame.h"
+#include "log/mark.h"
 #include "ack/fairness.h"
 
 /* A change of the wall clock is ignored if it is smaller than this. */
@@ -55,13 +56,32 @@ bool mpq_deadline_due(const struct mpq_consumer *consumer)
            (consumer->delays.count != 0 && clock_step(consumer) > 0);
 }
 
-static uint64_t deadline_of(const struct mpq_consumer *consumer, uint64_t due, uint64_t enqueued_at)
+/* Returns a time that the wall clock showed when the frame's due time was stored or afterward, or 0
+ * if none is known. The time of the put does not qualify for a retry or for an item with
+ * inherited attempts, because the clock may have been set back before that due time was computed.
+ */
+static uint64_t due_stored_at(const struct mpq_consumer *consumer,
+                              const struct mpq_segment *segment, uint64_t offset,
+                              const struct mpq_frame *header)
+{
+    if (mpq_mark_decode(header->state).due != 0)
+        return consumer->retries_stored_at;
+    const uint8_t *ext = segment->base + offset + MPQ_FRAME_HEADER;
+    size_t length;
+    return mpq_extension_find(ext, header->ext_length, MPQ_EXT_ATTEMPTS, &length) == NULL
+               ? header->enqueued_at
+               : 0;
+}
+
+static uint64_t deadline_of(const struct mpq_consumer *consumer, uint64_t due, uint64_t stored_at)
 {
     const uint64_t now = mpq_now(consumer), wall = now + consumer->wall_offset;
     /* The remaining delay is normally the due time minus the current time. If the clock was set
-     * back to before the put, subtract the time of the put instead. For example, an item that was
-     * put at 10:00 and is due at 10:05 waits five minutes even if the clock now reads 09:00. */
-    const uint64_t from = enqueued_at > wall + 2 * MPQ_MS ? enqueued_at : wall;
+     * back to before `stored_at`, subtract that time instead. For example, an item that was
+     * put at 10:00 and is due at 10:05 waits five minutes even if the clock now reads 09:00.
+     * The result is not stored, because a clock that is only briefly wrong, as during a boot, would
+     * then end every delay when it is corrected. */
+    const uint64_t from = stored_at > wall + 2 * MPQ_MS ? stored_at : wall;
     return due > from ? now + mpq_min64(due - from, DELAY_MAX_NS)
                       : now - mpq_min64(from - due, now);
 }
@@ -96,7 +116,7 @@ static void recompute_deadlines(struct mpq_consumer *consumer)
             continue;
         const uint64_t due =
             mpq_frame_due(segment, MPQ_POSITION_OFF(entry->position), &info.header);
-        const uint64_t deadline = deadline_of(consumer, due, info.header.enqueued_at);
+        const uint64_t deadline = deadline_of(consumer, due, 0);
         if (deadline < mpq_heap_rank(&consumer->delays, entry))
             mpq_heap_set(&consumer->delays, entry, deadline);
     }
@@ -123,7 +143,8 @@ uint64_t mpq_delay_deadline(struct mpq_consumer *consumer, const struct mpq_segm
      * item is delayed. This call refreshes them. */
     if (consumer->delays.count == 0)
         (void)mpq_delays_expire(consumer, NULL);
-    const uint64_t deadline = deadline_of(consumer, due, header->enqueued_at);
+    const uint64_t deadline =
+        deadline_of(consumer, due, due_stored_at(consumer, segment, offset, header));
     return deadline > consumer->delays_checked_ns ? deadline : 0;
 }
 

@@ -443,7 +443,7 @@ struct mpq_dedup_slot {
 };
 #define MPQ_DEDUP_DURABLE 0u /* the item is known to be published and durable */
 #define MPQ_DEDUP_INVALID UINT64_MAX /* the claim became a gap, so the key is ignored */
-/* The item was dead-lettered, so a new put may use its key. */
+/* The item was dead-lettered or lost, so a new put may use its key. */
 #define MPQ_DEDUP_RELEASED (UINT64_MAX - 1)
 
 /* The header of the deduplication table, followed by the hash buckets and the slots. The table is
@@ -452,7 +452,9 @@ struct mpq_dedup_ring {
     _Atomic uint64_t count; /* number of the newest key */
     _Atomic uint64_t saved; /* the `keys` file is up to date through this key number */
     _Atomic uint64_t corrupt; /* number of corrupt records that the last rebuild found */
-    _Atomic uint64_t reserved[13];
+    _Atomic uint64_t lost; /* how often the key of a lost item has been released */
+    _Atomic uint64_t lost_saved; /* the value of `lost` that the `keys` file reflects */
+    _Atomic uint64_t reserved[11];
 };
 _Static_assert(sizeof(struct mpq_dedup_ring) == 128, "the dedup header fills one cache line");
 

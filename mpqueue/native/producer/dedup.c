@@ -21,7 +21,8 @@
  *     frame is published last.
  * I5. Dead-lettering an item releases its key, so the next put of that key adds a new item. That
  *     holds even if the table has an older entry for the same key. The released entry still counts
- *     toward key_window. */
+ *     toward key_window.
+ * I6. The key of a lost item is released in the same way, before the item is resolved. */
 #include "producer/dedup.h"
 
 #include <stdlib.h>
@@ -221,8 +222,8 @@ static enum found classify_match(struct mpq_queue *queue, const struct bounds *b
     switch (mpq_state_decode(atomic_load(mpq_frame_state((void *)(segment->base + offset))))) {
     case MPQ_GAP: return FOUND_NONE;
     case MPQ_CLAIMED: return FOUND_PENDING;
-    /* The item is published or corrupt. A corrupt item will be reported as lost, but a repeated put
-     * of its key is still a duplicate. */
+    /* The item is published or corrupt. The key of a corrupt item stays valid until the item is
+     * reported as lost (I6). */
     default: return FOUND_ITEM;
     }
 }
@@ -427,6 +428,64 @@ void mpq_dedup_invalidate(struct mpq_queue *queue, uint64_t seq)
     uint64_t position = atomic_load(&at->position);
     if (mpq_load(at->seq) == seq && position != MPQ_DEDUP_DURABLE && position != MPQ_DEDUP_RELEASED)
         (void)atomic_compare_exchange_strong(&at->position, &position, MPQ_DEDUP_INVALID);
+}
+
+/* ---- releasing the keys of lost items */
+
+/* Releases key `number`, unless its seq is outside [first, end). A key that is
+ * already released is counted again, because a consumer may have died before counting it. */
+static void release_if_within(struct mpq_queue *queue, uint64_t number, uint64_t first,
+                              uint64_t end)
+{
+    struct mpq_dedup_slot *at = mpq_dedup_slot_at(queue, number);
+    uint64_t position = atomic_load(&at->position);
+    const uint64_t seq = mpq_load(at->seq);
+    if (seq >= first && seq < end && position != MPQ_DEDUP_INVALID &&
+        atomic_compare_exchange_strong(&at->position, &position, MPQ_DEDUP_RELEASED))
+        atomic_fetch_add(&queue->dedup->lost, 1);
+}
+
+void mpq_dedup_release_range(struct mpq_queue *queue, uint64_t first, uint64_t end)
+{
+    if (queue->dedup == NULL || first >= end)
+        return;
+    const uint64_t from = first_key_from(queue, first), to = first_key_from(queue, end);
+    for (uint64_t number = from; number < to; number++)
+        release_if_within(queue, number, first, end);
+}
+
+struct mpq_lost_key mpq_dedup_identify(const struct mpq_queue *queue,
+                                       const struct mpq_segment *segment, uint64_t offset,
+                                       uint64_t seq)
+{
+    struct mpq_lost_key lost = {.seq = seq};
+    struct mpq_frame_info info;
+    if (segment == NULL || mpq_frame_read(queue, segment, offset, seq, &info) != MPQ_FRAME_VALID)
+        return lost;
+    const uint8_t *ext = segment->base + offset + MPQ_FRAME_HEADER;
+    const size_t ext_length = info.header.ext_length;
+    size_t length, unused;
+    const uint8_t *key = mpq_extension_key(ext, ext_length, &length);
+    if (key != NULL && mpq_extension_find(ext, ext_length, MPQ_EXT_ATTEMPTS, &unused) != NULL) {
+        lost.original_seq = mpq_original_seq(queue, ext, ext_length, seq);
+        mpq_dedup_hash(queue, key, length, lost.hash);
+    }
+    return lost;
+}
+
+void mpq_dedup_release_lost(struct mpq_queue *queue, struct mpq_lost_key lost)
+{
+    mpq_dedup_release_range(queue, lost.seq, lost.seq + 1);
+    if (queue->dedup == NULL || lost.original_seq == 0)
+        return;
+    uint64_t position;
+    const uint64_t number = mpq_dedup_find(queue, lost.hash, lost.original_seq,
+                                           queue->initial_options.key_window, &position);
+    /* The hash comes from a corrupt frame, so the original seq must match too. However, the copy of
+     * an imported item does not record its original seq in this queue. */
+    if (number != 0)
+        release_if_within(queue, number, lost.original_seq == lost.seq ? 0 : lost.original_seq,
+                          lost.seq);
 }
 
 /* ---- waiting for an unpublished claim with the same key */

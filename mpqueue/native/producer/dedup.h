@@ -37,6 +37,23 @@ uint64_t mpq_dedup_find(const struct mpq_queue *queue, const uint64_t hash[2], u
 /* Forgets the deduplication key, if any, of item `seq`, whose put never finished, so that the key
  * can be put again. The consumer must call this before it resolves the gap that the put left. */
 void mpq_dedup_invalidate(struct mpq_queue *queue, uint64_t seq);
+
+/* Identifies the deduplication key of a lost item. The table lists the key of an item that was
+ * moved to the tail under its original seq. For any other item, only `seq` is set. */
+struct mpq_lost_key {
+    uint64_t seq, original_seq, hash[2];
+};
+
+/* Reads what remains of the corrupt item `seq`. `segment` is NULL if the file is missing. */
+struct mpq_lost_key mpq_dedup_identify(const struct mpq_queue *queue,
+                                       const struct mpq_segment *segment, uint64_t offset,
+                                       uint64_t seq);
+
+/* Release the deduplication key of one lost item, or the keys of the lost items [first, end). No
+ * lock is needed. mpq_dedup_save_lost() makes the change durable. */
+void mpq_dedup_release_lost(struct mpq_queue *queue, struct mpq_lost_key lost);
+void mpq_dedup_release_range(struct mpq_queue *queue, uint64_t first, uint64_t end);
+
 void mpq_count_duplicates(struct mpq_queue *queue, const struct mpq_dedup_batch *keyed);
 
 static inline _Atomic uint64_t *mpq_dedup_buckets(const struct mpq_queue *queue)

@@ -9,7 +9,8 @@
  *     duplicate of that item may be accepted.
  * I4. When dead-lettering releases a key, the key is written at once with the flag
  *     MPQ_DEDUP_SEQ_RELEASED, as an exception to I2. Otherwise recovery would find the key in the
- *     item's frame, and the next put of that key would be dropped as a duplicate. */
+ *     item's frame, and the next put of that key would be dropped as a duplicate.
+ * I5. The released key of a lost item is written before the cursor slot that resolves the item. */
 #include "producer/dedup_file.h"
 
 #include <errno.h>
@@ -227,6 +228,21 @@ mpq_status mpq_dedup_release(struct mpq_queue *queue, const uint8_t *key, size_t
     const mpq_status status = release(queue, hash, seq, error);
     MPQ_GUARD_DISARM(&guard);
     return status;
+}
+
+mpq_status mpq_dedup_save_lost(struct mpq_queue *queue, struct mpq_error *error)
+{
+    struct mpq_dedup_ring *keys = queue->dedup;
+    if (keys == NULL || atomic_load(&keys->lost) == mpq_load(keys->lost_saved))
+        return MPQ_OK;
+    const uint64_t lost = atomic_load(&keys->lost), count = atomic_load(&keys->count);
+    const uint64_t first = count - mpq_min64(count, lookback_of(queue)) + 1;
+    const mpq_status status =
+        update_file(queue, first, count + 1, mpq_load(keys->saved) + 1, error);
+    if (status == MPQ_OK)
+        mpq_store(keys->lost_saved, lost);
+    /* If the disk has no space to replace a missing file, acks must still become durable. */
+    return status == MPQ_NO_SPACE && !mpq_dedup_file_is_complete(queue) ? MPQ_OK : status;
 }
 
 mpq_status mpq_dedup_save(struct mpq_queue *queue, struct mpq_error *error)

@@ -16,6 +16,10 @@ mpq_status mpq_dedup_save(struct mpq_queue *queue, struct mpq_error *error);
 mpq_status mpq_dedup_release(struct mpq_queue *queue, const uint8_t *key, size_t length,
                              uint64_t seq, struct mpq_error *error);
 
+/* Durably records that the keys of lost items were released. The caller is the consumer, and must
+ * not run mpq_dedup_save() concurrently. */
+mpq_status mpq_dedup_save_lost(struct mpq_queue *queue, struct mpq_error *error);
+
 uint64_t mpq_dedup_record_checksum(const struct mpq_queue *queue,
                                    const struct mpq_dedup_record *saved, uint64_t slot);
 
@@ -25,7 +29,7 @@ uint64_t mpq_dedup_end_below(const struct mpq_queue *queue, uint64_t first, uint
 
 /* Atomically replaces the `keys` file. Of the newest key_window deduplication keys, the new file
  * contains the valid ones that are numbered below `end`. It also records which recent keys were
- * released by dead-lettering, regardless of `end`. The caller syncs the directory. */
+ * released, regardless of `end`. The caller syncs the directory. */
 mpq_status mpq_dedup_write_file(struct mpq_queue *queue, uint64_t end, struct mpq_error *error);
 
 /* Returns false if the file is missing or has the wrong size. mpq_dedup_save() replaces such a

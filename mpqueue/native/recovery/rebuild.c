@@ -211,6 +211,7 @@ static mpq_status attempt_rebuild(struct mpq_queue *queue, struct mpq_meta_slot 
         if (r->cursor_fd >= 0)
             io->close(io, r->cursor_fd);
         io->free(io, r->held.list);
+        io->free(io, r->lost_keys);
         io->free(io, r->slots[0]);
         io->free(io, r->slots[1]);
         io->free(io, r);

@@ -37,6 +37,8 @@ struct mpq_rebuild_state {
     uint64_t held_items, first_held, committed_mark_number; /* see struct mpq_consumer_record */
     /* old segments that must be kept, mainly for their unresolved items */
     struct mpq_generations held;
+    struct mpq_lost_key *lost_keys; /* the keys of the corrupt items that a repair has removed */
+    uint32_t lost_key_count, lost_key_capacity;
     uint64_t torn, lost, lost_bytes, lost_segments;
     /* The number of unresolved sequence numbers that the scan has accounted for so far, either by
      * finding their frames or by counting them as missing. */
@@ -66,6 +68,11 @@ struct mpq_rebuild_state {
      * writing the whole batch. */
     bool batch_complete;
 };
+
+/* Notes that mpq_rebuild_dedup() must release the key of the corrupt item `seq`. If memory runs
+ * out, returns false, and mpq_rebuild_check() reports the error. */
+bool mpq_rebuild_lose_key(struct mpq_rebuild_state *r, const struct mpq_segment *segment,
+                          uint64_t offset, uint64_t seq);
 
 /* Rebuilds the deduplication table from the `keys` file and the frames, then rewrites the file. */
 mpq_status mpq_rebuild_dedup(struct mpq_rebuild_state *r, const struct mpq_generations *found,

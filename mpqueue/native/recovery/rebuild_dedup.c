@@ -2,7 +2,7 @@
  * producer/dedup_file.c describes how that file is written.
  *
  * I1. A key from the `keys` file is used only if its item is below the window start. The exception
- *     is a key that the file lists as released because its item was dead-lettered. That key stays
+ *     is a key that the file lists as released (a dead letter or a lost item). That key stays
  *     released even if the item's frame still exists.
  * I2. A key from a frame is used only if the frame is published and its body is intact.
  * I3. The table receives the newest key_window keys, in sequence order.
@@ -14,6 +14,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "base/array.h"
 #include "base/error.h"
 #include "shm/control.h"
 #include "shm/handle.h"
@@ -29,7 +30,8 @@ struct key_entry {
     /* Set if the key was found only in the frame of an item from `mpqueue import`. If that item was
      * requeued, its key appears in the list under two seqs. The two cannot be matched by the item's
      * ID, which contains a seq from another queue. restore_key() therefore matches them by key, and
-     * treats the later entry as released if the earlier one is. */
+     * treats the later entry as released if the earlier one is. A frame without an attempt count is
+     * not a copy but a new import, so this flag is not set for it. */
     bool imported;
 };
 
@@ -179,6 +181,7 @@ static void read_frames(struct mpq_rebuild_state *r, struct mpq_segment *segment
             mpq_dedup_hash(queue, key, length, key_entry.hash);
             key_entry.imported =
                 key_entry.seq == info.header.seq &&
+                mpq_extension_find(ext, ext_length, MPQ_EXT_ATTEMPTS, &length) != NULL &&
                 mpq_extension_find(ext, ext_length, MPQ_EXT_ORIGIN, &length) != NULL;
             add_key(r, key_list, &key_entry);
         }
@@ -235,6 +238,20 @@ static void restore_key(struct mpq_queue *queue, const struct key_entry *key)
     mpq_dedup_append(queue, key->hash, key->seq, position);
 }
 
+bool mpq_rebuild_lose_key(struct mpq_rebuild_state *r, const struct mpq_segment *segment,
+                          uint64_t offset, uint64_t seq)
+{
+    struct mpq_lost_key *keys = mpq_array_reserve(r->queue->io, r->lost_keys, sizeof *keys,
+                                                  r->lost_key_count, &r->lost_key_capacity);
+    if (keys == NULL) {
+        (void)mpq_fail_alloc(&r->map_error, r->queue->path);
+        return false;
+    }
+    r->lost_keys = keys;
+    keys[r->lost_key_count++] = mpq_dedup_identify(r->queue, segment, offset, seq);
+    return true;
+}
+
 mpq_status mpq_rebuild_dedup(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                              uint64_t next_seq, struct mpq_error *error)
 {
@@ -250,6 +267,8 @@ mpq_status mpq_rebuild_dedup(struct mpq_rebuild_state *r, const struct mpq_gener
     queue->io->free(queue->io, key_list.list);
     if (status != MPQ_OK)
         return status;
+    for (uint32_t i = 0; i < r->lost_key_count; i++)
+        mpq_dedup_release_lost(queue, r->lost_keys[i]);
     mpq_store(queue->dedup->corrupt, key_list.corrupt);
     const uint64_t end = mpq_dedup_end_below(queue, 1, r->window_start);
     status = save_keys(queue, end, error);

@@ -21,6 +21,8 @@ static mpq_status discard(struct mpq_rebuild_state *r, struct mpq_segment *segme
                           const struct mpq_frame_iter *iter, struct mpq_error *error)
 {
     mpq_io *io = r->queue->io;
+    if (!mpq_rebuild_lose_key(r, segment, iter->offset, iter->frame.header.seq))
+        return mpq_rebuild_check(r, error);
     mpq_rebuild_quarantine(r, segment, iter->offset, iter->next);
     r->lost_bytes += iter->frame.extent;
     if (r->options->dry_run)

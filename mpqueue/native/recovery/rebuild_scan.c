@@ -239,7 +239,8 @@ static void recover_frame(struct mpq_rebuild_state *r, struct mpq_segment *segme
             r->lost++;
             r->accounted++;
             r->lost_bytes += info->extent;
-            mpq_rebuild_pad(r, segment, offset, offset + info->extent);
+            if (mpq_rebuild_lose_key(r, segment, offset, seq))
+                mpq_rebuild_pad(r, segment, offset, offset + info->extent);
             r->next = seq + 1;
             return;
         } else {

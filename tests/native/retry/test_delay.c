@@ -100,6 +100,25 @@ static void clock_changes_do_not_extend_a_delay(void)
     }
 }
 
+static void a_retry_delay_does_not_depend_on_the_time_of_the_put(void)
+{
+    /* Each row has the clock steps before and after the nack, in seconds. */
+    static const int64_t steps[][2] = {{3600, -3600}, {7200, -3600}, {-3600, 0}, {-60, 0}};
+    for (int i = 0; i < 4; i++) {
+        start(4, 0);
+        PUT(1, 8, 0);
+        wall_offset += (uint64_t)steps[i][0] * SECOND;
+        nack(take(1), 100 * SECOND);
+        close_consumer(consumer);
+        wall_offset += (uint64_t)steps[i][1] * SECOND;
+        consumer = open_consumer(queue);
+        CHECK_DELAY(100);
+        wall_offset += SECOND; /* The consumer reads the due time again after this step. */
+        CHECK(next_delay() >= 99 * SECOND);
+        end();
+    }
+}
+
 static void a_retry_keeps_its_seq_and_counts_attempts(void)
 {
     start(4, 0);
@@ -234,6 +253,7 @@ int main(void)
     RUN(a_delayed_item_is_skipped_until_due_and_then_delivered_in_order);
     RUN(a_due_time_survives_a_restart_and_a_rebuild);
     RUN(clock_changes_do_not_extend_a_delay);
+    RUN(a_retry_delay_does_not_depend_on_the_time_of_the_put);
     RUN(a_retry_keeps_its_seq_and_counts_attempts);
     RUN(a_wait_does_not_time_out_when_a_delay_ends);
     RUN(an_item_is_delayed_even_if_its_mark_cannot_be_synced);

@@ -1,4 +1,4 @@
-"""Dead-lettering an item releases its deduplication key, so that the job can be resubmitted."""
+"""The deduplication key of a dead letter or a lost item is released, so it can be resubmitted."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import uuid
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -202,3 +203,90 @@ def test_the_last_failed_attempt_releases_the_key(boot: Boot, how: str, reboot: 
             with consumer.reserve(0) as item:
                 assert (item.body, len(q.dead)) == (b"fixed", 1)
     assert is_accepted(boot(max_attempts=2)) == reboot
+
+
+def test_recovery_ignores_the_key_of_a_redriven_item(boot: Boot) -> None:
+    q = boot()
+    q.put(b"typo", key="job")
+    fail_next(q)
+    q.dead.redrive()
+    if not isinstance(q, StoreQueue):
+        # Remove every other record of the key, because its release would hide the redriven item.
+        q.close()
+        damage(q, "body", b"typo", last=False)
+        Path(q.path, "keys").unlink()
+    q = boot()
+    assert (len(q), is_accepted(q)) == (1, True)
+
+
+def damage(q: Any, part: str, body: bytes, *, last: bool = True) -> None:
+    """Destroy a part of the last or first frame whose body starts with `body`."""
+    path = max(each for each in Path(q.path).glob("segment-*") if body in each.read_bytes())
+    data = path.read_bytes()
+    offset = data.rindex(body) if last else data.index(body)
+    if part == "segment":
+        path.unlink()
+        return
+    with path.open("r+b") as file:
+        file.seek(offset if part == "body" else offset - 40)
+        file.write(b"????")
+
+
+@files_only
+@pytest.mark.parametrize("finder", ["consumer", "consumer before a reboot", "repair"])
+@pytest.mark.parametrize(
+    ("state", "part"),
+    [
+        *product(["ready", "held"], ["body", "header", "segment"]),
+        ("requeued", "body"),
+    ],
+)
+def test_a_lost_item_can_be_resubmitted_once(
+    boot: Boot, state: str, part: str, finder: str
+) -> None:
+    q = boot(segment_size=65536)
+    q.put_many([b"first", b"victim", b"acked"], keys=["first", "job", "acked"])
+    with q.consumer() as consumer:
+        first, victim, acked = consumer.reserve_many(3)
+        consumer.ack_many([first, acked])
+        if state == "held":
+            victim.nack(3600)
+        elif state == "requeued":
+            consumer.requeue(victim)
+    for _ in range(3):
+        q.put(bytes(30_000))
+    q.put(b"intact", key="intact")
+    q = boot() if state == "held" else q  # Recovery saves the keys of held items in the file.
+    q.close()
+    damage(q, part, b"victim")
+    if finder == "repair":
+        assert mpqueue.repair(q.path).lost_items
+    else:
+        with mpqueue.Queue(q.path) as q, q.consumer() as consumer, pytest.raises(mpqueue.Corrupt):
+            list(consumer.drain(ack="on_read"))
+    with boot() if "reboot" in finder else mpqueue.Queue(q.path) as q:
+        assert [is_accepted(q, key) for key in ("job", "job", "intact")] == [True, False, False]
+        if part != "segment":
+            assert [is_accepted(q, key) for key in ("first", "acked")] == [False, False]
+    assert not is_accepted(boot())
+
+
+@files_only
+@pytest.mark.parametrize("requeued", [False, True])
+def test_a_repeated_import_restores_only_the_lost_item(boot: Boot, requeued: bool) -> None:
+    source, q = boot("source"), boot()
+    source.put_many([b"victim", b"intact"])
+    exported = run_cli("export", source.path).stdout
+    run_cli("import", q.path, stdin=exported)
+    with q.consumer() as consumer:
+        if requeued:
+            consumer.requeue(consumer.reserve(0))
+        damage(q, "body", b"victim")
+        with pytest.raises(mpqueue.Corrupt):
+            list(consumer.drain(ack="on_read"))
+        list(consumer.drain(ack="on_read"))
+        run_cli("import", q.path, stdin=exported)
+        assert [item.body for item in consumer.peek_many(9)] == [b"victim"]
+    q = boot()
+    run_cli("import", q.path, stdin=exported)
+    assert len(q) == 1
