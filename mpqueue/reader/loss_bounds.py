@@ -28,12 +28,23 @@ class LossBounds(NamedTuple):
         accepted: The lifetime total of accepted items.
         resolved: The lifetime total of resolved items, or -1 if unknown.
         tail: The tail position that the control file records, or -1 if unknown.
+        seqs: The sequence numbers from the window start to the last accepted item.
+        skipped: The sequence numbers that the last rebuild skipped.
     """
 
     position: int
     accepted: int
     resolved: int
     tail: int = -1
+    seqs: range = range(0)
+    skipped: range = range(0)
+
+    def items_from(self, seq: int, window: int) -> int:
+        """Count the accepted items from `seq` on, as mpq_loss_bounds_items_from() does."""
+        seq = max(seq, self.seqs.start)
+        earlier = max(0, min(self.skipped.start, self.seqs.stop) - seq)
+        current = max(0, self.seqs.stop - max(seq, self.skipped.stop))
+        return min((1 if earlier > window else earlier) + current, self.accepted - self.resolved)
 
 
 def read_loss_bounds(control: Control | None, meta: Meta) -> LossBounds:
@@ -51,10 +62,16 @@ def read_loss_bounds(control: Control | None, meta: Meta) -> LossBounds:
     accepted = max((tail["items"] for tail in tails), default=0)
     resolved = max((consumer["totals"][0] for consumer in consumers), default=-1)
     end = max((tail["position"] for tail in tails), default=-1)
+    position = max(0, end)
     if not this_boot:
-        flushed = min(max(0, end), values["durable_position"])
-        return LossBounds(flushed, min(accepted, values["durable_items"]), resolved, end)
-    return LossBounds(max(0, end), accepted, resolved, end)
+        position = min(position, values["durable_position"])
+        accepted = min(accepted, values["durable_items"])
+    seqs = range(
+        max((consumer["window_start"] for consumer in consumers), default=0),
+        max((tail["next_seq"] - max(0, tail["items"] - accepted) for tail in tails), default=0),
+    )
+    skipped = range(values["epoch_previous_seq"], values["epoch_first_seq"])
+    return LossBounds(position, accepted, resolved, end, seqs, skipped)
 
 
 def _valid_copies(data: bytes, record: layout.Layout) -> list[dict[str, Any]]:

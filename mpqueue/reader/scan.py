@@ -85,6 +85,7 @@ class Scan:
         tail_generation, self._tail_offset = layout.position_parts(tail)
         self.tail_generation = tail_generation if source.control is not None else None
         self._nothing_left, self._window_position = False, source.acks.window_position
+        self._rolled_into = 0  # The segment that a producer entered after the last frame, if any.
         self.window_generation = layout.position_parts(source.acks.window_position)[0]
         first_generation = 0 if resolved else self.window_generation
         self._detached = [
@@ -310,6 +311,9 @@ class Scan:
                 yield from kept
                 yield from frames
                 expected = max(expected, scan.expected)
+                # A newer epoch means that the queue was opened after the segments were listed.
+                rolled = scan.padded and scan.rolled and scan.epoch <= source.meta.epoch
+                self._rolled_into = generation + 1 if rolled else 0
             start = window_at or layout.SEGMENT_FIRST
             if entered and scan.tail > start:
                 found_frame = True
@@ -383,14 +387,34 @@ class Scan:
             if cursor is not None:
                 self.next_seq = max(expected, cursor.next_seq)
                 accepted = max(cursor.durable_items, accepted)
+                # A backup records its last segment, and all of its items were flushed.
+                last = source.meta.generation_high_water - 1
+                if source.meta.is_unopened_backup and not self._is_intact(last):
+                    accepted = max(cursor.claimed_items, accepted)
                 resolved = cursor.totals["resolved_items"]
             missing = accepted - resolved - pending if resolved >= 0 else 0
-            if missing <= 0 and self._all_segments_missing():
+            if cursor is None and resolved >= 0:
+                # An acked item can be part of both `resolved` and `pending`.
+                window = source.meta.window_items
+                missing = max(missing, source.loss_bounds.items_from(expected, window))
+            if missing <= 0 and (self._all_segments_missing() or self._next_segment_missing()):
                 missing = 1
             expected = max(expected, source.acks.window_start)
             end_seq = self._range_end(expected, missing)
         if end_seq > expected:
             yield from self._lost(expected, end_seq, self._end, until, self._epoch)
+
+    def _next_segment_missing(self) -> bool:
+        """Return whether a producer rolled into a lost segment that no control file describes."""
+        generation = self._rolled_into
+        return (
+            self._source.loss_bounds.resolved < 0
+            and 0 < generation < self._source.meta.generation_high_water
+            and not self._is_intact(generation)
+        )
+
+    def _is_intact(self, generation: int) -> bool:
+        return any(each.generation == generation and each.intact for each in self.segments)
 
     def _all_segments_missing(self) -> bool:
         """Return whether all segments are gone, including one created after the last cursor write.

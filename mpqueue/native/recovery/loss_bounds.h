@@ -15,7 +15,16 @@ struct mpq_loss_bounds {
     uint64_t held_items, committed_mark_number; /* valid if window_start is not 0 */
     uint64_t resolved;
     bool resolved_known;
+    /* The accepted items from the window start on have sequence numbers in [first_seq, end_seq).
+     * The last rebuild skipped the numbers in [skipped_from, skipped_to). */
+    uint64_t first_seq, end_seq, skipped_from, skipped_to;
 };
+
+/* Returns the number of accepted items from sequence number `next` on, excluding those below the
+ * window start. A range from earlier epochs that exceeds `window` counts as one item, because it
+ * may include numbers that were never issued. */
+uint64_t mpq_loss_bounds_items_from(const struct mpq_loss_bounds *bounds, uint64_t next,
+                                    uint64_t window);
 
 mpq_status mpq_loss_bounds_read(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
                                 const char *boot_id, struct mpq_loss_bounds *bounds,

@@ -353,6 +353,8 @@ static void scan_segment(struct mpq_rebuild_state *r, struct mpq_segment *segmen
             recover_frame(r, segment, offset, &info, verified);
             r->last = segment->generation;
             r->end = offset + info.extent;
+        } else if (MPQ_STATE_INC(info.header.state) != 0) {
+            r->rolled_at = MPQ_POSITION(segment->generation, offset + info.extent);
         }
         offset += info.extent;
         r->scanned = MPQ_POSITION(segment->generation, offset);
@@ -495,6 +497,22 @@ static bool all_segments_missing(const struct mpq_rebuild_state *r,
            known < meta->generation_high_water - MPQ_GENERATION_BLOCK;
 }
 
+static bool is_intact(struct mpq_rebuild_state *r, uint64_t generation)
+{
+    const struct mpq_segment *segment = generation != 0 ? mpq_rebuild_borrow(r, generation) : NULL;
+    return segment != NULL &&
+           mpq_segment_header_check(r->queue, segment->base, segment->bytes, generation) == MPQ_OK;
+}
+
+/* Returns true if a producer rolled from the last scanned segment into one that is now missing or
+ * invalid. A power cut cannot cause that, because a segment is durable before the roll. */
+static bool next_segment_missing(struct mpq_rebuild_state *r, const struct mpq_meta_slot *meta)
+{
+    const uint64_t next = MPQ_POSITION_GEN(r->scanned) + 1;
+    return r->rolled_at != 0 && r->rolled_at == r->scanned && next < meta->generation_high_water &&
+           !is_intact(r, next);
+}
+
 /* Saves in corrupt/ the flushed but unreadable bytes after the last readable item, because padding
  * is about to replace them. Only the last flushed segment is examined. */
 static void quarantine_end(struct mpq_rebuild_state *r)
@@ -529,7 +547,7 @@ static void discount_unissued(struct mpq_rebuild_state *r, uint64_t resolved)
 }
 
 /* Counts the items missing at the end of the log: those that the queue accepted, but that were
- * neither resolved nor seen by the scan (see loss_bounds.c). If all segment files are gone and the
+ * neither resolved nor seen by the scan (see loss_bounds.c). If segment files are gone and the
  * number of items in them is unknown, counts one item. */
 static void count_missing_end(struct mpq_rebuild_state *r, const struct mpq_meta_slot *meta)
 {
@@ -537,6 +555,9 @@ static void count_missing_end(struct mpq_rebuild_state *r, const struct mpq_meta
     for (int i = 0; i < r->valid; i++) {
         const struct mpq_cursor_slot *slot = (void *)r->slots[i];
         accepted = mpq_max64(accepted, slot->durable_items);
+        /* A backup records its last segment, and all of its items were flushed. */
+        if (mpq_meta_is_unopened_backup(meta) && !is_intact(r, meta->generation_high_water - 1))
+            accepted = mpq_max64(accepted, slot->claimed_items);
     }
     if (r->valid != 0)
         resolved = ((const struct mpq_cursor_slot *)(void *)r->slots[0])->totals.resolved_items;
@@ -546,7 +567,14 @@ static void count_missing_end(struct mpq_rebuild_state *r, const struct mpq_meta
     uint64_t count = 0;
     if ((r->valid != 0 || r->bounds.resolved_known) && accepted > resolved + r->accounted)
         count = accepted - resolved - r->accounted;
-    if (count == 0 && all_segments_missing(r, meta))
+    /* If the acks are lost, an acked item can be part of both `resolved` and r->accounted, so the
+     * totals understate the loss. Compare the sequence numbers too. */
+    if (r->valid == 0 && r->bounds.resolved_known && r->bounds.window_start == 0) {
+        const uint64_t window = r->queue->initial_options.window_items;
+        count = mpq_max64(count, mpq_loss_bounds_items_from(&r->bounds, r->next, window));
+    }
+    if (count == 0 && (all_segments_missing(r, meta) ||
+                       (!r->bounds.resolved_known && next_segment_missing(r, meta))))
         count = 1;
     count = mpq_min64(count, MPQ_SEQ_MAX - mpq_min64(r->next, MPQ_SEQ_MAX));
     r->accounted += count;

@@ -254,3 +254,38 @@ def test_repair_dry_run_includes_the_acks_of_a_killed_consumer(
     assert sorted((file.name, file.read_bytes()) for file in path.iterdir()) == before
     assert (dry.items, dry.lost_items, dry.torn_items) == (10, 0, 0)
     assert mpqueue.repair(path).items == 10
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("repaired", [False, True])
+@pytest.mark.parametrize("reboots", [1, 2])
+@pytest.mark.parametrize("how", ["last", "cut end", "nothing"])
+def test_redelivered_items_do_not_hide_a_loss_if_the_cursor_is_missing(
+    spool: Path, how: str, reboots: int, repaired: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _fill(spool, 100)
+    if reboots == 2:
+        monkeypatch.setenv("MPQ_BOOT_ID", "an intermediate boot")
+        mpqueue.Queue(spool).close()
+    if how != "nothing":
+        _remove_data(spool, how)
+    (spool / "cursor").unlink()
+    _invalidate_control(spool, "another boot", monkeypatch)
+    verified = verify(spool).counts.lost
+    counted = mpqueue.repair(spool).lost_items if repaired else 0
+    got, reported, now = _take_all(spool)
+    assert verified == counted + reported == now.lost_items == COUNT - 1 - max(got)
+
+
+@pytest.mark.parametrize("backup", [False, True])
+def test_padding_reveals_the_loss_of_the_newest_segment(spool: Path, backup: bool) -> None:
+    with mpqueue.Queue(spool, segment_size=1 << 16) as q:
+        for n in range(7):
+            q.put(b"%06d" % n * 5000)
+    if backup:
+        mpqueue.backup(spool, spool := spool.with_name("backup"))
+    _remove_data(spool, "last")
+    for expected in (1, 0):
+        (spool / "control").unlink(missing_ok=True)
+        assert verify(spool).counts.lost == expected
+        assert _take_all(spool)[1] == expected

@@ -118,11 +118,13 @@ class Segment:
         return offset
 
     def pad(self) -> int:
-        """Fill the rest of the segment with a PAD frame."""
+        """Fill the rest of the segment with a PAD frame, as recovery does."""
         remaining = len(self.data) - self.offset
         if remaining < layout.FRAME_HEADER:
             return self.offset
-        return self.put(bytes(remaining - 48), code=layout.PAD, flags=layout.FLAG_PAD)
+        return self.put(
+            bytes(remaining - 48), code=layout.PAD, flags=layout.FLAG_PAD, incarnation=0
+        )
 
     @property
     def end(self) -> int:
