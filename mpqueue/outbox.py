@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import json
 import math
-import re
 import time
 from collections.abc import Callable, Mapping
 from typing import Any, Self
@@ -26,6 +25,7 @@ from mpqueue._core.queue import Queue, require_queue
 from mpqueue._core.stall import Stall
 from mpqueue._model import extension
 from mpqueue._sinks import database as _database
+from mpqueue._sinks import sqlite_triggers
 from mpqueue._sinks.database import Connection, Database, TransactionError, WeakDurability
 from mpqueue._util import log, uncommitted
 from mpqueue._util.plural import count
@@ -36,8 +36,6 @@ from mpqueue.pipeline import _with_identity
 
 __all__ = ["Outbox", "Relay", "TransactionError", "WeakDurability"]
 
-# Matches one token of SQLite's SQL. Group 1 is the token, or is empty if the match is a comment.
-_SQL_TOKEN = re.compile(r"""--[^\n]*|/\*.*?\*/|('.*?'|".*?"|`.*?`|\[.*?]|\w+|.)""", re.DOTALL)
 _TABLE = "mpqueue_outbox"
 _PUT_TIMEOUT_S = 1.0
 _LOCK_POLL_S = 0.05
@@ -224,7 +222,8 @@ class Outbox:
         Call this method again after changing the schema. In SQLite, writes to the table fail after
         ALTER TABLE or CREATE UNIQUE INDEX until you do. Until then, the relay also fails if the
         table was recreated or has a new PostgreSQL inheritance child. For a new partition, it only
-        logs a warning.
+        logs a warning. In SQLite, a write also fails if a trigger that was created after this call
+        changes the same row again.
 
         Args:
             table: The table to watch.
@@ -301,16 +300,17 @@ class Outbox:
         )
         for member, rows, truncation in self._database.read(query, [watched]):
             target = _database.text(member)
-            # Triggers fire in name order, and "$" sorts before letters, digits and "_".
+            # Triggers fire in name order, and "!" and "$" sort before letters, digits and "_". A
+            # change is thus recorded before an application's trigger can change the row again.
             for suffix, call in ("", f"{function}(paired)"), ("$", f"{add}()"):
                 if rows:
                     statements.append(
-                        f'CREATE TRIGGER "{prefix[:62]}{suffix}" AFTER INSERT OR UPDATE OR DELETE '
+                        f'CREATE TRIGGER "!{prefix[:61]}{suffix}" AFTER INSERT OR UPDATE OR DELETE '
                         f"ON {target} FOR EACH ROW EXECUTE FUNCTION {call}"
                     )
                 if truncation:
                     statements.append(
-                        f'CREATE TRIGGER "truncate_{prefix[:53]}{suffix}" AFTER TRUNCATE '
+                        f'CREATE TRIGGER "!truncate_{prefix[:52]}{suffix}" AFTER TRUNCATE '
                         f"ON {target} EXECUTE FUNCTION {call}"
                     )
         return statements
@@ -329,7 +329,7 @@ class Outbox:
 
         def body(operation: str, **rows: str) -> str:
             fields = "".join(
-                f""","{name}":{{' || {_json_members(row, columns)} || '}}"""
+                f""","{name}":{{' || {sqlite_triggers.json_members(row, columns)} || '}}"""
                 for name, row in rows.items()
             )
             return f"""CAST('{{"op":"{operation}","table":"{table}"{fields}}}' AS {body_type})"""
@@ -347,7 +347,9 @@ class Outbox:
         exists = f'EXISTS (SELECT 1 FROM "{table}" WHERE ({live}) = ({copy}))'
         deleted = body("delete", row=f'"{table}"')
         candidate = f'"{prefix}_candidate"'
-        conditions, uses_candidate = _conflicts(self._database, table, columns, candidate)
+        conditions, uses_candidate = sqlite_triggers.conflicts(
+            self._database, table, columns, candidate
+        )
         conflicts = " UNION ".join(
             f'SELECT {live} FROM "{table}" WHERE {condition}'
             for condition in [f"({live}) = ({new})", *conditions]
@@ -401,7 +403,7 @@ class Outbox:
         statements.append(f"CREATE TABLE main.{saved} ({', '.join(key)}, mpqueue_body)")
         before = {"insert": save, "update": f"{save} AND ({live}) != ({old})"}
         if uses_candidate:
-            definitions = _column_definitions(self._database, table, columns)
+            definitions = sqlite_triggers.column_definitions(self._database, table, columns)
             statements.append(f"CREATE TABLE main.{candidate} ({definitions})")
             values = ", ".join(f"NEW.{_database.identifier(name)}" for name in columns)
             before = {
@@ -415,95 +417,15 @@ class Outbox:
             ("update", "AFTER UPDATE", f"{report}; {add} {body('update', row='NEW', old='OLD')}"),
             ("delete", "AFTER DELETE", f"{forget}; {add} {body('delete', row='OLD')}"),
         ):
-            check = f"{guard}; " if event.startswith("AFTER") else ""
+            check = ""
+            if event.startswith("AFTER"):
+                order = sqlite_triggers.order_guard(self._database, table, key, prefix, name)
+                check = f"{guard}; {order}; "
             statements.append(
                 f'CREATE TRIGGER main."{prefix}_{name}" {event} ON "{table}" '
                 f"BEGIN {check}{action}; END"
             )
         return statements
-
-
-def _column_definitions(database: Database, table: str, columns: list[str]) -> str:
-    """Return the names, types and collations of a SQLite table's columns, without constraints."""
-    # Create a temporary index, because SQLite reports collations only for indexed columns.
-    names = ", ".join(map(_database.identifier, columns))
-    database.run(f'CREATE INDEX main.mpqueue_collations ON "{table}" ({names}) WHERE 0')
-    rows = database.read(
-        """SELECT printf('"%w" %s COLLATE "%w"', name, nullif(type, 'ANY'), coll) """
-        "FROM pragma_table_xinfo(?, 'main') "
-        "JOIN pragma_index_xinfo('mpqueue_collations', 'main') USING (cid, name) "
-        "WHERE key ORDER BY cid",
-        [table],
-    )
-    database.run("DROP INDEX main.mpqueue_collations")
-    return ", ".join(_database.text(row[0]) for row in rows)
-
-
-def _conflicts(
-    database: Database, table: str, columns: list[str], candidate: str
-) -> tuple[list[str], bool]:
-    """Return SQLite conditions that find the rows with which a trigger's NEW row conflicts.
-
-    There is one condition for each unique index. The second result is true if a condition reads the
-    scratch table named `candidate`. The trigger must then first copy NEW into that table.
-    """
-    new = ", ".join(f"NEW.{name} AS {name}" for name in map(_database.identifier, columns))
-    indexes = (
-        "SELECT name, sql, partial AND -2 IN "  # -2 marks an expression.
-        "(SELECT cid FROM pragma_index_xinfo(list.name, 'main')) "
-        "FROM pragma_index_list(?, 'main') AS list "
-        'LEFT JOIN main.sqlite_master USING (name) WHERE "unique"'
-    )
-    constraint = (
-        """SELECT '(' || group_concat(printf('"%w" COLLATE "%w"', name, coll)) || ')' """
-        "FROM pragma_index_xinfo(?, 'main') WHERE key"
-    )
-    conditions = []
-    found = database.read(indexes, [table])
-    for name, sql, guarded in found:
-        # Only the SQL text has the expressions and the WHERE clause of an index.
-        source = _database.text(sql or database.read(constraint, [_database.text(name)])[0][0])
-        terms, depth, tokens = [""], 0, (token or " " for token in _SQL_TOKEN.findall(source))
-        for token in tokens:
-            if depth == 1 and token == ")":
-                break
-            if depth == 1 and token == ",":
-                terms.append("")
-            elif depth and not (terms[-1].strip() and token.upper() in ("ASC", "DESC")):
-                terms[-1] += token
-            depth += (token == "(") - (token == ")")
-        where = "".join(token for token in tokens if token.upper() != "WHERE").strip() or "1"
-        # For a partial index, test the WHERE clause first, because the indexed expression may raise
-        # an error for rows that the index excludes. Test a copy of NEW that is stored in a table.
-        # NEW itself lacks the columns' type affinity, so it could compare differently.
-        row = f'{candidate} AS "{table}" WHERE {where}' if guarded else f"(SELECT {new})"
-        equal = [f"({term}) = (SELECT {term} FROM {row})" for term in terms]
-        conditions.append(" AND ".join([f"({where})", *equal]))
-    return conditions, any(guarded for _, _, guarded in found)
-
-
-def _json_members(row: str, columns: list[str]) -> str:
-    """Return a SQLite expression that formats the columns of `row` as JSON object members.
-
-    json_object() is unsuitable: it rounds floats to 15 digits, writes infinities as invalid JSON,
-    and accepts only 63 members.
-    """
-    # Split the columns in halves to stay below SQLite's limit on expression depth.
-    if len(columns) > 1:
-        half = len(columns) // 2
-        left, right = _json_members(row, columns[:half]), _json_members(row, columns[half:])
-        return f"({left} || ',' || {right})"
-    name = json.dumps(columns[0]).replace("'", "''")
-    value = f"{row}.{_database.identifier(columns[0])}"
-    return (
-        f"('{name}:' || CASE typeof({value}) WHEN 'blob' THEN json_quote(hex({value})) "
-        # Print 20 digits. SQLite's float formatting is inexact, so the usual 17 digits do not
-        # preserve values with large exponents.
-        f"WHEN 'real' THEN replace(printf('%!.20g', {value}), 'Inf', '9e999') "
-        # Appending '' turns the result of a JSON function into plain text. Otherwise json_quote()
-        # would leave it unquoted.
-        f"WHEN 'text' THEN json_quote({value} || '') ELSE json_quote({value}) END)"
-    )
 
 
 def _check(name: str, seconds: float) -> None:

@@ -672,3 +672,43 @@ def test_ctrl_c_during_begin_releases_the_write_lock(sqlite: Backend) -> None:
     with pytest.raises(KeyboardInterrupt), Interrupted(connection).transaction():
         pass
     assert not connection.in_transaction
+
+
+def test_a_change_precedes_those_of_its_triggers(postgres: Backend, q: mpqueue.Queue) -> None:
+    Outbox(postgres.admin).watch("effects")
+    postgres.admin.execute(
+        "CREATE FUNCTION fill() RETURNS trigger LANGUAGE plpgsql AS "
+        "'BEGIN UPDATE effects SET n = 9; RETURN NULL; END'; "
+        'CREATE TRIGGER "00_fill" AFTER INSERT ON effects FOR EACH ROW EXECUTE FUNCTION fill(); '
+        "INSERT INTO effects VALUES (0)"
+    )
+    postgres.admin.commit()
+    assert [json.loads(body)["op"] for body in _relayed(postgres, q)] == ["insert", "update"]
+
+
+@pytest.mark.parametrize(
+    ("write", "nested"),
+    [
+        ("insert INTO t VALUES ('c', 'X')", "update t SET v = lower(v) WHERE id = NEW.id"),
+        ("update t SET v = 'y' WHERE id = 'a'", "delete FROM t WHERE id = NEW.id"),
+        ("delete FROM t WHERE id = 'a'", "insert INTO t VALUES (OLD.id, NULL)"),
+    ],
+)
+def test_sqlite_refuses_to_record_a_row_out_of_order(
+    sqlite: Backend, q: mpqueue.Queue, write: str, nested: str
+) -> None:
+    (connection := sqlite.connect()).executescript(
+        "CREATE TABLE t (id TEXT PRIMARY KEY, v COLLATE NOCASE); "
+        "INSERT INTO t VALUES ('a', 'x'), ('b', 'x')"
+    )
+    (outbox := Outbox(connection)).watch("t")
+    event = f"AFTER {write[:6]} ON t"
+    connection.executescript(
+        f"CREATE TRIGGER harmless {event} BEGIN INSERT INTO effects VALUES (1); END; "
+        f"BEGIN; {write}; ROLLBACK; CREATE TRIGGER nested {event} BEGIN {nested}; END"
+    )
+    with pytest.raises(sqlite3.IntegrityError, match=r'watch\("t"\) again'):
+        connection.executescript(write)
+    outbox.watch("t")
+    sqlite.connect().executescript(f"VACUUM; {write}")
+    assert [json.loads(body)["op"] for body in _relayed(sqlite, q)] == [write[:6], nested[:6]]

@@ -1,0 +1,128 @@
+"""Build parts of the SQLite triggers that `Outbox.watch()` installs."""
+
+from __future__ import annotations
+
+import json
+import re
+
+from mpqueue._sinks import database as _database
+from mpqueue._sinks.database import Database
+
+# Matches one token of SQLite's SQL. Group 1 is the token, or is empty if the match is a comment.
+_SQL_TOKEN = re.compile(r"""--[^\n]*|/\*.*?\*/|('.*?'|".*?"|`.*?`|\[.*?]|\w+|.)""", re.DOTALL)
+
+
+def column_definitions(database: Database, table: str, columns: list[str]) -> str:
+    """Return the names, types and collations of a SQLite table's columns, without constraints."""
+    # Create a temporary index, because SQLite reports collations only for indexed columns.
+    names = ", ".join(map(_database.identifier, columns))
+    database.run(f'CREATE INDEX main.mpqueue_collations ON "{table}" ({names}) WHERE 0')
+    rows = database.read(
+        """SELECT printf('"%w" %s COLLATE "%w"', name, nullif(type, 'ANY'), coll) """
+        "FROM pragma_table_xinfo(?, 'main') "
+        "JOIN pragma_index_xinfo('mpqueue_collations', 'main') USING (cid, name) "
+        "WHERE key ORDER BY cid",
+        [table],
+    )
+    database.run("DROP INDEX main.mpqueue_collations")
+    return ", ".join(_database.text(row[0]) for row in rows)
+
+
+def conflicts(
+    database: Database, table: str, columns: list[str], candidate: str
+) -> tuple[list[str], bool]:
+    """Return SQLite conditions that find the rows with which a trigger's NEW row conflicts.
+
+    There is one condition for each unique index. The second result is true if a condition reads the
+    scratch table named `candidate`. The trigger must then first copy NEW into that table.
+    """
+    new = ", ".join(f"NEW.{name} AS {name}" for name in map(_database.identifier, columns))
+    indexes = (
+        "SELECT name, sql, partial AND -2 IN "  # -2 marks an expression.
+        "(SELECT cid FROM pragma_index_xinfo(list.name, 'main')) "
+        "FROM pragma_index_list(?, 'main') AS list "
+        'LEFT JOIN main.sqlite_master USING (name) WHERE "unique"'
+    )
+    constraint = (
+        """SELECT '(' || group_concat(printf('"%w" COLLATE "%w"', name, coll)) || ')' """
+        "FROM pragma_index_xinfo(?, 'main') WHERE key"
+    )
+    conditions = []
+    found = database.read(indexes, [table])
+    for name, sql, guarded in found:
+        # Only the SQL text has the expressions and the WHERE clause of an index.
+        source = _database.text(sql or database.read(constraint, [_database.text(name)])[0][0])
+        terms, depth, tokens = [""], 0, (token or " " for token in _SQL_TOKEN.findall(source))
+        for token in tokens:
+            if depth == 1 and token == ")":
+                break
+            if depth == 1 and token == ",":
+                terms.append("")
+            elif depth and not (terms[-1].strip() and token.upper() in ("ASC", "DESC")):
+                terms[-1] += token
+            depth += (token == "(") - (token == ")")
+        where = "".join(token for token in tokens if token.upper() != "WHERE").strip() or "1"
+        # For a partial index, test the WHERE clause first, because the indexed expression may raise
+        # an error for rows that the index excludes. Test a copy of NEW that is stored in a table.
+        # NEW itself lacks the columns' type affinity, so it could compare differently.
+        row = f'{candidate} AS "{table}" WHERE {where}' if guarded else f"(SELECT {new})"
+        equal = [f"({term}) = (SELECT {term} FROM {row})" for term in terms]
+        conditions.append(" AND ".join([f"({where})", *equal]))
+    return conditions, any(guarded for _, _, guarded in found)
+
+
+def json_members(row: str, columns: list[str]) -> str:
+    """Return a SQLite expression that formats the columns of `row` as JSON object members.
+
+    json_object() is unsuitable: it rounds floats to 15 digits, writes infinities as invalid JSON,
+    and accepts only 63 members.
+    """
+    # Split the columns in halves to stay below SQLite's limit on expression depth.
+    if len(columns) > 1:
+        half = len(columns) // 2
+        left, right = json_members(row, columns[:half]), json_members(row, columns[half:])
+        return f"({left} || ',' || {right})"
+    name = json.dumps(columns[0]).replace("'", "''")
+    value = f"{row}.{_database.identifier(columns[0])}"
+    return (
+        f"('{name}:' || CASE typeof({value}) WHEN 'blob' THEN json_quote(hex({value})) "
+        # Print 20 digits. SQLite's float formatting is inexact, so the usual 17 digits do not
+        # preserve values with large exponents.
+        f"WHEN 'real' THEN replace(printf('%!.20g', {value}), 'Inf', '9e999') "
+        # Appending '' turns the result of a JSON function into plain text. Otherwise json_quote()
+        # would leave it unquoted.
+        f"WHEN 'text' THEN json_quote({value} || '') ELSE json_quote({value}) END)"
+    )
+
+
+def order_guard(database: Database, table: str, key: list[str], prefix: str, event: str) -> str:
+    """Return a statement that aborts an AFTER trigger if a newer trigger has changed its row.
+
+    SQLite fires the newest trigger first, so the later change is already in the outbox. `key` has
+    the quoted names of the columns that identify a row.
+    """
+    info = database.read("SELECT name, pk FROM pragma_table_xinfo(?, 'main')", [table])
+    columns = {_database.identifier(_database.text(name)): primary for name, primary in info}
+
+    def same(names: list[str], row: str, collation: str = "") -> str:
+        stored = ", ".join(f"live.{name}{collation}" for name in names)
+        return f"({stored}) IS ({', '.join(f'{row}.{name}' for name in names)})"
+
+    source = f'FROM "{table}" AS live WHERE'
+    if event == "delete":
+        primary_key = [name for name, primary in columns.items() if primary] or key
+        changed = f"EXISTS (SELECT 1 {source} {same(primary_key, 'OLD')})"
+    else:
+        equal = same(list(columns), "NEW", " COLLATE BINARY")
+        changed = f"(SELECT {equal} {source} {same(key, 'NEW')}) IS NOT 1"
+    # The triggers of watch(), which all use a `_conflicts` table, never change the row.
+    newer = (
+        f"SELECT 1 FROM sqlite_master WHERE type = 'trigger' AND tbl_name = '{table}' COLLATE "
+        """NOCASE AND NOT instr(sql, '_conflicts"') AND rowid > (SELECT rowid FROM """
+        f"sqlite_master WHERE type = 'trigger' AND name = '{prefix}_{event}')"
+    )
+    return (
+        f"SELECT RAISE(ABORT, 'mpqueue: a trigger that was created after watch() changed a row of "
+        f'{table}, so the outbox would be out of order; call Outbox.watch("{table}") again\') '
+        f"WHERE CASE WHEN {changed} THEN EXISTS ({newer}) END"
+    )
