@@ -24,6 +24,7 @@ import contextlib
 import errno
 import fcntl
 import os
+import resource
 import stat
 import struct
 import time
@@ -68,6 +69,7 @@ def create_backup(path: AnyPath, destination: AnyPath) -> Backup:
         if target.resolve().is_relative_to(Path(queue.path).resolve()):
             text = "the destination is inside the queue; choose a path outside it"
             raise FileExistsError(errno.EEXIST, text, str(target))
+        stack.enter_context(_explaining_file_limit())
         snapshot, letters = _take_snapshots(queue, stack)
         with _naming(target), _staging_directory(target) as directory:
             if letters is not None:
@@ -197,6 +199,7 @@ class _Snapshot:
                 descriptor = _open_locked(self._directory / layout.segment_name(generation))
                 if descriptor is not None:
                     self._files[generation] = descriptor
+                    _raise_file_limit(descriptor)
 
     def _is_trimmed(self, generation: int) -> bool:
         at = layout.SEGMENT_ROLL_A + layout.ROLL.offset("trimmed_bytes")
@@ -413,6 +416,16 @@ class _Snapshot:
 # ---- files
 
 
+def _raise_file_limit(descriptor: int) -> None:
+    """Raise the soft limit on open files if `descriptor` shows that half of them are in use.
+
+    The limit is not restored, because other threads may have come to depend on it.
+    """
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft < min(2 * descriptor, hard):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (min(2 * soft, hard), hard))
+
+
 def _open_locked(path: Path) -> int | None:
     """Open a segment and lock it against reuse. Return None if it is gone or being reused."""
     try:
@@ -454,6 +467,19 @@ def _copy_sparse(source: int, target: int, size: int) -> None:
             raise
         end = os.lseek(source, start, os.SEEK_HOLE)
         _copy(source, target, start, end)
+
+
+@contextlib.contextmanager
+def _explaining_file_limit() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        if error.errno == errno.EMFILE:
+            error.strerror = (
+                "too many open files; a backup keeps every segment open, so raise the hard limit "
+                "(`ulimit -Hn`) above the number of segments"
+            )
+        raise
 
 
 @contextlib.contextmanager

@@ -269,3 +269,21 @@ def test_an_item_too_large_to_copy_uses_no_attempts_of_other_items(
                 print([item.attempts for item in c.peek_many(3)])
     """
     assert run_python(script, tmp_path / "q").strip() == "[0, 1, 0]"
+
+
+def test_a_backup_is_bounded_only_by_the_hard_descriptor_limit(tmp_path: Path) -> None:
+    script = """
+import resource
+with mpqueue.Queue(args[0], segment_size=1 << 16, durability="none") as q:
+    for _ in range(40):
+        q.put(bytes(40_000))
+for hard in (100, 32):
+    resource.setrlimit(resource.RLIMIT_NOFILE, (32, hard))
+    try:
+        send(mpqueue.backup(args[0], args[0] + b"-%d" % hard).items)
+    except OSError as error:
+        send(error)
+"""
+    copied, refused = run(script, tmp_path / "spool")
+    assert copied == "40"
+    assert "ulimit -Hn" in refused
