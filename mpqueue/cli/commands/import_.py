@@ -31,7 +31,7 @@ from mpqueue.cli.support import (
     stdin_pipe,
 )
 from mpqueue.codecs.registry import decode_body, lookup
-from mpqueue.exceptions import Full, LockTimeout, MpqueueError, NoSpace
+from mpqueue.exceptions import Full, LockTimeout, MpqueueError, NoSpace, TooLarge
 from mpqueue.reader import inspect
 
 EXAMPLES = """
@@ -128,6 +128,7 @@ def run(args: argparse.Namespace) -> int:
         # Collect garbage less often, because the entries form no reference cycles.
         thresholds = gc.get_threshold()
         gc.set_threshold(100_000)
+        first_step = ""
         try:
             for entries in batches:
                 if piped and args.key_file is None and not args.allow_plaintext:
@@ -144,12 +145,18 @@ def run(args: argparse.Namespace) -> int:
                 if piped or foreign is not None:
                     progress.report("Importing", importer.done)
             importer.finish()
+        except TooLarge:
+            first_step = (
+                f"item {importer.done + 1} is too large; raise the queue's limit with "
+                "`mpqueue set`, and then "
+            )
+            raise
         finally:
             gc.set_threshold(*thresholds)
             try:
                 importer.flush()
                 if remedy := importer.how_to_resume():
-                    output.report(remedy)
+                    output.report(first_step + remedy)
             finally:
                 output.report(importer.summary())
     return exit_codes.OK
