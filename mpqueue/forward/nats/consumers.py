@@ -44,6 +44,11 @@ class Progress(NamedTuple):
     floor: int = 0  # The sequence number up to which all stored messages are proven acked, or 0.
     above_floor: int = 0  # The number of removed messages after the last consecutively acked one.
 
+    @property
+    def position(self) -> int:
+        """The sequence number of the last message that the consumer received or skipped."""
+        return self.skipped + self.deliveries
+
 
 Consumers = Mapping[str, Progress]
 """The progress of each consumer, by name, creation time and filter."""
@@ -66,6 +71,7 @@ class Baseline(NamedTuple):
     replicas: Mapping[str, Any] = {}  # Each replica's server id and unchecked restarts, by name.
     stored: int = 0  # A lower bound for the subject's messages, plus the messages sent since then.
     last_item: int | None = None  # The queue's sequence number for the last item before the check.
+    removed_end: int = 0  # See `Snapshot`.
 
     def after_send(self, messages: int) -> Baseline:
         """Return the baseline after the stream has stored more messages of the subject."""
@@ -86,6 +92,7 @@ class Snapshot(NamedTuple):
     # subject. These states are read after `state`.
     matching: Mapping[str, Any] = {}
     own_removed: int = 0  # A lower bound for the subject's messages removed since the last check.
+    removed_end: int = 0  # The sequence number of the last confirmed message, if it was removed.
 
     def count_excluded(self, filters: Sequence[str], position: int) -> int:
         """Return a lower bound for the stored messages after `position` that no filter matches."""
@@ -183,7 +190,8 @@ def read_progress(listed: Any, stream: Snapshot) -> Consumers:
 
 def compare(before: Baseline, now: Consumers, stream: Snapshot) -> list[Finding]:
     """Report for each consumer whether it received the messages removed since the last check."""
-    pairs = [(before.consumers.get(key), new) for key, new in now.items()]
+    pairs = [(_find_earlier(before, key, new), new) for key, new in now.items()]
+    replaced = sum(old is not None for old, _ in pairs) < len(before.consumers)
     workqueue = stream.settings["retention"] != "limits"
     served = any(
         new.deliveries
@@ -192,14 +200,16 @@ def compare(before: Baseline, now: Consumers, stream: Snapshot) -> list[Finding]
         for old, new in pairs
     )
 
-    def rank(old: Progress | None, new: Progress) -> tuple[bool, bool, bool]:
+    def rank(old: Progress | None, new: Progress) -> tuple[bool, bool, bool, bool]:
         # A durable consumer without deliveries is unused only if another consumer does the work.
         unused = served and new.durable and not new.deliveries
-        return not unused, new.durable, (old or new).from_start
+        # A new consumer without deliveries explains no removal, unless it replaces one that might.
+        informative = bool(old or new.deliveries or replaced)
+        return not unused, new.durable, (old or new).from_start, informative
 
     findings, highest = [], max((rank(*pair) for pair in pairs), default=None)
     for old, new in pairs:
-        used, durable, from_start = rank(old, new)
+        used, durable, from_start, _ = rank(old, new)
         main, plausible = rank(old, new) == highest, _adds_up(old, new, workqueue)
         if main:
             plausible &= new.settled and from_start
@@ -214,6 +224,18 @@ def compare(before: Baseline, now: Consumers, stream: Snapshot) -> list[Finding]
         acked = old is not None and not (missed or reset) and _had_acked(old, stream)
         findings.append(Finding(new.name, acked, plausible, missed, reset, main))
     return findings
+
+
+def _find_earlier(before: Baseline, key: str, new: Progress) -> Progress | None:
+    """Return a consumer's progress at the last check, even if its filter was edited since then."""
+    if key in before.consumers:
+        return before.consumers[key]
+    for earlier, old in before.consumers.items():
+        if earlier.split()[:2] == key.split()[:2] and old.position <= new.position:
+            # The new filter may exclude every message that has another subject.
+            others = max(0, before.last_seq - before.removed - before.stored)
+            return old._replace(may_skip=old.may_skip + others, filtered=True)
+    return None
 
 
 def _had_acked(old: Progress, stream: Snapshot) -> bool:
@@ -252,15 +274,19 @@ def _count_missed(before: Baseline, old: Progress | None, new: Progress, stream:
         # An earlier consumer may have received the messages that this one has skipped.
         return 0 if new.deliveries or new.filtered else new.start - new.skipped
     expected = old.may_skip
-    if new.filtered:
+    if old.filtered or new.filtered:
         # The consumer also skips the new messages of other publishers. Its position was read after
         # the stream's state, and so can exceed `last_seq`.
-        last_seq = max(stream.state.last_seq, new.skipped + new.deliveries)
+        last_seq = max(stream.state.last_seq, new.position)
         expected = max(0, expected + max(0, last_seq - before.last_seq) - new.excluded)
     skipped = new.skipped - old.skipped
     if stream.version >= _MODERN:
         skipped = max(0, skipped)
     # Of the newly removed messages ahead of the consumer, at most `others` had another subject.
     others = stream.state.last_seq - stream.state.messages - before.removed - stream.own_removed
-    ahead = min(stream.own_removed, new.ahead - old.ahead - int(others) + min(0, skipped))
+    ahead = new.ahead - old.ahead - int(others)
+    # Whatever else was removed, the consumer never received a message that it has not reached.
+    if stream.removed_end > max(old.position, new.position, before.removed_end):
+        ahead = max(ahead, 1)
+    ahead = min(stream.own_removed, ahead + min(0, skipped))
     return max(ahead, new.own_ahead - expected + skipped)

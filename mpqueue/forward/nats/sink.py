@@ -504,6 +504,8 @@ class NatsSubject:
         after = (await self._stream_info())[0].state if listed else state
         removals = self._removals.gaps(), after.last_seq - after.messages
         stream = consumers.Snapshot(state, *removals, settings, version, self._subject, end)
+        if stream.removed_above(saved.seq - 1) > stream.removed_above(saved.seq):
+            stream = stream._replace(removed_end=saved.seq)
         if listed and removed != before.removed:
             filters = {f for each in listed for f in consumers.filters_for(each, self._subject)}
             filters -= {">", *settings["subjects"]}
@@ -531,6 +533,7 @@ class NatsSubject:
                     "it was reset; the stream may still have them, so read them before purging it"
                 )
         baseline = Baseline(now, state.last_seq, removed, oldest, "", state.bytes, state.last_seq)
+        baseline = baseline._replace(removed_end=stream.removed_end)
         return baseline if stream.deleted is None else baseline._replace(stored=stored)
 
     async def _find_corruption(self, ends: list[int], newest: bool) -> bool:

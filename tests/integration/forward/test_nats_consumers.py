@@ -345,3 +345,35 @@ def test_a_limit_that_is_raised_for_one_batch_does_not_hide_its_loss(
     refusal = pytest.raises(SinkRefused, match="limited to max_msgs=2")
     with refusal if nats_version() < (2, 15) else contextlib.nullcontext():  # 2.15 evicts nothing.
         Forwarder(q, open_sink(nats.url)).run(once=True, heartbeat=edit)
+
+
+@pytest.mark.parametrize("lost", [0, 4])
+@pytest.mark.parametrize("name", ["reader", "second"])
+def test_a_new_or_edited_consumer_does_not_hide_a_purge(
+    nats: Nats, open_queue: OpenQueue, name: str, lost: int
+) -> None:
+    async def edit(js: Any) -> None:
+        config = (await js.consumer_info("mpq", "reader")).config
+        await js.add_consumer("mpq", config, name=name, durable_name=name, filter_subject="mpq.*.*")
+        await js.purge_stream("mpq", seq=2 + lost)
+
+    stream = Stream(nats, open_queue(), "limits", "mpq.>")
+    nats.call(edit, timeout=60)
+    stream.check("the consumer reader missed at least 4" if lost else "")
+
+
+def test_the_removal_of_another_subject_does_not_hide_an_undelivered_message(
+    nats: Nats, open_queue: OpenQueue
+) -> None:
+    stream = Stream(nats, open_queue(), "limits", "mpq.>")
+    for _ in range(2):
+        nats.call(lambda js: js.publish("mpq.other", b""))
+        stream.q.put(b"x")
+        stream.check()
+    stream.read("a" * 10)  # The consumer receives message 12, but not message 14.
+    stream.check()
+    nats.call(lambda js: js.purge_stream("mpq", seq=13))
+    nats.call(lambda js: js.delete_msg("mpq", 14))
+    stream.check("the consumer reader missed at least 1")
+    stream.check(acked="skip")
+    stream.check()
