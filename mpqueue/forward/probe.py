@@ -432,6 +432,8 @@ class Prober:
         """Open the sink for the queue with this UUID, and return its sink offset.
 
         `share` is the range (after, until] of the positions that belong to this UUID and name.
+        Without it, the call only looks up the offset. The sink then does not receive its saved
+        counters, because it would compare them with an empty ledger.
         """
         queue = self._queue
         renamed = not former_name and self._file.state.name not in ("", state.name)
@@ -442,7 +444,7 @@ class Prober:
             acked=partial(self._answer_sink, share[0]),
             in_doubt=bool(self._file.state.in_doubt and state.receipt),
             heartbeat=self._heartbeat,
-            notes=self._file.notes,
+            notes=self._file.notes if any(share) else "",
             offered=(state.offered_epoch, state.offered_seq),
             sent=partial(self.ledger.between_seqs, *share),
             count_presumed=self._count_presumed,

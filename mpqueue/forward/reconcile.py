@@ -106,6 +106,8 @@ class Reconciler(Prober):
         # The state file on disk already says that items up to this offset may have been sent, so
         # this run can send them without syncing that file again.
         self._permitted: Offset = (0, 0)
+        # Another consumer may have acked any of the items before this sequence number.
+        self._backlog_end = queue.stats().next_seq
         # `_failures` holds the values that change when an item is lost, rejected, dead-lettered or
         # corrupt. After each change, _note_omissions() tells the sink about the skipped ranges up
         # to the sequence number `_failures_end`.
@@ -433,9 +435,14 @@ class Reconciler(Prober):
             for span in spans
             for part in span.clip(ledger.confirmed, ledger.end)
         )
+        ends = zip([ledger.sink, *(span.last for span in spans)], spans, strict=False)
+        limit = position_of((self._permitted[0], self._backlog_end))
+        skips = any(ledger.end < end + 1 < min(span.first, limit) for end, span in ends)
         self._note_lost_lines(ledger.sink)
         self._apply(ledger.offer(spans))
-        if fills_gap:  # The journal on disk says that one of these records was not sent.
+        # After a power cut, the file on disk would imply that one of these records was not sent,
+        # or that an item was sent although another consumer had acked it.
+        if fills_gap or (skips and any(self._permitted)):
             file.save(file.state)
             file.sync_or_discard_journal()
         if self._stores_omissions:

@@ -314,8 +314,14 @@ class RedisStream:
             known = Receipt()
         intact = stream.get("entries-added") == stream["length"]
         changed = (known.trimmed, known.deleted) != (trimmed, now.deleted)
+        doubt = IN_DOUBT
         if changed and not intact and before.server not in (0, self._server):
-            self._in_doubt = True  # A restart or failover may have brought back a damaged stream.
+            self._in_doubt = True
+            doubt = (
+                "the server has restarted or failed over since the last check, and entries were "
+                f"removed from {self._key}. Unread items may have been lost, because the server "
+                "may have restored the damaged stream that an earlier resend replaced"
+            )
         elif before.server:
             now = now._replace(server=self._server)
         changed |= (now.removed - known.removed) % MODULUS != 0
@@ -330,7 +336,7 @@ class RedisStream:
                 "read and acknowledged by any consumer group, or a group was reset (trim with "
                 "XTRIM MINID to avoid removing unread items)"
             )
-            raise SinkRefused(f"{problem if unread else IN_DOUBT}. {_RECOVERY}")
+            raise SinkRefused(f"{problem if unread else doubt}. {_RECOVERY}")
         self._receipt, self._in_doubt = now, False
         if groups is not None:
             deficits = {g["name"].hex(): self._deficit(stream, g)[1] for g in groups}

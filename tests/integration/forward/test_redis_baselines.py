@@ -13,6 +13,7 @@ import pytest
 
 from conftest import OpenQueue
 from forward_rig import Forward, ForwardOnce, forward, forward_once, run_server, wait_for_exit
+from mpqueue._core.forward_state import StateFile
 from mpqueue._model.ledger import Change, Kind, Ledger, Sent, Span
 from mpqueue.forward import RecordRefused, open_sink
 from mpqueue.forward.redis.receipt import UNKNOWN, Receipt
@@ -237,4 +238,62 @@ def test_a_group_that_reads_past_a_trim_does_not_hide_it(
     forward_once(server.url)
     process(10)
     client.xtrim(key, 0, approximate=False)
+    forward_once(server.url)
+
+
+@pytest.mark.parametrize(("kept", "code"), [(8, 0), (5, 7)])
+def test_a_return_from_another_address_reports_only_unread_removals(
+    server: Any, client: Any, forward_once: ForwardOnce, tmp_path: Path, kept: int, code: int
+) -> None:
+    forward_once(server.url)
+    key, _ = read(client, 2)
+    forward_once(f"file:{tmp_path}/out", "--acked=skip")
+    client.xtrim(key, kept, approximate=False)
+    assert ("at least 3 items" in forward_once(server.url, code=code)) == bool(code)
+
+
+def test_a_restart_after_a_repair_is_named_as_the_cause(
+    server: Any, client: Any, forward_once: ForwardOnce
+) -> None:
+    forward_once(server.url)
+    key, _ = read(client, 2)
+    client.xtrim(key, 5, approximate=False)
+    forward_once(server.url, code=7)
+    client.delete(key)
+    forward_once(server.url)
+    read(client, 10)
+    client.xtrim(key, 1, approximate=False)
+    server.kill()
+    server.start()
+    for _ in range(2):
+        assert "has restarted or failed over" in forward_once(server.url, code=7)
+
+
+def test_items_that_another_consumer_acked_are_not_missing_after_a_power_cut(
+    server: Any,
+    client: Any,
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    spool: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def sync(file: Any) -> None:
+        original(file)
+        if not any(client.xlen(key) == 19 for key in client.keys("mpq:*")):
+            durable.update({name: (spool / name).read_bytes() for name in ("forward", "progress")})
+
+    original, durable = StateFile.sync, dict[str, bytes]()
+    forward_once(server.url)
+    with open_queue() as q, q.consumer() as consumer:
+        q.put_many([b"x"] * 10)
+        q.put(b"keeps the segment", delay=3600)
+        items = [consumer.reserve() for _ in range(6)]
+        items.pop().ack()
+        for item in items:
+            item.release()
+    with mock.patch.object(StateFile, "sync", sync):
+        forward_once(server.url, "--batch=2")
+    for name, data in durable.items():
+        (spool / name).write_bytes(data)
+    monkeypatch.setenv("MPQ_BOOT_ID", str(uuid.uuid4()))
     forward_once(server.url)
