@@ -153,8 +153,8 @@ class UnsettledItem(MpqueueError, RuntimeError):
 
     - A loop over a consumer dropped an item without settling it.
     - A loop over a consumer holds many items whose leases keep expiring, and none is acked.
-    - A process's only thread would wait forever for an item, as its unacked items fill the queue.
-    - A loop over a batch ended early, so the `with` block would ack items that were never read.
+    - A single-threaded consumer would wait forever because its own unacked items fill the queue.
+    - A loop over a batch ended early, so the `with` block could ack unprocessed items.
     - A generator would yield inside the `with` block of an item or a batch.
     - `task_done()` was called at a point where the item may be unfinished.
     - An item would be acked before a put or an inbox transaction that belongs to it is committed.

@@ -18,8 +18,9 @@ class ReservedBatch(_native.Reserved):
     block acks on success and nacks on an exception. If an orderly shutdown ends the block, the
     deliveries do not count as attempts; see `Item`. If a loop over the batch ends before an
     unsettled item, the block returns the unsettled items to the queue and raises `UnsettledItem`.
-    If the batch is garbage-collected, its unsettled items are redelivered and a RuntimeWarning is
-    issued.
+    This includes a `break` or `return` at the last item, unless it is settled or an empty slice
+    was nacked. If the batch is garbage-collected, its unsettled items are redelivered and a
+    RuntimeWarning is issued.
     """
 
     __module__ = "mpqueue"

@@ -693,7 +693,7 @@ class Tasks(FastTasks):
     def put_blocked(self, queue: StdlibMixin[Any]) -> None:
         """Warn or raise if a put waits for space that the unacked items from get() may occupy.
 
-        Do nothing if there are none or this thread is not working on an item.
+        Do nothing if no such item exists, or if this thread is not working on an item.
         """
         self._leave_fast_path()
         if self._count and get_ident() in self._workers:

@@ -61,6 +61,7 @@ class Options:
         key_window: The number of recent deduplication keys to remember, 1 to 4,194,304. Fixed at
             creation. Default None (puts with a key are rejected).
         retain: The number of seconds to keep a segment after all of its items are acked. Default 0.
+            Segments are deleted sooner if the disk or `max_segments` leaves too little space.
         lease_timeout: The number of seconds after which an item in flight is redelivered, unless it
             is settled or its lease is extended. The resolution is 0.26 ms. Default None (never).
         max_attempts: The number of deliveries, 1 to 65,535, after which a failing item is moved to

@@ -55,7 +55,8 @@ class Stats:
         items_moved: Counter of items copied to the end of the queue by requeue() or by compaction.
             Each also counts as acked and enqueued.
         items_skipped: Counter of items discarded by skip(), discard_until() and purge().
-        items_dropped: Counter of puts with on_full="drop" that were discarded for lack of space.
+        items_dropped: Counter of puts with on_full="drop" that were discarded for lack of space,
+            and of log records that a `QueueHandler` dropped.
         items_duplicate: Counter of puts that were ignored because of their deduplication key.
         items_resolved: Counter of acked, skipped and lost items and of gaps.
         bytes_resolved: Counter of the frame bytes of those items and gaps.

@@ -66,7 +66,7 @@ class PutCoordinator:
         # take quadratic time.
         self._unreviewed: OrderedDict[Turn, None] = OrderedDict()
         self._overtaking: Turn | None = None  # The put that is trying to overtake the first one.
-        self._smallest: Turn | None = None  # The smallest put to fail since the first one did.
+        self._smallest: Turn | None = None  # The smallest put to fail since `first` last tried.
         self._stalled = False  # Whether the first put has failed more than once.
         self._review_scheduled = False
         self._deadlocked_since: float | None = None

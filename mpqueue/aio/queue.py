@@ -87,7 +87,8 @@ class AsyncQueue(Generic[T]):
 
         Puts add their items in FIFO order, except that a put that fits can overtake another task's
         put that does not. The calls made by one task, as in ``gather(q.put(a), q.put(b))``, stay in
-        order. A ``with item:`` block for an item of this queue counts as a separate task.
+        order. However, a put inside the `with` block of one of this queue's items can overtake the
+        puts that its task started outside the block.
 
         If the call is canceled while it waits behind other puts, the item is not added. If it is
         canceled during the flush, the item is in the queue. If it is canceled while waiting for

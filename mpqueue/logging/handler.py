@@ -93,7 +93,7 @@ class QueueHandler(logging.handlers.QueueHandler):
         self.dropped = self._unreported_drops = 0
         self._dropping = False  # True from a drop until the warning about it has been put.
         self._too_large = False  # Whether an unreported drop was due to the record's size.
-        self._notice_at = 0.0  # The monotonic time from which a warning may displace a record.
+        self._notice_at = 0.0  # The monotonic time at which the rate limit on warnings ends.
 
     def handle(self, record: logging.LogRecord) -> Any:
         """Filter and emit a record, without holding the handler's lock.

@@ -504,10 +504,10 @@ def watched_handle(handler: Any) -> Callable[[Any], Any]:
                 # its buffer unnoticed.
                 output.flush()
             return _handle_nested(caller, method, record)
-        # Normally, a handler that fails is retried on its own. In two cases, the handler that
-        # called it is retried instead. First, the record may combine several buffered records, and
-        # so belong to no single item. Second, a handler that was created during this call may be
-        # closed before a retry.
+        # Normally, a handler that fails is retried on its own. If the record may be a summary of
+        # several buffered records, it belongs to no single item, so the calling handler is retried
+        # instead. The same applies if the handler was created during this call, because it could be
+        # closed before the retry.
         summary = len(caller.unflushed) > 1 or (caller.policy == "batch" and not same)
         inline = parent.inline or summary or key in watch.adopted
         if inline:

@@ -270,7 +270,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         while at < len(bodies):
             room = len(bodies) if self.capacity is None else self.capacity - self._depth
             limit = max(1, min(room, layout.BATCH_MAX))
-            # Only a part of one item waits, because there might never be room for a larger one.
+            # Wait for space only when putting a single item, because several might never fit.
             part, left = bodies[at : at + limit], 0 if limit > 1 else time_left(deadline)
             try:
                 if names is not None:
@@ -461,8 +461,9 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
     def _must_yield(self, count: int, woken_at: float) -> bool:
         """Return whether a waiting put must leave the free space to an older, larger one.
 
-        It need not if the consumer has no ready item or has stopped freeing space, because the
-        larger put might then never fit. `woken_at` is when space was last freed. The lock is held.
+        The result is false if the consumer has no ready item or has stopped freeing space, because
+        the larger put might then never fit. `woken_at` is when space was last freed. The caller
+        holds the lock.
         """
         consumer = self._own_consumer()
         return (

@@ -4,8 +4,9 @@
  * A long range is a range of missing numbers that exceeds the ack window, as such a jump does.
  *
  * I1. Losses are counted by sequence number. Numbers that were already resolved or never issued do
- *     not count. A long range counts as one item, plus as many as the queue's totals show to be
- *     missing after every other range has been counted.
+ *     not count. The size of a long range comes from the queue's totals instead: it is the number
+ *     of missing items that no other range explains, and at least 1. In that calculation, each
+ *     later long range counts as one item.
  * I2. The window start does not pass the start of a lost range until the whole range is counted.
  * I3. Corrupt bytes are quarantined (copied to corrupt/), if space allows, before the consumer
  *     skips them.

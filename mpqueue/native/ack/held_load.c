@@ -138,8 +138,9 @@ static void report_missing(struct mpq_consumer *consumer, uint64_t items)
     }
     if (position == 0) /* No file has corrupt data, so a whole file must be missing. */
         mpq_counter_add(queue->control->lost_segments, 1);
-    /* Only the lost marks showed which items were held, so release the key of every candidate. If
-     * corrupt data cannot explain the loss, a file is missing, which looks like a reclaimed one. */
+    /* The marks that identified the held items are lost, so release the key of every item that may
+     * have been one. Start with the items in corrupt data. If they are too few, a file is missing.
+     * A missing file looks like a reclaimed one, so release the keys of both kinds. */
     if (queue->dedup != NULL && release_unreadable(consumer, false) < items)
         (void)release_unreadable(consumer, true);
     consumer->record.totals.lost_items += items;

@@ -56,10 +56,10 @@ bool mpq_deadline_due(const struct mpq_consumer *consumer)
            (consumer->delays.count != 0 && clock_step(consumer) > 0);
 }
 
-/* Returns a time that the wall clock showed when the frame's due time was stored or afterward, or 0
- * if none is known. The time of the put does not qualify for a retry or for an item with
- * inherited attempts, because the clock may have been set back before that due time was computed.
- */
+/* Returns a wall-clock reading that was taken no earlier than the frame's due time was stored, or 0
+ * if none is known. For a delayed put, this is the time of the put. A retry or an item with
+ * inherited attempts got its due time after the put, and the clock may have been set back in
+ * between, so the time of its put cannot be used. */
 static uint64_t due_stored_at(const struct mpq_consumer *consumer,
                               const struct mpq_segment *segment, uint64_t offset,
                               const struct mpq_frame *header)

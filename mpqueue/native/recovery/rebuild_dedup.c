@@ -31,7 +31,7 @@ struct key_entry {
      * requeued, its key appears in the list under two seqs. The two cannot be matched by the item's
      * ID, which contains a seq from another queue. restore_key() therefore matches them by key, and
      * treats the later entry as released if the earlier one is. A frame without an attempt count is
-     * not a copy but a new import, so this flag is not set for it. */
+     * treated as a new import, not as a requeued copy, so this flag is not set for it. */
     bool imported;
 };
 

@@ -5,8 +5,8 @@
  * POP_TOP for `break` and `return`. The type is written in C because a finalizer in Python could
  * swallow a KeyboardInterrupt.
  *
- * I1. When BatchLoop(batch, iterator) is discarded, it sets batch._left_at to the number of items
- *     that it has returned if `break` or `return` ended the loop, and to 0 otherwise. */
+ * I1. When BatchLoop(batch, iterator) is discarded, it sets batch._left_at. If `break` or `return`
+ *     ended the loop, the value is the number of items returned. Otherwise, it is 0. */
 #include "python/checks/batch_loop.h"
 
 #include "python/support/error.h"

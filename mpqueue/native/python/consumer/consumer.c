@@ -374,6 +374,8 @@ static PyMethodDef consumer_methods[] = {
      "        After `shutdown(immediate=True)`, this is raised even if items remain.\n"
      "    Corrupt: Corrupt data was skipped and `on_loss` is not set. Each loss is reported\n"
      "        once. Call again to continue.\n"
+     "    UnsettledItem: The call would wait forever, because the consumer's unacked items fill\n"
+     "        the queue and no other thread can ack them.\n"
      "    Closed: The consumer is closed.\n\n"
      "Example::\n\n"
      "    with consumer.reserve() as item:\n"

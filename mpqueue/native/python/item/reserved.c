@@ -456,9 +456,9 @@ static PyObject *reserved_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
     return Py_NewRef(object);
 }
 
-/* Returns true if a loop over the batch ended before an item that is still unsettled. After a
- * `break` at the last item, that item counts too, unless the application nacked the empty rest of
- * the batch to state that it has processed everything. */
+/* Returns true if a loop over the batch ended before an item that is still unsettled. A `break` at
+ * the last item may have skipped its work, so that item is treated as unread. The application can
+ * show that it was processed by nacking the empty slice that follows it. */
 static bool has_unread_item(const struct reserved_object *self)
 {
     size_t first = self->iterated ? self->reached : self->count;

@@ -19,7 +19,7 @@ struct put_part {
 };
 
 /* Chooses the next part from the `count` remaining items. `previous` is the status of the last
- * part. Only a part of one item waits, because there might never be room for a larger one. */
+ * part. A part waits for space only if it is a single item, because several might never fit. */
 struct put_part put_next_part(struct queue_object *self, const struct mpq_item_in *in,
                               uint32_t count, uint64_t deadline_ns, mpq_status previous);
 
