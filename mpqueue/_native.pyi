@@ -473,13 +473,13 @@ class Item(Generic[_T_co]):
 class TypedItem(Item[_T_co]):
     """An item from a queue with a codec. Its `value` is decoded on first access."""
 
-@disjoint_base
 @final
 class BatchLoop:
     def __new__(cls, batch: object, iterator: Iterator[Any], /) -> Self: ...
     def __iter__(self) -> Self: ...
     def __next__(self) -> Any: ...
 
+@disjoint_base
 class Reserved:
     """The base class of mpqueue.ReservedBatch and mpqueue.ReservedArray."""
 

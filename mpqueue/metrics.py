@@ -130,7 +130,7 @@ FAMILIES: tuple[Family, ...] = (
     Family(
         "items_dropped",
         "counter",
-        "Items discarded by on_full=drop because the queue was full.",
+        "Items discarded by on_full=drop or a log handler because they did not fit.",
         (("reason", "full"),),
     ),
     Family("items_duplicate", "counter", "Puts ignored because of a repeated deduplication key."),

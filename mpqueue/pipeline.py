@@ -188,8 +188,8 @@ def put(
         raise ValueError(
             f"{queue.path}: cannot put an output of item {item.id} inside Inbox.once(), because a "
             "rollback would not undo the put, and the retry's output would be discarded as a "
-            "duplicate. Use Outbox.add(), or enclose the block in `with item:` and put the output "
-            "after the block, whether or not the item is fresh"
+            "duplicate. Use Outbox.add(). Alternatively, nest once() inside `with item:` and put "
+            "the output after once() ends, even if the item was already processed"
         )
     headers = _with_identity(key, stored, carried)
     _, ticket = queue._claim(stored, headers, math.inf if timeout is None else timeout)
