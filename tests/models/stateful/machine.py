@@ -223,19 +223,16 @@ class Machine(RuleBasedStateMachine):
         except mpqueue.MpqueueError as error:
             accepted = error.accepted
             why = error
-        while bodies:
-            fit = self.model.fit([len(body) for body in bodies])
-            refusal = self.model.refusal([len(body) for body in bodies[:fit]])
-            if accepted == 0 and why is not None:
-                if isinstance(why, mpqueue.Full):
-                    self.check_full(why.reason, refusal)
-                else:
-                    assert type(why).__name__ == refusal
-                break
-            assert refusal is None
-            self.model.accept(self.model.next_seq, bodies[:fit])
-            bodies, accepted = bodies[fit:], accepted - fit
-        assert accepted == 0
+        # However the call groups the items, it must accept the same ones as separate puts would.
+        for body in bodies[:accepted]:
+            assert self.model.refusal([len(body)]) is None
+            self.model.accept(self.model.next_seq, [body])
+        if why is not None and bodies:
+            refusal = self.model.refusal([len(bodies[accepted])])
+            if isinstance(why, mpqueue.Full):
+                self.check_full(why.reason, refusal)
+            else:
+                assert type(why).__name__ == refusal
 
     @precondition(lambda self: self.queue is not None)
     @rule(sizes=st.lists(SIZES, max_size=5), fails=st.booleans())

@@ -90,17 +90,6 @@ class Model:
             return "bytes"
         return None
 
-    def fit(self, sizes: Sequence[int]) -> int:
-        """Return how many leading items a non-atomic put would group into one batch."""
-        limit = min(self.segment_size // 2, self.max_bytes or self.segment_size)
-        number, total = 0, 0
-        for size in sizes[: min(MAX_BATCH, self.capacity or MAX_BATCH)]:
-            total += extent(size)
-            if total > limit:
-                break
-            number += 1
-        return max(number, 1)
-
     def accept(self, first: int, bodies: Sequence[bytes]) -> None:
         """Record a put that returned, or that was discovered after its producer died."""
         assert first == self.next_seq, f"put returned seq {first}, expected {self.next_seq}"
