@@ -226,7 +226,9 @@ static mpq_status install_file(struct mpq_queue *queue, int fd, uint64_t generat
         mpq_poison(queue, saved, MPQ_STAGE_DIRECTORY);
         return mpq_fail_flush(queue, "the directory", saved, error);
     }
-    *installed_bytes = (uint64_t)now.st_size;
+    /* If the file was truncated to 0 bytes, report it as installed anyway. The claim then finds
+     * that it is corrupt and skips it, instead of asking for this generation forever. */
+    *installed_bytes = mpq_max64((uint64_t)now.st_size, MPQ_PAGE);
     return MPQ_OK;
 }
 

@@ -527,6 +527,21 @@ send("ended")
             child.__exit__(None, None, None)
 
 
+@pytest.mark.parametrize("size", [0, 1, 4096, 65_536])
+def test_put_skips_a_segment_that_was_corrupted_during_its_creation(
+    tmp_path: Path, size: int
+) -> None:
+    path = tmp_path / "spool"
+    bodies = [bytes([n]) * 9000 for n in range(20)]
+    with mpqueue.Queue(path, segment_size=65536) as q:
+        q.put(b"first")
+        generation = int(max(path.glob("segment-*")).name.removeprefix("segment-"))
+        (path / f"segment-{generation + 1:012d}").write_bytes(bytes(size))
+        for body in bodies:
+            q.put(body)
+    assert drain(path) == [b"first", *bodies]
+
+
 @pytest.mark.parametrize("left", [0, 4096, 16384, 30_000, 65_535])
 def test_truncated_segment_keeps_its_intact_items(tmp_path: Path, left: int) -> None:
     """Items before the truncation point are delivered, and the others are counted as lost."""
