@@ -340,14 +340,16 @@ mpq_status mpq_checkpoint(struct mpq_consumer *consumer, const struct mpq_call *
     mpq_status status = mpq_consumer_enter(consumer, error);
     if (status != MPQ_OK)
         return status;
-    status = mpq_flush(consumer->queue, call, error);
+    /* The wait for another member's flush is short, so signal handlers run only afterward. */
+    const struct mpq_call unchecked = {.deadline_ns = call->deadline_ns};
+    status = mpq_flush(consumer->queue, &unchecked, error);
     for (int i = 0; i < 2 && status == MPQ_OK; i++)
         status = mpq_cursor_write(consumer, error);
     if (status == MPQ_OK) {
         mpq_reclaim(consumer);
         /* Freeing segment files may have made room for dead letters that could not be stored
          * earlier. */
-        mpq_dead_letter_retry_now(consumer);
+        status = mpq_dead_letter_retry_now(consumer, call, error);
     }
     mpq_exit(consumer->queue);
     return status;

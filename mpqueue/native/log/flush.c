@@ -674,8 +674,10 @@ mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket, const struct 
             MPQ_POSITION_OFF(tail.position) <= queue->segment_size &&
             !mpq_ring_ready(queue, next) && mpq_ring_has_space(queue, next) &&
             now >= queue->prepare_after_ns) {
-            /* The segment is not needed yet, so a failure only postpones the next attempt. */
-            if (mpq_segment_prepare(queue, next, queue->segment_size, call, NULL) != MPQ_OK)
+            /* The segment is not needed yet, so do not wait for the lock on meta, whose holder may
+             * be stopped. A failure only postpones the next attempt. */
+            const struct mpq_call nonblocking = {0, call->check, call->arg};
+            if (mpq_segment_prepare(queue, next, queue->segment_size, &nonblocking, NULL) != MPQ_OK)
                 queue->prepare_after_ns = now + MPQ_WAIT_INTERVAL_NS;
         }
     }

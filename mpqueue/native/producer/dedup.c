@@ -506,9 +506,11 @@ static uint64_t claimant_of(struct mpq_queue *queue, struct mpq_dedup_batch *key
     }
     struct mpq_frame_info info;
     uint64_t claimant = 0;
-    if (mpq_frame_read(queue, segment, offset, 0, &info) != MPQ_FRAME_VALID) {
-        /* The frame is corrupt, so the other put may never have finished. Forget its key, because
-         * dropping this put as a duplicate could lose the item. */
+    if (mpq_frame_read(queue, segment, offset, 0, &info) != MPQ_FRAME_VALID ||
+        info.code == MPQ_GAP) {
+        /* If the frame is corrupt, the other put may never have finished. Forget its key, because
+         * dropping this put as a duplicate could lose the item. Forget the key of a gap too, so
+         * that the next lookup does not need this mapping, which the claim may evict. */
         uint64_t position = keyed->wait_position;
         (void)atomic_compare_exchange_strong(&keyed->wait_slot->position, &position,
                                              MPQ_DEDUP_INVALID);

@@ -23,6 +23,7 @@
 #include "base/array.h"
 #include "base/error.h"
 #include "shm/handle.h"
+#include "shm/member.h"
 #include "shm/wait.h"
 #include "log/frame.h"
 #include "log/segment_delete.h"
@@ -295,6 +296,17 @@ static mpq_status pass_to_reserve(struct mpq_consumer *consumer, struct mpq_erro
     return status;
 }
 
+/* Returns true if the item still has to be dead-lettered. Even a failed move can remove it from the
+ * queue, if the item was corrupt or a SIGBUS occurred just after its ack. */
+static bool is_moving(struct mpq_consumer *consumer, uint64_t seq)
+{
+    mpq_mutex_lock(&consumer->mutex);
+    const struct mpq_entry *entry = mpq_entry_of(consumer, seq);
+    const bool moving = entry->seq == seq && entry->state == MPQ_ENTRY_MOVING;
+    mpq_mutex_unlock(&consumer->mutex);
+    return moving;
+}
+
 void mpq_dead_letter_if_exhausted(struct mpq_consumer *consumer, uint64_t seq,
                                   const struct mpq_item_in *item)
 {
@@ -305,7 +317,9 @@ void mpq_dead_letter_if_exhausted(struct mpq_consumer *consumer, uint64_t seq,
         return;
     if (item != NULL)
         (void)release_key(consumer, seq, item, &error);
-    (void)mpq_dead_letter_run(consumer);
+    /* Items that other threads have scheduled in the meantime are moved first. */
+    while (mpq_dead_letter_run(consumer) && is_moving(consumer, seq))
+        ;
     (void)pass_to_reserve(consumer, &error);
     mpq_move_exit(consumer);
 }
@@ -358,17 +372,6 @@ static bool deliver_instead(struct mpq_consumer *consumer, uint64_t seq)
     return deliver;
 }
 
-/* Returns true if the item still has to be dead-lettered. Even a failed move can remove it from the
- * queue, if the item was corrupt or a SIGBUS occurred just after its ack. */
-static bool is_moving(struct mpq_consumer *consumer, uint64_t seq)
-{
-    mpq_mutex_lock(&consumer->mutex);
-    const struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-    const bool moving = entry->seq == seq && entry->state == MPQ_ENTRY_MOVING;
-    mpq_mutex_unlock(&consumer->mutex);
-    return moving;
-}
-
 bool mpq_dead_letter_run(struct mpq_consumer *consumer)
 {
     static const char reason[] = "attempts";
@@ -384,7 +387,7 @@ bool mpq_dead_letter_run(struct mpq_consumer *consumer)
     /* Do nothing if the consumer is closing. The dead-letter queue may already be closed, and
      * moving an item would reopen it. */
     const bool closing = atomic_load(&consumer->closing) != 0;
-    while (!closing && pop_pending(consumer, &seq)) {
+    if (!closing && pop_pending(consumer, &seq)) {
         const mpq_status status = move(consumer, seq, reason, sizeof reason - 1, &error);
         if (status == MPQ_CORRUPT)
             mpq_defer_error(consumer, &error);
@@ -401,16 +404,20 @@ bool mpq_dead_letter_run(struct mpq_consumer *consumer)
     return moved;
 }
 
-void mpq_dead_letter_retry_now(struct mpq_consumer *consumer)
+mpq_status mpq_dead_letter_retry_now(struct mpq_consumer *consumer, const struct mpq_call *call,
+                                     struct mpq_error *error)
 {
     mpq_mutex_lock(&consumer->mutex);
     struct mpq_dead_letters *dead = consumer->dead_letters;
-    const bool failed = dead != NULL && dead->count != 0 && dead->after_ns != 0;
-    if (failed)
+    if (dead != NULL)
         dead->after_ns = 0;
     mpq_mutex_unlock(&consumer->mutex);
-    if (failed)
-        (void)mpq_dead_letter_run(consumer);
+    mpq_status status = MPQ_OK;
+    /* A signal handler can close the consumer or fork between two moves. */
+    while (status == MPQ_OK && mpq_consumer_check(consumer, NULL) == MPQ_OK &&
+           mpq_dead_letter_run(consumer))
+        status = mpq_call_check(consumer->queue, call, error);
+    return status;
 }
 
 /* ---- explicit dead-lettering of an in-flight item */

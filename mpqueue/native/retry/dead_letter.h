@@ -25,14 +25,16 @@ static inline bool mpq_dead_letter_due(const struct mpq_consumer *consumer)
     return MPQ_UNLIKELY(consumer->dead_letters != NULL) && mpq_dead_letter_has_work(consumer);
 }
 
-/* Moves the items that mpq_dead_letter_schedule() queued to the dead-letter queue. Returns true if
- * any item was moved, was recorded as lost, or was made ready again after a failed move (see
+/* Moves the item that mpq_dead_letter_schedule() queued last to the dead-letter queue. Each call
+ * moves only one item, so that the caller can check for signals between moves. Returns true if the
+ * item was moved, was recorded as lost, or was made ready again after a failed move (see
  * mpq_keep_order()). The caller holds no lock. */
 bool mpq_dead_letter_run(struct mpq_consumer *consumer);
 
 /* Retries the failed moves to the dead-letter queue now, instead of after the usual pause. The
- * caller holds no lock. */
-void mpq_dead_letter_retry_now(struct mpq_consumer *consumer);
+ * caller holds no lock. Fails only if the call is interrupted. */
+mpq_status mpq_dead_letter_retry_now(struct mpq_consumer *consumer, const struct mpq_call *call,
+                                     struct mpq_error *error);
 void mpq_dead_letter_close(struct mpq_consumer *consumer);
 void mpq_dead_letter_free(struct mpq_consumer *consumer);
 

@@ -90,7 +90,8 @@ static void test_moves_can_be_scheduled_during_a_move_that_fails(void)
     for (now_ns = mpq_monotonic_ns(); exhausted < ITEMS; now_ns += 2000 * MPQ_MS)
         CHECK(!mpq_dead_letter_run(consumer));
     table.mkdir = mpq_io_system.mkdir;
-    CHECK(mpq_dead_letter_run(consumer));
+    for (unsigned i = 0; i < ITEMS; i++)
+        CHECK(mpq_dead_letter_run(consumer));
     CHECK_EQ(mpq_load(queue->control->dead_items), ITEMS);
     CHECK_EQ(mpq_depth(queue), 0);
     stop();

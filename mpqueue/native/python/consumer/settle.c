@@ -12,6 +12,7 @@
 #include "python/handle/handle.h"
 #include "python/handle/objects.h"
 #include "python/handle/role.h"
+#include "python/handle/waiter.h"
 #include "python/item/ack.h"
 #include "python/item/lease.h"
 #include "python/item/nack.h"
@@ -168,11 +169,10 @@ PyObject *consumer_checkpoint(PyObject *object, PyObject *Py_UNUSED(ignored))
     if (!role)
         return NULL;
     struct mpq_error error;
-    /* The wait for another member's flush is short, so signal handlers run only afterward. */
-    const struct mpq_call call = {.deadline_ns = FOREVER};
-    PyThreadState *thread = PyEval_SaveThread();
-    mpq_status status = mpq_checkpoint(role->consumer, &call, &error);
-    PyEval_RestoreThread(thread);
+    struct waiter waiter;
+    waiter_begin(&waiter, role->handle, FOREVER);
+    mpq_status status = mpq_checkpoint(role->consumer, &waiter.call, &error);
+    status = waiter_end(&waiter, status);
     events_report((struct queue_object *)self->queue);
     return none_or_raise(self->state, status, &error);
 }

@@ -9,6 +9,12 @@
 #include "python/handle/handle.h"
 #include "python/handle/waiter.h"
 
+/* Returns true if a put gave up waiting for space, the header lock or a file lock. */
+static bool timed_out(mpq_status status)
+{
+    return status == MPQ_FULL || status == MPQ_LOCK_TIMEOUT || status == MPQ_TIMEOUT;
+}
+
 mpq_status put_wait(struct queue_object *self, const struct mpq_item_in *in, uint32_t count,
                     struct mpq_dedup_batch *keyed, uint64_t deadline_ns, uint64_t *first,
                     uint64_t *ticket, struct mpq_error *error)
@@ -27,7 +33,7 @@ mpq_status put_wait(struct queue_object *self, const struct mpq_item_in *in, uin
                      ? mpq_put_dedup(handle->queue, keyed, &waiter.call, ticket, error)
                      : mpq_put_batch(handle->queue, in, count, &waiter.call, first, ticket, error);
         status = waiter_end(&waiter, status);
-        if (!sleep || (status != MPQ_FULL && status != MPQ_LOCK_TIMEOUT))
+        if (!sleep || !timed_out(status))
             break;
         const int more = round && waiter_report_blocked(producer, handle) < 0
                              ? -1
@@ -59,8 +65,7 @@ struct put_part put_next_part(struct queue_object *self, const struct mpq_item_i
 
 bool put_part_must_shrink(struct put_part part, mpq_status status)
 {
-    return part.deadline_ns == MPQ_DEADLINE_UNCOUNTED &&
-           (status == MPQ_FULL || status == MPQ_LOCK_TIMEOUT || status == MPQ_TIMEOUT);
+    return part.deadline_ns == MPQ_DEADLINE_UNCOUNTED && timed_out(status);
 }
 
 mpq_status flush_wait(struct queue_object *self, uint64_t ticket, struct mpq_error *error)

@@ -1,0 +1,98 @@
+"""Calls that retry or wait respect their timeout and can be interrupted."""
+
+from __future__ import annotations
+
+import sysconfig
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+from rig import run
+
+LOCK_META = """
+import fcntl, struct
+def lock_meta():  # Hold the lock like a process that was stopped while it wrote the file.
+    fd = os.open(args[0] + b"/meta", os.O_RDWR)
+    fcntl.fcntl(fd, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", fcntl.F_WRLCK, 0, 2**61 + 2, 1, 0))
+    return fd
+"""
+
+
+def test_preallocation_does_not_wait_for_the_lock_on_meta(spool: Path) -> None:
+    script = """
+with mpqueue.Queue(args[0], durability="none") as q:
+    q.put(b"")
+    fd = lock_meta()
+    try:
+        while True:  # Use up the sequence numbers below the high-water mark.
+            q.put_many([b""] * 1000, timeout=0)
+    except mpqueue.LockTimeout:
+        os.close(fd)
+    q.put_many([b""] * 1000, timeout=0)
+mpqueue.destroy(args[0])
+"""
+    run(LOCK_META + script, spool)
+
+
+@pytest.mark.skipif(find_spec("gevent") is None, reason="gevent is not installed")
+@pytest.mark.skipif(
+    bool(sysconfig.get_config_var("Py_GIL_DISABLED")), reason="a wait cannot switch greenlets"
+)
+def test_put_under_gevent_waits_for_the_lock_on_meta(spool: Path) -> None:
+    script = """
+import gevent.monkey
+gevent.monkey.patch_all()
+with mpqueue.Queue(args[0]) as q:
+    gevent.spawn(os.close, lock_meta())
+    q.put(b"x")
+"""
+    run(LOCK_META + script, spool)
+
+
+def test_put_repeats_the_key_of_a_gap_256_segments_later(spool: Path) -> None:
+    """A handle cannot map both segments at once, because they share a slot in its table."""
+    script = """
+import mmap
+options = dict(segment_size=65536, max_segments=300, key_window=256, durability="none")
+with mpqueue.Queue(args[0], **options) as q:
+    with open(args[0] + b".body", "w+b") as file:
+        file.truncate(40_000)
+        body = mmap.mmap(file.fileno(), 0)
+        file.truncate(0)
+    try:
+        q.put(body, key="k")
+    except OSError as error:
+        assert error.errno == errno.EFAULT
+    for _ in range(256):
+        last = q.put(bytes(40_000))
+    assert q.put(b"x", key="k", timeout=0) == last + 1
+    assert q.put(b"x", key="k", timeout=0) == last + 1
+"""
+    run(script, spool)
+
+
+@pytest.mark.parametrize("call", ["c.reserve(0)", "c.checkpoint()", "last.nack()"])
+def test_a_backlog_of_dead_letters_can_be_interrupted(spool: Path, call: str) -> None:
+    script = f"""
+import fcntl, logging, signal
+logging.disable()
+with mpqueue.Queue(args[0], max_attempts=1) as q, q.consumer() as c:
+    q.put_many([b"x"] * 4)
+    *items, last = [c.reserve() for _ in range(4)]
+    open(args[0] + b"/dead", "x").close()  # This file makes every move fail.
+    for item in items:
+        item.nack()
+    os.unlink(args[0] + b"/dead")
+    # The signal arrives when the first move creates the dead-letter queue.
+    signal.signal(signal.SIGIO, signal.default_int_handler)
+    fcntl.fcntl(os.open(args[0], os.O_RDONLY), fcntl.F_NOTIFY, fcntl.DN_CREATE)
+    try:
+        {call}
+        raise AssertionError("the call was not interrupted")
+    except KeyboardInterrupt:
+        assert len(q.dead) == 1, len(q.dead)
+    c.checkpoint()
+    assert (len(q), len(q.dead)) == {(0, 4) if "nack" in call else (1, 3)}
+"""
+    run(script, spool)
