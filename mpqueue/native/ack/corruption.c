@@ -118,6 +118,10 @@ bool mpq_segment_is_truncated(struct mpq_queue *queue, const struct mpq_segment 
                               uint64_t seq)
 {
     const struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
+    /* The scan must not pass the tail, even if the missing items were already counted as lost.
+     * Otherwise the segment would be reclaimed while producers still need it. */
+    if (segment->generation == MPQ_POSITION_GEN(tail.position))
+        return MPQ_POSITION_OFF(tail.position) > segment->bytes;
     /* If seq_at_end() fails, mpq_skip_corruption() calls it again and reports the error. */
     struct mpq_error ignored;
     return mpq_segment_header_check(queue, segment->base, segment->bytes, segment->generation) !=

@@ -13,7 +13,8 @@ mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment
                                struct mpq_error *error);
 
 /* Returns true if the segment's header does not match its file, as after truncation, and the
- * segment may have had items from `seq` on. */
+ * segment may have had items from `seq` on. For the segment that contains the tail, returns true if
+ * the file ends before the tail. */
 bool mpq_segment_is_truncated(struct mpq_queue *queue, const struct mpq_segment *segment,
                               uint64_t seq);
 

@@ -96,3 +96,26 @@ with mpqueue.Queue(args[0], max_attempts=1) as q, q.consumer() as c:
     assert (len(q), len(q.dead)) == {(0, 4) if "nack" in call else (1, 3)}
 """
     run(script, spool)
+
+
+def test_the_consumer_does_not_reclaim_a_truncated_tail_segment(spool: Path) -> None:
+    script = """
+import logging, pathlib
+from mpqueue._model import layout
+logging.disable()
+with mpqueue.Queue(args[0], segment_size=65536) as q:
+    with mpqueue.Queue(args[0]) as producer:
+        producer.put(bytes(50_000))
+        producer.put(bytes(10_000))
+    first, tail = sorted(pathlib.Path(q.path).glob("segment-*"))
+    first.unlink()
+    tail.write_bytes(bytes(layout.SEGMENT_FIRST))
+    losses = []
+    with q.consumer(on_loss=losses.append) as c:
+        assert c.reserve(0) is None
+        c.checkpoint()
+        q.put(b"next", timeout=0)
+        assert c.take(0).body == b"next"
+    assert sum(loss.lost_items for loss in losses) == 2
+"""
+    run(script, spool)
