@@ -405,6 +405,13 @@ static uint64_t sys_monotonic_ns(MPQ_UNUSED mpq_io *io)
     return (uint64_t)now.tv_sec * NS + (uint64_t)now.tv_nsec;
 }
 
+static uint64_t sys_coarse_ns(MPQ_UNUSED mpq_io *io)
+{
+    struct timespec now;
+    clock_gettime(CLOCK_MONOTONIC_COARSE, &now);
+    return (uint64_t)now.tv_sec * NS + (uint64_t)now.tv_nsec;
+}
+
 static uint64_t sys_wall_ns(MPQ_UNUSED mpq_io *io)
 {
     struct timespec now;
@@ -560,6 +567,7 @@ const struct mpq_io mpq_io_system = {
     .event_set = sys_event_set,
     .event_clear = sys_event_clear,
     .monotonic_ns = sys_monotonic_ns,
+    .coarse_ns = sys_coarse_ns,
     .wall_ns = sys_wall_ns,
     .boot_id = sys_boot_id,
     .random = sys_random,

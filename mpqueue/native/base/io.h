@@ -83,6 +83,8 @@ struct mpq_io {
     int (*event_clear)(mpq_io *io, int fd);
     /* ---- clocks, randomness, memory and threads */
     uint64_t (*monotonic_ns)(mpq_io *io);
+    /* A cheaper monotonic clock, which advances only every few milliseconds. */
+    uint64_t (*coarse_ns)(mpq_io *io);
     uint64_t (*wall_ns)(mpq_io *io);
     /* Reads the kernel's boot id. The environment variable MPQ_BOOT_ID overrides the id. */
     int (*boot_id)(mpq_io *io, char out[40]);

@@ -280,7 +280,7 @@ static mpq_status reserve_one(struct mpq_consumer *consumer, struct mpq_range *r
  * needs a system call, so it runs only as often as it does during a wait. */
 static mpq_status poll_path(struct mpq_consumer *consumer, struct mpq_error *error)
 {
-    const uint64_t now = mpq_now(consumer);
+    const uint64_t now = consumer->queue->io->coarse_ns(consumer->queue->io);
     if (now < consumer->next_path_check_ns)
         return MPQ_OK;
     if (mpq_detect_replacement(consumer->queue))

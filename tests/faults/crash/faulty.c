@@ -174,7 +174,7 @@ void faulty_start(struct faulty *f)
     f->io.futex_wake = plain_futex_wake;
     f->io.sem_close = plain_sem_close;
     f->io.pause = plain_pause;
-    f->io.monotonic_ns = plain_monotonic_ns;
+    f->io.monotonic_ns = f->io.coarse_ns = plain_monotonic_ns;
     f->io.wall_ns = plain_wall_ns;
     f->io.free = plain_free;
     f->io.spawn = plain_spawn;

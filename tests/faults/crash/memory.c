@@ -718,6 +718,7 @@ void memory_start(struct memory *w, uint64_t seed)
         .sem_post = memory_sem_post,
         .pause = memory_pause,
         .monotonic_ns = memory_monotonic_ns,
+        .coarse_ns = memory_monotonic_ns,
         .wall_ns = memory_wall_ns,
         .boot_id = memory_boot_id,
         .random = memory_random_bytes,

@@ -543,7 +543,7 @@ void shadow_start(struct shadow *s, const char *root, uint64_t seed)
     s->io.alloc = shadow_alloc;
     s->io.free = shadow_free;
     s->io.spawn = shadow_spawn;
-    s->io.monotonic_ns = shadow_monotonic_ns;
+    s->io.monotonic_ns = s->io.coarse_ns = shadow_monotonic_ns;
     s->io.wall_ns = shadow_wall_ns;
     s->io.pause = shadow_pause;
     s->io.futex_wait = shadow_futex_wait;

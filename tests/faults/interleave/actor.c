@@ -112,7 +112,7 @@ const struct mpq_io *actor_io(struct shared *shared, struct actor *actor)
     table.futex_wait = futex_wait;
     table.futex_wake = futex_wake;
     table.pause = pause_;
-    table.monotonic_ns = monotonic_ns;
+    table.monotonic_ns = table.coarse_ns = monotonic_ns;
     table.wall_ns = wall_ns;
     table.spawn = no_threads;
     table.msync = msync_;

@@ -1,5 +1,5 @@
 /* test_reserve_wait.c - A consumer must not sleep if the claim that blocked it has been
- * published. */
+ * published, and polling an empty queue must be cheap. */
 #include "shm/control.h"
 #include "shm/handle.h"
 #include "log/segment.h"
@@ -35,8 +35,38 @@ static void publication_just_before_the_wait_is_detected(void)
     fixture_remove(&fixture);
 }
 
+static _Thread_local unsigned clock_reads;
+
+static uint64_t counting_clock(mpq_io *io)
+{
+    clock_reads++;
+    return mpq_io_system.monotonic_ns(io);
+}
+
+static void an_empty_reserve_does_not_read_the_precise_clock(void)
+{
+    struct fixture fixture;
+    fixture_make(&fixture);
+    struct mpq_io table = mpq_io_system;
+    table.monotonic_ns = counting_clock;
+    struct mpq_open_args args = fixture_args(&fixture, MPQ_DURABILITY_GROUP);
+    args.io = &table;
+    struct mpq_queue *queue = open_queue(&args);
+    struct mpq_consumer *consumer = open_consumer(queue);
+    struct mpq_item item;
+
+    clock_reads = 0;
+    CHECK_EQ(mpq_reserve_try(consumer, &item, NULL), MPQ_EMPTY);
+    CHECK_EQ(clock_reads, 0);
+
+    close_consumer(consumer);
+    close_queue(queue);
+    fixture_remove(&fixture);
+}
+
 int main(void)
 {
+    RUN(an_empty_reserve_does_not_read_the_precise_clock);
     RUN(publication_just_before_the_wait_is_detected);
     return 0;
 }
