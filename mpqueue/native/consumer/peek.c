@@ -2,7 +2,9 @@
  *
  * These operations advance the scan as a reserve does, but add the items to the ready heap.
  *
- * I1. Peeking does not count as a delivery attempt. */
+ * I1. Peeking does not count as a delivery attempt.
+ * I2. A peek dead-letters the items that it omits because they have no attempts left. Otherwise a
+ *     following skip would discard an item that the caller has not seen. */
 #include "base/error.h"
 #include "shm/handle.h"
 #include "ack/ack.h"
@@ -14,6 +16,7 @@
 #include "ack/timer.h"
 #include "retry/dead_letter.h"
 #include "retry/lease.h"
+#include "retry/requeue.h"
 #include "consumer/copies.h"
 #include "consumer/scan.h"
 
@@ -53,21 +56,22 @@ static mpq_status scan_until_known(struct mpq_consumer *consumer, uint32_t count
     return status;
 }
 
-static void read_ready(struct mpq_consumer *consumer, struct mpq_item *items, uint32_t count,
-                       uint32_t *found, struct mpq_error *error)
+static mpq_status read_ready(struct mpq_consumer *consumer, struct mpq_item *items, uint32_t count,
+                             uint32_t *found, struct mpq_error *error)
 {
-    for (struct mpq_entry *entry = ready_after(consumer, NULL); entry != NULL && *found < count;
-         entry = ready_after(consumer, entry)) {
-        /* Omit the items that a reserve would not deliver: corrupt items, and items that it will
-         * move to the dead-letter queue. */
-        if (!awaits_dead_letter(consumer, entry) &&
-            mpq_entry_read_item(consumer, entry, &items[*found], error) == MPQ_OK)
-            ++*found;
+    for (struct mpq_entry *entry = ready_after(consumer, NULL), *next;
+         entry != NULL && *found < count; entry = next) {
+        next = ready_after(consumer, entry);
+        if (!awaits_dead_letter(consumer, entry))
+            *found += mpq_entry_read_item(consumer, entry, &items[*found], error) == MPQ_OK;
+        else if (!mpq_dead_letter_schedule(consumer, entry))
+            return mpq_fail_memory(consumer, error);
     }
+    return MPQ_OK;
 }
 
-mpq_status mpq_peek_many(struct mpq_consumer *consumer, struct mpq_item *items, uint32_t count,
-                         uint32_t *found, struct mpq_error *error)
+static mpq_status peek_many_guarded(struct mpq_consumer *consumer, struct mpq_item *items,
+                                    uint32_t count, uint32_t *found, struct mpq_error *error)
 {
     *found = 0;
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
@@ -76,11 +80,20 @@ mpq_status mpq_peek_many(struct mpq_consumer *consumer, struct mpq_item *items, 
     if (status == MPQ_OK)
         status = scan_until_known(consumer, count, error);
     consumer->peeking = false;
-    if (status == MPQ_OK || status == MPQ_EMPTY || status == MPQ_CORRUPT) {
-        read_ready(consumer, items, count, found, error);
-        status = MPQ_OK;
-    }
+    if (status == MPQ_OK || status == MPQ_EMPTY || status == MPQ_CORRUPT)
+        status = read_ready(consumer, items, count, found, error);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
+    return status;
+}
+
+mpq_status mpq_peek_many(struct mpq_consumer *consumer, struct mpq_item *items, uint32_t count,
+                         uint32_t *found, struct mpq_error *error)
+{
+    const mpq_status status = peek_many_guarded(consumer, items, count, found, error);
+    if (status == MPQ_OK && mpq_move_enter(consumer, error) == MPQ_OK) {
+        (void)mpq_dead_letter_run(consumer);
+        mpq_move_exit(consumer);
+    }
     return status;
 }
 

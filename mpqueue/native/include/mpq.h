@@ -533,8 +533,8 @@ MPQ_CHECKED mpq_status mpq_consumer_fd(struct mpq_consumer *consumer, int *fd,
 MPQ_CHECKED mpq_status mpq_consumer_peek(struct mpq_consumer *consumer, struct mpq_item *item,
                                          struct mpq_error *error);
 /* Reads up to `count` ready items in delivery order without reserving them, and sets *found to
- * their number. Corrupt items and items that will be dead-lettered are omitted. Returns MPQ_OK even
- * if no item is found. */
+ * their number. Corrupt items are omitted, and items with no attempts left are dead-lettered.
+ * Returns MPQ_OK even if no item is found. */
 MPQ_CHECKED mpq_status mpq_peek_many(struct mpq_consumer *consumer, struct mpq_item *items,
                                      uint32_t count, uint32_t *found, struct mpq_error *error);
 void mpq_segment_release(struct mpq_segment *segment);

@@ -8,8 +8,8 @@
  *     are still delivered. In the meantime, the item counts as delayed. A consumer that has called
  *     mpq_keep_order() receives the item again instead.
  * I4. Moves to the dead-letter queue run only in calls that may sleep: mpq_reserve_wait(),
- *     mpq_checkpoint(), mpq_dead_letter() and mpq_dead_letter_if_exhausted(). A move holds
- *     dead->mutex, which is acquired before any other lock.
+ *     mpq_checkpoint(), mpq_peek_many(), mpq_dead_letter() and mpq_dead_letter_if_exhausted(). A
+ *     move holds dead->mutex, which is acquired before any other lock.
  * I5. The item's deduplication key is durably released before the dead letter exists, so whoever
  *     reads the dead letter can put it again. If the move then fails, the key stays released, which
  *     can cause a duplicate but not a loss. */

@@ -122,3 +122,17 @@ def test_a_redriven_item_does_not_release_the_key_of_a_new_item(
             assert (q.put(b"duplicate", key="k"), len(q)) == (seq, 1)
         new.dead_letter()
         assert q.put(b"corrected", key="k") > seq
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("skip", [True, False])
+def test_an_item_that_peek_many_omits_is_not_discarded(open_one: Open, skip: bool) -> None:
+    put(open_one(max_attempts=1), 2)
+    crash_with(open_one(max_attempts=1), 1)
+    with open_one(max_attempts=1).consumer() as consumer:
+        (peeked,) = consumer.peek_many(1)
+        if skip:
+            assert consumer.skip() == peeked.seq
+        else:
+            assert consumer.discard_until(peeked.seq + 1) == 1
+        assert [each.body for each in consumer.queue.dead] == [b"0"]
