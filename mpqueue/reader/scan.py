@@ -47,6 +47,7 @@ from itertools import chain
 from mpqueue._model import layout
 from mpqueue._util import progress
 from mpqueue.reader.control import is_kept
+from mpqueue.reader.files import read_meta
 from mpqueue.reader.frame import LOST, LOST_HELD, SKIPPED, TORN, Frame, Source
 from mpqueue.reader.segment import (
     SegmentFile,
@@ -85,7 +86,6 @@ class Scan:
         tail_generation, self._tail_offset = layout.position_parts(tail)
         self.tail_generation = tail_generation if source.control is not None else None
         self._nothing_left, self._window_position = False, source.acks.window_position
-        self._rolled_into = 0  # The segment that a producer entered after the last frame, if any.
         self.window_generation = layout.position_parts(source.acks.window_position)[0]
         first_generation = 0 if resolved else self.window_generation
         self._detached = [
@@ -311,9 +311,6 @@ class Scan:
                 yield from kept
                 yield from frames
                 expected = max(expected, scan.expected)
-                # A newer epoch means that the queue was opened after the segments were listed.
-                rolled = scan.padded and scan.rolled and scan.epoch <= source.meta.epoch
-                self._rolled_into = generation + 1 if rolled else 0
             start = window_at or layout.SEGMENT_FIRST
             if entered and scan.tail > start:
                 found_frame = True
@@ -397,20 +394,34 @@ class Scan:
                 # An acked item can be part of both `resolved` and `pending`.
                 window = source.meta.window_items
                 missing = max(missing, source.loss_bounds.items_from(expected, window))
-            if missing <= 0 and (self._all_segments_missing() or self._next_segment_missing()):
+            if missing <= 0 and (self._all_segments_missing() or self._newest_segment_missing()):
                 missing = 1
             expected = max(expected, source.acks.window_start)
             end_seq = self._range_end(expected, missing)
         if end_seq > expected:
             yield from self._lost(expected, end_seq, self._end, until, self._epoch)
 
-    def _next_segment_missing(self) -> bool:
-        """Return whether a producer rolled into a lost segment that no control file describes."""
-        generation = self._rolled_into
+    def _newest_segment_missing(self) -> bool:
+        """Return whether the log continues in a lost segment that no control file describes.
+
+        The rules are those of newest_segment_missing() in rebuild_scan.c.
+        """
+        source = self._source
+        newest, offset = layout.position_parts(self._end)
+        last = newest
+        if offset == 0 and not self._is_intact(newest):
+            newest += 1
+            if newest + layout.GENERATION_BLOCK != source.meta.generation_high_water:
+                return False
+        for segment in self.segments:
+            if segment.generation == newest and segment.has_successor:
+                newest += 1
         return (
-            self._source.loss_bounds.resolved < 0
-            and 0 < generation < self._source.meta.generation_high_water
-            and not self._is_intact(generation)
+            source.loss_bounds.resolved < 0
+            and last < newest < source.meta.generation_high_water
+            and not self._is_intact(newest)
+            # A newer epoch means that the queue was opened during the scan.
+            and read_meta(source.directory)[0].epoch == source.meta.epoch
         )
 
     def _is_intact(self, generation: int) -> bool:

@@ -76,6 +76,8 @@ class SegmentFile:
         self.valid = self._read_static(directory / self.name, head, meta)
         self.roll = self._read_roll(head, meta)
         self.watermark = self._read_watermark(head, meta)
+        flag = layout.header_seed(meta.hash_seed, generation, 0).to_bytes(8, "little")
+        self.has_successor = head.startswith(flag, layout.SEGMENT_SUCCESSOR)
 
     def close(self) -> None:
         """Close the file and free the buffer. The header fields stay available."""

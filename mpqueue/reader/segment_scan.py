@@ -89,7 +89,6 @@ class SegmentScan:
         self.first_valid_seq = -1
         self.tail = self._start  # The end offset of the last frame at or after the window start.
         self.padded = False  # Whether a valid filler frame (FLAG_PAD) starts at `tail`.
-        self.rolled = False  # Whether the last filler frame is from a producer, not from recovery.
 
     def _unflushed_from(self) -> int:
         """Return the offset from which bodies may be unflushed and must always be verified.
@@ -194,7 +193,6 @@ class SegmentScan:
                     continue
             if kind == PAD:
                 self.padded |= offset == self.tail
-                self.rolled = state >> 8 != 0
                 offset += extent
                 self.end = hole = offset
                 continue

@@ -50,6 +50,13 @@ static void format_loss(struct mpq_queue *queue, uint64_t generation, uint64_t o
     }
 }
 
+static void post_loss(struct mpq_queue *queue, uint64_t items, uint64_t bytes)
+{
+    queue->event_info.lost_items += items;
+    queue->event_info.lost_bytes += bytes;
+    mpq_event_post(queue, MPQ_EVENT_LOSS);
+}
+
 mpq_status mpq_report_corruption(struct mpq_consumer *consumer, uint64_t generation,
                                  uint64_t offset, uint64_t items, uint64_t bytes,
                                  struct mpq_error *error)
@@ -57,9 +64,7 @@ mpq_status mpq_report_corruption(struct mpq_consumer *consumer, uint64_t generat
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     mpq_counter_add(queue->control->loss_events, 1);
-    queue->event_info.lost_items += items;
-    queue->event_info.lost_bytes += bytes;
-    mpq_event_post(queue, MPQ_EVENT_LOSS);
+    post_loss(queue, items, bytes);
     format_loss(queue, generation, offset, items, bytes, error);
     return MPQ_CORRUPT;
 }
@@ -429,16 +434,51 @@ void mpq_defer_error(struct mpq_consumer *consumer, const struct mpq_error *erro
     mpq_mutex_unlock(&consumer->mutex);
 }
 
-bool mpq_take_pending_loss(struct mpq_consumer *consumer, struct mpq_error *error)
+void mpq_defer_held_loss(struct mpq_consumer *consumer, uint64_t position, uint64_t items)
 {
-    if (mpq_consumer_check(consumer, NULL) != MPQ_OK)
-        return false;
-    mpq_mutex_lock(&consumer->mutex);
-    const bool loss = consumer->has_pending_error && consumer->pending_error.status == MPQ_CORRUPT;
-    if (loss) {
+    struct mpq_error error;
+    consumer->record.held_items += items;
+    consumer->held.missing = items;
+    consumer->held.file_missing = position == 0;
+    post_loss(consumer->queue, items, 0);
+    format_loss(consumer->queue, MPQ_POSITION_GEN(position), MPQ_POSITION_OFF(position), items, 0,
+                &error);
+    mpq_defer_error_locked(consumer, &error);
+}
+
+void mpq_commit_held_loss(struct mpq_consumer *consumer)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    const uint64_t items = consumer->held.missing;
+    if (items == 0)
+        return;
+    mpq_counter_add(consumer->queue->control->loss_events, 1);
+    mpq_counter_add(consumer->queue->control->lost_segments, consumer->held.file_missing);
+    consumer->held.missing = 0;
+    consumer->record.held_items -= items;
+    consumer->record.totals.lost_items += items;
+    consumer->record.totals.resolved_items += items;
+    consumer->record_changed = true;
+    mpq_resolve_commit(consumer);
+}
+
+static mpq_status take_loss_guarded(struct mpq_consumer *consumer, bool *taken,
+                                    struct mpq_error *error)
+{
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, NULL);
+    *taken = consumer->has_pending_error && consumer->pending_error.status == MPQ_CORRUPT;
+    if (*taken) {
         *error = consumer->pending_error;
         consumer->has_pending_error = false;
+        mpq_commit_held_loss(consumer);
     }
-    mpq_mutex_unlock(&consumer->mutex);
-    return loss;
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
+    return status;
+}
+
+bool mpq_take_pending_loss(struct mpq_consumer *consumer, struct mpq_error *error)
+{
+    bool taken = false;
+    (void)take_loss_guarded(consumer, &taken, error);
+    return taken;
 }

@@ -11,8 +11,8 @@
  *
  * I1. A mark is stored before the consumer record that depends on it is committed.
  * I2. A mark and its frame are durable before the cursor slot that depends on them is written.
- * I3. record.held_items is the number of unresolved held entries. If a new consumer finds fewer
- *     held items, it reports the difference as lost (see held_load.c).
+ * I3. record.held_items is the number of unresolved held entries, plus held.missing. If a new
+ *     consumer finds fewer held items, it reports the difference as lost (see held_load.c).
  * I4. Every marked entry keeps its segment mapped unless its file is
  *     missing or unusable. Updating a mark therefore never returns an error.
  *
@@ -320,7 +320,7 @@ struct mpq_entry *mpq_held_find(struct mpq_consumer *consumer, uint64_t seq)
 static struct mpq_entry *next_held(struct mpq_consumer *consumer, uint64_t seq, bool active)
 {
     const struct mpq_held *held = &consumer->held;
-    if ((active ? held->active : consumer->record.held_items) == 0)
+    if ((active ? held->active : consumer->record.held_items - held->missing) == 0)
         return NULL;
     seq = mpq_max64(seq, active ? held->first_active : consumer->record.first_held);
     for (uint32_t i = index_of_seq(held, seq); i < held->count; i++) {
@@ -406,7 +406,7 @@ struct mpq_entry *mpq_held_add(struct mpq_consumer *consumer, struct mpq_entry *
     segment->first_seq = entries[0].seq;
     segment->items++;
     segment->bytes += entry->extent;
-    if (consumer->record.held_items++ == 0)
+    if (consumer->record.held_items++ == consumer->held.missing)
         consumer->record.first_held = entry->seq;
     consumer->record_changed = true;
     if (entry->state != MPQ_ENTRY_DELAYED)

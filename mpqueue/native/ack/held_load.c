@@ -117,7 +117,7 @@ static uint64_t release_unreadable(struct mpq_consumer *consumer, bool all)
     return count + end - next;
 }
 
-/* Records the loss of `items` held items, which the previous consumer counted but this one cannot
+/* Reports the loss of `items` held items, which the previous consumer counted but this one cannot
  * find. Saves any corrupt data that may have contained them in corrupt/. */
 static void report_missing(struct mpq_consumer *consumer, uint64_t items)
 {
@@ -136,19 +136,12 @@ static void report_missing(struct mpq_consumer *consumer, uint64_t items)
         mpq_segment_set_corrupt(queue, mapping->generation);
         position = position != 0 ? position : MPQ_POSITION(mapping->generation, iter.corrupt_from);
     }
-    if (position == 0) /* No file has corrupt data, so a whole file must be missing. */
-        mpq_counter_add(queue->control->lost_segments, 1);
     /* The marks that identified the held items are lost, so release the key of every item that may
      * have been one. Start with the items in corrupt data. If they are too few, a file is missing.
      * A missing file looks like a reclaimed one, so release the keys of both kinds. */
     if (queue->dedup != NULL && release_unreadable(consumer, false) < items)
         (void)release_unreadable(consumer, true);
-    consumer->record.totals.lost_items += items;
-    consumer->record.totals.resolved_items += items;
-    struct mpq_error error;
-    (void)mpq_report_corruption(consumer, MPQ_POSITION_GEN(position), MPQ_POSITION_OFF(position),
-                                items, 0, &error);
-    mpq_defer_error_locked(consumer, &error);
+    mpq_defer_held_loss(consumer, position, items);
 }
 
 /* Makes the retry delays that the previous consumer stored for items in the ack window durable, by
@@ -226,6 +219,7 @@ mpq_status mpq_held_load(struct mpq_consumer *consumer, struct mpq_error *error)
 void mpq_held_reconcile(struct mpq_consumer *consumer, uint64_t expected)
 {
     struct mpq_consumer_snapshot *record = &consumer->record;
+    const bool differs = record->held_items != expected;
     if (record->held_items < expected)
         report_missing(consumer, expected - record->held_items);
     else
@@ -234,6 +228,6 @@ void mpq_held_reconcile(struct mpq_consumer *consumer, uint64_t expected)
          * items. */
         record->totals.resolved_items -=
             mpq_min64(record->held_items - expected, record->totals.resolved_items);
-    if (record->held_items != expected)
+    if (differs)
         mpq_recount(consumer);
 }

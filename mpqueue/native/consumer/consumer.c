@@ -256,10 +256,11 @@ mpq_status mpq_consumer_open(struct mpq_queue *queue, const struct mpq_call *cal
     return status;
 }
 
-static mpq_status confirm_attempts(struct mpq_consumer *consumer)
+static mpq_status commit_on_close(struct mpq_consumer *consumer)
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, NULL);
     mpq_attempts_confirm_on_close(consumer);
+    mpq_commit_held_loss(consumer);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
 }
@@ -271,7 +272,7 @@ static mpq_status release_role(struct mpq_consumer *consumer, struct mpq_error *
     mpq_cursor_writer_stop(consumer);
     mpq_dead_letter_close(consumer);
     /* If this fails, the next consumer treats the items in flight as if this one had crashed. */
-    (void)confirm_attempts(consumer);
+    (void)commit_on_close(consumer);
     mpq_status status = MPQ_OK;
     if (mpq_load(queue->control->poison_errno) == 0)
         status = mpq_cursor_sync_on_close(consumer, error);

@@ -227,6 +227,8 @@ static bool check_pending_slow(struct mpq_consumer *consumer, struct mpq_error *
         return true;
     if (!consumer->has_pending_error)
         return false;
+    if (!consumer->peeking)
+        mpq_commit_held_loss(consumer);
     consumer->has_pending_error = consumer->peeking;
     *error = consumer->pending_error;
     return true;

@@ -161,6 +161,7 @@ _Static_assert(offsetof(struct mpq_frame, header_hash) == 32, "hashed bytes are 
 #define MPQ_SEGMENT_ROLL_B 12288u
 #define MPQ_SEGMENT_WATERMARK_A 8704u
 #define MPQ_SEGMENT_WATERMARK_B 12800u
+#define MPQ_SEGMENT_SUCCESSOR 13312u /* see mpq_segment_set_successor() */
 #define MPQ_SEGMENT_FIRST 16384u /* offset of the first frame */
 
 /* A position is a single integer that locates a frame: generation << 27 | offset / 32. Later frames

@@ -259,7 +259,8 @@ static mpq_status write_segment(struct mpq_queue *queue, struct mpq_segment *seg
     } else if (segment->is_new_file) {
         to = write_ahead(segment, from, to);
     }
-    uint64_t start = from & ~(host_page - 1);
+    /* The last flush of a segment includes the successor flag in its header. */
+    uint64_t start = to == segment->bytes ? 0 : from & ~(host_page - 1);
     if (start >= to)
         return MPQ_OK;
     if (queue->io->msync(queue->io, segment->base + start, to - start) != 0)

@@ -83,6 +83,28 @@ bool mpq_segment_matches_header(const struct mpq_queue *queue, const uint8_t *ba
     return size_in_header(queue, base, generation) == bytes;
 }
 
+/* The flag's value depends on the generation, so that it is not set in a reused file. */
+static uint64_t successor_value(const struct mpq_queue *queue, const struct mpq_segment *segment)
+{
+    return queue->hash_seed + segment->generation * MPQ_SEED_GENERATION;
+}
+
+static _Atomic uint64_t *successor_flag(const struct mpq_segment *segment)
+{
+    return (void *)(segment->base + MPQ_SEGMENT_SUCCESSOR);
+}
+
+void mpq_segment_set_successor(const struct mpq_queue *queue, struct mpq_segment *segment, bool set)
+{
+    if (set != mpq_segment_has_successor(queue, segment))
+        mpq_store(*successor_flag(segment), set ? successor_value(queue, segment) : 0);
+}
+
+bool mpq_segment_has_successor(const struct mpq_queue *queue, const struct mpq_segment *segment)
+{
+    return segment != NULL && mpq_load(*successor_flag(segment)) == successor_value(queue, segment);
+}
+
 static uint64_t roll_hash(const struct mpq_roll *roll, uint64_t hash_seed, uint64_t generation)
 {
     return mpq_xxh64(roll, offsetof(struct mpq_roll, hash),

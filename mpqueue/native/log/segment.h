@@ -48,6 +48,13 @@ void mpq_roll_write(struct mpq_queue *queue, struct mpq_segment *segment,
 bool mpq_roll_read(const struct mpq_queue *queue, const struct mpq_segment *segment,
                    struct mpq_roll *roll);
 
+/* Sets or clears the segment's successor flag, which tells recovery that the tail has moved into
+ * the next generation. The change is not synced. */
+void mpq_segment_set_successor(const struct mpq_queue *queue, struct mpq_segment *segment,
+                               bool set);
+/* Returns true if `segment` is not NULL and its successor flag is set. */
+bool mpq_segment_has_successor(const struct mpq_queue *queue, const struct mpq_segment *segment);
+
 /* Sets the flag `detached` in the segment's roll record. The flag tells recovery that any missing
  * later segments may have been reclaimed rather than lost. The change is not synced. Returns false
  * if `segment` is NULL or its roll record is invalid. */

@@ -202,10 +202,13 @@ void mpq_prefault_ahead(struct mpq_queue *queue, const struct mpq_claim *claim)
                                mpq_min64(MPQ_PREFAULT_BYTES, segment->bytes - from));
 }
 
-static void write_pad(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
-                      uint64_t seq)
+static void leave_segment(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
+                          uint64_t seq)
 {
-    if (offset < MPQ_SEGMENT_FIRST || segment->bytes < offset + MPQ_FRAME_HEADER)
+    if (offset < MPQ_SEGMENT_FIRST)
+        return;
+    mpq_segment_set_successor(queue, segment, true);
+    if (segment->bytes < offset + MPQ_FRAME_HEADER)
         return;
     struct mpq_frame pad = {
         .state = MPQ_STATE(queue->incarnation, MPQ_PAD),
@@ -311,13 +314,13 @@ static void roll(struct mpq_queue *queue, struct mpq_tail_snapshot *tail, const 
     uint64_t generation = MPQ_POSITION_GEN(tail->position);
     struct mpq_segment *left = mpq_segment_mapped(queue, generation);
     if (left != NULL)
-        write_pad(queue, left, MPQ_POSITION_OFF(tail->position), tail->next_seq);
+        leave_segment(queue, left, MPQ_POSITION_OFF(tail->position), tail->next_seq);
     for (unsigned i = 0; entered[i] != 0; i++) {
         struct mpq_segment *segment = mpq_segment_mapped(queue, entered[i]);
         enter_segment(queue, segment, tail, now_ns);
         tail->position = MPQ_POSITION(entered[i], MPQ_SEGMENT_FIRST);
         if (entered[i + 1] != 0)
-            write_pad(queue, segment, MPQ_SEGMENT_FIRST, tail->next_seq);
+            leave_segment(queue, segment, MPQ_SEGMENT_FIRST, tail->next_seq);
     }
 }
 

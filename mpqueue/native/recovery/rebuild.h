@@ -32,7 +32,6 @@ struct mpq_rebuild_state {
     uint64_t last; /* number of the segment that contains the last item found, or 0 */
     uint64_t end; /* offset just past the last frame */
     uint64_t scanned; /* position after the last scanned frame or padding */
-    uint64_t rolled_at; /* position after the last scanned padding that a producer wrote, or 0 */
     uint64_t unresolved, unresolved_bytes;
     uint64_t delayed_end; /* All delayed items are stored before this position. */
     uint64_t held_items, first_held, committed_mark_number; /* see struct mpq_consumer_record */

@@ -41,6 +41,8 @@ static mpq_status sync_segments(struct mpq_rebuild_state *r, const struct mpq_ge
         }
         if (generation == r->last && r->end >= MPQ_SEGMENT_FIRST)
             mpq_rebuild_pad(r, segment, r->end, segment->bytes);
+        if (generation == r->last) /* remove_unused_segments() removes the later files. */
+            mpq_segment_set_successor(queue, segment, false);
         if (r->options->poisoned)
             mpq_redirty(segment, 0, segment->bytes);
         int rc = queue->io->msync(queue->io, segment->base, segment->bytes);

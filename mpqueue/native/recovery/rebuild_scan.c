@@ -353,8 +353,6 @@ static void scan_segment(struct mpq_rebuild_state *r, struct mpq_segment *segmen
             recover_frame(r, segment, offset, &info, verified);
             r->last = segment->generation;
             r->end = offset + info.extent;
-        } else if (MPQ_STATE_INC(info.header.state) != 0) {
-            r->rolled_at = MPQ_POSITION(segment->generation, offset + info.extent);
         }
         offset += info.extent;
         r->scanned = MPQ_POSITION(segment->generation, offset);
@@ -504,13 +502,20 @@ static bool is_intact(struct mpq_rebuild_state *r, uint64_t generation)
            mpq_segment_header_check(r->queue, segment->base, segment->bytes, generation) == MPQ_OK;
 }
 
-/* Returns true if a producer rolled from the last scanned segment into one that is now missing or
+/* Returns true if the log continues after the last scanned frame in a segment that is missing or
  * invalid. A power cut cannot cause that, because a segment is durable before the roll. */
-static bool next_segment_missing(struct mpq_rebuild_state *r, const struct mpq_meta_slot *meta)
+static bool newest_segment_missing(struct mpq_rebuild_state *r, const struct mpq_meta_slot *meta)
 {
-    const uint64_t next = MPQ_POSITION_GEN(r->scanned) + 1;
-    return r->rolled_at != 0 && r->rolled_at == r->scanned && next < meta->generation_high_water &&
-           !is_intact(r, next);
+    uint64_t newest = MPQ_POSITION_GEN(r->scanned);
+    /* A rebuild that finds no items places the window start in a generation that has no file. The
+     * high-water mark shows whether the next generation was created. */
+    if (MPQ_POSITION_OFF(r->scanned) == 0 && !is_intact(r, newest) &&
+        ++newest + MPQ_GENERATION_BLOCK != meta->generation_high_water)
+        return false;
+    while (mpq_segment_has_successor(r->queue, mpq_rebuild_borrow(r, newest)))
+        newest++;
+    return newest != MPQ_POSITION_GEN(r->scanned) && newest < meta->generation_high_water &&
+           !is_intact(r, newest);
 }
 
 /* Saves in corrupt/ the flushed but unreadable bytes after the last readable item, because padding
@@ -574,7 +579,7 @@ static void count_missing_end(struct mpq_rebuild_state *r, const struct mpq_meta
         count = mpq_max64(count, mpq_loss_bounds_items_from(&r->bounds, r->next, window));
     }
     if (count == 0 && (all_segments_missing(r, meta) ||
-                       (!r->bounds.resolved_known && next_segment_missing(r, meta))))
+                       (!r->bounds.resolved_known && newest_segment_missing(r, meta))))
         count = 1;
     count = mpq_min64(count, MPQ_SEQ_MAX - mpq_min64(r->next, MPQ_SEQ_MAX));
     r->accounted += count;

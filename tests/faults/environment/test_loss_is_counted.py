@@ -14,6 +14,7 @@ import pytest
 
 import mpqueue
 from instruments import exhaustive
+from mpqueue._model import layout
 from mpqueue.reader import verify
 
 COUNT = 400
@@ -278,7 +279,7 @@ def test_redelivered_items_do_not_hide_a_loss_if_the_cursor_is_missing(
 
 
 @pytest.mark.parametrize("backup", [False, True])
-def test_padding_reveals_the_loss_of_the_newest_segment(spool: Path, backup: bool) -> None:
+def test_the_previous_segment_reveals_the_loss_of_the_newest(spool: Path, backup: bool) -> None:
     with mpqueue.Queue(spool, segment_size=1 << 16) as q:
         for n in range(7):
             q.put(b"%06d" % n * 5000)
@@ -289,3 +290,40 @@ def test_padding_reveals_the_loss_of_the_newest_segment(spool: Path, backup: boo
         (spool / "control").unlink(missing_ok=True)
         assert verify(spool).counts.lost == expected
         assert _take_all(spool)[1] == expected
+
+
+@pytest.mark.parametrize("history", ["exact fit", "recovery", "preallocated"])
+def test_the_newest_segment_is_lost_with_the_control_file(spool: Path, history: str) -> None:
+    room = (1 << 16) - layout.SEGMENT_FIRST - layout.FRAME_HEADER
+    with mpqueue.Queue(spool, segment_size=1 << 16) as q:
+        if history != "preallocated":
+            q.put(b"1" * (room if history == "exact fit" else 1))
+    if history == "recovery":
+        (spool / "control").unlink()
+    with mpqueue.Queue(spool) as q:
+        q.put(b"newest" * (5000 if history == "preallocated" else 1))
+    (newest,) = (file for file in spool.glob("segment-*") if b"newest" in file.read_bytes())
+    newest.unlink()
+    for expected in (1, 0):
+        (spool / "control").unlink()
+        assert (verify(spool).counts.lost, _take_all(spool)[1]) == (expected, expected)
+
+
+def test_missing_held_items_are_reported_after_a_consumer_dies_before_reading(spool: Path) -> None:
+    with mpqueue.Queue(spool, segment_size=1 << 16) as q, q.consumer() as c:
+        q.put(b"held", delay=3600)
+        for _ in range(2):
+            q.put(bytes(30_000))
+            c.take()
+    min(spool.glob("segment-*")).unlink()
+    if (pid := os.fork()) == 0:
+        try:
+            with mpqueue.Queue(spool) as q, q.consumer() as c:
+                c.checkpoint()
+                os._exit(0)
+        finally:
+            os._exit(1)
+    assert os.waitpid(pid, 0)[1] == 0
+    for expected in (1, 0):
+        _, reported, now = _take_all(spool)
+        assert (reported, now.lost_items, now.loss_events, now.lost_segments) == (expected, 1, 1, 1)

@@ -167,7 +167,7 @@ static void put_copy(uint64_t seq)
     CHECK_STATUS(mpq_put(queue, &in, &FOREVER, &seq, &ticket, &error), MPQ_OK, error);
 }
 
-/* Counting a held item as lost starts the writer thread. The handle then starts to close. */
+/* Finding a held item missing starts the writer thread. The handle then starts to close. */
 static void test_a_failed_open_stops_the_cursor_writer(void)
 {
     struct delivery items[3];
@@ -188,6 +188,7 @@ static void test_a_failed_open_stops_the_cursor_writer(void)
     queue->close_started = 0;
     table.spawn = no_threads;
     consumer = open_consumer(queue);
+    CHECK_STATUS(try_take(&items[0]), MPQ_CORRUPT, error);
     CHECK_EQ(stats().lost_items, 1);
     end();
 }
