@@ -280,8 +280,10 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
             except BaseException as error:
                 if isinstance(error, Full) and limit > 1:
                     continue  # Another thread has taken the space.
-                done = len(part) if getattr(error, "accepted", 0) else 0
-                error.accepted = at + done  # type: ignore[attr-defined]
+                at += len(part) if getattr(error, "accepted", 0) else 0
+                error.accepted = at  # type: ignore[attr-defined]
+                if at < len(bodies):
+                    error.add_note(f"{at} of {len(bodies)} items were already put")
                 raise
             at += len(part)
         return ranges if names is None else seqs

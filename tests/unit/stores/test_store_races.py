@@ -49,6 +49,7 @@ def test_accepted_excludes_the_part_that_failed() -> None:
         with pytest.raises(Full) as caught:
             q.put_many([b"x"] * 5, atomic=False, block=False)
         assert caught.value.accepted == len(q) == 2
+        assert caught.value.__notes__ == ["2 of 5 items were already put"]
 
 
 def test_puts_that_share_a_failed_commit_report_their_own_progress(start: Start) -> None:
