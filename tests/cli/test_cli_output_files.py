@@ -51,6 +51,15 @@ def test_nothing_is_acked_into_a_file_that_was_deleted(
         assert (done.returncode, len(queue)) == ((74, 1) if named else (0, 0))
 
 
+@pytest.mark.parametrize("job", [["exec", "--", "cat"], ["work", "subprocess:check_call", "-j1"]])
+def test_a_full_device_dead_letters_nothing(spool: Path, tmp_path: Path, job: list[str]) -> None:
+    argv = [sys.executable, "-m", "mpqueue", job[0], "--until-empty", spool, *job[1:]]
+    with mpqueue.Queue(spool, max_attempts=1) as queue, open("/dev/full", "wb") as out:
+        queue.put(b"echo")
+        done = forked.run(argv, stdout=out, cwd=tmp_path)
+        assert (done.returncode, len(queue), len(queue.dead)) == (74, 1, 0)
+
+
 def test_stderr_does_not_overwrite_the_output(spool: Path, tmp_path: Path) -> None:
     argv = [sys.executable, "-m", "mpqueue", "exec", spool, "--until-empty", "--", "cat"]
     path = tmp_path / "out"

@@ -16,6 +16,8 @@ from mpqueue.cli.support.sd_notify import Notifier
 from mpqueue.cli.support.stdout_relay import StdoutRelay
 from mpqueue.cli.support.watchdog import STDOUT, break_pipe, watchdog
 
+_DEV_FULL = os.makedev(1, 7)
+
 
 def add_options(parser: argparse.ArgumentParser, *, on_timeout: str, grace: str | None) -> None:
     """Add the shared options. `grace` is the default for --grace."""
@@ -83,7 +85,8 @@ class ServiceMonitor(Monitor):
         with contextlib.suppress(OSError, ValueError):  # stdout may have no descriptor.
             if (reader := stdout_pipe.Reader()).is_pipe:
                 return StdoutRelay(reader, self.report)
-            if output.stdout_is_file():
+            # Treat /dev/full as a file on a full disk, so that its errors do not fail the jobs.
+            if output.stdout_is_file() or os.fstat(reader.descriptor).st_rdev == _DEV_FULL:
                 return FileRelay(reader.descriptor, self.report)
         return OutputRelay()
 
