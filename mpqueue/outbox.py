@@ -222,8 +222,8 @@ class Outbox:
         Call this method again after changing the schema. In SQLite, writes to the table fail after
         ALTER TABLE or CREATE UNIQUE INDEX until you do. Until then, the relay also fails if the
         table was recreated or has a new PostgreSQL inheritance child. For a new partition, it only
-        logs a warning. In SQLite, a write also fails if a trigger that was created after this call
-        changes the same row again.
+        logs a warning. In SQLite, a write also fails if a TEMP trigger, or a trigger that was
+        created after this call, changes the same row again.
 
         Args:
             table: The table to watch.

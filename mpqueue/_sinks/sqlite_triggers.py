@@ -96,10 +96,10 @@ def json_members(row: str, columns: list[str]) -> str:
 
 
 def order_guard(database: Database, table: str, key: list[str], prefix: str, event: str) -> str:
-    """Return a statement that aborts an AFTER trigger if a newer trigger has changed its row.
+    """Return a statement that aborts an AFTER trigger if another trigger has changed its row.
 
-    SQLite fires the newest trigger first, so the later change is already in the outbox. `key` has
-    the quoted names of the columns that identify a row.
+    SQLite fires TEMP triggers and newer triggers first, so the later change is already in the
+    outbox. `key` has the quoted names of the columns that identify a row.
     """
     info = database.read("SELECT name, pk FROM pragma_table_xinfo(?, 'main')", [table])
     columns = {_database.identifier(_database.text(name)): primary for name, primary in info}
@@ -114,7 +114,18 @@ def order_guard(database: Database, table: str, key: list[str], prefix: str, eve
         changed = f"EXISTS (SELECT 1 {source} {same(primary_key, 'OLD')})"
     else:
         equal = same(list(columns), "NEW", " COLLATE BINARY")
-        changed = f"(SELECT {equal} {source} {same(key, 'NEW')}) IS NOT 1"
+        changed = f"NOT EXISTS (SELECT 1 {source} {same(key, 'NEW')} AND {equal})"
+    # A trigger cannot read the TEMP schema, so it detects a TEMP trigger by ruling out the other
+    # possible cause, a foreign key action. Only a delete or a change to a unique key starts one.
+    no_action = "1" if event == "insert" else "0"
+    if event == "update":
+        unique = database.read(
+            "SELECT part.name FROM pragma_index_list(?, 'main') AS list, "
+            "pragma_index_info(list.name, 'main') AS part WHERE list.[unique] AND cid >= 0",
+            [table],
+        )
+        names = [*key, *(_database.identifier(_database.text(row[0])) for row in unique)]
+        no_action = " AND ".join(f"OLD.{name} COLLATE BINARY IS NEW.{name}" for name in names)
     # The triggers of watch(), which all use a `_conflicts` table, never change the row.
     newer = (
         f"SELECT 1 FROM sqlite_master WHERE type = 'trigger' AND tbl_name = '{table}' COLLATE "
@@ -122,7 +133,8 @@ def order_guard(database: Database, table: str, key: list[str], prefix: str, eve
         f"sqlite_master WHERE type = 'trigger' AND name = '{prefix}_{event}')"
     )
     return (
-        f"SELECT RAISE(ABORT, 'mpqueue: a trigger that was created after watch() changed a row of "
-        f'{table}, so the outbox would be out of order; call Outbox.watch("{table}") again\') '
-        f"WHERE CASE WHEN {changed} THEN EXISTS ({newer}) END"
+        f"SELECT RAISE(ABORT, 'mpqueue: a trigger changed a row of {table} before the outbox had "
+        "recorded it, so the outbox would be out of order; create that trigger without TEMP, and "
+        f'then call Outbox.watch("{table}") again\') '
+        f"WHERE CASE WHEN {changed} THEN {no_action} OR EXISTS ({newer}) END"
     )
