@@ -86,11 +86,18 @@ def test_collecting_results_from_a_process_pool(method: str, tmp_path: Path) -> 
     project = Project("process_pools.md", tmp_path)
     guard = 'if __name__ == "__main__":\n'
     source = (tmp_path / "squares.py").read_text()
-    select = f"    multiprocessing.set_start_method({method!r})\n"
+    select = f"    import multiprocessing; multiprocessing.set_start_method({method!r})\n"
     project.write("squares.py", source.replace(guard, guard + select))
     printed = project.run("python -W error squares.py").stdout
     assert sorted(map(int, printed.split())) == [n * n for n in range(100)]
     assert project.run("python -W error squares.py").stdout == ""
+
+
+def test_the_process_pool_example_ends_if_a_worker_dies(tmp_path: Path) -> None:
+    project = Project("process_pools.md", tmp_path)
+    source = (tmp_path / "squares.py").read_text()
+    project.write("squares.py", "import os\n" + source.replace("n * n", "os._exit(1)"))
+    project.run("sh -c 'python squares.py 2>&1 | grep BrokenProcessPool'")
 
 
 @pytest.mark.exhaustive
