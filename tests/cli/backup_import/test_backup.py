@@ -70,7 +70,8 @@ def timestamps(log: Path) -> dict[int, int]:
 @pytest.mark.exhaustive
 @pytest.mark.crash
 def test_backup_of_a_busy_queue_is_consistent(spool: Path, tmp_path: Path) -> None:
-    mpqueue.Queue(spool, **SMALL, max_segments=1000).close()
+    # The queue grows during each backup, which syncs every segment. The limit bounds that work.
+    mpqueue.Queue(spool, **SMALL, max_segments=100).close()
     code = textwrap.dedent(WORKER_SCRIPT)
     logs = {name: tmp_path / name for name in ("put", "put2", "ack")}
     workers = [

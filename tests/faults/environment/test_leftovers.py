@@ -8,6 +8,7 @@ import mpqueue
 from conftest import OpenQueue
 
 UNUSED_INCARNATION = 1 << 54  # No member has this incarnation number.
+UNUSED_SERIAL = 1 << 31  # The process numbers its own temporary files from 0.
 
 
 def test_segment_creation_removes_only_the_temporary_files_of_dead_members(
@@ -17,7 +18,7 @@ def test_segment_creation_removes_only_the_temporary_files_of_dead_members(
     with mpqueue.inspect(spool) as view:
         (member,) = view.members
     dead = spool / f"preparing-{UNUSED_INCARNATION}-0"
-    live = spool / f"preparing-{member.incarnation}-1000"
+    live = spool / f"preparing-{member.incarnation}-{UNUSED_SERIAL}"
     dead.write_bytes(bytes(64 * 1024))
     live.write_bytes(b"in preparation")
     for _ in range(5):
