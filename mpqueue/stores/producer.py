@@ -25,6 +25,7 @@ from mpqueue._core.stdlib_compat import StdlibMixin, check_timeout
 from mpqueue._model import extension, layout
 from mpqueue._model.options import PutOptions
 from mpqueue._util.interrupts import Condition, defer_signals
+from mpqueue._util.plural import count
 from mpqueue.exceptions import (
     Closed,
     FlushFailed,
@@ -283,7 +284,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
                 at += len(part) if getattr(error, "accepted", 0) else 0
                 error.accepted = at  # type: ignore[attr-defined]
                 if at < len(bodies):
-                    error.add_note(f"{at} of {len(bodies)} items were already put")
+                    error.add_note(f"{at} of {count(len(bodies), 'item', 'were')} already put")
                 raise
             at += len(part)
         return ranges if names is None else seqs

@@ -96,8 +96,8 @@ def test_collecting_results_from_a_process_pool(method: str, tmp_path: Path) -> 
 def test_the_process_pool_example_ends_if_a_worker_dies(tmp_path: Path) -> None:
     project = Project("process_pools.md", tmp_path)
     source = (tmp_path / "squares.py").read_text()
-    project.write("squares.py", "import os\n" + source.replace("n * n", "os._exit(1)"))
-    project.run("sh -c 'python squares.py 2>&1 | grep BrokenProcessPool'")
+    project.write("squares.py", "import os\n" + source.replace("n * n", "n < 99 or os._exit(1)"))
+    assert "BrokenProcessPool" in project.run("python squares.py", status=1).stderr
 
 
 @pytest.mark.exhaustive
