@@ -218,11 +218,12 @@ def _postgres_servers() -> Iterator[Contenders]:
 def _nats_servers() -> Iterator[Contenders]:
     if shutil.which("nats-server") is None:
         return
-    config = {"name": "mpq", "subjects": ["mpq.>"]}
+    config: dict[str, Any] = {"name": "mpq", "subjects": ["mpq.>"]}
     with _running(load("brokers").Nats()) as server:
         server.call(lambda stream: stream.add_stream(**config))
         yield "nats", _Forward("nats", server.url), _Nats([server.url])
     with _running(load("clusters").NatsCluster()) as cluster:
+        config["allow_atomic"] = load("clusters").nats_version() >= (2, 15) or None
         cluster.ask(cluster.nodes[0], lambda stream: stream.add_stream(**config, num_replicas=3))
         leader = cluster.leader()  # A random server would add a hop to only some of the runs.
         url = leader.url.replace("//", f"//{leader.credentials}@")

@@ -16,11 +16,13 @@ _TOO_FEW_SERVERS = (10005, 10023)
 _NOT_CLUSTERED = 10074
 
 
-async def create_stream(js: Any, replicas: int) -> str:
+async def create_stream(js: Any, replicas: int, version: tuple[int, ...]) -> str:
     """Create the shared stream, and return its name."""
     config = api.StreamConfig(
         name=STREAM, subjects=["mpq.>"], discard=api.DiscardPolicy.NEW, num_replicas=replicas
     )
+    if version >= (2, 12):  # An older server may reject the setting.
+        config.allow_atomic = True
     try:
         await js.add_stream(config)
     except js_errors.APIError as error:
@@ -31,5 +33,5 @@ async def create_stream(js: Any, replicas: int) -> str:
             ) from error
         if error.err_code != _NOT_CLUSTERED:
             raise
-        await create_stream(js, 1)  # A single leaf node also has a cluster name.
+        await create_stream(js, 1, version)  # A single leaf node also has a cluster name.
     return STREAM

@@ -43,9 +43,9 @@ _ALWAYS_SAFE = {
     *_IRRELEVANT,
     *("subjects", "num_replicas"),
     # These only reject requests. `discard` has no effect without a limit.
-    *("max_msg_size", "deny_delete", "deny_purge", "discard"),
+    *("max_msg_size", "deny_delete", "deny_purge", "discard", "allow_atomic"),
     # These apply only to messages with headers that the sink never sets.
-    *("allow_msg_ttl", "allow_atomic", "allow_batched"),
+    *("allow_msg_ttl", "allow_batched"),
     # The sink verifies that the original of a duplicate exists.
     "duplicate_window",
 }
@@ -126,6 +126,21 @@ def find_obstacle(config: Mapping[str, Any], subject: str, limit: tuple[int, str
         return (
             f"no item fits in the stream {config['name']}, because {limit[1]} is {limit[0]} and "
             f"each item needs up to {_OVERHEAD} bytes of overhead; raise the limit"
+        )
+    return None
+
+
+def find_batch_obstacle(config: Mapping[str, Any], subject: str) -> str | None:
+    """Describe why the sink cannot send atomic batches, and the remedy, or return None."""
+    stream, republish = config["name"], config.get("republish")
+    if republish and _matches(republish.get("src") or ">", subject):
+        return (
+            f"the stream {stream} has republish set, and another stream could discard the "
+            "republished messages of an atomic batch; use a consumer or a source instead"
+        )
+    if not config.get("allow_atomic"):
+        return (
+            f"the stream {stream} lacks allow_atomic; run nats stream edit {stream} --allow-batch"
         )
     return None
 

@@ -32,19 +32,12 @@ from mpqueue.forward.nats import consumers, evidence, marker, retention
 from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, find_break
 from mpqueue.forward.nats.consumers import Baseline
 from mpqueue.forward.nats.create import create_stream
-from mpqueue.forward.nats.errors import (
-    FORBIDDEN,
-    NO_GREETING,
-    NO_RESPONDER,
-    RESTART,
-    check_leader,
-    count_accepted,
-    sink_error,
-)
+from mpqueue.forward.nats.errors import FORBIDDEN, NO_GREETING, RESTART, check_leader, sink_error
 from mpqueue.forward.nats.evidence import Evidence, Verdict, classify, describe_gap
 from mpqueue.forward.nats.losses import Removals
-from mpqueue.forward.nats.messages import AFTER, CONTIGUOUS, HEADERS, NO_OFFSET, Messages
+from mpqueue.forward.nats.messages import NO_OFFSET, Messages
 from mpqueue.forward.nats.optional import OptionalChecks
+from mpqueue.forward.nats.publisher import Publisher
 from mpqueue.forward.nats.receipt import (
     REMOVED_MODULUS,
     Receipt,
@@ -113,11 +106,7 @@ class NatsSubject:
         self._resend_until: Offset = NO_OFFSET  # Records up to this offset are resends.
         self._last: Offset = NO_OFFSET
         self._offset_read = False  # Whether last_offset() was called on this connection.
-        self._inbox = ""
-        self._batch_id = 0
         self._writing: asyncio.Task[Any] | None = None
-        self._acks: dict[int, Any] = {}
-        self._answered: asyncio.Event
 
     # ---- Blocking methods. The event loop has its own thread so that it answers pings while idle.
 
@@ -132,7 +121,6 @@ class NatsSubject:
         self._rollout.resume(saved)
         self._reordered = saved.seq if saved.reordered else 0
         self._leader, self._repair_until = "", NO_OFFSET
-        self._may_be_rejected = True  # Whether an earlier send of the next record may have failed.
         self._resend_until = source.confirmed or NO_OFFSET
         self._subject = f"mpq.{source.name}.{source.uuid}"
         # Keep the unsaved baselines of other subjects, such as that of the queue's former name.
@@ -209,7 +197,6 @@ class NatsSubject:
             if self._writing is not None:  # The client would otherwise wait for the timeout.
                 self._writing.cancel()
 
-        self._answered = asyncio.Event()
         self._client = Client()  # Stored first, so that close() cleans up a failed connection.
         self._optional = OptionalChecks(self._request)
         self._running = Servers(self._client, self._options.timeout_s)
@@ -239,8 +226,6 @@ class NatsSubject:
         self._client.options["allow_reconnect"] = False
         self._failures.clear()
         await self._running.check_topology(self._servers)
-        self._inbox = self._client.new_inbox()
-        await self._client.subscribe(f"{self._inbox}.*.*", cb=self._note_ack)
         self._js = self._client.jetstream(timeout=self._options.timeout_s)
         try:
             self._stream = await self._js.find_stream_name_by_subject(self._subject)
@@ -249,10 +234,12 @@ class NatsSubject:
                 text = f"no stream matches the subject {self._subject}; pass --create to create one"
                 raise self._refusal(text, SinkUnavailable)._with_offset(None) from None
             replicas = 3 if self._client._server_info.get("cluster") else 1
-            self._stream = await create_stream(self._js, replicas)
+            self._stream = await create_stream(self._js, replicas, self._running.version)
         self._messages = Messages(
             self._client, self._stream, self._subject, self._uuid, self._options.timeout_s
         )
+        self._publisher = Publisher(self._client, self._stream, self._subject, self._messages)
+        await self._publisher.subscribe()
         await self._check_settings()
 
     async def _check_settings(self) -> None:
@@ -303,6 +290,8 @@ class NatsSubject:
             if risk := retention.find_weakness(settings, self._subject, version, self._clustered):
                 raise self._refusal(f"{risk}, or pass --allow-weak")
             self._running.check_answered()
+        if warning := self._publisher.configure(settings, version, self._clustered):
+            self._warn_once(warning)
         weak = self._options.allow_weak and not self._in_doubt
         self._trusts_removals = weak and self._readers_remove
         self._config, self._settings = config, settings
@@ -699,15 +688,13 @@ class NatsSubject:
         if self._offset_read and self._limits != self._baselines[self._subject].limits:
             # A check must save the higher limit, or lowering it again could go unnoticed.
             raise SinkChanged(f"a limit of the stream {self._stream} was raised")
-        batch = retention.within_limit(batch, self._size_max)
+        batch = retention.within_limit(self._publisher.limit(batch, self._offered), self._size_max)
         if batch[0].offset < self._resend_until:
             # Lost records are being resent. _find_last() cannot detect a gap just before the
             # subject's first message or before the record that was confirmed earlier. To avoid such
             # gaps, send the subject's first message alone, and end the batch before that record.
             below = [record for record in batch if record.offset < self._resend_until]
             batch = below[:1] if self._last == NO_OFFSET else below
-        if self._clustered and self._may_be_rejected and batch[0].offset <= self._offered:
-            batch = batch[:1]  # If it must be resent under a new id, no record may overtake it.
         free = await self._optional.free_bytes(self._js, self._config.num_replicas)
         while len(batch) > 1 and not retention.has_capacity(self._config, self._state, batch, free):
             batch = batch[: len(batch) // 2]
@@ -723,71 +710,18 @@ class NatsSubject:
         return accepted
 
     async def _send(self, batch: Sequence[Record]) -> int:
-        """Send records, and return the number of leading ones that the stream has stored.
-
-        The result is at least 1, and is less than the batch size only if a record is too large.
-        Raise RecordRefused if that is the first record, and SinkUnavailable for any other
-        rejection.
-        """
-        acks: dict[int, Any] = {}
-        pending, salt = list(range(len(batch))), 0
-        self._may_be_rejected = False
-        while pending:
-            acks |= await self._exchange(batch, pending, salt)
-            pending = [number for number in pending if acks[number].get("duplicate")]
-            unnumbered = any(not acks[number].get("seq") for number in pending)
-            if unnumbered and self._clustered and not self._may_be_rejected:
-                # A duplicate has no sequence number if its original was rejected or is still
-                # being replicated. Wait for replication, and then try the same id once more.
-                await self._messages.await_replication(self.write_timeout)
-                self._may_be_rejected = True
-                continue
-            pending = [
-                n for n in pending if not await self._messages.is_at(batch[n], acks[n].get("seq"))
-            ]
-            salt += 1  # Send these records again under another id.
-        accepted = count_accepted([acks[number] for number in range(len(batch))])
-        await self._check_nothing_discarded(min(acks[number]["seq"] for number in range(accepted)))
+        """Send records, and return the number of leading ones that the stream has stored."""
+        acks = await self._publisher.send(batch, self._last, self.write_timeout)
+        accepted = len(acks)
+        await self._check_nothing_discarded(min(ack["seq"] for ack in acks))
         before = self._baselines[self._subject]
-        fresh = sum(not acks[number].get("duplicate") for number in range(accepted))
+        fresh = sum(not ack.get("duplicate") for ack in acks)
         self._baselines[self._subject] = before.after_send(fresh)
         self._last = self._confirmed = batch[accepted - 1].offset
-        *earlier, seq = (acks[number]["seq"] for number in range(accepted))
+        *earlier, seq = (ack["seq"] for ack in acks)
         earlier.append(Receipt.unpack(self.receipt).seq)
         self.receipt = self._receipt_after(earlier, seq, self._last)
         return accepted
-
-    async def _exchange(
-        self, batch: Sequence[Record], numbers: Sequence[int], salt: int
-    ) -> dict[int, Any]:
-        """Publish the records at the given indexes, and return the response to each."""
-        self._batch_id += 1
-        self._acks = {}
-        self._answered.clear()
-        self._wanted = len(numbers)
-        for number in numbers:
-            record = batch[number]
-            epoch, seq = batch[number - 1].offset if number else self._last
-            fields = {"Nats-Msg-Id": self._messages.id_of(record, salt), AFTER: f"{epoch}:{seq}"}
-            if not number:
-                fields[CONTIGUOUS] = "1"
-            if record.headers:
-                fields[HEADERS] = json.dumps(dict(record.headers))
-            reply = f"{self._inbox}.{self._batch_id}.{number}"
-            await self._client.publish(self._subject, record.body, reply=reply, headers=fields)
-        await self._answered.wait()
-        return self._acks
-
-    async def _note_ack(self, message: Any) -> None:
-        batch_id, number = map(int, message.subject.split(".")[-2:])
-        if batch_id != self._batch_id:
-            return
-        if message.headers and message.headers.get("Status") == "503":
-            self._acks[number] = {"error": {"description": NO_RESPONDER}}
-        elif ((ack := json.loads(message.data)).get("stream") or self._stream) == self._stream:
-            self._acks[number] = ack  # Ignore other streams, whose settings were not checked.
-        if len(self._acks) == self._wanted:
-            self._answered.set()
 
 
 make = NatsSubject

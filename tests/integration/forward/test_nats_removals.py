@@ -510,6 +510,8 @@ def clustered(monkeypatch: pytest.MonkeyPatch) -> None:
     original = NatsSubject._request
     monkeypatch.setattr(NatsSubject, "_request", request)
     monkeypatch.setattr("mpqueue.forward.nats.servers.Servers.version", (2, 15))
+    # The installed server may not support atomic batches.
+    monkeypatch.setattr("mpqueue.forward.nats.publisher._ATOMIC_VERSION", (math.inf,))
 
 
 def interleave(nats: Nats, q: mpqueue.Queue, items: int) -> None:

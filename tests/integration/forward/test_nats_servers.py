@@ -66,7 +66,7 @@ def test_a_sequence_number_before_the_start_of_the_stream_confirms_nothing(
     nats.call(lambda js: js.purge_stream("mpq"))
     q = open_queue()
     q.put(b"1")
-    with mock.patch("mpqueue.forward.nats.sink.NatsSubject._exchange") as exchange:
+    with mock.patch("mpqueue.forward.nats.publisher.Publisher._exchange") as exchange:
         exchange.return_value = {0: {"seq": 3}}
         assert "restart the NATS server" in forward_once(nats.url, code=7)
     assert len(q) == 1

@@ -1,0 +1,174 @@
+"""Publish records to a NATS stream, and find out which of them the stream has stored.
+
+During an election, a cluster can drop a message and store later ones. Records are therefore sent to
+a cluster in atomic batches, which the stream stores completely or not at all, or else one at a
+time. A single server, or a cluster that is too old for atomic batches, receives ordinary messages.
+
+The server rejects an atomic batch if it remembers the id of any message. Of an abandoned batch and
+its retry, only the first to arrive is therefore stored. The server's other kind of batch
+(`allow_batched`) is unsuitable, because it silently skips such a message even if it was discarded.
+
+The rejection of a batch does not identify the record at fault. The publisher then sends the first
+record as an ordinary message, and doubles the batch size after each success.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import secrets
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from mpqueue._model.offset import Offset
+from mpqueue.forward.nats import retention
+from mpqueue.forward.nats.errors import NO_RESPONDER, count_accepted
+from mpqueue.forward.nats.messages import AFTER, CONTIGUOUS, HEADERS, Messages
+from mpqueue.forward.record import Record
+from mpqueue.forward.sink import SinkUnavailable
+
+_ATOMIC_VERSION = (2, 15)  # The oldest version whose atomic batches were tested.
+_ATOMIC_MAX = 1000  # The server's default limit. Clients cannot read the configured one.
+_BATCH_TOO_LARGE = 10199
+
+
+class Publisher:
+    """Publishes a queue's records through one connection."""
+
+    def __init__(self, client: Any, stream: str, subject: str, messages: Messages) -> None:
+        self._client, self._stream, self._subject = client, stream, subject
+        self._messages = messages
+        self._clustered = self._atomic = self._one_at_a_time = False
+        self._size = self._size_max = _ATOMIC_MAX  # The current and highest limits on a batch.
+        self._may_be_rejected = True  # Whether an earlier send of the next record may have failed.
+        self._inbox = ""
+        self._exchange_id = self._wanted = 0
+        self._acks: dict[int, Any] = {}
+        self._answered = asyncio.Event()
+
+    async def subscribe(self) -> None:
+        """Subscribe to the server's responses."""
+        self._inbox = self._client.new_inbox()
+        await self._client.subscribe(f"{self._inbox}.*.*", cb=self._note_ack)
+
+    def configure(
+        self, settings: Mapping[str, Any], version: tuple[int, ...], clustered: bool
+    ) -> str | None:
+        """Choose how to publish. Return a warning if records must be sent one at a time."""
+        self._clustered, self._atomic = clustered, clustered and version >= _ATOMIC_VERSION
+        reason = retention.find_batch_obstacle(settings, self._subject) if self._atomic else None
+        self._one_at_a_time = bool(reason)
+        return reason and f"to keep items in order, they are sent slowly, one at a time: {reason}"
+
+    def limit(self, batch: Sequence[Record], offered: Offset) -> Sequence[Record]:
+        """Return the leading records that can be sent together.
+
+        An earlier connection may have sent the records up to the offset `offered`.
+        """
+        # If the first record must be resent under a new id, no record may overtake it.
+        retried = self._clustered and self._may_be_rejected and batch[0].offset <= offered
+        if retried or self._one_at_a_time:
+            return batch[:1]
+        return batch[: self._size] if self._atomic else batch
+
+    async def send(self, batch: Sequence[Record], after: Offset, timeout_s: float) -> list[Any]:
+        """Send records, and return a response for each leading one that the stream has stored.
+
+        `after` is the offset of the preceding record. The result is never empty. Raise
+        RecordRefused if the first record is too large, and SinkUnavailable for other failures.
+        """
+        self._may_be_rejected = False
+        if not self._atomic or len(batch) == 1:
+            acks = await self._send_ordinary(batch, after, timeout_s)
+        elif not (acks := await self._send_atomic(batch, after)):
+            self._size = 1
+            acks = await self._send_ordinary(batch[:1], after, timeout_s)
+        self._size = min(2 * self._size, self._size_max)
+        return acks
+
+    async def _send_atomic(self, batch: Sequence[Record], after: Offset) -> list[Any]:
+        """Return a response for each record, or an empty list if the batch was rejected."""
+        batch_id, count = secrets.token_hex(8), len(batch)
+        inbox = self._expect(1)
+        for number, record in enumerate(batch):
+            fields, reply = self._headers(batch, number, after, 0), ""
+            fields |= {"Nats-Batch-Id": batch_id, "Nats-Batch-Sequence": str(number + 1)}
+            if number == count - 1:  # The commit also fails if any earlier message has failed.
+                fields["Nats-Batch-Commit"], reply = "1", f"{inbox}.0"
+            await self._client.publish(self._subject, record.body, reply=reply, headers=fields)
+        await self._answered.wait()
+        ack = self._acks[0]
+        if error := ack.get("error"):
+            if error.get("err_code") == _BATCH_TOO_LARGE:
+                self._size_max = count // 2
+            return []
+        if (ack.get("batch"), ack.get("count")) != (batch_id, count):
+            raise SinkUnavailable(
+                f"the stream {self._stream} did not confirm the whole batch; check that every "
+                "server runs NATS 2.15 or later"
+            )
+        return [{"seq": seq + 1} for seq in range(ack["seq"] - count, ack["seq"])]
+
+    async def _send_ordinary(
+        self, batch: Sequence[Record], after: Offset, timeout_s: float
+    ) -> list[Any]:
+        acks: dict[int, Any] = {}
+        pending, salt = list(range(len(batch))), 0
+        while pending:
+            acks |= await self._exchange(batch, pending, after, salt)
+            pending = [number for number in pending if acks[number].get("duplicate")]
+            unnumbered = any(not acks[number].get("seq") for number in pending)
+            if unnumbered and self._clustered and not self._may_be_rejected:
+                # A duplicate has no sequence number if its original was rejected or is still
+                # being replicated. Wait for replication, and then try the same id once more.
+                await self._messages.await_replication(timeout_s)
+                self._may_be_rejected = True
+                continue
+            pending = [
+                n for n in pending if not await self._messages.is_at(batch[n], acks[n].get("seq"))
+            ]
+            salt += 1  # Send these records again under another id.
+        responses = [acks[number] for number in range(len(batch))]
+        return responses[: count_accepted(responses)]
+
+    async def _exchange(
+        self, batch: Sequence[Record], numbers: Sequence[int], after: Offset, salt: int
+    ) -> dict[int, Any]:
+        """Publish the records at the given indexes, and return the response to each."""
+        inbox = self._expect(len(numbers))
+        for number in numbers:
+            body, fields = batch[number].body, self._headers(batch, number, after, salt)
+            reply = f"{inbox}.{number}"
+            await self._client.publish(self._subject, body, reply=reply, headers=fields)
+        await self._answered.wait()
+        return self._acks
+
+    def _headers(
+        self, batch: Sequence[Record], number: int, after: Offset, salt: int
+    ) -> dict[str, str]:
+        record = batch[number]
+        epoch, seq = batch[number - 1].offset if number else after
+        fields = {"Nats-Msg-Id": self._messages.id_of(record, salt), AFTER: f"{epoch}:{seq}"}
+        if not number:
+            fields[CONTIGUOUS] = "1"
+        if record.headers:
+            fields[HEADERS] = json.dumps(dict(record.headers))
+        return fields
+
+    def _expect(self, responses: int) -> str:
+        """Prepare for a number of new responses, and return the prefix of their subjects."""
+        self._exchange_id += 1
+        self._acks, self._wanted = {}, responses
+        self._answered.clear()
+        return f"{self._inbox}.{self._exchange_id}"
+
+    async def _note_ack(self, message: Any) -> None:
+        exchange_id, number = map(int, message.subject.split(".")[-2:])
+        if exchange_id != self._exchange_id:
+            return
+        if message.headers and message.headers.get("Status") == "503":
+            self._acks[number] = {"error": {"description": NO_RESPONDER}}
+        elif ((ack := json.loads(message.data)).get("stream") or self._stream) == self._stream:
+            self._acks[number] = ack  # Ignore other streams, whose settings were not checked.
+        if len(self._acks) == self._wanted:
+            self._answered.set()
