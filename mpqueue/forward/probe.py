@@ -448,6 +448,7 @@ class Prober:
             offered=(state.offered_epoch, state.offered_seq),
             sent=partial(self.ledger.between_seqs, *share),
             count_presumed=self._count_presumed,
+            inherited=0 < share[1] < NO_END,
         )
         if queue._encode is not None:
             source = source._replace(decrypted_from=queue.options.codec)

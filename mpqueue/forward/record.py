@@ -13,6 +13,7 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from mpqueue._core.consumer import Item
+from mpqueue._model import ledger
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.offsets import Offsets
 from mpqueue.pipeline import _sink_headers
@@ -79,6 +80,22 @@ class Source(NamedTuple):
     """For the built-in sinks only. Given a result of `sent()` up to the sink offset, this function
     returns a lower bound on the items that the sink must have although they are only presumed sent.
     It can read the queue's files and call `_load_omissions()`."""
+    inherited: bool = False
+    """For the built-in sinks only. Whether `uuid` or `name` is a former one. The sink can then have
+    records after `confirmed` that `sent()` does not list, such as those sent after a backup."""
+
+    def count_possible(self, after: int, until: int) -> int:
+        """Return an upper bound on the records that were sent. For the built-in sinks only.
+
+        Args:
+            after: The sequence number before the range to count.
+            until: The last sequence number of the range.
+
+        Returns:
+            The number of records in `sent()`, plus those that it may not list (see `inherited`).
+        """
+        unlisted = until - max(after, self.confirmed[1]) if self.inherited and self.confirmed else 0
+        return ledger.count_possible(self.sent(after, until)) + max(0, unlisted)
 
 
 class Records:

@@ -11,6 +11,9 @@ lost. To keep such breaks from being mistaken for gaps, the first and last messa
 the `Mpq-Whole` header. It states that every earlier message was stored, so these two messages are
 sent only after all earlier ones are confirmed. The receipt also helps to tell removals from losses
 (see `nats.receipt`).
+
+The `Mpq-After` header also has a lower bound for the predecessor's stream sequence number. If the
+predecessor is removed, that bound shows whether a consumer can have reached it.
 """
 
 from __future__ import annotations
@@ -18,12 +21,15 @@ from __future__ import annotations
 import bisect
 import heapq
 from collections.abc import Awaitable, Callable, Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
 from mpqueue._model.offset import Offset
 
 GAP_SEARCH_LIMIT = 8192
 """The maximum number of messages to search for a missing one. A batch must be smaller."""
+
+_RANGES_MAX = 64  # Limits the time that `locate_removal()` adds to a check.
 
 
 class Link(NamedTuple):
@@ -33,6 +39,7 @@ class Link(NamedTuple):
     offset: Offset
     seq: int
     contiguous: bool = False  # Whether a header states that all earlier messages were stored.
+    after_seq: int = 0  # A lower bound for the predecessor's stream sequence number.
 
 
 NextLink = Callable[[int], Awaitable[Link | None]]
@@ -71,6 +78,23 @@ async def find_break(
             link = heapq.heappop(detached)
             tip = max(tip, (link.offset, link.seq))
     return tip if detached or (holes is None and tip[0] < until) else None
+
+
+async def locate_removal(next_link: NextLink, deleted: Sequence[int], known: int) -> int:
+    """Return a lower bound for the sequence number of the subject's newest removed message.
+
+    `deleted` has the sorted numbers of the removed messages of all subjects, and `known` is the
+    result of an earlier search. The search reads the message after each of the newest removed
+    ranges, and the message after `known`, where a purge of the oldest messages would end.
+    """
+    ends = [seq for seq, later in pairwise([*deleted, 0]) if seq > known and later != seq + 1]
+    for end in reversed([known, *ends[-_RANGES_MAX:]]):
+        link = await next_link(end + 1)
+        if link and 0 < link.after_seq < link.seq:
+            before = await last_between(next_link, link.after_seq - 1, link.seq)
+            if not before or before.offset < link.after:
+                return max(known, before.seq + 1 if before else link.after_seq)
+    return known
 
 
 async def last_between(next_link: NextLink, after: int, before: int) -> Link | None:

@@ -92,7 +92,7 @@ class Snapshot(NamedTuple):
     # subject. These states are read after `state`.
     matching: Mapping[str, Any] = {}
     own_removed: int = 0  # A lower bound for the subject's messages removed since the last check.
-    removed_end: int = 0  # The sequence number of the last confirmed message, if it was removed.
+    removed_end: int = 0  # A lower bound for the number of the subject's newest removed message.
 
     def count_excluded(self, filters: Sequence[str], position: int) -> int:
         """Return a lower bound for the stored messages after `position` that no filter matches."""

@@ -300,5 +300,5 @@ class Messages:
             return None
         lines = base64.b64decode(raw.get("hdrs", "")).decode("latin-1").split("\r\n")
         headers = dict(line.partition(": ")[::2] for line in lines)
-        offset, (epoch, seq) = self._offset(headers), headers[AFTER].split(":")
-        return Link((int(epoch), int(seq)), offset, raw["seq"], CONTIGUOUS in headers)
+        offset, (epoch, seq, *bound) = self._offset(headers), map(int, headers[AFTER].split(":"))
+        return Link((epoch, seq), offset, raw["seq"], CONTIGUOUS in headers, *bound[:1])

@@ -71,10 +71,10 @@ class Publisher:
             return batch[:1]
         return batch[: self._size] if self._atomic else batch
 
-    async def send(self, batch: Sequence[Record], after: Offset, timeout_s: float) -> list[Any]:
+    async def send(self, batch: Sequence[Record], after: list[str], timeout_s: float) -> list[Any]:
         """Send records, and return a response for each leading one that the stream has stored.
 
-        `after` is the offset of the preceding record. The result is never empty. Raise
+        `after` has the `Mpq-After` header of each record. The result is never empty. Raise
         RecordRefused if the first record is too large, and SinkUnavailable for other failures.
         """
         self._may_be_rejected = False
@@ -86,7 +86,7 @@ class Publisher:
         self._size = min(2 * self._size, self._size_max)
         return acks
 
-    async def _send_atomic(self, batch: Sequence[Record], after: Offset) -> list[Any]:
+    async def _send_atomic(self, batch: Sequence[Record], after: list[str]) -> list[Any]:
         """Return a response for each record, or an empty list if the batch was rejected."""
         batch_id, count = secrets.token_hex(8), len(batch)
         inbox = self._expect(1)
@@ -110,7 +110,7 @@ class Publisher:
         return [{"seq": seq + 1} for seq in range(ack["seq"] - count, ack["seq"])]
 
     async def _send_ordinary(
-        self, batch: Sequence[Record], after: Offset, timeout_s: float
+        self, batch: Sequence[Record], after: list[str], timeout_s: float
     ) -> list[Any]:
         acks: dict[int, Any] = {}
         pending, salt = list(range(len(batch))), 0
@@ -132,7 +132,7 @@ class Publisher:
         return responses[: count_accepted(responses)]
 
     async def _exchange(
-        self, batch: Sequence[Record], numbers: Sequence[int], after: Offset, salt: int
+        self, batch: Sequence[Record], numbers: Sequence[int], after: list[str], salt: int
     ) -> dict[int, Any]:
         """Publish the records at the given indexes, and return the response to each."""
         inbox = self._expect(len(numbers))
@@ -144,11 +144,10 @@ class Publisher:
         return self._acks
 
     def _headers(
-        self, batch: Sequence[Record], number: int, after: Offset, salt: int
+        self, batch: Sequence[Record], number: int, after: list[str], salt: int
     ) -> dict[str, str]:
         record = batch[number]
-        epoch, seq = batch[number - 1].offset if number else after
-        fields = {"Nats-Msg-Id": self._messages.id_of(record, salt), AFTER: f"{epoch}:{seq}"}
+        fields = {"Nats-Msg-Id": self._messages.id_of(record, salt), AFTER: after[number]}
         if not number:
             fields[CONTIGUOUS] = "1"
         if record.headers:

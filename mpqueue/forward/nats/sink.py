@@ -29,7 +29,7 @@ from nats.js import errors as js_errors
 from mpqueue._model.ledger import NO_EVIDENCE, count_certain
 from mpqueue._model.offset import Offset
 from mpqueue.forward.nats import consumers, evidence, marker, retention
-from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, find_break
+from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, find_break, locate_removal
 from mpqueue.forward.nats.consumers import Baseline
 from mpqueue.forward.nats.create import create_stream
 from mpqueue.forward.nats.errors import FORBIDDEN, NO_GREETING, RESTART, check_leader, sink_error
@@ -113,6 +113,7 @@ class NatsSubject:
     def open(self, source: Source) -> None:
         """Implement `Sink.open`."""
         self.close()
+        self._source = source
         self._uuid, self._confirmed = source.uuid, source.confirmed
         self._heartbeat, self._sent, self._has_written = source.heartbeat, source.sent, False
         self.receipt, self._offset_read = source.receipt, False
@@ -478,7 +479,21 @@ class NatsSubject:
         weak = retention.find_weakness(settings, self._subject, version, clustered=False)
         same_leader = not self._clustered or saved.has_leader(self._running.ids[:1])
         seen.elected = changed and not (same_leader or weak or seen.suspect)
+        first = await self._messages.next_link(1) if self._source.inherited else None
         stored, later = await self._removals.count_stored(self._subject, state)
+        if first and before.last_item is not None:
+            # Messages that the original queue sent after a backup must not offset removed ones.
+            unlisted = stored - self._source.count_possible(first.offset[1] - 1, before.last_item)
+            before = before.after_send(max(0, min(unlisted, state.last_seq - before.last_seq)))
+        own_removed = before.stored - stored - later
+        # Search before listing the consumers, so that their positions include concurrent reads.
+        same_numbers = self.receipt > 0 and before.removed_end <= state.last_seq
+        removed_end = before.removed_end if same_numbers else 0
+        shared = settings["subjects"] != [self._subject]
+        if shared and removed != before.removed and (own_removed > 0 or first):
+            gaps = self._removals.gaps() or ()
+            removed_end = await locate_removal(self._messages.next_link, gaps, removed_end)
+            own_removed = max(own_removed, removed_end > before.removed_end)
         listed = await self._optional.list_consumers(seen.elected) if self._has_consumers() else ()
         if self._has_consumers() and not listed:
             self.unverified += (evidence.UNLISTED,)
@@ -494,12 +509,13 @@ class NatsSubject:
         removals = self._removals.gaps(), after.last_seq - after.messages
         stream = consumers.Snapshot(state, *removals, settings, version, self._subject, end)
         if stream.removed_above(saved.seq - 1) > stream.removed_above(saved.seq):
-            stream = stream._replace(removed_end=saved.seq)
+            removed_end = max(removed_end, saved.seq)
+        stream = stream._replace(removed_end=removed_end)
         if listed and removed != before.removed:
             filters = {f for each in listed for f in consumers.filters_for(each, self._subject)}
             filters -= {">", *settings["subjects"]}
             matching = await self._removals.matching(filters)
-            stream = stream._replace(matching=matching, own_removed=before.stored - stored - later)
+            stream = stream._replace(matching=matching, own_removed=own_removed)
         now = consumers.read_progress(listed, stream)
         if seen.has_sent and not weak:
             seen.removed = changed or removed != before.removed
@@ -711,7 +727,7 @@ class NatsSubject:
 
     async def _send(self, batch: Sequence[Record]) -> int:
         """Send records, and return the number of leading ones that the stream has stored."""
-        acks = await self._publisher.send(batch, self._last, self.write_timeout)
+        acks = await self._publisher.send(batch, self._predecessors(batch), self.write_timeout)
         accepted = len(acks)
         await self._check_nothing_discarded(min(ack["seq"] for ack in acks))
         before = self._baselines[self._subject]
@@ -722,6 +738,17 @@ class NatsSubject:
         earlier.append(Receipt.unpack(self.receipt).seq)
         self.receipt = self._receipt_after(earlier, seq, self._last)
         return accepted
+
+    def _predecessors(self, batch: Sequence[Record]) -> list[str]:
+        """Return the `Mpq-After` header of each record. See `nats.chain`."""
+        offsets = [self._last, *(record.offset for record in batch[:-1])]
+        saved, start = Receipt.unpack(self.receipt), self._state.last_seq
+        is_current = any(self._last) and saved.offset == hash_offset(self._last)
+        bounds = [saved.seq if is_current else 0, *range(start + 1, start + len(batch))]
+        if saved.reordered or batch[0].offset <= max(self._resend_until, self._repair_until):
+            bounds = [0] * len(batch)  # The server may keep earlier copies of these records.
+        pairs = zip(offsets, bounds, strict=True)
+        return [f"{epoch}:{seq}:{bound}" for (epoch, seq), bound in pairs]
 
 
 make = NatsSubject

@@ -24,7 +24,7 @@ from typing import Any
 from redis import exceptions as errors
 
 from mpqueue import _native
-from mpqueue._model.ledger import Sent, count_certain, count_possible, offset_of
+from mpqueue._model.ledger import Sent, count_certain, offset_of
 from mpqueue._model.offset import Offset
 from mpqueue._util.plural import count
 from mpqueue.forward.record import Record, Source
@@ -105,7 +105,7 @@ class RedisStream:
         self._receipt = Receipt()
         self._acked: Callable[[], str | None]
         self._sent: Sent
-        self._key = self._rollback_risk = ""
+        self._key = self._rollback_risk = self._version = ""
         self._last_id = _NO_ID
         self._server = 0  # A hash of the server's run ID, which changes at every restart.
         self._term = 0  # A hash that changes at every restart and every promotion.
@@ -125,10 +125,12 @@ class RedisStream:
     def open(self, source: Source) -> None:
         """Implement `Sink.open`."""
         self.close()
+        self._source = source
         self._key = f"mpq:{source.name}:{source.uuid}"
         self._receipt, self._acked = Receipt.unpack(source.receipt), source.acked
         self._sent, self._in_doubt = source.sent, source.in_doubt
-        self._count_presumed = source.count_presumed
+        self._count_presumed, self._heartbeat = source.count_presumed, source.heartbeat
+        self._ledger_end = source.confirmed[1] if source.inherited and source.confirmed else None
         # Keep the unsaved counts of other streams, such as that of the queue's former name.
         saved = json.loads(source.notes or "{}").get("redis", {})
         self._deficits = saved | self._deficits | {self._key: saved.get(self._key, (0, {}))}
@@ -237,6 +239,12 @@ class RedisStream:
         try:
             entry = self._client.exists(key) and self._client.xinfo_stream(key)["last-entry"]
         except errors.NoPermissionError:
+            # If access is granted later, only the stream's count shows that the list is incomplete.
+            if self._version.startswith("6.") and not self._options.allow_weak:
+                raise SinkRefused(
+                    f"the user cannot access {key}, which is needed to detect missing items on "
+                    f"Redis {self._version}; permit the keys mpq-omitted:*, or pass --allow-weak"
+                ) from None
             return None
         except FAILURES as error:
             raise sink_error(error, reached=True, key=key) from None
@@ -251,14 +259,17 @@ class RedisStream:
         except FAILURES as error:
             raise sink_error(error, reached=True, key=key) from None
 
+    def _offsets_between(self, end: bytes, start: bytes) -> Iterator[Offset]:
+        """Yield the offsets of the entries from the id `end` back to the id `start`."""
+        while entries := self._client.xrevrange(self._key, end, start, count=16):
+            for entry_id, _ in entries:
+                offset = _offset(entry_id) or (0, 0)
+                yield offset
+            end = b"%d-%d" % offset
+
     def _read_back(self, first: Offset) -> Iterator[Offset]:
-        end, start = self._last_id, b"%d-%d" % (first[0], first[1] + 1)
         try:
-            while entries := self._client.xrevrange(self._key, end, start, count=16):
-                for entry_id, _ in entries:
-                    offset = _offset(entry_id) or (0, 0)
-                    yield offset
-                end = b"%d-%d" % offset
+            yield from self._offsets_between(self._last_id, b"%d-%d" % (first[0], first[1] + 1))
         except errors.NoPermissionError:
             self._options.on_warning(
                 f"{self.name}: the last items before the reboot cannot be verified, so they may "
@@ -302,6 +313,8 @@ class RedisStream:
         known = before.baseline_for(now, self._sent)
         counted = "entries-added" in stream
         omitted = known.count_omitted(now, self._sent, self._count_presumed) if counted else 0
+        if counted and not omitted:
+            self._check_inherited(stream, known)
         # --acked resend cannot fill the gap, because Redis accepts no id below the last one.
         if omitted and self._acked() != "skip":
             raise SinkRefused(
@@ -344,8 +357,46 @@ class RedisStream:
         removed = not intact if counted else self._sent(0, trimmed)
         if removed and not self._was_read(stream, max(trimmed, deleted)):
             self.unverified.append(
-                "whether removed entries were read, because no consumer group shows that they were"
+                "whether removed entries were read and acknowledged, because no consumer group "
+                "shows that they were"
             )
+
+    def _check_inherited(self, stream: dict[str, Any], known: Receipt) -> None:
+        """Raise SinkRefused if entries that the ledger does not list may hide an incomplete copy.
+
+        A restored queue does not know how many entries the original added after the backup. They
+        must be subtracted from the stream's total before it is compared with the ledger.
+        """
+        now = _counters(stream)
+        if self._ledger_end is None or known.trimmed >= self._ledger_end:
+            return
+        end = max(self._ledger_end, known.seq)
+
+        def is_short(later: int) -> bool:
+            then = now._replace(seq=end, added=max(0, now.added - later))
+            return known.count_omitted(then, self._sent, self._count_presumed) > 0
+
+        if now.seq <= end or not is_short(now.seq - end):
+            return
+        # The original may have skipped sequence numbers, so count the entries that remain.
+        start = max(end, *_removed_until(stream))
+        later = start - end + self._count_after(start, _last_id(stream))
+        if is_short(later) and self._acked() != "skip":
+            raise SinkRefused(
+                f"{self._key} may be an incomplete copy, because its count of added entries does "
+                f"not show that it received every item up to item {self._ledger_end}. {_RECOVERY}"
+            )
+
+    def _count_after(self, seq: int, last_id: bytes) -> int:
+        """Return an upper bound on the entries that were added after `seq`, up to `last_id`."""
+        found, unread = 0, _seq(last_id)
+        with suppress(errors.NoPermissionError):
+            for _, each in self._offsets_between(last_id, _NO_ID):
+                if each <= seq:
+                    return found
+                found, unread = found + 1, each - 1
+                self._heartbeat()
+        return found + unread - seq  # A reader may have trimmed the remaining entries just now.
 
     def _groups(self, stream: dict[str, Any]) -> Any:
         """Return the stream's consumer groups, or None if the user may not list them."""
@@ -355,10 +406,16 @@ class RedisStream:
             return None
 
     def _was_read(self, stream: dict[str, Any], seq: int) -> bool:
-        """Return whether a consumer group that is in use has passed the entries up to `seq`."""
-        groups = filter(_may_have_read, self._groups(stream) or ())
-        ends = (_seq(group["last-delivered-id"]) for group in groups)
-        return any(end >= seq or not self._sent(end, seq) for end in ends)
+        """Return whether a consumer group that is in use has acked the entries up to `seq`."""
+        for group in filter(_may_have_read, self._groups(stream) or ()):
+            end = _seq(group["last-delivered-id"])
+            with suppress(errors.ResponseError):  # XPENDING is denied, or the group is gone.
+                if group["pending"]:
+                    oldest = self._client.xpending(self._key, group["name"])["min"]
+                    end = _seq(oldest) - 1 if oldest else end
+            if end >= seq or not self._sent(end, seq):
+                return True
+        return False
 
     def _count_removed_unread(self, stream: dict[str, Any], known: Receipt) -> tuple[int, Any]:
         """Return a lower bound on the newly removed entries that no consumer group has processed.
@@ -398,7 +455,7 @@ class RedisStream:
             return 0, 0  # When Redis recomputes an unknown count, it includes all earlier entries.
         lag, last = stream["entries-added"] - group["entries-read"], _seq(_last_id(stream))
         delivered, (trimmed, deleted) = _seq(group["last-delivered-id"]), _removed_until(stream)
-        most = min(stream["length"], count_possible(self._sent(max(delivered, trimmed), last)))
+        most = min(stream["length"], self._source.count_possible(max(delivered, trimmed), last))
         least = count_certain(self._sent(max(delivered, trimmed, deleted), last))
         return lag - most, max(0, lag - least)
 
@@ -495,6 +552,7 @@ class RedisStream:
         with _if_permitted():
             info = self._client.info()  # Managed servers often forbid CONFIG but allow INFO.
         self._check_role(info)
+        self._version = str(info.get("redis_version", ""))
         self._server = _native.xxh64(str(info.get("run_id")).encode()) >> 48 or 1
         term = f"{info.get('run_id')} {info.get('master_replid')}"
         self._term = _native.xxh64(term.encode()) if "run_id" in info else 0

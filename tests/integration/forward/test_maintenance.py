@@ -119,6 +119,24 @@ def test_a_restricted_redis_user_loses_nothing_to_a_disk_snapshot(
 
 
 @pytest.mark.parametrize("broker", ["redis"], indirect=True)
+def test_late_access_to_the_omissions_does_not_ack_an_unsent_item(
+    broker: Redis, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    q, url = open_queue(), broker.url.replace("//", "//narrow:word@")
+    q.put_many([b"x"] * 600 + [bytes(broker.too_large), b"x"], atomic=False)
+    snapshot = Path(q.path).with_name("snapshot")
+    with broker.client() as client:
+        client.execute_command("ACL SETUSER narrow reset on >word ~mpq:* +@all")
+        old_server = client.info() | {"redis_version": "6.2.14"}
+    with mock.patch("redis.Redis.info", return_value=old_server):
+        assert "permit the keys mpq-omitted:*" in forward_once(url, code=7)
+    with after_the_first_batch(lambda: shutil.copytree(q.path, snapshot)):
+        forward_once(url, code=9)
+    assert "never added" in forward_once(broker.url, path=snapshot, code=7)
+    mpqueue.destroy(snapshot)
+
+
+@pytest.mark.parametrize("broker", ["redis"], indirect=True)
 def test_malformed_omissions_are_refused(
     broker: Redis, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import pytest
 
+import mpqueue
 from brokers import Nats
 from clusters import nats_version
 from conftest import OpenQueue
@@ -377,3 +379,43 @@ def test_the_removal_of_another_subject_does_not_hide_an_undelivered_message(
     stream.check("the consumer reader missed at least 1")
     stream.check(acked="skip")
     stream.check()
+
+
+@pytest.mark.parametrize("removed", ["own", "other"])
+def test_a_routine_purge_does_not_hide_the_removal_of_undelivered_messages(
+    nats: Nats, open_queue: OpenQueue, removed: str
+) -> None:
+    stream = Stream(nats, open_queue(), "limits", "mpq.>")
+    for items in 1, 3:  # Messages 11 and 13 have another subject.
+        nats.call(lambda js: js.publish("mpq.other", b""))
+        stream.q.put_many([b"x"] * items)
+        stream.check()
+    stream.read("a" * 10)  # The consumer receives the messages up to 12.
+    stream.check()
+    nats.call(lambda js: js.purge_stream("mpq", seq=12))
+    nats.call(lambda js: js.delete_msg("mpq", 14 if removed == "own" else 13))
+    if removed == "own":
+        stream.check("the consumer reader missed at least 1")
+        stream.check(acked="skip")
+    stream.check()
+    nats.call(lambda js: js.purge_stream("mpq", seq=13))
+    stream.check()
+
+
+@pytest.mark.parametrize(("purged", "deleted"), [(1, 0), (9, 0), (15, 0), (1, 5)])
+def test_messages_sent_after_a_backup_do_not_hide_a_removal(
+    nats: Nats, open_queue: OpenQueue, tmp_path: Path, purged: int, deleted: int
+) -> None:
+    stream = Stream(nats, open_queue(), "limits", "mpq.>")
+    mpqueue.backup(stream.q.path, tmp_path / "restored")
+    stream.q.put_many([b"x"] * 10)
+    stream.check()
+    nats.call(lambda js: js.purge_stream("mpq", seq=purged + 1))
+    if deleted:
+        nats.call(lambda js: js.delete_msg("mpq", deleted))
+    with mpqueue.Queue(tmp_path / "restored") as stream.q:
+        stream.sink = open_sink(nats.url)
+        if purged > 1 or deleted:
+            stream.check("the consumer reader missed", trust_backup=True)
+            stream.check(trust_backup=True, acked="skip")
+        stream.check(trust_backup=True)

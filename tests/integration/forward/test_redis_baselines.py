@@ -11,6 +11,7 @@ from unittest import mock
 
 import pytest
 
+import mpqueue
 from conftest import OpenQueue
 from forward_rig import Forward, ForwardOnce, forward, forward_once, run_server, wait_for_exit
 from mpqueue._core.forward_state import StateFile
@@ -297,3 +298,31 @@ def test_items_that_another_consumer_acked_are_not_missing_after_a_power_cut(
         (spool / name).write_bytes(data)
     monkeypatch.setenv("MPQ_BOOT_ID", str(uuid.uuid4()))
     forward_once(server.url)
+
+
+@pytest.mark.parametrize("omitted", [None, 0, 5])
+def test_entries_added_after_a_backup_do_not_hide_an_incomplete_copy(
+    server: Any,
+    client: Any,
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    spool: Path,
+    omitted: int | None,
+) -> None:
+    forward_once(server.url)
+    mpqueue.backup(spool, restored := spool.with_name("restored"))
+    with open_queue() as q:
+        q.put(b"leaves a gap in the IDs", delay=3600)
+        q.put_many([b"x"] * 10)
+    forward_once(server.url)
+    key, ids = read(client, 5)
+    if omitted is None:
+        client.xtrim(key, minid=ids[4], approximate=False)
+    else:
+        client.delete(key)
+        for name in ids[:omitted] + ids[omitted + 1 :]:
+            client.xadd(key, {"d": "x"}, name)
+        text = forward_once(server.url, "--trust-backup", path=restored, code=7)
+        assert "incomplete copy" in text
+        forward_once(server.url, "--trust-backup", "--acked=skip", path=restored)
+    forward_once(server.url, "--trust-backup", path=restored)
