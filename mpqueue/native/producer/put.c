@@ -324,13 +324,19 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
         }
         struct mpq_error full;
         bool is_full = status == MPQ_FULL;
+        /* Another process may be syncing meta. Like the header lock, the lock on meta is worth a
+         * short wait after the deadline, so that a non-blocking put does not fail by chance. */
+        struct mpq_call extended = *call;
+        if (status == MPQ_AGAIN && mpq_claim_adds_items(claim_kind) && !repeated && !uncounted)
+            extended.deadline_ns =
+                mpq_max64(call->deadline_ns, queue->io->monotonic_ns(queue->io) + MPQ_GRACE_NS);
         if (status == MPQ_AGAIN && attempt.claim.need == MPQ_NEED_SEGMENT) {
             if (claim_kind == MPQ_CLAIM_ROLL) /* The queue is idle, so a small segment is enough. */
                 attempt.claim.need_bytes = mpq_min64(queue->segment_size, MPQ_SMALL_SEGMENT_BYTES);
             status = keyed != NULL
                          ? prepare_segment(queue, keyed->new_items, keyed->new_count,
-                                           &attempt.claim, call, error)
-                         : prepare_segment(queue, items, count, &attempt.claim, call, error);
+                                           &attempt.claim, &extended, error)
+                         : prepare_segment(queue, items, count, &attempt.claim, &extended, error);
             is_full = status == MPQ_FULL;
             if (mpq_claim_adds_items(claim_kind))
                 record_allocation(queue, status, attempt.claim.need_bytes,
@@ -339,11 +345,11 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
             /* Raise the limit on sequence numbers that is stored on disk. It can never be lowered,
              * so first verify the checksum of the current number, from which it is computed. */
             struct mpq_tail_snapshot tail;
-            status =
-                mpq_tail_read_verified(queue->control, &tail)
-                    ? mpq_raise_high_water_marks(queue, tail.next_seq + 2 * MPQ_SEQ_BLOCK,
-                                                 attempt.claim.need_generation + 2, call, error)
-                    : mpq_fail_overwritten(queue, error);
+            status = mpq_tail_read_verified(queue->control, &tail)
+                         ? mpq_raise_high_water_marks(queue, tail.next_seq + 2 * MPQ_SEQ_BLOCK,
+                                                      attempt.claim.need_generation + 2, &extended,
+                                                      error)
+                         : mpq_fail_overwritten(queue, error);
         } else if (status == MPQ_AGAIN && attempt.claim.need == MPQ_NEED_DEDUP_WAIT) {
             status = mpq_dedup_wait(queue, keyed, call, error);
         } else if (status == MPQ_AGAIN) {
