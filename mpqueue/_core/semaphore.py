@@ -15,6 +15,8 @@ from mpqueue import _native
 from mpqueue._util import descriptors, log
 
 _warned = False
+# Any other exception may come from a signal handler, and must propagate.
+_FAILURES: tuple[type[Exception], ...] = (OSError, ValueError, MemoryError)
 
 if "t" in sys.abiflags:  # On free-threaded Python, importing posix_ipc would enable the GIL.
     _create = _native.create_semaphore
@@ -22,6 +24,8 @@ if "t" in sys.abiflags:  # On free-threaded Python, importing posix_ipc would en
     _unlink = _native.unlink_semaphore
 else:
     import posix_ipc
+
+    _FAILURES += (posix_ipc.Error,)
 
     def _create(name: str, mode: int, /) -> None:
         posix_ipc.Semaphore(name, posix_ipc.O_CREAT, mode=mode, initial_value=0).close()
@@ -84,7 +88,7 @@ def ensure(name: str, directory: str) -> bool:
         meta = os.stat(os.path.join(directory, "meta"))
         _create(name, meta.st_mode & 0o666 | 0o600)
         _set_mode(name, meta)
-    except Exception as error:  # The queue works without a semaphore.
+    except _FAILURES as error:  # The queue works without a semaphore.
         if not _warned:
             _warned = True
             log.warn_if_configured(
@@ -113,7 +117,7 @@ def inspect(name: str) -> Semaphore | None:
     """Describe the semaphore without creating it. Return None if it cannot be opened."""
     try:
         _check(name)
-    except Exception:
+    except _FAILURES:
         return None
     if not (path := _file(name)):
         return Semaphore(name=name)
@@ -126,6 +130,6 @@ def unlink(name: str) -> bool:
     """Remove the semaphore's name and return whether that succeeded. Open handles keep working."""
     try:
         _unlink(name)
-    except Exception:  # A leftover semaphore is harmless.
+    except _FAILURES:  # A leftover semaphore is harmless.
         return False
     return True

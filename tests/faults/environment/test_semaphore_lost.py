@@ -207,3 +207,14 @@ def test_header_lock_is_exclusive_across_different_dev_shm_mounts(tmp_path: Path
             child.send()
             child.expect_exit()
     _check(drain(path))
+
+
+def test_a_signal_handlers_exception_is_not_mistaken_for_a_semaphore_failure(
+    spool: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupted(*_: object) -> None:
+        raise RuntimeError("raised by a signal handler")
+
+    monkeypatch.setattr("mpqueue._core.semaphore._create", interrupted)
+    with pytest.raises(RuntimeError, match="signal handler"):
+        mpqueue.Queue(spool)
