@@ -119,3 +119,35 @@ with mpqueue.Queue(args[0], segment_size=65536) as q:
     assert sum(loss.lost_items for loss in losses) == 2
 """
     run(script, spool)
+
+
+def test_a_put_in_a_forked_child_can_wait_to_rejoin_a_full_queue(spool: Path) -> None:
+    script = """
+import contextlib, fcntl, signal
+from mpqueue._model import layout
+from mpqueue._util import linux
+
+class Queue(mpqueue.Queue):
+    def _put_blocked(self):
+        assert unlocked, "the stall check would wait for the join that it has interrupted"
+        os._exit(0)
+
+def unlock(*_):
+    global ticks, unlocked
+    if (ticks := ticks + 1) == 5:  # The put has paused several times for the open lock.
+        os.close(fd)
+        unlocked = True
+
+with Queue(args[0], capacity=1) as q:
+    q.put(b"first")
+    with contextlib.suppress(mpqueue.Full):
+        q.put(b"marks a producer as waiting", timeout=0.01)
+    if not os.fork():
+        fd, ticks, unlocked = os.open(args[0] + b"/meta", os.O_RDWR), 0, False
+        linux.set_lock(fd, fcntl.F_WRLCK, layout.BYTE_OPEN, 1)
+        signal.signal(signal.SIGALRM, unlock)
+        signal.setitimer(signal.ITIMER_REAL, 0.01, 0.01)
+        q.put(b"second")
+    assert os.wait()[1] == 0
+"""
+    run(script, spool)

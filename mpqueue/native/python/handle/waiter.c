@@ -20,7 +20,10 @@ static bool close_is_deferred(const struct waiter *waiter)
 
 int waiter_report_blocked(PyObject *producer, const struct handle *handle)
 {
-    if (!producer || handle->closing || !mpq_producer_blocked(handle->queue))
+    /* After a fork, the put may still be joining the queue. The callback uses the handle, so it
+     * would wait forever for that join. */
+    if (!producer || handle->closing || !mpq_is_joined(handle->queue) ||
+        !mpq_producer_blocked(handle->queue))
         return 0;
     PyObject *result = PyObject_CallMethod(producer, "_put_blocked", NULL);
     Py_XDECREF(result);
