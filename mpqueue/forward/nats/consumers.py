@@ -223,7 +223,23 @@ def compare(before: Baseline, now: Consumers, stream: Snapshot) -> list[Finding]
         reset = old is not None and (excess or _has_restarted(old, new))
         acked = old is not None and not (missed or reset) and _had_acked(old, stream)
         findings.append(Finding(new.name, acked, plausible, missed, reset, main))
-    return findings
+    return findings if replaced else _include_new_consumers(findings, pairs, stream)
+
+
+def _include_new_consumers(
+    findings: list[Finding], pairs: Sequence[tuple[Progress | None, Progress]], stream: Snapshot
+) -> list[Finding]:
+    """Charge each new consumer with the missed messages that its deliveries cannot explain."""
+    both = list(zip(findings, pairs, strict=True))
+    earlier = (0 if each.reset else each.missed for each, (old, _) in both if old and each.main)
+    unreceived, result = min(earlier, default=0), []
+    for each, (old, new) in both:
+        received = new.deliveries
+        if not new.filtered:  # The deliveries of messages that are still stored explain nothing.
+            received = min(received, max(0, stream.removed_after - new.ahead - new.skipped))
+        missed = each.missed if old else max(each.missed, unreceived - received)
+        result.append(each._replace(missed=missed))
+    return result
 
 
 def _find_earlier(before: Baseline, key: str, new: Progress) -> Progress | None:

@@ -209,8 +209,10 @@ _ALL_FILES = (
 _IDENTITY = (
     "concat_ws('/', 'mpq_message'::regclass::oid, "
     "(SELECT oid FROM pg_database WHERE datname = current_database()), "
-    # Identify the transaction that created the table. It wrote the pg_depend row that links the
-    # table to its row type, and that row is never updated.
+    # A recreated column has a new number. The default numbers are omitted, as in older receipts.
+    "(SELECT nullif(array_agg(attnum ORDER BY attname), '{5,4}') FROM pg_attribute "
+    "WHERE attrelid = 'mpq_message'::regclass AND attname IN ('headers', 'payload')), "
+    # Only the transaction that creates a table writes the pg_depend row of its row type.
     "(SELECT min(xmin::text) FROM pg_depend WHERE refclassid = 'pg_class'::regclass "
     "AND refobjid = 'mpq_message'::regclass AND classid = 'pg_type'::regclass AND deptype = 'i'))"
 )
@@ -476,7 +478,7 @@ class PostgresTables:
             problem = (
                 "mpq_message may have been replaced, truncated or rewritten, as a whole or in some "
                 "partitions, or a hash or default partition was removed, so unread rows may have "
-                "been lost"
+                "been lost. If a column was recreated, first delete the rows that lost its value"
             )
             raise SinkRefused(
                 f"{problem if replaced else IN_DOUBT}. Pass --acked resend to send the acked "

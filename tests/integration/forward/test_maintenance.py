@@ -225,3 +225,16 @@ def test_a_backlog_passes_a_limit_on_the_size_of_a_request(
     open_queue().put_many([b"x" * 4000] * 600, atomic=False)
     with mock.patch("mpqueue._util.backoff.Backoff.next", side_effect=[0] * 10):
         assert "600 sent" in forward_once("exec:test $(wc -c) -le 1048576")
+
+
+@pytest.mark.exhaustive
+def test_a_recreated_column_is_a_possible_loss(
+    open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    open_queue().put(b"x")
+    with contextmanager(run_server)("postgres") as server, server.client() as client:
+        forward_once(server.url, "--create")
+        for name, kind in ("payload", "bytea"), ("headers", "json"):
+            client.execute(f"ALTER TABLE mpq_message DROP {name}, ADD {name} {kind}")
+            assert "may have been lost" in forward_once(server.url, code=7)
+            forward_once(server.url, "--acked=skip")

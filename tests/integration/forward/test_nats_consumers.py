@@ -419,3 +419,21 @@ def test_messages_sent_after_a_backup_do_not_hide_a_removal(
             stream.check("the consumer reader missed", trust_backup=True)
             stream.check(trust_backup=True, acked="skip")
         stream.check(trust_backup=True)
+
+
+@pytest.mark.parametrize("purged_first", [True, False])
+def test_a_new_consumer_explains_only_the_removals_that_it_can_have_received(
+    nats: Nats, open_queue: OpenQueue, purged_first: bool
+) -> None:
+    async def read_and_purge(js: Any) -> None:
+        if purged_first:
+            await js.purge_stream("mpq", seq=4)
+        reader = await js.pull_subscribe(stream.subject, "second")
+        for _ in range(7):
+            (message,) = await reader.fetch(timeout=60)
+            await message.ack_sync(60)
+        await js.purge_stream("mpq", seq=4)
+
+    stream = Stream(nats, open_queue(), "limits")
+    nats.call(read_and_purge, timeout=60)
+    stream.check("missed at least 2" if purged_first else "")
