@@ -88,6 +88,8 @@ def ensure(name: str, directory: str) -> bool:
         meta = os.stat(os.path.join(directory, "meta"))
         _create(name, meta.st_mode & 0o666 | 0o600)
         _set_mode(name, meta)
+    except TimeoutError:  # None of these calls waits, so a signal handler raised it.
+        raise
     except _FAILURES as error:  # The queue works without a semaphore.
         if not _warned:
             _warned = True

@@ -291,15 +291,43 @@ static uint32_t adjust_thread_calls(const struct mpq_queue *queue, int change)
     return thread_calls[at].calls += (uint32_t)change;
 }
 
+/* A forked child's attempt to join. Only the thread that has set fork->joining may proceed. */
+struct join_attempt {
+    struct mpq_queue *queue;
+    const struct mpq_call *call;
+    bool claimed;     /* This attempt has set fork->joining. */
+    bool interrupted; /* The caller's check has failed. */
+};
+
+static bool claim_join(struct join_attempt *attempt)
+{
+    attempt->claimed = atomic_exchange(&attempt->queue->fork->joining, 1) == 0;
+    return attempt->claimed;
+}
+
+/* Runs the caller's check with fork->joining cleared. The check can run a signal handler that uses
+ * the handle, which would otherwise wait forever for the join that it has interrupted. Returns
+ * nonzero if the check fails, or if another call has taken over the join. */
+static int check_during_join(void *arg)
+{
+    struct join_attempt *attempt = arg;
+    struct mpq_queue *queue = attempt->queue;
+    const uint64_t inherited = queue->incarnation;
+    atomic_store(&queue->fork->joining, 0);
+    attempt->interrupted = attempt->call->check(attempt->call->arg) != 0;
+    return !claim_join(attempt) || attempt->interrupted || queue->incarnation != inherited;
+}
+
 /* Makes a forked child join the queue as a new member, and resets the state that the child
- * inherited. Takes and releases the open lock. */
+ * inherited. Takes and releases the open lock. Returns MPQ_AGAIN if the caller must check again
+ * whether the handle has joined. */
 static mpq_status rejoin(struct mpq_queue *queue, const struct mpq_call *call,
                          struct mpq_error *error)
 {
     if (mpq_load(queue->control_truncated) != 0)
         return mpq_fail_truncated(queue, error);
-    uint64_t free_word = 0;
-    if (!atomic_compare_exchange_strong(&queue->fork->joining, &free_word, 1)) {
+    struct join_attempt attempt = {.queue = queue, .call = call};
+    if (!claim_join(&attempt)) {
         while (mpq_forked(queue) && mpq_load(queue->fork->joining) != 0) {
             mpq_status status = mpq_pause(queue, call, MPQ_MS, error);
             if (status != MPQ_OK)
@@ -333,8 +361,11 @@ static mpq_status rejoin(struct mpq_queue *queue, const struct mpq_call *call,
             queue->maps[i]->inherited_end = UINT64_MAX;
         }
     struct mpq_file_lock open_lock = MPQ_NO_FILE_LOCK;
+    const struct mpq_call wait = {.deadline_ns = call->deadline_ns,
+                                  .check = call->check != NULL ? check_during_join : NULL,
+                                  .arg = &attempt};
     mpq_status status =
-        mpq_file_lock_acquire(queue, MPQ_BYTE_OPEN, call, &open_lock, "the open lock", error);
+        mpq_file_lock_acquire(queue, MPQ_BYTE_OPEN, &wait, &open_lock, "the open lock", error);
     if (status == MPQ_OK) {
         status = check_same_control(queue, error);
         if (status == MPQ_OK) {
@@ -346,8 +377,9 @@ static mpq_status rejoin(struct mpq_queue *queue, const struct mpq_call *call,
         }
         mpq_file_lock_release(queue, &open_lock);
     }
-    atomic_store(&queue->fork->joining, 0);
-    return status;
+    if (attempt.claimed)
+        atomic_store(&queue->fork->joining, 0);
+    return status == MPQ_INTERRUPTED && !attempt.interrupted ? MPQ_AGAIN : status;
 }
 
 mpq_status mpq_check_files_exist(struct mpq_queue *queue, struct mpq_error *error)

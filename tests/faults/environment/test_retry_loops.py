@@ -151,3 +151,38 @@ with Queue(args[0], capacity=1) as q:
     assert os.wait()[1] == 0
 """
     run(script, spool)
+
+
+@pytest.mark.parametrize("caller", ["handler", "thread"])
+def test_a_signal_handler_can_put_while_a_forked_child_waits_to_rejoin(
+    spool: Path, caller: str
+) -> None:
+    script = f"""
+import fcntl, signal
+from concurrent.futures import ThreadPoolExecutor
+from mpqueue._model import layout
+from mpqueue._util import linux
+
+def handle(*_):
+    global ticks
+    if (ticks := ticks + 1) == 5:  # The put has paused several times for the open lock.
+        os.close(fd)
+        if {caller == "thread"}:
+            ThreadPoolExecutor().submit(q.put, b"inner", timeout=10).result()
+        else:
+            q.put(b"inner", timeout=10)
+
+with mpqueue.Queue(args[0]) as q:
+    if not os.fork():
+        fd, ticks = os.open(args[0] + b"/meta", os.O_RDWR), 0
+        linux.set_lock(fd, fcntl.F_WRLCK, layout.BYTE_OPEN, 1)
+        signal.signal(signal.SIGALRM, handle)
+        signal.setitimer(signal.ITIMER_REAL, 0.01, 0.01)
+        q.put(b"outer")
+        q.close()
+        os._exit(0)
+    assert os.wait()[1] == 0
+    with q.consumer() as consumer:
+        assert [item.value for item in consumer.reserve_many(3)] == [b"inner", b"outer"]
+"""
+    run(script, spool)

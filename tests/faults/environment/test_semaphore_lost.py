@@ -209,12 +209,13 @@ def test_header_lock_is_exclusive_across_different_dev_shm_mounts(tmp_path: Path
     _check(drain(path))
 
 
+@pytest.mark.parametrize("kind", [RuntimeError, TimeoutError])
 def test_a_signal_handlers_exception_is_not_mistaken_for_a_semaphore_failure(
-    spool: Path, monkeypatch: pytest.MonkeyPatch
+    spool: Path, monkeypatch: pytest.MonkeyPatch, kind: type[Exception]
 ) -> None:
     def interrupted(*_: object) -> None:
-        raise RuntimeError("raised by a signal handler")
+        raise kind("raised by a signal handler")
 
     monkeypatch.setattr("mpqueue._core.semaphore._create", interrupted)
-    with pytest.raises(RuntimeError, match="signal handler"):
+    with pytest.raises(kind, match="signal handler"):
         mpqueue.Queue(spool)

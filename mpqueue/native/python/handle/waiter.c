@@ -21,7 +21,7 @@ static bool close_is_deferred(const struct waiter *waiter)
 int waiter_report_blocked(PyObject *producer, const struct handle *handle)
 {
     /* After a fork, the put may still be joining the queue. The callback uses the handle, so it
-     * would wait forever for that join. */
+     * would wait for the join without regard to the put's timeout. */
     if (!producer || handle->closing || !mpq_is_joined(handle->queue) ||
         !mpq_producer_blocked(handle->queue))
         return 0;
