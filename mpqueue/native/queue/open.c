@@ -559,6 +559,7 @@ mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struc
     if (atomic_load(&queue->closing) != 0)
         return MPQ_OK;
     mpq_status status = MPQ_OK;
+    mpq_stop_joins(queue);
     const bool joined = !mpq_forked(queue);
     bool already_reported = false;
     if (joined) {

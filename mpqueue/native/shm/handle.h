@@ -39,7 +39,9 @@ struct mpq_flush_timer { /* see flush_timer.c; guarded by queue->mutex */
 /* State that a forked child must not inherit. The kernel zeroes this page in the child. */
 struct mpq_fork_page {
     _Atomic uint64_t incarnation; /* 0 until the handle has joined the queue in this process */
-    _Atomic uint64_t joining;
+    _Atomic uint64_t joining; /* 1 while a thread is performing the join */
+    _Atomic uint32_t joiners; /* the number of calls that perform or wait for the join */
+    _Atomic bool joins_stopped; /* set when mpq_close begins */
     /* Set once this process has run or waited for a flush. Closing the handle then syncs the
      * durable watermark record. */
     _Atomic bool flushed;

@@ -295,7 +295,7 @@ static uint32_t adjust_thread_calls(const struct mpq_queue *queue, int change)
 struct join_attempt {
     struct mpq_queue *queue;
     const struct mpq_call *call;
-    bool claimed;     /* This attempt has set fork->joining. */
+    bool claimed; /* This attempt has set fork->joining. */
     bool interrupted; /* The caller's check has failed. */
 };
 
@@ -307,15 +307,17 @@ static bool claim_join(struct join_attempt *attempt)
 
 /* Runs the caller's check with fork->joining cleared. The check can run a signal handler that uses
  * the handle, which would otherwise wait forever for the join that it has interrupted. Returns
- * nonzero if the check fails, or if another call has taken over the join. */
+ * nonzero if the check fails, another call has taken over the join, or a close has begun. */
 static int check_during_join(void *arg)
 {
     struct join_attempt *attempt = arg;
     struct mpq_queue *queue = attempt->queue;
     const uint64_t inherited = queue->incarnation;
     atomic_store(&queue->fork->joining, 0);
-    attempt->interrupted = attempt->call->check(attempt->call->arg) != 0;
-    return !claim_join(attempt) || attempt->interrupted || queue->incarnation != inherited;
+    const struct mpq_call *call = attempt->call;
+    attempt->interrupted = call->check != NULL && call->check(call->arg) != 0;
+    return !claim_join(attempt) || attempt->interrupted || queue->incarnation != inherited ||
+           atomic_load(&queue->fork->joins_stopped);
 }
 
 /* Makes a forked child join the queue as a new member, and resets the state that the child
@@ -361,9 +363,8 @@ static mpq_status rejoin(struct mpq_queue *queue, const struct mpq_call *call,
             queue->maps[i]->inherited_end = UINT64_MAX;
         }
     struct mpq_file_lock open_lock = MPQ_NO_FILE_LOCK;
-    const struct mpq_call wait = {.deadline_ns = call->deadline_ns,
-                                  .check = call->check != NULL ? check_during_join : NULL,
-                                  .arg = &attempt};
+    const struct mpq_call wait = {
+        .deadline_ns = call->deadline_ns, .check = check_during_join, .arg = &attempt};
     mpq_status status =
         mpq_file_lock_acquire(queue, MPQ_BYTE_OPEN, &wait, &open_lock, "the open lock", error);
     if (status == MPQ_OK) {
@@ -463,13 +464,26 @@ mpq_status mpq_check_producer_path(struct mpq_queue *queue, struct mpq_error *er
     return producer ? mpq_check_path(queue, error) : MPQ_OK;
 }
 
+void mpq_stop_joins(struct mpq_queue *queue)
+{
+    atomic_store(&queue->fork->joins_stopped, true);
+    while (atomic_load(&queue->fork->joiners) != 0)
+        queue->io->pause(queue->io, MPQ_MS);
+}
+
 mpq_status mpq_enter_for_close(struct mpq_queue *queue, const struct mpq_call *call,
                                struct mpq_error *error)
 {
     while (mpq_forked(queue)) {
-        if (atomic_load(&queue->closing) != 0)
-            break;
-        mpq_status status = rejoin(queue, call, error);
+        /* rejoin() resets active_calls, so a separate count keeps the handle open meanwhile. */
+        const pid_t pid = getpid();
+        atomic_fetch_add(&queue->fork->joiners, 1);
+        const mpq_status status =
+            atomic_load(&queue->fork->joins_stopped) || atomic_load(&queue->closing) != 0
+                ? mpq_fail(error, MPQ_CLOSED, "%s: this handle was closed", queue->path)
+                : rejoin(queue, call, error);
+        if (getpid() == pid) /* If a signal handler has forked, the child's count is already 0. */
+            atomic_fetch_sub(&queue->fork->joiners, 1);
         if (status != MPQ_OK && status != MPQ_AGAIN)
             return status;
     }

@@ -43,6 +43,10 @@ mpq_status mpq_enter(struct mpq_queue *queue, const struct mpq_call *call, struc
 mpq_status mpq_enter_for_close(struct mpq_queue *queue, const struct mpq_call *call,
                                struct mpq_error *error);
 
+/* Prevents a forked child from joining the queue, and waits for the calls that are trying to join.
+ * Afterward, only mpq_leave changes whether the handle has joined. */
+void mpq_stop_joins(struct mpq_queue *queue);
+
 /* Runs the call->check callback during a wait, and returns MPQ_INTERRUPTED if the callback asks to
  * stop. The callback may run a signal handler that forks. The child then joins as a new member and
  * continues the call. */

@@ -115,6 +115,51 @@ static void test_a_child_of_a_closing_parent_unmaps_only_its_own_memory(void)
     fixture_remove(&fixture);
 }
 
+static pthread_t closer;
+static _Thread_local bool is_closer;
+static _Atomic bool close_is_waiting;
+
+static void *close_without_freeing(void *unused)
+{
+    const struct mpq_call call = {.deadline_ns = UINT64_MAX};
+    is_closer = true;
+    CHECK_EQ(mpq_close(queue, &call, NULL), MPQ_OK);
+    return unused;
+}
+
+static void close_during_pause(mpq_io *io, uint64_t ns)
+{
+    if (is_closer) {
+        close_is_waiting = true;
+        mpq_io_system.pause(io, ns);
+        return;
+    }
+    CHECK(pthread_create(&closer, NULL, close_without_freeing, NULL) == 0);
+    while (!close_is_waiting && !queue->close_finished)
+        mpq_io_system.pause(io, ns);
+    CHECK(!queue->close_finished);
+}
+
+static void test_close_waits_for_a_call_that_is_joining(void)
+{
+    const struct mpq_call call = {.deadline_ns = UINT64_MAX};
+    struct mpq_file_lock lock;
+    int status;
+    start();
+    CHECK_EQ(mpq_file_lock_try(queue, MPQ_BYTE_OPEN, 1, &lock), 0);
+    if ((child = fork()) == 0) {
+        table.pause = close_during_pause;
+        CHECK_EQ(mpq_ensure_joined(queue, &call, NULL), MPQ_CLOSED);
+        CHECK(pthread_join(closer, NULL) == 0);
+        mpq_free(queue);
+        _exit(0);
+    }
+    CHECK(child > 0 && waitpid(child, &status, 0) == child && status == 0);
+    mpq_file_lock_release(queue, &lock);
+    close_queue(queue);
+    fixture_remove(&fixture);
+}
+
 /* qemu-user accepts MADV_DONTFORK and ignores it, so there a child inherits every lock. */
 static bool can_exclude_from_fork(void)
 {
@@ -129,8 +174,10 @@ static bool can_exclude_from_fork(void)
 
 int main(void)
 {
-    if (can_exclude_from_fork())
+    if (can_exclude_from_fork()) {
         RUN(test_a_child_does_not_inherit_a_lock_that_is_being_acquired);
+        RUN(test_close_waits_for_a_call_that_is_joining);
+    }
     RUN(test_a_child_does_not_keep_a_released_weak_lock);
     RUN(test_a_child_of_a_closing_parent_unmaps_only_its_own_memory);
     return 0;
