@@ -29,6 +29,7 @@ from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType
 from typing import Any, TypeGuard
 
 from mpqueue._pool import compressed, stray_errors
+from mpqueue._pool.deleted_files import DeletionCheck
 from mpqueue._util import linux
 from mpqueue.exceptions import Reject
 
@@ -93,8 +94,8 @@ def _is_output_descriptor(descriptor: int) -> bool:
 
 
 def output_files() -> Files:
-    """Return this process's buffered file objects that write to a regular file or to stdout."""
-    return [weakref.ref(file) for file in _find_files(_is_output) if type(file) is not io.FileIO]
+    """Return this process's file objects that write to a regular file or to stdout."""
+    return [weakref.ref(file) for file in _find_files(_is_output)]
 
 
 def truncated_files() -> set[str]:
@@ -154,8 +155,10 @@ class OpenFiles:
         self._flushes = 0
         self.compressed_path = ""
         """The path of a compressed file that was open during the last flush(), or ""."""
+        self._deletions = DeletionCheck()
         for reference in self._files:
             _watch(reference())
+            self._watch_deletion(reference())
         for stream in (sys.__stdout__, sys.__stderr__):
             with contextlib.suppress(OSError, ValueError):  # The stream was closed or detached.
                 # A buffered pipe or device keeps the unwritten data, so a flush finds its error.
@@ -184,6 +187,10 @@ class OpenFiles:
             self._openers[file.fileno()] = threading.current_thread()
         _watch(file)
 
+    def _watch_deletion(self, file: Any) -> None:
+        with contextlib.suppress(AttributeError, OSError, ValueError):  # The file was closed.
+            self._deletions.add(_layers(file)[-1])
+
     def flush(self) -> None:
         """Flush stdout and the files.
 
@@ -205,6 +212,7 @@ class OpenFiles:
             while self._new:
                 if _needs_flush((reference := self._new.pop())()):
                     self._files.append(reference)
+                    self._watch_deletion(reference())
                     search |= type(reference()) in _BUFFERED
         if search:
             self._compressed = _compressed_files()
@@ -230,6 +238,7 @@ class OpenFiles:
                 if isinstance(name := getattr(file, "name", None), str):
                     error.filename = name
                 raise
+        self._deletions.check()
         for reference in unreadable:
             if descriptor := compressed.descriptor_of(reference()):
                 raise Reject(
@@ -450,7 +459,7 @@ def before_fork() -> tuple[Files, list[Any]]:
         with contextlib.suppress(Exception):  # The object may be closed, detached or incomplete.
             if _is_stateful(type(_layers(file)[-1])):
                 shared.append(file)
-            elif type(file) is not io.FileIO and _needs_flush(file):
+            elif _needs_flush(file):
                 file.flush()
                 flushed.append(weakref.ref(file))
             elif _is_stream(file):

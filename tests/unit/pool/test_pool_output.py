@@ -6,6 +6,7 @@ import bz2
 import contextlib
 import gzip
 import io
+import logging
 import lzma
 import multiprocessing
 import os
@@ -616,3 +617,43 @@ def test_a_kept_exception_does_not_make_the_file_of_one_job_stop_the_pool(
 
     work(q := open_queue(), handle, 3)
     assert (len(q), [letter.body for letter in q.dead]) == (0, [b"1"])
+
+
+@FORK
+@pytest.mark.parametrize("buffering", [-1, 0])
+@pytest.mark.parametrize("opened_by", ["initializer", "job"])
+def test_output_to_a_deleted_file_is_not_acked(
+    open_queue: OpenQueue, tmp_path: Path, buffering: int, opened_by: str
+) -> None:
+    def connect() -> None:
+        kept.append(open(tmp_path / "out", "ab", buffering))  # noqa: SIM115
+
+    def handle(value: bytes) -> None:
+        if not kept:
+            connect()
+        if value == b"1":
+            (tmp_path / "out").unlink()
+        kept[0].write(value)
+
+    q = open_queue()
+    with pytest.raises(OSError, match=r"was deleted.*/out"):
+        work(q, handle, 4, initializer=connect if opened_by == "initializer" else None)
+    assert (len(q), len(q.dead)) == (3, 0)
+
+
+@FORK
+def test_deleting_a_log_or_a_scratch_file_does_not_stop_the_pool(
+    open_queue: OpenQueue, tmp_path: Path
+) -> None:
+    def handle(value: bytes) -> None:
+        if not kept:
+            kept.append(logging.FileHandler(tmp_path / "log"))
+            kept.extend([(tmp_path / "scratch").open("w+b"), (tmp_path / "lock").open("wb")])
+            kept[2].write(value)
+        for name in ("log", "scratch", "lock"):
+            if value == b"1":
+                (tmp_path / name).unlink()
+        kept[0].emit(logging.makeLogRecord({}))
+        kept[1].write(value)
+
+    assert work(open_queue(), handle, 3).done == 3

@@ -1,0 +1,54 @@
+"""Detect that a job has written to an output file that was deleted, for example by gzip."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import io
+import logging
+import os
+import stat
+import weakref
+
+from mpqueue._util import linux
+
+
+class DeletionCheck:
+    """The open output files, each with its size when it was last known to have a name."""
+
+    def __init__(self) -> None:
+        self._sizes: dict[weakref.ref[io.FileIO], int] = {}
+
+    def add(self, file: io.FileIO) -> None:
+        """Watch `file` if it is a named, write-only regular file other than stdout and stderr.
+
+        The application can still use the contents of a readable file after it has been deleted.
+        """
+        status = os.fstat(file.fileno())
+        named = stat.S_ISREG(status.st_mode) and status.st_nlink
+        if named and file.fileno() > 2 and not file.readable():
+            self._sizes[weakref.ref(file)] = status.st_size
+
+    def check(self) -> None:
+        """Raise OSError if a deleted file has grown. The caller has flushed all files."""
+        for reference, size in list(self._sizes.items()):
+            try:
+                descriptor = file.fileno() if (file := reference()) else -1
+                status = os.fstat(descriptor)
+            except (OSError, ValueError):  # The file was collected or closed.
+                del self._sizes[reference]
+                continue
+            if status.st_nlink:
+                self._sizes[reference] = status.st_size
+            elif status.st_size > size and not _is_log(descriptor):
+                path = linux.descriptor_path(descriptor).removesuffix(" (deleted)")
+                raise OSError(errno.ESTALE, "the job wrote to a file that was deleted", path)
+
+
+def _is_log(descriptor: int) -> bool:
+    """Return whether a logging handler owns the file. A failure to log does not fail a job."""
+    for reference in list(vars(logging)["_handlerList"]):
+        with contextlib.suppress(Exception):  # The handler may have no open file.
+            if reference().stream.fileno() == descriptor:
+                return True
+    return False
