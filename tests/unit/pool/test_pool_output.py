@@ -626,7 +626,7 @@ def test_output_to_a_deleted_file_is_not_acked(
     open_queue: OpenQueue, tmp_path: Path, buffering: int, opened_by: str
 ) -> None:
     def connect() -> None:
-        kept.append(open(tmp_path / "out", "ab", buffering))  # noqa: SIM115
+        kept.append(open(tmp_path / "out", "ab", buffering))
 
     def handle(value: bytes) -> None:
         if not kept:
