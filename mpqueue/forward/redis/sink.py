@@ -18,7 +18,6 @@ import json
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from itertools import compress
 from typing import Any
 
 from redis import exceptions as errors
@@ -111,11 +110,13 @@ class RedisStream:
         self._term = 0  # A hash that changes at every restart and every promotion.
         # For each stream, the term of the last check and the deficit of each consumer group.
         self._deficits: dict[str, tuple[int, dict[str, int]]] = {}
+        # For each stream, the result of _start() for each consumer group at the last check.
+        self._starts: dict[str, dict[str, int]] = {}
         self._body_max, self._size_setting = 0, ""
 
     @property
     def _notes(self) -> str:
-        return json.dumps({"redis": self._deficits})
+        return json.dumps({"redis": self._deficits, "redis_starts": self._starts})
 
     @property
     def receipt(self) -> int:
@@ -132,8 +133,12 @@ class RedisStream:
         self._count_presumed, self._heartbeat = source.count_presumed, source.heartbeat
         self._ledger_end = source.confirmed[1] if source.inherited and source.confirmed else None
         # Keep the unsaved counts of other streams, such as that of the queue's former name.
-        saved = json.loads(source.notes or "{}").get("redis", {})
+        notes = json.loads(source.notes or "{}")
+        saved, starts = notes.get("redis", {}), notes.get("redis_starts", {})
         self._deficits = saved | self._deficits | {self._key: saved.get(self._key, (0, {}))}
+        # Earlier versions of mpqueue saved only the deficits.
+        own = starts.get(self._key, dict.fromkeys(self._deficits[self._key][1], 0))
+        self._starts = starts | self._starts | {self._key: own}
         try:
             self._client = self._primary.connect(self._key)
             with suppress(errors.ResponseError):  # The name is optional, and may be denied.
@@ -161,6 +166,7 @@ class RedisStream:
                 self._receipt = Receipt(server=self._server if repaired else 0)
                 self._last_id, self._in_doubt = _NO_ID, False
                 self._deficits[self._key] = self._term, {}
+                self._starts[self._key] = {}
                 return None
             raise sink_error(error, self._primary.reached, self._key) from None
         self._last_id = _last_id(found)
@@ -338,11 +344,10 @@ class RedisStream:
         elif before.server:
             now = now._replace(server=self._server)
         changed |= (now.removed - known.removed) % MODULUS != 0
-        unread, groups = 0, None
         if changed and not (intact or self._options.allow_weak):
             unread, groups = self._count_removed_unread(stream, known)
-        elif changed or self._deficits[self._key][0] != self._term:
-            groups = self._groups(stream)
+        else:
+            unread, groups = 0, self._groups(stream)
         if (unread or (self._in_doubt and not intact)) and self._acked() != "skip":
             problem = (
                 f"at least {count(unread, 'item', 'were')} removed from {self._key} without being "
@@ -352,10 +357,12 @@ class RedisStream:
             raise SinkRefused(f"{problem if unread else doubt}. {_RECOVERY}")
         self._receipt, self._in_doubt = now, False
         if groups is not None:
+            self._starts[self._key] = {g["name"].hex(): self._start(g) for g in groups}
+        if groups is not None and (changed or self._deficits[self._key][0] != self._term):
             deficits = {g["name"].hex(): self._deficit(stream, g)[1] for g in groups}
             self._deficits[self._key] = self._term, deficits
         removed = not intact if counted else self._sent(0, trimmed)
-        if removed and not self._was_read(stream, max(trimmed, deleted)):
+        if removed and not self._was_read(groups or (), max(trimmed, deleted)):
             self.unverified.append(
                 "whether removed entries were read and acknowledged, because no consumer group "
                 "shows that they were"
@@ -405,9 +412,26 @@ class RedisStream:
         except errors.NoPermissionError:
             return None
 
-    def _was_read(self, stream: dict[str, Any], seq: int) -> bool:
-        """Return whether a consumer group that is in use has acked the entries up to `seq`."""
-        for group in filter(_may_have_read, self._groups(stream) or ()):
+    def _start(self, group: dict[str, Any]) -> int:
+        """Return the sequence number up to which a group's position is no evidence of reading.
+
+        A group that is created at a later ID, such as `$`, has no count of read entries at first.
+        Its position must be remembered, because Redis later counts all earlier entries as read.
+        """
+        starts, position = self._starts[self._key], _seq(group["last-delivered-id"])
+        if (name := group["name"].hex()) in starts:
+            return min(starts[name], position)
+        # A restart or failover can also erase the count. The group is then considered late only if
+        # other groups are known to have existed before it.
+        comparable = starts or self._deficits[self._key][0] == self._term
+        return position if comparable and group.get("entries-read", 0) is None else 0
+
+    def _was_read(self, groups: Sequence[dict[str, Any]], seq: int) -> bool:
+        """Return whether the consumer groups that are in use have acked the entries up to `seq`."""
+        acked = 0
+        for group in sorted(filter(_may_have_read, groups), key=self._start):
+            if acked < (start := self._start(group)) and self._sent(acked, start):
+                break
             end = _seq(group["last-delivered-id"])
             with suppress(errors.ResponseError):  # XPENDING is denied, or the group is gone.
                 if group["pending"]:
@@ -415,6 +439,7 @@ class RedisStream:
                     end = _seq(oldest) - 1 if oldest else end
             if end >= seq or not self._sent(end, seq):
                 return True
+            acked = max(acked, end)
         return False
 
     def _count_removed_unread(self, stream: dict[str, Any], known: Receipt) -> tuple[int, Any]:
@@ -439,11 +464,33 @@ class RedisStream:
             ]
             pending = [self._count_trimmed_pending(stream, group, known) for group in groups]
             totals = list(map(sum, zip(unread, pending, strict=True)))
-            used = compress(totals, map(_may_have_read, groups))
-            total = min(used, default=max(totals, default=0))
+            total = self._count_missed_by_all(stream, list(zip(groups, totals, strict=True)), known)
             if not total or all(unread) or time.monotonic() >= deadline:
                 return total, groups
             time.sleep(_ACK_WAIT_S / 10)
+
+    def _count_missed_by_all(
+        self, stream: dict[str, Any], counts: list[tuple[dict[str, Any], int]], known: Receipt
+    ) -> int:
+        """Combine the groups' counts of unprocessed removals into a lower bound for all groups.
+
+        A group's own count omits the entries before its start. It has therefore also missed the
+        entries that the earlier groups missed, except for as many as it can have read itself.
+        """
+        used: list[int] = []
+        unused, total = 0, 0
+        for group, own in sorted(counts, key=lambda each: self._start(each[0])):
+            missed = own
+            if (start := self._start(group)) > known.trimmed:
+                end = min(_seq(group["last-delivered-id"]), max(_removed_until(stream)))
+                read = self._source.count_possible(start, end) if start < end else 0
+                missed = max(own, total - read)
+            if _may_have_read(group):
+                used.append(missed)
+            else:
+                unused = max(unused, missed)
+            total = min(used, default=unused)
+        return total
 
     def _deficit(self, stream: dict[str, Any], group: dict[str, Any]) -> tuple[int, int]:
         """Return a lower and an upper bound on a consumer group's deficit.

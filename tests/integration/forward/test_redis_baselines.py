@@ -326,3 +326,55 @@ def test_entries_added_after_a_backup_do_not_hide_an_incomplete_copy(
         assert "incomplete copy" in text
         forward_once(server.url, "--trust-backup", "--acked=skip", path=restored)
     forward_once(server.url, "--trust-backup", path=restored)
+
+
+@pytest.mark.parametrize(
+    ("then", "processed", "unread"),
+    [("waits", 2, 6), ("fails over", 2, 6), ("reads", 2, 8), ("reads", 10, 0)],
+)
+def test_a_group_does_not_hide_a_trim_of_entries_before_its_start(
+    server: Any,
+    client: Any,
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    then: str,
+    processed: int,
+    unread: int,
+) -> None:
+    forward_once(server.url)
+    key, _ = read(client, processed)
+    forward_once(server.url)
+    client.xgroup_create(key, "late", "$")
+    client.xgroup_createconsumer(key, "late", "reader")
+    if then == "reads":
+        open_queue().put_many([b"x"] * 5)
+        forward_once(server.url)
+        client.xreadgroup("late", "reader", {key: ">"}, noack=True)
+    elif then == "fails over":
+        promote(client)
+    client.xtrim(key, 2, approximate=False)
+    if unread:
+        assert f"at least {unread} items were removed" in forward_once(server.url, code=7)
+        forward_once(server.url, "--acked=skip")
+    forward_once(server.url)
+
+
+def promote(client: Any) -> None:
+    """Give the server a new replication ID, as a failover does."""
+    client.replicaof("127.0.0.1", 1)
+    client.replicaof("NO", "ONE")
+
+
+@pytest.mark.parametrize("checked", [False, True])
+def test_a_group_that_loses_its_count_in_a_failover_is_still_a_reader(
+    server: Any, client: Any, forward_once: ForwardOnce, checked: bool
+) -> None:
+    forward_once(server.url)
+    key, ids = read(client, 10)
+    client.xgroup_create(key, "slow", "0")
+    if checked:
+        forward_once(server.url)
+    client.xgroup_setid(key, "g", ids[-1])  # This erases the count.
+    promote(client)
+    client.xtrim(key, 2, approximate=False)
+    forward_once(server.url)
