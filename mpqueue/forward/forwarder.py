@@ -573,7 +573,9 @@ class Forwarder:
                 while batch:
                     accepted = self._write(reconciler, batch)
                     self.resent += accepted
-                    batch = batch[max(1, accepted) :]  # A rejected record is counted as lost.
+                    if not accepted:
+                        reconciler.note_rejected_resend()
+                    batch = batch[max(1, accepted) :]
             reconciler.write_off()
         finally:
             self.lost = self._reported_lost + file.state.unreported

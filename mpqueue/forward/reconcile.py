@@ -115,6 +115,7 @@ class Reconciler(Prober):
         self._exact = True
         self._resends_by_choice = False  # Whether a resend is due only to --acked resend.
         self._advice = _RETAIN  # How to prevent the loss that is reported next.
+        self._rejected_resends = 0  # The number of resent records that this connection rejected.
         self._skips_missing = False  # Whether --acked skip has given up records that were missing.
         self._sink_is_new = False  # Whether the sink's address or the queue's name has changed.
         self.exact = not file.state.unreported
@@ -234,6 +235,7 @@ class Reconciler(Prober):
         records that were sent under the queue's former name or UUID. Those that cannot be resent
         are counted as lost, or SinkLost is raised if `strict` is set.
         """
+        self._rejected_resends = 0
         found = self.probe()
         omitted = list(self._find_omitted(found))
         if found.restored and not self._trust_backup:
@@ -583,6 +585,13 @@ class Reconciler(Prober):
             "its acked items may have to be resent"
         )
 
+    def note_rejected_resend(self) -> None:
+        """Note that the sink rejected a resent record.
+
+        The next `offer()` or `write_off()` counts it as lost, unless `strict` is set.
+        """
+        self._rejected_resends += 1
+
     def write_off(self) -> None:
         """Count the records that the sink is still missing as lost."""
         if self.ledger.sink < self.ledger.confirmed:
@@ -649,7 +658,16 @@ class Reconciler(Prober):
             )
         exact &= self.offset_is_exact
         verb = "lacks" if self._sink_is_new else "lost"
+        advice = self._advice
+        if rejected := min(lost, self._rejected_resends):
+            remedy = (
+                "change the sink's constraint or limit, and run the forwarder again"
+                if self._strict
+                else "use --strict to stop before a rejected item is counted as lost"
+            )
+            others = f". For the other items: {advice}" if lost > rejected else ""
+            advice = f"it rejected {count(rejected, 'resent item')}; {remedy}{others}"
         return (
             f"{self._sink.name}: the sink {verb} {'' if exact else 'at most '}"
-            f"{count(lost, 'item')} that could not be resent; {self._advice}"
+            f"{count(lost, 'item')} that could not be resent; {advice}"
         )
