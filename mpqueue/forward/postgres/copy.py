@@ -18,6 +18,9 @@ from psycopg.pq.abc import PGconn, PGresult
 
 from mpqueue.forward.sink import SinkRefused
 
+COLUMNS = "mpq_message (queue, epoch, seq, enqueued_at, headers, payload)"
+EPOCH_S = 946_684_800  # PostgreSQL counts time from the start of the year 2000.
+
 _KEY = {"queue": "uuid", "epoch": "bigint"}
 _VALUES = {"payload": "bytea", "headers": "json", "enqueued_at": "timestamptz"}
 _TYPES = [

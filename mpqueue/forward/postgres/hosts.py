@@ -89,13 +89,14 @@ def read_timeline(session: Any) -> int:
 
 def identify(session: Any) -> Server:
     """Return the identity of the server to which a session is connected."""
-    cluster = ""
-    with suppress(psycopg.ProgrammingError, psycopg.NotSupportedError):
-        query = "SELECT system_identifier FROM pg_control_system()"
-        cluster = str(session.execute(query).fetchone()[0])
-    started = session.execute("SELECT extract(epoch FROM pg_postmaster_start_time())").fetchone()
+    query = "SELECT extract(epoch FROM pg_postmaster_start_time()), "
+    try:
+        found = session.execute(query + "system_identifier FROM pg_control_system()")
+    except (psycopg.ProgrammingError, psycopg.NotSupportedError):
+        found = session.execute(query + "NULL")
+    started, cluster = found.fetchone()
     info = session.info
-    return Server(f"{info.host}:{info.port}", cluster, started, info.hostaddr)
+    return Server(f"{info.host}:{info.port}", str(cluster or ""), started, info.hostaddr)
 
 
 def connect(url: str, timeout_s: float, **settings: Any) -> Any:
@@ -138,17 +139,27 @@ class Hosts:
         self.standbys = listed - 1 if valid else 0
         self._peers = Peers(self._probe, timeout_s)
         self._kept: dict[int, tuple[Any, float]] = {}  # A session and its expiry time, by host.
-        self._closed = False
+        self._closed = self._connecting = False
+        self._application: str | None = None
         self._lock = threading.Lock()  # An overdue probe can finish at any time.
         self.unverified: list[str] = []  # Describes the hosts that the last check did not reach.
 
-    def primary_first(self) -> dict[str, str]:
-        """Return connection settings with which a dead host is not tried before the primary."""
-        numbers, self._closed = range(len(self._hosts)), False
-        found = self._peers.ask(numbers)
-        order = sorted(numbers, key=lambda number: not isinstance(found.get(number), Server))
-        keys = self._hosts[0] if self._hosts else ()
-        return {key: ",".join(self._hosts[number][key] for number in order) for key in keys}
+    def connect(self, application: str, wanted: str) -> Any:
+        """Return a new session to the first server that accepts writes. The caller must close it.
+
+        The servers are probed concurrently, so that a dead host is not tried before the primary.
+        If no probe finds a primary, the client searches with `wanted` as target_session_attrs.
+        """
+        self._application, self._closed, self._connecting = application, False, True
+        found = self._peers.ask(range(len(self._hosts)))
+        with self._lock:
+            self._connecting = False
+            for number, server in found.items():
+                if isinstance(server, Server) and number in self._kept:
+                    return self._kept.pop(number)[0]
+        return connect(
+            self._url, self._timeout_s, application_name=application, target_session_attrs=wanted
+        )
 
     def check_only_primary(self, own: Server) -> None:
         """Raise SinkChanged if another server of the same cluster accepts writes."""
@@ -189,22 +200,26 @@ class Hosts:
                     return self._examine(number, session, expires)
             session.close()
         session = connect(
-            self._url, self._timeout_s, **self._hosts[number], target_session_attrs="any"
+            self._url,
+            self._timeout_s,
+            **self._hosts[number],
+            application_name=self._application,
+            target_session_attrs="any",
         )
         return self._examine(number, session, time.monotonic() + _KEEP_SESSION_S)
 
     def _examine(self, number: int, session: Any, expires: float) -> Server | None:
-        """Probe a server through `session`. Then close the session, unless it is to a standby."""
+        """Probe a server through `session`. Then close the session, unless it can be reused."""
         with ExitStack() as cleanup:
             cleanup.callback(session.close)
             with closing(Watchdog(session.fileno(), self._timeout_s)) as watchdog, watchdog.limit():
                 read_only, standby = session.execute(
                     "SELECT current_setting('transaction_read_only')::bool, pg_is_in_recovery()"
                 ).fetchone()
-                if not read_only:
-                    return identify(session)
+                server = None if read_only else identify(session)
             with self._lock:
-                if standby and not self._closed and number not in self._kept:
+                reusable = self._connecting if server else standby
+                if reusable and not self._closed and number not in self._kept:
                     self._kept[number] = session, expires
                     cleanup.pop_all()
-        return None
+        return server

@@ -9,11 +9,7 @@ Both are updated in one transaction. Readers can delete records without affectin
 The offset is updated only if it has the expected value. If an abandoned connection commits late,
 the next write fails and the forwarder reads the offset again.
 
-The sink accepts only tables of a kind that is known to keep its rows. `_REQUIREMENTS` defines that
-kind. Triggers and table settings can change at any time, so every transaction checks them. COPY
-into a plain table (acceptable, unpartitioned and without triggers) inserts every row or fails. For
-such a table, the transaction locks it and checks that it is still plain. For any other table, the
-last statement fails unless the table is acceptable and has every row of the batch, which is slower.
+Every transaction checks that the tables keep their rows. See `postgres.requirements`.
 
 Creating mpq_message resets every offset in the same transaction, because the offsets describe the
 rows of a table that was dropped.
@@ -58,13 +54,13 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.database import Postgres, WeakDurability
 from mpqueue._sinks.database import text as as_text
-from mpqueue.forward.postgres.copy import Copy, check_types
+from mpqueue.forward.postgres import requirements
+from mpqueue.forward.postgres.copy import COLUMNS, EPOCH_S, Copy
 from mpqueue.forward.postgres.corruption import CORRUPT, read_newest_row
 from mpqueue.forward.postgres.hosts import (
     Hosts,
     Server,
     await_standbys,
-    connect,
     find_rollback_risk,
     identify,
     read_timeline,
@@ -104,15 +100,8 @@ _SET_EXTRA = (
 )
 _REPAIR = f"WITH reset AS ({_RESET_OFFSETS} WHERE queue = %s AND %s) {_SET_EXTRA}"
 _OMITTED = "(omitted)"
-_COLUMNS = "mpq_message (queue, epoch, seq, enqueued_at, headers, payload)"
-_COPY = f"COPY {_COLUMNS} FROM STDIN (FORMAT BINARY); ".encode()
+_COPY = f"COPY {COLUMNS} FROM STDIN (FORMAT BINARY); ".encode()
 _IN_RANGE = "FROM mpq_message WHERE queue = %s AND (epoch, seq) BETWEEN (%s, %s) AND (%s, %s)"
-_PLAIN = (
-    b"NOT EXISTS (SELECT FROM pg_class "
-    b"WHERE oid IN ('mpq_message'::regclass, 'mpq_source'::regclass) "
-    b"AND (relhastriggers OR relhasrules OR relhassubclass OR relkind <> 'r' "
-    b"OR relpersistence <> 'p' OR relam <> 2))"
-)
 # This condition is always true. As a side effect, it enables warnings, which are the only sign that
 # a commit did not wait for the synchronous standby.
 _SHOW_WARNINGS = "set_config('client_min_messages', 'warning', true) <> ''"
@@ -136,54 +125,7 @@ _CLAIM = (
     "ON CONFLICT (queue) DO UPDATE SET name = EXCLUDED.name, host = EXCLUDED.host "
     f"WHERE old.name = EXCLUDED.name OR old.epoch = 0 RETURNING {_SHOW_WARNINGS}"
 )
-_REQUIREMENTS = {
-    "relkind IN ('r', 'p')": "is not an ordinary or partitioned table; replace it with one",
-    "relpersistence = 'p'": "is unlogged, so a crash would empty it; run ALTER TABLE {} SET LOGGED",
-    # 2 is the OID of the heap access method. A partitioned table may have no access method.
-    "relam IN (0, 2)": "does not use heap storage; run ALTER TABLE {} SET ACCESS METHOD heap",
-    "relkind = 'p' OR NOT EXISTS (SELECT FROM pg_inherits WHERE inhparent = c.oid)": (
-        "has inheritance children, whose rows could be lost unnoticed; use declarative partitioning"
-    ),
-    "NOT EXISTS (SELECT FROM pg_rewrite WHERE ev_class = c.oid)": (
-        "has a rule, which can redirect statements; drop the rule"
-    ),
-    # The three lowest bits of tgtype stand for FOR EACH ROW, BEFORE and INSERT.
-    "NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tgtype & 7 = 7 "
-    "AND tgenabled <> 'D')": (
-        "has a BEFORE INSERT row trigger, which can divert or change rows; use an AFTER trigger"
-    ),
-    "NOT EXISTS (SELECT FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid "
-    "WHERE attrelid = c.oid AND c.oid = 'mpq_message'::regclass AND attnum > 0 AND attnotnull "
-    "AND NOT atthasdef AND attidentity = '' AND typdefault IS NULL "
-    "AND attname NOT IN ('queue', 'epoch', 'seq', 'payload', 'headers', 'enqueued_at'))": (
-        "has an extra NOT NULL column without a default, so it rejects every row; add a default"
-    ),
-}
-"""The conditions that both tables and all partitions must meet, with the error text for each."""
-_TREE = (
-    "ARRAY(SELECT relid::oid FROM pg_partition_tree('mpq_message')) || 'mpq_message'::regclass::oid"
-)
-# Lists each table that does not meet the requirements, with the index of the first unmet one.
-_UNSAFE = (
-    "SELECT * FROM (SELECT oid::regclass, array_position(ARRAY["
-    + ", ".join(_REQUIREMENTS)
-    + "], false) - 1 AS unmet FROM pg_class AS c "
-    f"WHERE oid = ANY ({_TREE} || 'mpq_source'::regclass::oid)) AS t WHERE unmet >= 0"
-)
-_FOUND_UNSAFE, _FOUND_DISCARDED = "55Q01", "55Q02"  # The SQLSTATEs that _VERIFY raises.
-_VERIFY = (
-    # Deferred triggers must run before the rows are counted.
-    f"DO $$ BEGIN SET CONSTRAINTS ALL IMMEDIATE; IF EXISTS ({_UNSAFE}) THEN "
-    f"RAISE 'a table was altered' USING ERRCODE = '{_FOUND_UNSAFE}'; END IF; "
-    "IF (SELECT count(*) FROM mpq_message WHERE queue = '%b' "
-    "AND epoch = %d AND seq BETWEEN %d AND %d AND seq <> ALL ('{%b}')) < %d THEN "
-    f"RAISE 'rows are missing' USING ERRCODE = '{_FOUND_DISCARDED}'; END IF; END $$"
-).encode()
 _NO_STANDBY = "no synchronous standby has confirmed the last commit; check pg_stat_replication"
-_TRIGGERS = (
-    "SELECT FROM pg_trigger WHERE NOT tgisinternal AND tgenabled <> 'D' "
-    f"AND tgrelid = ANY ({_TREE} || 'mpq_source'::regclass::oid)"
-)
 _MOVED = "another session has changed this queue's row in mpq_source, or altered a table"
 # Lists the tables that store rows, and any default partition that is itself partitioned.
 _PARTITIONS = (
@@ -191,14 +133,14 @@ _PARTITIONS = (
     "coalesce((SELECT min(inhparent) FROM pg_inherits WHERE inhrelid = oid), 0), "
     "to_json(coalesce(pg_get_expr(relpartbound, oid), ''))), chr(10)), '') FROM pg_class "
     "WHERE (relkind <> 'p' OR oid IN (SELECT partdefid FROM pg_partitioned_table)) "
-    f"AND oid = ANY ({_TREE}))"
+    f"AND oid = ANY ({requirements.TREE}))"
 )
 # Lists the constraints of the given partitions, or for NULL, of the default partitions and their
 # subpartitions.
 _CONSTRAINTS = (
     "SELECT coalesce(pg_get_partition_constraintdef(part), 'true') FROM unnest(coalesce(%s::oid[], "
     "ARRAY(SELECT DISTINCT relid::oid FROM pg_partitioned_table, pg_partition_tree(partdefid) "
-    f"WHERE partrelid = ANY ({_TREE})))) AS part WHERE pg_relation_size(part) > 0"
+    f"WHERE partrelid = ANY ({requirements.TREE})))) AS part WHERE pg_relation_size(part) > 0"
 )
 # The text of a partition's bounds depends on these settings.
 _FIXED_FORMAT = "SET LOCAL TimeZone = 'UTC'; SET LOCAL DateStyle = 'ISO'"
@@ -232,7 +174,6 @@ _END = b"\xff\xff"
 _BEGIN_OF_ROW = struct.Struct(">hi16siqi")  # The prefix shared by all rows of an epoch.
 _MIDDLE_OF_ROW = struct.Struct(">qiqii")  # From seq to the length of the payload, without headers.
 _NULL = -1  # The field length that represents NULL.
-_EPOCH_S = 946_684_800
 _CHUNK = 256
 _BODY = attrgetter("body")
 _BODY_MAX = (1 << 30) - (1 << 20)
@@ -295,12 +236,14 @@ class PostgresTables:
         self._location = b""  # The table's OID and files and the server's start time, as last read.
         self._acked: Callable[[], str | None]
         self._plain = False  # Whether both tables are ordinary, without triggers or partitions.
+        self._has_triggers = False
         self._offset: Offset = (0, 0)  # The epoch and next sequence number, as in mpq_source.
 
     @property
     def unverified(self) -> list[str]:
         """The properties that the last check could not verify."""
-        return self._unverified + self._hosts.unverified
+        triggers = ["whether a trigger changes or deletes earlier rows of mpq_message"]
+        return self._unverified + (triggers if self._has_triggers else []) + self._hosts.unverified
 
     def open(self, source: Source) -> None:
         """Implement `Sink.open`."""
@@ -310,13 +253,7 @@ class PostgresTables:
         self._has_sent = source.confirmed is not None
         prefix = f"mpqueue forward {(source.origin_uuid or source.uuid)[-12:]}"
         with self._errors(hidden=self._server_options):
-            self._session = connect(
-                self._url,
-                self._options.timeout_s,
-                target_session_attrs=self._wanted,
-                application_name=f"{prefix} {source.name}",
-                **self._hosts.primary_first(),
-            )
+            self._session = self._hosts.connect(f"{prefix} {source.name}", self._wanted)
         self._unreplicated = False
         self._session.add_notice_handler(self._note_notice)
         self._watchdog = Watchdog(self._session.fileno(), self._options.timeout_s)
@@ -332,7 +269,7 @@ class PostgresTables:
                     with suppress(WeakDurability):
                         database.create(table, *reset, create)
             self._queue = self._claim(source)
-            self._check_access()
+            requirements.check_access(self._session, self._options.allow_weak)
             if self._checking and not self._options.allow_weak:
                 check_hash_partitions(self._session)
             self._server, self._unverified = identify(self._session), []
@@ -341,8 +278,6 @@ class PostgresTables:
                 self._unverified.append(
                     "whether the cluster was replaced, because pg_control_system() is not permitted"
                 )
-            if self._session.execute(_TRIGGERS).rowcount:
-                self._unverified.append("whether a trigger deletes earlier rows of mpq_message")
         self._require_replicated()
 
     def _note_notice(self, notice: errors.Diagnostic) -> None:
@@ -374,39 +309,6 @@ class PostgresTables:
                         f"{self.name}: the last request waited for a lock that server process "
                         f"{blockers[0]} holds; look that process up in pg_stat_activity"
                     )
-
-    def _check_access(self) -> None:
-        """Raise unless this user can write to mpq_message and count the written rows."""
-        execute = self._session.execute
-        execute(f"EXPLAIN INSERT INTO {_COLUMNS} VALUES (NULL, NULL, NULL, NULL, NULL, NULL)")
-        if execute("SELECT 1 WHERE row_security_active('mpq_message')").rowcount:
-            raise SinkRefused(
-                "row-level security applies to this user on mpq_message, so PostgreSQL rejects "
-                "COPY; connect as the table's owner or as a role with BYPASSRLS"
-            )
-        if not self._options.allow_weak:
-            try:
-                execute("SELECT queue, epoch, seq FROM mpq_message LIMIT 0")
-            except errors.InsufficientPrivilege:
-                raise SinkRefused(
-                    "this user cannot count the rows that it writes; GRANT SELECT (queue, epoch, "
-                    "seq) ON mpq_message to the user, or pass --allow-weak"
-                ) from None
-
-    def _check_durability(self) -> None:
-        _, weakness = Postgres(self._session).settings()
-        if weakness and not self._options.allow_weak:
-            raise SinkRefused(
-                f"the database can lose a commit in a power cut: {weakness}, or pass --allow-weak"
-            )
-
-    def _check_tables(self) -> None:
-        """Raise SinkRefused if a column has the wrong type or a table's setup can lose rows."""
-        check_types(self._session, self._options.allow_weak)
-        if not self._options.allow_weak and (found := self._session.execute(_UNSAFE).fetchone()):
-            table, unmet = found
-            problem = list(_REQUIREMENTS.values())[unmet].format(table)
-            raise SinkRefused(f"{table} {problem}, or pass --allow-weak")
 
     def _table_was_replaced(self, last: Offset) -> bool:
         """Return whether mpq_message was replaced or truncated, and may have lost unread rows.
@@ -503,12 +405,17 @@ class PostgresTables:
         """Implement `Sink.last_offset`."""
         query = "SELECT epoch, next_seq FROM mpq_source WHERE queue = %s AND name = %s"
         with self._errors(), self._watchdog.limit():
-            self._check_durability()
-            self._check_tables()
+            requirements.check_durability(self._session, self._options.allow_weak)
+            requirements.check_tables(self._session, self._options.allow_weak)
         # This server has just answered. If another primary is found now, both are running at once.
         self._hosts.check_only_primary(self._server)
         with self._errors(), self._watchdog.limit():
-            self._plain = bool(self._session.execute(b"SELECT 1 WHERE " + _PLAIN).rowcount)
+            self._plain = bool(
+                self._session.execute(b"SELECT 1 WHERE " + requirements.PLAIN).rowcount
+            )
+            self._has_triggers = not self._plain and requirements.check_triggers(
+                self._session, self._options.allow_weak
+            )
             row = self._session.execute(query, [self._queue, self._source_name]).fetchone()
             epoch, next_seq = row or (0, 0)
             last = epoch, next_seq - 1
@@ -538,7 +445,7 @@ class PostgresTables:
             if not batch:
                 raise RecordRefused(f"the body exceeds the PostgreSQL limit of {_BODY_MAX} bytes")
         epoch = batch[0].offset[0]
-        if batch[-1].offset[0] != epoch:  # _rows() and _VERIFY handle only one epoch.
+        if batch[-1].offset[0] != epoch:  # _rows() and verification() handle only one epoch.
             batch = [record for record in batch if record.offset[0] == epoch]
         self.receipt = after_write(self.receipt)
         stored: set[Offset] | None = None
@@ -566,7 +473,7 @@ class PostgresTables:
                             # Repeat the write with no rows. If that fails too, the row was not the
                             # cause, and the error propagates.
                             self._copy([], set())
-                            self._check_tables()
+                            requirements.check_tables(self._session, self._options.allow_weak)
                         self._check_overflow(batch[0], error)
                         raise RecordRefused(_line(error)) from error
 
@@ -627,20 +534,22 @@ class PostgresTables:
         new = [record for record in batch if record.offset not in stored] if stored else batch
         offset, verify = self._offset, b""
         if batch:
-            first, last = batch[0].offset, batch[-1].offset
+            last = batch[-1].offset
             offset = last[0], last[1] + 1
             if not self._plain and not self._options.allow_weak:
-                # Do not count the rows that already exist, because a reader can delete them.
-                old = b",".join(b"%d" % seq for _, seq in stored)
-                verify = _VERIFY % (self._queue.hex.encode(), *first, last[1], old, len(new))
+                verify = requirements.verification(self._queue, batch, stored, self._has_triggers)
         try:
             absent = len(new) - self._send(offset, new, verify)
         except psycopg.Error as error:
-            if error.sqlstate == _FOUND_UNSAFE or _MOVED in str(error):
-                self._check_tables()
-            if _MOVED in str(error):
+            if error.sqlstate == requirements.TABLE_ALTERED or _MOVED in str(error):
+                requirements.check_tables(self._session, self._options.allow_weak)
                 raise WriteConflict(_MOVED) from error
-            if error.sqlstate == _FOUND_DISCARDED:
+            if error.sqlstate == requirements.ROWS_CHANGED:
+                raise SinkRefused(
+                    "a trigger changes the payload, headers or enqueued_at of new rows of "
+                    "mpq_message; make it write to another column, or pass --allow-weak"
+                ) from None
+            if error.sqlstate == requirements.ROWS_DISCARDED:
                 raise SinkRefused(
                     "a trigger discards rows of mpq_message; make the trigger RAISE, or pass "
                     "--allow-weak if it stores the rows elsewhere"
@@ -664,7 +573,7 @@ class PostgresTables:
         condition = b"%b = '%b'" % (self._location_query().encode(), self._location)
         condition += b" AND " + _SHOW_WARNINGS.encode()
         if self._plain:
-            condition += b" AND " + _PLAIN
+            condition += b" AND " + requirements.PLAIN
         move = _MOVE % (*offset, *self._offset, key, name, condition, CHANNEL.encode(), name)
         copy = Copy(self._session.pgconn, move + _COPY + verify)
         first = _BEGIN + self._rows(batch[:_CHUNK])
@@ -685,7 +594,7 @@ class PostgresTables:
         parts: list[bytes] = []
         begin = _BEGIN_OF_ROW.pack(6, 16, self._queue.bytes, 8, epoch, 8)
         for (_, seq), body, headers, enqueued_at in batch:
-            when = int((enqueued_at - _EPOCH_S) * 1e6)
+            when = int((enqueued_at - EPOCH_S) * 1e6)
             if headers:
                 text = json.dumps(dict(headers)).encode()
                 middle = struct.pack(">qiqi", seq, 8, when, len(text))

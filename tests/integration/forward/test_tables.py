@@ -15,8 +15,9 @@ from mpqueue.cli import main
 from mpqueue.forward import Forwarder, SinkRefused, SinkUnavailable, open_sink
 from mpqueue.forward.probe import address_of
 from mpqueue.forward.reconcile import Reconciler
+from test_final_checks import after_the_first_batch
 from test_forwarder import MemorySink
-from test_refusals import Schema, postgres, schema
+from test_refusals import Schema, postgres, schema, trigger
 
 pytestmark = pytest.mark.exhaustive
 
@@ -437,3 +438,84 @@ def test_an_option_that_selects_the_server_is_part_of_the_address(
     monkeypatch.setenv("PGSERVICEFILE", str(tmp_path / "services"))
     sinks = [open_sink(f"postgresql:///db?{option}=127.0.0.{n}") for n in (1, 2)]
     assert address_of(sinks[0]) != address_of(sinks[1])
+
+
+def updating_trigger(change: str) -> str:
+    return trigger(f"UPDATE mpq_message SET {change} WHERE seq = NEW.seq; RETURN NULL")
+
+
+@pytest.mark.parametrize("change", ["payload = ''", "headers = NULL", "enqueued_at = now()"])
+def test_a_trigger_that_changes_an_item_is_refused(
+    schema: Schema, forward_once: ForwardOnce, change: str
+) -> None:
+    q, url, client = schema
+    client.execute(updating_trigger(change))
+    q.put(b"1")
+    q.put(b"2", headers={"a": "b"})
+    assert "a trigger changes" in forward_once(url, code=7)
+    assert (len(q), client.execute("TABLE mpq_message").rowcount) == (2, 0)
+    assert "2 sent" in forward_once(url, "--allow-weak")
+
+
+@pytest.mark.parametrize("partitioned", [False, True])
+@pytest.mark.parametrize(("column", "code"), [("payload", 7), ("extra", 0)])
+def test_a_trigger_that_is_added_while_connected_may_change_only_extra_columns(
+    schema: Schema, forward_once: ForwardOnce, partitioned: bool, column: str, code: int
+) -> None:
+    q, url, client = schema
+    client.execute("ALTER TABLE mpq_message ADD extra text")
+    if partitioned:
+        partition(client, "seq", DEFAULT)
+    q.put(b"1")
+    q.put(b"\xff", headers={"a": "caf\xe9"})
+    with after_the_first_batch(lambda: client.execute(updating_trigger(f"{column} = ''"))):
+        forward_once(url, "--batch=1", code=code)
+    assert len(q) == bool(code)
+
+
+def test_a_trigger_requires_the_privilege_to_read_the_rows(
+    schema: Schema, forward_once: ForwardOnce
+) -> None:
+    q, url, client = schema
+    client.execute(
+        f"CREATE ROLE counter LOGIN; GRANT USAGE ON SCHEMA of_{q.uuid} TO counter; "
+        "GRANT ALL ON mpq_source TO counter; "
+        "GRANT INSERT, SELECT (queue, epoch, seq) ON mpq_message TO counter; "
+        + trigger("RETURN NULL")
+    )
+    assert "GRANT SELECT (payload" in forward_once(url.replace("tester", "counter"), code=7)
+
+
+@pytest.mark.parametrize("rejected", [2, 3])
+@pytest.mark.parametrize("strict", [False, True])
+def test_a_rejected_resend_is_named_as_the_cause(
+    schema: Schema, forward_once: ForwardOnce, strict: bool, rejected: int
+) -> None:
+    q, url, client = schema
+    q.put_many([b"1", b"2", b"3"])
+    forward_once(url)
+    client.execute("DELETE FROM mpq_message; DELETE FROM mpq_source")
+    client.execute(f"ALTER TABLE mpq_message ADD CONSTRAINT picky CHECK (seq <> {rejected})")
+    text = forward_once(url, *["--strict"] * strict, code=5)
+    assert "it rejected 1 resent item" in text
+    assert "increase" not in text
+    client.execute("ALTER TABLE mpq_message DROP CONSTRAINT picky")
+    assert f"{4 - rejected if strict else 0} resent, 0 lost" in forward_once(url, "--strict")
+    assert client.execute("TABLE mpq_message").rowcount == 2 + strict
+
+
+def test_the_session_that_finds_the_primary_is_used_for_writing(
+    schema: Schema, forward_once: ForwardOnce
+) -> None:
+    from mpqueue.forward.postgres import hosts
+
+    q, url, _ = schema
+    q.put(b"1")
+    with (
+        mock.patch("mpqueue.forward.background._ANSWER_WAIT_S", 600),
+        mock.patch("mpqueue.forward.forwarder._IDLE_CHECK_S", 600),
+        mock.patch.object(hosts.psycopg, "connect", wraps=hosts.psycopg.connect) as connect,
+    ):
+        assert "1 sent" in forward_once(url.replace("host=", "host=/nowhere,"))
+    (login,) = (call for call in connect.call_args_list if call.kwargs.get("host") != "/nowhere")
+    assert login.kwargs["application_name"].startswith("mpqueue forward")

@@ -1,0 +1,167 @@
+"""Check that the PostgreSQL server and its tables keep the rows that the sink writes.
+
+The sink accepts only tables of a kind that is known to keep its rows. `_REQUIREMENTS` defines that
+kind. Triggers and table settings can change at any time, so every transaction checks them:
+
+- COPY into a plain table (acceptable, unpartitioned and without triggers) inserts every row or
+  fails. The transaction locks such a table and checks that it is still plain.
+- For any other table, the last statement fails unless the table is acceptable and has every row of
+  the batch, which is slower.
+- If there are triggers, that statement also compares a digest of each row with that of its record.
+"""
+
+from __future__ import annotations
+
+import json
+import struct
+from collections.abc import Sequence
+from hashlib import sha256
+from typing import Any
+from uuid import UUID
+
+from psycopg import errors
+
+from mpqueue._model.offset import Offset
+from mpqueue._sinks.database import Postgres
+from mpqueue.forward.postgres.copy import COLUMNS, EPOCH_S, check_types
+from mpqueue.forward.record import Record
+from mpqueue.forward.sink import SinkRefused
+
+PLAIN = (
+    b"NOT EXISTS (SELECT FROM pg_class "
+    b"WHERE oid IN ('mpq_message'::regclass, 'mpq_source'::regclass) "
+    b"AND (relhastriggers OR relhasrules OR relhassubclass OR relkind <> 'r' "
+    b"OR relpersistence <> 'p' OR relam <> 2))"
+)
+# The three lowest bits of tgtype stand for FOR EACH ROW, BEFORE and INSERT.
+_BEFORE_INSERT = "tgtype & 7 = 7"
+_REQUIREMENTS = {
+    "relkind IN ('r', 'p')": "is not an ordinary or partitioned table; replace it with one",
+    "relpersistence = 'p'": "is unlogged, so a crash would empty it; run ALTER TABLE {} SET LOGGED",
+    # 2 is the OID of the heap access method. A partitioned table may have no access method.
+    "relam IN (0, 2)": "does not use heap storage; run ALTER TABLE {} SET ACCESS METHOD heap",
+    "relkind = 'p' OR NOT EXISTS (SELECT FROM pg_inherits WHERE inhparent = c.oid)": (
+        "has inheritance children, whose rows could be lost unnoticed; use declarative partitioning"
+    ),
+    "NOT EXISTS (SELECT FROM pg_rewrite WHERE ev_class = c.oid)": (
+        "has a rule, which can redirect statements; drop the rule"
+    ),
+    f"NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND {_BEFORE_INSERT} "
+    "AND tgenabled <> 'D')": (
+        "has a BEFORE INSERT row trigger, which can divert or change rows; use an AFTER trigger"
+    ),
+    "NOT EXISTS (SELECT FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid "
+    "WHERE attrelid = c.oid AND c.oid = 'mpq_message'::regclass AND attnum > 0 AND attnotnull "
+    "AND NOT atthasdef AND attidentity = '' AND typdefault IS NULL "
+    "AND attname NOT IN ('queue', 'epoch', 'seq', 'payload', 'headers', 'enqueued_at'))": (
+        "has an extra NOT NULL column without a default, so it rejects every row; add a default"
+    ),
+}
+"""The conditions that both tables and all partitions must meet, with the error text for each."""
+TREE = (
+    "ARRAY(SELECT relid::oid FROM pg_partition_tree('mpq_message')) || 'mpq_message'::regclass::oid"
+)
+# Lists each table that does not meet the requirements, with the index of the first unmet one.
+_UNSAFE = (
+    "SELECT * FROM (SELECT oid::regclass, array_position(ARRAY["
+    + ", ".join(_REQUIREMENTS)
+    + "], false) - 1 AS unmet FROM pg_class AS c "
+    f"WHERE oid = ANY ({TREE} || 'mpq_source'::regclass::oid)) AS t WHERE unmet >= 0"
+)
+_UNSAFE_OR_TRIGGERED = _UNSAFE.replace(_BEFORE_INSERT, "NOT tgisinternal")
+_TRIGGERS = (
+    "SELECT FROM pg_trigger WHERE NOT tgisinternal AND tgenabled <> 'D' "
+    f"AND tgrelid = ANY ({TREE} || 'mpq_source'::regclass::oid)"
+)
+_DIGEST = (  # This is the server's equivalent of _digest().
+    "encode(sha256(int8send(seq) || timestamptz_send(enqueued_at) || sha256(payload) || "
+    "convert_to(coalesce(headers::text, ''), 'UTF8')), 'hex')"
+)
+TABLE_ALTERED, ROWS_DISCARDED, ROWS_CHANGED = "55Q01", "55Q02", "55Q03"  # These are SQLSTATEs.
+
+
+def check_access(session: Any, allow_weak: bool) -> None:
+    """Raise unless this user can write to mpq_message and count the written rows."""
+    session.execute(f"EXPLAIN INSERT INTO {COLUMNS} VALUES (NULL, NULL, NULL, NULL, NULL, NULL)")
+    if session.execute("SELECT 1 WHERE row_security_active('mpq_message')").rowcount:
+        raise SinkRefused(
+            "row-level security applies to this user on mpq_message, so PostgreSQL rejects "
+            "COPY; connect as the table's owner or as a role with BYPASSRLS"
+        )
+    if not allow_weak:
+        _require_select(session, "queue, epoch, seq", "count the rows that it writes")
+
+
+def check_durability(session: Any, allow_weak: bool) -> None:
+    """Raise SinkRefused if the server's settings let it lose a commit."""
+    _, weakness = Postgres(session).settings()
+    if weakness and not allow_weak:
+        raise SinkRefused(
+            f"the database can lose a commit in a power cut: {weakness}, or pass --allow-weak"
+        )
+
+
+def check_tables(session: Any, allow_weak: bool) -> None:
+    """Raise SinkRefused if a column has the wrong type or a table's setup can lose rows."""
+    check_types(session, allow_weak)
+    if not allow_weak and (found := session.execute(_UNSAFE).fetchone()):
+        table, unmet = found
+        problem = list(_REQUIREMENTS.values())[unmet].format(table)
+        raise SinkRefused(f"{table} {problem}, or pass --allow-weak")
+
+
+def check_triggers(session: Any, allow_weak: bool) -> bool:
+    """Return whether there are triggers. Raise SinkRefused if their effect cannot be verified."""
+    found = bool(session.execute(_TRIGGERS).rowcount)
+    if found and not allow_weak:
+        purpose = "verify that triggers leave its rows unchanged"
+        _require_select(session, "payload, headers, enqueued_at", purpose)
+    return found
+
+
+def verification(
+    queue: UUID, batch: Sequence[Record], stored: set[Offset], has_triggers: bool
+) -> bytes:
+    """Return a statement that fails unless the transaction has stored a batch of one epoch.
+
+    The records in `stored` had a row before. They are ignored, because a reader can delete them.
+    """
+    (epoch, first), (_, last) = batch[0].offset, batch[-1].offset
+    new = [record for record in batch if record.offset not in stored] if stored else batch
+    old = ",".join(str(seq) for _, seq in stored)
+    rows = (
+        f"FROM mpq_message WHERE queue = '{queue}' AND epoch = {epoch} "
+        f"AND seq BETWEEN {first} AND {last} AND seq <> ALL ('{{{old}}}')"
+    )
+    unsafe = _UNSAFE if has_triggers else _UNSAFE_OR_TRIGGERED
+    failures = [
+        (f"EXISTS ({unsafe})", "a table was altered", TABLE_ALTERED),
+        (f"(SELECT count(*) {rows}) < {len(new)}", "rows are missing", ROWS_DISCARDED),
+    ]
+    if has_triggers:
+        digests = ",".join(map(_digest, new))
+        changed = f"SELECT unnest('{{{digests}}}'::text[]) EXCEPT SELECT {_DIGEST} {rows}"
+        failures.append((f"EXISTS ({changed})", "rows were changed", ROWS_CHANGED))
+    checks = "".join(
+        f"IF {condition} THEN RAISE '{message}' USING ERRCODE = '{state}'; END IF; "
+        for condition, message, state in failures
+    )
+    # Deferred triggers must run before the checks.
+    return f"DO $$ BEGIN SET CONSTRAINTS ALL IMMEDIATE; {checks}END $$".encode()
+
+
+def _digest(record: Record) -> str:
+    (_, seq), body, headers, enqueued_at = record
+    numbers = struct.pack(">qq", seq, int((enqueued_at - EPOCH_S) * 1e6))
+    text = json.dumps(dict(headers)).encode() if headers else b""
+    return sha256(numbers + sha256(body).digest() + text).hexdigest()
+
+
+def _require_select(session: Any, columns: str, purpose: str) -> None:
+    try:
+        session.execute(f"SELECT {columns} FROM mpq_message LIMIT 0")
+    except errors.InsufficientPrivilege:
+        raise SinkRefused(
+            f"this user cannot {purpose}; GRANT SELECT ({columns}) ON mpq_message to the user, or "
+            "pass --allow-weak"
+        ) from None
