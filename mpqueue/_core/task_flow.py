@@ -4,11 +4,13 @@ Two events let a function reach task_done() although the item has not been proce
 
 - A generator yields the value, or `__next__()` returns it. The caller may request the next value
   before it has processed this one, as explained in `mpqueue._util.yield_check`.
-- An `except` clause catches an exit that a signal handler raised, and a `finally` clause then calls
-  task_done(). Ctrl-C is also detected directly; see `mpqueue._util.interrupts`.
+- An `except` clause catches a SystemExit or KeyboardInterrupt that a signal handler raised, and a
+  `finally` clause then calls task_done(). Ctrl-C is also detected directly; see
+  `mpqueue._util.interrupts`.
 
-Neither event leaves a trace at run time. Each get() therefore records the position of the functions
-on its stack, and task_done() searches their bytecode for a path from those positions to its own.
+Neither event leaves a trace at run time. Each get() therefore records the current bytecode offset
+of its calling functions. task_done() searches their bytecode for a path from a recorded offset to
+the task_done() call.
 """
 
 from __future__ import annotations

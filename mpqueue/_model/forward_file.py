@@ -56,14 +56,14 @@ class State(NamedTuple):
             -1 if some changes were never written, and -2 if the journal is older than the header.
             Any other value is the epoch in which changes were written but not synced.
         size: The length of the journal in bytes.
-        events: The queue's `loss_events` counter when a forwarder last reported it on exit, or
-            before the first run.
+        events: The value of the queue's `loss_events` counter that a forwarder last reported on
+            exit. Until the first report, it is the counter's value before the first run.
         missing: An upper bound on the confirmed records that the sink is known to lack, and that
             have been neither resent nor counted in `lost` yet.
         in_doubt: 1 if the sink may have lost records and the operator has not yet chosen whether to
             resend them, or else 0.
-        bases: A checksum of the bases and departures, which shows whether an incomplete journal
-            still has them. It is 0 if there are none to check, and -1 if they were lost.
+        bases: A checksum of the bases of the current and earlier destinations. It shows whether an
+            incomplete journal still has them. It is 0 if there are none, and -1 if they were lost.
     """
 
     queue: str

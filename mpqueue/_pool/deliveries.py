@@ -280,7 +280,7 @@ class Deliveries:
             self._summary.dead_lettered += last
 
     def reject(self, item: Item[Any], reason: str, cause: str | None, details: str = "") -> None:
-        """Dead-letter an item with `reason`. This is reported only if there is a `cause`.
+        """Dead-letter an item with `reason`, and report the move unless `cause` is None.
 
         If there is no space for the dead letter, the item returns to the queue with a delay.
         reserve() then tries again without rerunning the job.

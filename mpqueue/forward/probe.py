@@ -352,7 +352,7 @@ class Prober:
         return depart(file.departures, file.state.sink, file.state.name, file.bases)
 
     def _skip_acked(self, state: State, sent: Bases) -> tuple[State, Bases]:
-        """Return the state and the bases for a new destination that omits the acked items."""
+        """Return the state and bases that make the forwarder skip acked items at a new sink."""
         uuid, name = self._queue.uuid, state.name
         skipped = min(self.ledger.confirmed, history.next_to_send(self._queue, state.rejected) - 1)
         epoch, seq = offset_of(skipped if offset_of(skipped)[1] else 0)

@@ -266,7 +266,10 @@ def _is_deadlocked(queue: mpqueue.Queue, progress: int) -> bool:
 
 
 def _uuids(path: Path) -> tuple[str, ...]:
-    """Return the UUIDs of a queue, or an empty tuple if it does not exist."""
+    """Return the UUID of a queue and, for a backup, those of the queues that it was copied from.
+
+    Return an empty tuple if the queue does not exist.
+    """
     with contextlib.suppress(NotAQueue):
         return queues.uuids(queues.meta(path))
     return ()

@@ -137,9 +137,10 @@ def read_batches(
         key_from: The delimiter after each line's deduplication key, or the key's JSON field.
             If it is None, a JSON line with a deduplication key is rejected, because the key would
             be discarded.
-        own: The UUIDs of the queues whose items are rejected if they arrive as JSON lines.
-        dead: A function that returns the dead-letter queue's UUIDs. `own` does not apply to the
-            items that come from that queue.
+        own: The UUIDs of the destination queue. A JSON line that was exported from that queue is
+            rejected, unless it is a dead letter.
+        dead: A function that returns the dead-letter queue's UUIDs, by which dead letters can be
+            recognized.
 
     Raises:
         UsageError: The input is malformed.

@@ -20,8 +20,8 @@ from typing import Any, NamedTuple
 from mpqueue.forward.nats import marker
 from mpqueue.forward.nats.retention import stores_subject
 
-# The oldest version that was tested to support consumer resets, and never to move a consumer back
-# otherwise. NATS 2.9 moves it back if a redelivered message is too large for a pull request.
+# The oldest tested version that supports consumer resets and moves a consumer back only during a
+# reset. NATS 2.9 also moves it back if a redelivered message is too large for a pull request.
 _MODERN = (2, 15)
 
 

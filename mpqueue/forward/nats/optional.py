@@ -1,4 +1,4 @@
-"""The checks of the NATS sink that need requests which its user may not be permitted to make."""
+"""The optional checks of the NATS sink, which the NATS user may lack permission to run."""
 
 from __future__ import annotations
 

@@ -4,7 +4,8 @@ A stream's last id shows whether its newest entries are missing, but says nothin
 Redis 7 also counts the entries that were ever added to a stream. Trimming does not change that
 count, and replication and dump files preserve it. A count that is too low therefore shows that the
 stream was rebuilt without some of its entries. The difference between that count and the stream's
-length is the number of removed entries, which does not depend on an exact ledger.
+length is the number of removed entries. The sink can therefore count removals even if the ledger
+does not show exactly which items were sent.
 
 A missing receipt is equivalent to that of an empty stream, so everything that was sent is checked.
 This module performs no I/O.

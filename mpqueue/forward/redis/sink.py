@@ -533,7 +533,7 @@ class RedisStream:
     def _count_trimmed_pending(
         self, stream: dict[str, Any], group: dict[str, Any], known: Receipt
     ) -> int:
-        """Count the entries trimmed since the last check that a group has read but not acked.
+        """Count a group's pending (read but unacked) entries trimmed since the last check.
 
         Some readers call XDEL before XACK, which leaves a processed entry both deleted and pending.
         If the newest deleted entry is pending, assume such a reader and count only later entries.

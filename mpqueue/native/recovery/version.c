@@ -25,7 +25,7 @@ struct prefix {
     uint32_t bytes; /* meaningful only in a cursor slot */
 };
 
-/* The location and checksum of the headers in one kind of file. */
+/* Describes where one kind of file stores its headers, and how their checksums are computed. */
 struct file_kind {
     uint64_t magic;
     uint64_t second_copy; /* offset of the header's second copy, or 0 if there is none */
