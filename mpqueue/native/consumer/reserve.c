@@ -161,9 +161,11 @@ static inline mpq_status next_candidate(struct mpq_consumer *consumer, struct mp
 /* Like next_candidate(), but applies max_attempts. An item that has reached the limit is queued
  * to be moved to the dead-letter queue, unless it must be retried in isolation first. Returns
  * MPQ_AGAIN if the caller should perform those moves before it continues, and MPQ_EMPTY if no item
- * is ready or a suspect blocks delivery. */
+ * is ready or a suspect blocks delivery. If `defer_moves` is true, the search continues instead
+ * of returning MPQ_AGAIN. */
 static mpq_status next_with_attempts_left(struct mpq_consumer *consumer, struct mpq_range *range,
-                                          struct mpq_scan_result *out, struct mpq_error *error)
+                                          bool defer_moves, struct mpq_scan_result *out,
+                                          struct mpq_error *error)
 {
     struct mpq_isolation *isolation = &consumer->isolation;
     mpq_isolation_set_blocking(consumer, mpq_isolation_blocks(consumer));
@@ -186,7 +188,7 @@ static mpq_status next_with_attempts_left(struct mpq_consumer *consumer, struct 
                 return status;
         } else if (!mpq_dead_letter_schedule(consumer, entry)) {
             return mpq_fail_memory(consumer, error);
-        } else if (mpq_dead_letter_due(consumer)) {
+        } else if (!defer_moves && mpq_dead_letter_due(consumer)) {
             return MPQ_AGAIN;
         }
     }
@@ -211,11 +213,15 @@ static inline mpq_status next_ready(struct mpq_consumer *consumer, struct mpq_ra
 {
     if (MPQ_UNLIKELY(mpq_load(consumer->queue->shutdown) == MPQ_SHUTDOWN_IMMEDIATE))
         return MPQ_EMPTY;
-    if (mpq_dead_letter_due(consumer) || must_compact(consumer, wanted))
+    const bool moves_due = mpq_dead_letter_due(consumer);
+    const bool defer_moves = consumer->overdue_token == consumer->next_token + UINT64_C(1) ||
+                             (moves_due && wanted == 0 && !consumer->ordered);
+    consumer->overdue_token = 0;
+    if (!defer_moves && (moves_due || must_compact(consumer, wanted)))
         return MPQ_AGAIN;
     if (MPQ_LIKELY(mpq_attempts_limit(consumer) == 0 && consumer->isolation.until_ns == 0))
         return next_candidate(consumer, range, out, error);
-    return next_with_attempts_left(consumer, range, out, error);
+    return next_with_attempts_left(consumer, range, defer_moves, out, error);
 }
 
 /* Processes expired leases and delays, and returns true if there is an error to report in *error.

@@ -322,13 +322,29 @@ static mpq_status wait_with_others(struct mpq_consumer *consumer, const struct m
     return status;
 }
 
+/* Returns MPQ_TIMEOUT if the call has no time left to move more dead letters. A call that does not
+ * wait, as in drain(), has no time limit. An ordered consumer must finish every move, because it
+ * receives the item again if the move fails. */
+static mpq_status check_move_deadline(struct mpq_consumer *consumer, const struct mpq_call *call)
+{
+    mpq_mutex_lock(&consumer->mutex);
+    const bool overdue = !consumer->ordered && call->deadline_ns > MPQ_DEADLINE_UNCOUNTED &&
+                         mpq_now(consumer) >= call->deadline_ns;
+    if (overdue)
+        consumer->overdue_token = consumer->next_token + UINT64_C(1);
+    mpq_mutex_unlock(&consumer->mutex);
+    return overdue ? MPQ_TIMEOUT : MPQ_OK;
+}
+
 mpq_status mpq_reserve_wait(struct mpq_consumer *consumer, const struct mpq_call *call,
                             struct mpq_error *error)
 {
     mpq_status status = mpq_consumer_enter(consumer, error);
     if (status != MPQ_OK)
         return status;
-    if (!mpq_dead_letter_run(consumer) && !mpq_compaction_run(consumer))
+    if (mpq_dead_letter_run(consumer))
+        status = check_move_deadline(consumer, call);
+    else if (!mpq_compaction_run(consumer))
         status = wait_with_others(consumer, call, error);
     mpq_exit(consumer->queue);
     return status;

@@ -15,6 +15,7 @@
  *     can cause a duplicate but not a loss. */
 #include "retry/dead_letter.h"
 
+#include <fcntl.h>
 #include <limits.h>
 #include <pthread.h>
 #include <stdio.h>
@@ -42,7 +43,8 @@
 struct mpq_dead_letters {
     pthread_mutex_t mutex; /* serializes moves and protects `queue` */
     struct mpq_queue *queue; /* NULL if the dead-letter queue is not open */
-    /* Seqs that are waiting to be moved. Protected by consumer->mutex. */
+    bool open_timed_out; /* The latest attempt to open it gave up waiting for a lock. */
+    /* Seqs that are waiting to be moved, oldest first. Protected by consumer->mutex. */
     uint64_t *pending;
     uint32_t count, capacity;
     /* An item was taken from `pending` to be dead-lettered. The array keeps room to put it back if
@@ -117,6 +119,17 @@ uint64_t mpq_dead_letter_discard(struct mpq_consumer *consumer, uint64_t end)
 
 /* ---- opening dead/, with dead->mutex held */
 
+static bool open_lock_is_held(struct mpq_queue *queue)
+{
+    mpq_io *io = queue->io;
+    const int fd = io->open(io, mpq_dir_fd(queue), MPQ_DEAD_LETTER_DIR "/meta", O_RDWR, 0);
+    if (fd < 0)
+        return false;
+    const bool held = io->locked(io, fd, MPQ_BYTE_OPEN) == 1;
+    io->close(io, fd);
+    return held;
+}
+
 static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_ASSERT_PTHREAD_LOCKED(&consumer->dead_letters->mutex);
@@ -128,6 +141,10 @@ static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *err
     if (status != MPQ_OK || consumer->dead_letters->queue != NULL)
         return status;
     (void)snprintf(name, sizeof name, "%s/" MPQ_DEAD_LETTER_DIR, queue->path);
+    /* The holder of the lock may be stopped, so do not wait for it again in every move. */
+    if (consumer->dead_letters->open_timed_out && open_lock_is_held(queue))
+        return mpq_fail(error, MPQ_TIMEOUT, "%s: the open lock is still held by another process",
+                        name);
     struct mpq_open_args args = {.path = name,
                                  .create = true,
                                  .nested = true,
@@ -151,6 +168,7 @@ static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *err
     memcpy(args.options.codec, now.codec, sizeof now.codec);
     struct mpq_queue *opened;
     status = queue->callbacks->open_child(&args, &call, &opened, error);
+    consumer->dead_letters->open_timed_out = status == MPQ_TIMEOUT;
     if (status != MPQ_OK)
         return status;
     /* The dead-letter queue uses a futex instead of a semaphore. Its header lock is rarely
@@ -307,30 +325,20 @@ static bool is_moving(struct mpq_consumer *consumer, uint64_t seq)
     return moving;
 }
 
-void mpq_dead_letter_if_exhausted(struct mpq_consumer *consumer, uint64_t seq,
-                                  const struct mpq_item_in *item)
-{
-    struct mpq_error error;
-    bool exhausted = false;
-    if (schedule_if_exhausted(consumer, seq, &exhausted, &error) != MPQ_OK || !exhausted ||
-        mpq_move_enter(consumer, &error) != MPQ_OK)
-        return;
-    if (item != NULL)
-        (void)release_key(consumer, seq, item, &error);
-    /* Items that other threads have scheduled in the meantime are moved first. */
-    while (mpq_dead_letter_run(consumer) && is_moving(consumer, seq))
-        ;
-    (void)pass_to_reserve(consumer, &error);
-    mpq_move_exit(consumer);
-}
-
 static bool pop_pending(struct mpq_consumer *consumer, uint64_t *seq)
 {
     mpq_mutex_lock(&consumer->mutex);
     const bool due = mpq_dead_letter_due(consumer);
-    consumer->dead_letters->popped = due;
-    if (due)
-        *seq = consumer->dead_letters->pending[--consumer->dead_letters->count];
+    struct mpq_dead_letters *dead = consumer->dead_letters;
+    dead->popped = due;
+    if (due) {
+        uint32_t i = *seq != 0 ? dead->count - 1 : 0;
+        while (i != 0 && dead->pending[i] != *seq)
+            i--;
+        *seq = dead->pending[i];
+        dead->count--;
+        memmove(&dead->pending[i], &dead->pending[i + 1], (dead->count - i) * sizeof *seq);
+    }
     mpq_mutex_unlock(&consumer->mutex);
     return due;
 }
@@ -372,11 +380,11 @@ static bool deliver_instead(struct mpq_consumer *consumer, uint64_t seq)
     return deliver;
 }
 
-bool mpq_dead_letter_run(struct mpq_consumer *consumer)
+/* Moves the item `seq` if it is waiting to be moved, and otherwise the oldest such item. */
+static bool move_pending(struct mpq_consumer *consumer, uint64_t seq)
 {
     static const char reason[] = "attempts";
     struct mpq_error error;
-    uint64_t seq;
     bool moved = false;
     mpq_mutex_lock(&consumer->mutex);
     const bool due = mpq_dead_letter_due(consumer);
@@ -402,6 +410,26 @@ bool mpq_dead_letter_run(struct mpq_consumer *consumer)
     }
     pthread_mutex_unlock(&consumer->dead_letters->mutex);
     return moved;
+}
+
+bool mpq_dead_letter_run(struct mpq_consumer *consumer)
+{
+    return move_pending(consumer, 0);
+}
+
+void mpq_dead_letter_if_exhausted(struct mpq_consumer *consumer, uint64_t seq,
+                                  const struct mpq_item_in *item)
+{
+    struct mpq_error error;
+    bool exhausted = false;
+    if (schedule_if_exhausted(consumer, seq, &exhausted, &error) != MPQ_OK || !exhausted ||
+        mpq_move_enter(consumer, &error) != MPQ_OK)
+        return;
+    if (item != NULL)
+        (void)release_key(consumer, seq, item, &error);
+    (void)move_pending(consumer, seq);
+    (void)pass_to_reserve(consumer, &error);
+    mpq_move_exit(consumer);
 }
 
 mpq_status mpq_dead_letter_retry_now(struct mpq_consumer *consumer, const struct mpq_call *call,

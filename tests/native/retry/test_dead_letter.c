@@ -1,8 +1,11 @@
 /* test_dead_letter.c - Test dead-lettering when system calls fail. The item must stay in the
  * queue until its copy in the dead-letter queue is durable. */
 #include <errno.h>
+#include <fcntl.h>
+#include <unistd.h>
 
 #include "shm/handle.h"
+#include "retry/dead_letter.h"
 
 #include "fixture.h"
 
@@ -119,9 +122,54 @@ static void test_failed_dead_lettering_is_retried_without_blocking_other_items(v
     fixture_remove(&fixture);
 }
 
+static uint64_t skipped_ns;
+
+static uint64_t skipping_clock(mpq_io *io)
+{
+    return mpq_io_system.monotonic_ns(io) + __atomic_load_n(&skipped_ns, __ATOMIC_RELAXED);
+}
+
+/* Makes each failed attempt to take a file lock last two seconds. */
+static int slow_lock(mpq_io *io, int fd, short type, uint64_t offset, uint64_t bytes)
+{
+    const int result = mpq_io_system.lock(io, fd, type, offset, bytes);
+    if (result != 0 && offset == MPQ_BYTE_OPEN)
+        __atomic_fetch_add(&skipped_ns, 2000 * MPQ_MS, __ATOMIC_RELAXED);
+    return result;
+}
+
+static void test_only_one_move_waits_for_a_stopped_holder_of_the_open_lock(void)
+{
+    struct mpq_queue *queue = start(0);
+    table.monotonic_ns = skipping_clock;
+    table.lock = slow_lock;
+    struct mpq_consumer *consumer = open_consumer(queue);
+    struct mpq_error error;
+    put_ok(queue, "first", 5);
+    put_ok(queue, "item", 4);
+    struct mpq_item first = reserve_ok(consumer), item = reserve_ok(consumer);
+    CHECK_STATUS(mpq_dead_letter(consumer, first.seq, first.token, "", 0, &error), MPQ_OK, error);
+    mpq_dead_letter_close(consumer);
+    const int holder = openat(mpq_dir_fd(queue), "dead/meta", O_RDWR);
+    CHECK_EQ(table.lock(&table, holder, F_WRLCK, MPQ_BYTE_OPEN, 1), 0);
+    const mpq_status status = mpq_dead_letter(consumer, item.seq, item.token, "", 0, &error);
+    const uint64_t waited_ns = skipped_ns;
+    CHECK(status != MPQ_OK && waited_ns != 0);
+    CHECK_STATUS(mpq_dead_letter(consumer, item.seq, item.token, "", 0, &error), status, error);
+    CHECK_EQ(skipped_ns, waited_ns);
+    close(holder);
+    CHECK_STATUS(mpq_dead_letter(consumer, item.seq, item.token, "", 0, &error), MPQ_OK, error);
+    mpq_segment_release(first.segment);
+    mpq_segment_release(item.segment);
+    close_consumer(consumer);
+    close_queue(queue);
+    fixture_remove(&fixture);
+}
+
 int main(void)
 {
     RUN(test_item_is_acked_only_after_its_dead_letter_is_durable);
     RUN(test_failed_dead_lettering_is_retried_without_blocking_other_items);
+    RUN(test_only_one_move_waits_for_a_stopped_holder_of_the_open_lock);
     return 0;
 }

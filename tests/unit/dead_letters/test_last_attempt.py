@@ -99,3 +99,23 @@ def test_a_signal_refunds_one_cancellation(spool: Any, run_python: RunPython, ca
         assert (len(q), len(q.dead)) == (0, 1)
     """
     run_python(script, spool, case)
+
+
+@pytest.mark.parametrize("ready", [[], [b"ready"]])
+def test_a_reserve_stops_moving_a_backlog_at_its_timeout(
+    open_queue: OpenQueue, ready: list[bytes]
+) -> None:
+    q, backlog = open_queue(), [b"%d" % number for number in range(20)]
+    q.put_many(backlog + ready)
+    with q.consumer() as c:
+        for item in c.reserve_many(len(backlog)):
+            item.nack()
+        q.set_options(max_attempts=1)
+        found = c.reserve(1e-6)
+        assert ([found.body] if found else []) == ready
+        moved = len(q.dead)
+        assert 0 < moved < len(backlog)
+        if found:
+            found.nack()  # The item does not wait behind the backlog.
+        assert list(c.drain()) == []
+    assert [each.body for each in q.dead] == backlog[:moved] + ready + backlog[moved:]
