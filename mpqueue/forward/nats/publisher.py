@@ -8,6 +8,14 @@ The server rejects an atomic batch if it remembers the id of any message. Of an 
 its retry, only the first to arrive is therefore stored. The server's other kind of batch
 (`allow_batched`) is unsuitable, because it silently skips such a message even if it was discarded.
 
+Conditional publishing cannot replace atomic batches, as tests with NATS 2.15.3 show:
+
+- `Nats-Expected-Last-Sequence` is satisfied if another publisher takes a dropped message's number.
+  The header is also republished, so a second stream rejects the copy.
+- `Nats-Expected-Last-Subject-Sequence` fails while the subject has a message in flight.
+- Each replica evaluates `Nats-Expected-Last-Msg-Id` separately, and one that has restarted can
+  discard a message that the leader confirms.
+
 The rejection of a batch does not identify the record at fault. The publisher then sends the first
 record as an ordinary message, and doubles the batch size after each success.
 """
@@ -18,6 +26,7 @@ import asyncio
 import json
 import secrets
 from collections.abc import Mapping, Sequence
+from time import monotonic
 from typing import Any
 
 from mpqueue._model.offset import Offset
@@ -25,11 +34,12 @@ from mpqueue.forward.nats import retention
 from mpqueue.forward.nats.errors import NO_RESPONDER, count_accepted
 from mpqueue.forward.nats.messages import AFTER, CONTIGUOUS, HEADERS, Messages
 from mpqueue.forward.record import Record
-from mpqueue.forward.sink import SinkUnavailable
+from mpqueue.forward.sink import RecordRefused, SinkUnavailable
 
 _ATOMIC_VERSION = (2, 15)  # The oldest version whose atomic batches were tested.
 _ATOMIC_MAX = 1000  # The server's default limit. Clients cannot read the configured one.
 _BATCH_TOO_LARGE = 10199
+_SERIAL_SHARE = 0.1  # The share of its timeout for which a write sends records one at a time.
 
 
 class Publisher:
@@ -67,7 +77,7 @@ class Publisher:
         """
         # If the first record must be resent under a new id, no record may overtake it.
         retried = self._clustered and self._may_be_rejected and batch[0].offset <= offered
-        if retried or self._one_at_a_time:
+        if retried:
             return batch[:1]
         return batch[: self._size] if self._atomic else batch
 
@@ -78,12 +88,31 @@ class Publisher:
         RecordRefused if the first record is too large, and SinkUnavailable for other failures.
         """
         self._may_be_rejected = False
-        if not self._atomic or len(batch) == 1:
+        if self._one_at_a_time:
+            acks = await self._send_serially(batch, after, timeout_s)
+        elif not self._atomic or len(batch) == 1:
             acks = await self._send_ordinary(batch, after, timeout_s)
         elif not (acks := await self._send_atomic(batch, after)):
             self._size = 1
             acks = await self._send_ordinary(batch[:1], after, timeout_s)
         self._size = min(2 * self._size, self._size_max)
+        return acks
+
+    async def _send_serially(
+        self, batch: Sequence[Record], after: list[str], timeout_s: float
+    ) -> list[Any]:
+        """Send each record after the previous one is stored, and stop well before the timeout."""
+        acks: list[Any] = []
+        deadline = monotonic() + _SERIAL_SHARE * timeout_s
+        for number in range(len(batch)):
+            try:
+                acks += await self._send_ordinary(batch[: number + 1], after, timeout_s, number)
+            except RecordRefused:
+                if not acks:
+                    raise
+                break  # The next write reports this record.
+            if self._may_be_rejected or monotonic() >= deadline:
+                break
         return acks
 
     async def _send_atomic(self, batch: Sequence[Record], after: list[str]) -> list[Any]:
@@ -110,10 +139,10 @@ class Publisher:
         return [{"seq": seq + 1} for seq in range(ack["seq"] - count, ack["seq"])]
 
     async def _send_ordinary(
-        self, batch: Sequence[Record], after: list[str], timeout_s: float
+        self, batch: Sequence[Record], after: list[str], timeout_s: float, start: int = 0
     ) -> list[Any]:
         acks: dict[int, Any] = {}
-        pending, salt = list(range(len(batch))), 0
+        pending, salt = list(range(start, len(batch))), 0
         while pending:
             acks |= await self._exchange(batch, pending, after, salt)
             pending = [number for number in pending if acks[number].get("duplicate")]
@@ -128,7 +157,7 @@ class Publisher:
                 n for n in pending if not await self._messages.is_at(batch[n], acks[n].get("seq"))
             ]
             salt += 1  # Send these records again under another id.
-        responses = [acks[number] for number in range(len(batch))]
+        responses = [acks[number] for number in range(start, len(batch))]
         return responses[: count_accepted(responses)]
 
     async def _exchange(

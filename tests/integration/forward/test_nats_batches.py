@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -141,6 +142,31 @@ def test_items_are_sent_one_at_a_time_if_atomic_batches_cannot_be_used(
     text = forward_once(nats.url)
     assert bodies(nats, q) == ITEMS
     assert (text.count(remedy), network.commits) == (1, [])
+
+
+@pytest.mark.parametrize(("share", "writes"), [(1000, 1), (0, len(ITEMS) - 1)])
+def test_single_items_share_the_checks_of_one_write_until_its_time_is_up(
+    nats: Nats, network: Network, q: mpqueue.Queue, share: int, writes: int
+) -> None:
+    create_stream(nats)
+    sink = open_sink(nats.url)
+    with (
+        mock.patch("mpqueue.forward.nats.publisher._SERIAL_SHARE", share),
+        mock.patch.object(sink, "write", wraps=sink.write) as write,
+    ):
+        Forwarder(q, sink).run(once=True)
+    assert (bodies(nats, q), write.call_count) == (ITEMS, writes)
+
+
+def test_only_the_rejected_one_of_several_single_items_is_dead_lettered(
+    nats: Nats, network: Network, q: mpqueue.Queue
+) -> None:
+    create_stream(nats, max_msg_size=1000)
+    q.put_many([bytes(2000), b"last"])
+    with mock.patch("mpqueue.forward.nats.retention.within_limit", lambda batch, _: batch):
+        Forwarder(q, open_sink(nats.url), retry_timeout=0).run(once=True)
+    assert bodies(nats, q) == [*ITEMS, b"last"]
+    assert [letter.body for letter in q.dead] == [bytes(2000)]
 
 
 def test_a_late_commit_of_an_abandoned_batch_adds_no_duplicates(
