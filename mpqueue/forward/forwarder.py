@@ -314,7 +314,7 @@ class Forwarder:
         if self._acked is not None:
             raise ValueError(f"check() cannot apply acked={self._acked!r}; omit it or call run()")
         with self._queue.consumer(wait=self._wait), closing(self._sink):
-            with closing(StateFile(self._queue)) as file, _checking(self._sink):
+            with closing(StateFile(self._queue)) as file, _setting(self._sink, "_checking"):
                 reconciler = self._reconciler(file)
                 found, self.missing = reconciler.check(renew=False)
                 self._unverified = tuple(reconciler.unverified)
@@ -410,11 +410,14 @@ class Forwarder:
         while True:
             try:
                 with reconciler.saving_evidence():
-                    self._connect(reconciler, file)
+                    # The operator's choice applies to one connection, so it needs a full check.
+                    with _setting(self._sink, "_may_postpone", self._acked is None):
+                        self._connect(reconciler, file)
                     feed.sequencer.resume_after(offset_of(file.ledger.sink))
                     recent_until = time.monotonic() + _IDLE_CHECK_S
                     with suppress(Sealed):
-                        self._pump(feed, reconciler, once, interval)
+                        with _setting(self._sink, "_may_postpone"):
+                            self._pump(feed, reconciler, once, interval)
                         # After a short run, verify on the same connection, because reconnecting
                         # would add much to its duration.
                         if time.monotonic() < recent_until:
@@ -447,19 +450,22 @@ class Forwarder:
         took = 0.0
         while True:
             self._heartbeat()
+            # An unfinished check gets half of the time, or all of it if there is nothing to send.
+            postponed = getattr(self._sink, "_postponed", False)
             try:
-                batch = feed.take(0 if once else self._linger, wait)
+                batch = feed.take(0 if once else self._linger, 0 if postponed else wait)
             except Corrupt as error:  # The consumer has skipped the corrupt data.
                 self.loss_events += 1
                 self._warn(str(error))
                 continue
             now = time.monotonic()
-            if now - checked_at >= (_IDLE_CHECK_S if batch is None else busy_check_s):
+            idle_s, busy_s = (0.0, took) if postponed else (_IDLE_CHECK_S, busy_check_s)
+            if now - checked_at >= (idle_s if batch is None else busy_s):
                 reconciler.verify()
                 checked_at = time.monotonic()
                 # Base the interval on the faster of the last two checks. A single slow check may
                 # signal a failover, so it must not delay the next check.
-                before, took = took, checked_at - now
+                before, took = 0.0 if postponed else took, checked_at - now
                 busy_check_s = max(_BUSY_CHECK_S, min(before, took) / _BUSY_CHECK_SHARE)
                 if batch is None:
                     self._note_success()
@@ -610,12 +616,12 @@ def _batches(records: Iterable[Record], max_items: int, max_bytes: int) -> Itera
 
 
 @contextmanager
-def _checking(sink: Any) -> Iterator[None]:
-    """During the block, tell the sink that it is opened for a check and not for sending."""
-    if supported := hasattr(sink, "_checking"):
-        sink._checking = True
+def _setting(sink: Any, flag: str, value: bool = True) -> Iterator[None]:
+    """Set a flag of the sink during the block, if the sink has that flag."""
+    if supported := hasattr(sink, flag):
+        setattr(sink, flag, value)
     try:
         yield
     finally:
         if supported:
-            sink._checking = False
+            setattr(sink, flag, False)

@@ -16,7 +16,6 @@ import json
 from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime, timedelta
 from functools import partial
-from time import monotonic
 from typing import Any
 
 from nats.js import errors as js_errors
@@ -39,7 +38,6 @@ _UNSYNCED = timedelta(minutes=5)  # NATS syncs every two minutes by default, and
 # The expected and the largest possible size of the messages that are requested at once. The server
 # disconnects a client that has 64 MiB of unread responses, or that receives them too slowly.
 _PIPELINE_BYTES, _PIPELINE_BYTES_MAX = 1 << 18, 1 << 25
-_REPORT_AFTER_S, _REPORT_INTERVAL_S = 5.0, 60.0
 
 
 class _Reader:
@@ -209,13 +207,14 @@ class Messages:
             until = start
 
     async def find_unreadable(
-        self, first: int, last: int, warn: Callable[[str], object]
+        self, first: int, last: int, stop_at: Callable[[int], object]
     ) -> list[tuple[int, int]]:
         """Read the messages that a power cut can have corrupted, and return the missing ranges.
 
         These are the stream's messages from `first` to `last` that were stored shortly before
         `last`. Each range of sequence numbers excludes its end. The server verifies a message's
-        checksum only when that message is requested, so a sample would not be enough.
+        checksum only when that message is requested, so a sample would not be enough. Reading
+        ends early if `stop_at` returns true for the next sequence number.
         """
 
         async def time_of(seq: int) -> datetime | None:
@@ -239,14 +238,8 @@ class Messages:
                 seq = middle + 1
             else:
                 high = middle
-        missing, reader, report_at = [], self._reader(">"), monotonic() + _REPORT_AFTER_S
-        while seq <= last:
-            if monotonic() >= report_at:
-                report_at = monotonic() + _REPORT_INTERVAL_S
-                warn(
-                    f"sending is paused while the stream {self._stream} is checked for corruption; "
-                    f"reading messages {seq} to {last}"
-                )
+        missing, reader = [], self._reader(">")
+        while seq <= last and not stop_at(seq):
             found = await reader.next(seq)
             if seq < (end := found["seq"] if found else seq + 1):
                 missing.append((seq, end))

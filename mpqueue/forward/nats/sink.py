@@ -38,6 +38,7 @@ from mpqueue.forward.nats.losses import Removals
 from mpqueue.forward.nats.messages import NO_OFFSET, Messages
 from mpqueue.forward.nats.optional import OptionalChecks
 from mpqueue.forward.nats.publisher import Publisher
+from mpqueue.forward.nats.readback import ReadBack
 from mpqueue.forward.nats.receipt import (
     REMOVED_MODULUS,
     Receipt,
@@ -73,6 +74,8 @@ class NatsSubject:
 
     unverified: tuple[str, ...] = evidence.UNVERIFIED
     _offset_is_exact = True  # False if messages after the reported offset may have been delivered.
+    _may_postpone = False  # The forwarder sets this if another check will follow before it exits.
+    _postponed = False  # Whether the last check left a part of a read-back to the next one.
 
     def __init__(self, url: str, options: SinkOptions) -> None:
         self.name, self._servers, self._login = parse_url(url)
@@ -86,6 +89,7 @@ class NatsSubject:
         self._warned: set[str] = set()
         self._in_doubt = False
         self._scanning = False  # Whether the recent messages are being read, which can take long.
+        self._read_backs: dict[tuple[str, str], ReadBack] = {}  # By subject and server name.
         self._stream = ""
         self._created = 0  # A hash of the stream's creation time at the last check.
         self._leader = ""  # The id of the stream's leader on this connection.
@@ -394,7 +398,8 @@ class NatsSubject:
         seen, before = self._evidence(), self._baselines[self._subject]
         seen.earlier_reason = before.reason
         ends, replicas = self._running.track_restarts(before.replicas, saved.seq)
-        if seen.suspect or (ends and not seen.weak):
+        seen.leader_unchecked, self._postponed = bool(ends) and not seen.weak, False
+        if seen.suspect or seen.leader_unchecked:
             seen.corrupt = await self._find_corruption(ends, seen.suspect)
         baseline = await self._examine_removals(saved, seen)
         end, last = seen.confirmed, await self._messages.last()
@@ -424,6 +429,9 @@ class NatsSubject:
                 f"cannot verify that the messages removed from the stream {self._stream} were "
                 f"processed, because {reason}; they will not be resent"
             )
+        if not self._postponed:
+            self._running.mark_checked(replicas)
+            self._read_backs.pop((self._subject, self._running.leader), None)
         leader = "" if gaps or self._leader.endswith(" None") else self._leader
         item = max(end, found or end, self._messages.own_offset(last) or end, self._repair_until)[1]
         baseline = baseline._replace(leader=leader, reason="", replicas=replicas, last_item=item)
@@ -478,6 +486,7 @@ class NatsSubject:
         settings = retention.without_unreached(self._settings, *peaks)
         weak = retention.find_weakness(settings, self._subject, version, clustered=False)
         same_leader = not self._clustered or saved.has_leader(self._running.ids[:1])
+        same_leader &= not seen.leader_unchecked
         seen.elected = changed and not (same_leader or weak or seen.suspect)
         first = await self._messages.next_link(1) if self._source.inherited else None
         stored, later = await self._removals.count_stored(self._subject, state)
@@ -537,28 +546,43 @@ class NatsSubject:
                     f"the consumer {each.name} has skipped at least {each.missed} messages, unless "
                     "it was reset; the stream may still have them, so read them before purging it"
                 )
+        if self._postponed and any(each.missed or not each.plausible for each in seen.consumers):
+            return before  # The consumer may have skipped a message that is yet to be read back.
         baseline = Baseline(now, state.last_seq, removed, oldest, "", state.bytes, state.last_seq)
         baseline = baseline._replace(removed_end=stream.removed_end)
         return baseline if stream.deleted is None else baseline._replace(stored=stored)
 
-    async def _find_corruption(self, ends: list[int], newest: bool) -> bool:
+    async def _find_corruption(self, ends: list[int], suspect: bool) -> bool:
         """Return whether the server has lost messages that it does not list as removed.
 
-        A restarted server discovers lost messages only when they are read. Read those just before
-        each sequence number in `ends`, and also the subject's newest ones if `newest` is true.
+        Read the messages just before each sequence number in `ends`, and also the subject's newest
+        ones if a loss is suspected. Without any sign of a loss, the call may take only one step
+        and set `_postponed`, so that the forwarder can send in the meantime.
         """
-        self._scanning, first, unreadable = True, self._state.first_seq, []
-        if last := await self._messages.last():
-            for end in sorted({min(end, last.seq) for end in ends + [last.seq] * newest}):
-                unreadable += await self._messages.find_unreadable(first, end, self._warn_once)
-                first = max(first, end + 1)
-        await self._check_settings()  # The new state usually counts those messages as removed.
-        if not unreadable:
+        self._scanning = True
+        if not (last := await self._messages.last()):
+            await self._check_settings()
             return False
-        first, deleted = await self._removals.deleted(self._state)
-        return deleted is not None and any(
-            seq not in deleted for start, end in unreadable for seq in range(max(first, start), end)
-        )
+        ends = sorted({min(end, last.seq) for end in ends + [last.seq] * suspect})
+        key = self._subject, self._running.leader
+        owner = self._running.leader_id or object(), self._created  # An unknown id never matches.
+        scan = self._read_backs.get(key)
+        if not scan or (scan.owner, scan.ends) != (owner, ends):
+            scan = self._read_backs[key] = ReadBack(owner, ends, self._warn_once)
+        may_postpone = self._may_postpone and not (suspect or self._source.inherited)
+        while not (scan.finished or self._postponed):
+            unreadable, resume = await scan.step(self._messages, self._state.first_seq)
+            # This raises after an election. The new state usually counts lost messages as removed.
+            await self._check_settings()
+            if unreadable:
+                first, deleted = await self._removals.deleted(self._state)
+                numbers = (seq for low, high in unreadable for seq in range(max(first, low), high))
+                scan.corrupt |= deleted is not None and not deleted.issuperset(numbers)
+            scan.next_seq = resume
+            removed = (self._state.last_seq - self._state.messages) % REMOVED_MODULUS
+            intact = removed == Receipt.unpack(self.receipt).removed and not scan.corrupt
+            self._postponed = may_postpone and intact and not scan.finished
+        return scan.corrupt
 
     async def _follow_chain(
         self, last: Any, saved: Receipt, seen: Evidence
@@ -630,6 +654,7 @@ class NatsSubject:
         gap = (NO_OFFSET, 0) if seen.corrupt else None
         if not gap and (seen.suspect or not self._readers_remove):
             elected = restarted and self._baselines[self._subject].leader != self._leader
+            elected |= seen.leader_unchecked
             doubt = seen.suspect or (elected and saved.created and not seen.drained)
             read_all = (
                 undone or self.receipt == NO_EVIDENCE or bool(seen.suspect and seen.displaced)

@@ -101,7 +101,7 @@ def test_a_long_read_back_is_reported_and_is_repeated_after_sigterm(
     nats.start()
     with mock.patch("mpqueue.forward.nats.messages.Messages.find_unreadable", stall):
         forward_once(nats.url, code=143)
-    with mock.patch("mpqueue.forward.nats.messages._REPORT_AFTER_S", 0):
+    with mock.patch("mpqueue.forward.nats.readback._REPORT_AFTER_S", 0):
         text = forward_once(nats.url, code=7)
     assert "sending is paused" in text
     assert "cannot read some messages" in text

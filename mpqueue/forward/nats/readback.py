@@ -1,0 +1,54 @@
+"""Read a stream's recent messages after a restart, in steps that need not be repeated.
+
+A restarted server discovers lost messages only when they are read, which can take minutes. A step
+counts if the same server led the stream before and after it. Its result holds until that server
+restarts again, so an election or a lost connection costs at most one step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from time import monotonic
+
+from mpqueue.forward.nats.messages import Messages
+
+_STEP_MESSAGES = 2048
+_REPORT_AFTER_S, _REPORT_INTERVAL_S = 5.0, 60.0
+
+
+class ReadBack:
+    """The progress of reading the messages just before each sequence number in the sorted `ends`.
+
+    `owner` identifies the server process and the stream to which the progress applies.
+    """
+
+    def __init__(self, owner: object, ends: list[int], warn: Callable[[str], object]) -> None:
+        self.owner, self.ends, self._warn = owner, ends, warn
+        self.corrupt = False  # Whether a step found a lost message that is not listed as removed.
+        self.next_seq = 0  # The caller advances this when it has verified a step.
+        self._report_at = monotonic() + _REPORT_AFTER_S
+
+    @property
+    def finished(self) -> bool:
+        """Whether every step has been verified."""
+        return self.next_seq > self.ends[-1]
+
+    async def step(self, messages: Messages, first: int) -> tuple[list[tuple[int, int]], int]:
+        """Read more messages from `first` on. Return the missing ranges and where to continue."""
+        end = next(each for each in self.ends if each >= self.next_seq)
+        resume, count = end + 1, 0
+
+        def stop_at(seq: int) -> bool:
+            nonlocal resume, count
+            if monotonic() >= self._report_at:
+                self._report_at = monotonic() + _REPORT_INTERVAL_S
+                self._warn(
+                    "sending is paused or slowed while the stream is checked for corruption; "
+                    f"reading messages {seq} to {self.ends[-1]}"
+                )
+            if (count := count + 1) > _STEP_MESSAGES:
+                resume = seq
+            return resume == seq
+
+        missing = await messages.find_unreadable(max(first, self.next_seq), end, stop_at)
+        return missing, resume
