@@ -18,7 +18,7 @@ from multiprocessing.pool import AsyncResult
 from multiprocessing.process import BaseProcess
 from subprocess import CompletedProcess, Popen
 from threading import Thread
-from types import GeneratorType
+from types import FunctionType, GeneratorType
 from typing import TYPE_CHECKING, Any
 
 from mpqueue._util import child_status, uncommitted
@@ -58,6 +58,12 @@ def finish(
     If `tasks` is true, also wait for the asyncio tasks and executor calls that the awaitables
     start. Return `result`, or its final value if it is an awaitable or a future.
     """
+    # An initializer is exempt, because it may return the result of signal.signal().
+    if tasks and type(result) is FunctionType and result.__closure__:
+        raise Reject(
+            f"the function returned {result.__qualname__}, an object of type function, instead of "
+            "calling it; check whether a decorator lacks its parentheses, or return None"
+        )
     if not _find_work(result):
         return result
     return run(_wait_with_tasks(result) if tasks else _wait(result))
@@ -80,6 +86,8 @@ def _find_work(result: object) -> list[object]:
             values.extend(value)
         elif kind in _CONTAINER_ITERATORS:
             values.extend(copy.copy(value))
+        elif value is Retry or value is Reject:
+            work.append(value())
         elif _is_work(value, kind):
             work.append(value)
         elif status := _exit_status(value, kind):

@@ -40,6 +40,8 @@ def test_the_returned_value_decides_the_outcome(rig: Rig) -> None:
         "ZeroDivisionError": lambda: {"a": [ThreadPoolExecutor().submit(divmod, 1, 0)]},
         "KeyError": lambda: asyncio.sleep(0, [fail()]),
         "type map": lambda: map(str, [1]),
+        "type function": lambda: lambda: cycle,
+        "Reject": lambda: mpqueue.Reject,
         "type _MainThread": lambda: (threading.main_thread(),),
     }
     rig.put(*results)
