@@ -21,11 +21,12 @@ from __future__ import annotations
 
 import contextlib
 import math
+import sys
 import time
 from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple, Self, TypeVar
 
-from mpqueue._core import retries
+from mpqueue._core import retries, unwinding
 from mpqueue._core.consumer import Consumer, Item
 from mpqueue._native import BatchLoop, body_of, interrupts
 from mpqueue._sinks import database
@@ -246,8 +247,11 @@ class Inbox:
                 for item in held:
                     item._blocks += 1
                 before, interrupted = uncommitted.puts_started(), interrupts()
+                on_entry = id(sys.exception())
                 with self._refusing_copies(fresh):
                     yield (pending := _WatchedList(fresh.values()))
+                if (error := unwinding.hidden_by_close(on_entry)) is not None:
+                    raise error
                 if interrupts() > interrupted:
                     for item in held:
                         item._unreserve()

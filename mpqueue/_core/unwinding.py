@@ -20,6 +20,7 @@ from mpqueue._util.code_cache import code_cache
 from mpqueue._util.control_flow import ControlFlow
 
 F = TypeVar("F", bound=Callable[..., Any])
+_CLOSERS = {"ExitStack.close", "AsyncExitStack.aclose"}
 _CALLBACK_RUNNERS = {"Future._invoke_callbacks", "Future.add_done_callback"}
 
 
@@ -72,6 +73,20 @@ def current(stack: Stack | None = None) -> Unwinding | None:
         if error is not None and (error := _unhandled(error, stack)) is not None:
             return Unwinding(type(error), get_ident(), vars(error))
     return _forwarded.get() or _cancellation()
+
+
+def hidden_by_close(on_entry: int) -> BaseException | None:
+    """Return the exception that is ending a `with` block that `ExitStack.close()` exits, if any.
+
+    close() tells each block that it has succeeded, even in a `finally` clause. `on_entry` is the
+    id() of the exception that was active when the block began, which cannot have interrupted it.
+    """
+    if (error := sys.exception()) is None or id(error) == on_entry:
+        return None
+    if not any(frame.f_code.co_qualname in _CLOSERS for frame, _ in walk_stack(sys._getframe())):
+        return None
+    error = _unhandled(error, None)
+    return None if id(error) == on_entry else error
 
 
 def _unhandled(innermost: BaseException, stack: Stack | None) -> BaseException | None:

@@ -67,7 +67,8 @@ python_add_library(_native MODULE WITH_SOABI ${MPQ_ABI}
   python/checks/batch_loop.c python/checks/shutdown.c python/checks/yield_check.c
   python/producer/delay.c python/producer/put.c python/producer/put_dedup.c
   python/producer/put_imported.c python/producer/put_wait.c
-  python/item/ack.c python/item/body.c python/item/item.c python/item/lease.c python/item/nack.c
+  python/item/ack.c python/item/body.c python/item/exit.c python/item/item.c python/item/lease.c
+  python/item/nack.c
   python/item/refund.c python/item/reserved.c python/item/view.c
   python/consumer/consumer.c python/consumer/fast_tasks.c python/consumer/loss.c
   python/consumer/redrive.c python/consumer/reserve.c python/consumer/reserve_many.c

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import sys
 import warnings
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -11,7 +12,7 @@ from typing import Any, Generic, Self
 from typing_extensions import TypeVar
 
 from mpqueue import stores
-from mpqueue._core import retries
+from mpqueue._core import retries, unwinding
 from mpqueue._model import extension, layout
 from mpqueue._native import interrupts, signals_handled
 from mpqueue._util import blame, uncommitted
@@ -69,6 +70,7 @@ class StoreItem(Generic[T]):
         self._delivery = delivery
         self._settled = delivery is None  # A peeked item needs no ack or nack.
         self._on_drop: Callable[[int], bool] | None = None
+        self._exception = 0  # The id() of sys.exception() when the `with` block began.
         self._cancellations = 0  # How often the task was canceled before the `with` block.
         # The process's count of started puts when work on this item began. The `with` block does
         # not ack while a later put of its own is unfinished.
@@ -288,6 +290,7 @@ class StoreItem(Generic[T]):
         self._start(entering=True)
         if not self._blocks:
             self._cancellations, self._interrupts = task_cancellations(), interrupts()
+            self._exception = id(sys.exception())
             self._puts_started = uncommitted.begin_block()
         self._blocks += 1
         try:
@@ -299,6 +302,8 @@ class StoreItem(Generic[T]):
 
     def __exit__(self, kind: type[BaseException] | None, error: object, _: object) -> None:
         self._blocks = max(0, self._blocks - 1)  # ExitStack.push() exits without entering.
+        if kind is None and (error := unwinding.hidden_by_close(self._exception)) is not None:
+            kind = type(error)
         self._consumer._raised_blocks += kind is not None
         if self._settled:
             return

@@ -6,7 +6,7 @@ import asyncio
 import sqlite3
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -294,3 +294,37 @@ def test_an_exit_on_a_sentinel_is_reported(run_python: RunPython, spool: Path, h
                 signal.raise_signal(signal.SIGTERM) if how == "signal" else sys.exit()
     """
     assert run_python(script, spool, how).count("is a sentinel") == (how != "signal")
+
+
+@pytest.mark.parametrize("closed_in", ["finally", "__exit__", "except", "unrelated cleanup"])
+@pytest.mark.parametrize("block", ["item", "batch", "store", "inbox"])
+def test_closing_an_exit_stack_acks_unless_an_exception_has_ended_the_work(
+    open_queue: OpenQueue, tmp_path: Path, block: str, closed_in: str
+) -> None:
+    with (
+        StoreQueue(MemoryStore()) if block == "store" else open_queue() as q,
+        q.consumer() as consumer,
+        closing(sqlite3.connect(tmp_path / "db")) as database,
+    ):
+        q.put(b"job")
+        manager = consumer.reserve_buffer(1) if block == "batch" else consumer.reserve()
+        if block == "inbox":
+            database.execute("PRAGMA synchronous=EXTRA")
+            manager = Inbox(database, consumer).once(manager)
+        stack = ExitStack()
+        if closed_in != "unrelated cleanup":
+            stack.enter_context(manager)
+        with pytest.raises(KeyError), closing(stack):
+            try:
+                raise TimeoutError
+            except TimeoutError:
+                if closed_in == "except":
+                    stack.close()
+            try:
+                raise KeyError
+            finally:
+                if closed_in == "unrelated cleanup":
+                    stack.enter_context(manager)
+                if closed_in != "__exit__":
+                    stack.close()
+        assert len(q) == (closed_in in ("finally", "__exit__"))

@@ -5,8 +5,9 @@
  * put that has not finished. To detect these cases, the numbers of interrupts, cancellations and
  * started puts are read when the block begins and compared when it ends.
  *
- * I1. Outside an event loop, the checks call into mpqueue's Python code only if `puts_started`
- *     changed during the block, because that call would double the cost of `with item:`. */
+ * I1. Outside an event loop, the checks call into mpqueue's Python code only if `puts_started` or
+ *     the active exception changed during the block, because that call would double the cost of
+ *     `with item:`. */
 #include "python/checks/block_events.h"
 
 #include "python/support/error.h"
@@ -52,6 +53,33 @@ static int task_cancellations(struct state *state)
     return (int)result;
 }
 
+static size_t active_exception_id(void)
+{
+    PyObject *error = PyErr_GetHandledException();
+    const size_t id = (size_t)error;
+    Py_XDECREF(error);
+    return id;
+}
+
+PyObject *block_exit(PyObject *object, PyObject *args, size_t on_entry, PyCFunction settle)
+{
+    if (LIKELY(active_exception_id() == on_entry) ||
+        (PyTuple_Size(args) > 0 && PyTuple_GetItem(args, 0) != Py_None))
+        return settle(object, args);
+    PyObject *module = PyImport_ImportModule("mpqueue._core.unwinding");
+    PyObject *error =
+        module ? PyObject_CallMethod(module, "hidden_by_close", "K", (unsigned long long)on_entry)
+               : NULL;
+    Py_XDECREF(module);
+    if (!error)
+        return NULL;
+    args = error == Py_None ? Py_NewRef(args) : PyTuple_Pack(2, Py_TYPE(error), error);
+    PyObject *result = args ? settle(object, args) : NULL;
+    Py_XDECREF(args);
+    Py_DECREF(error);
+    return result;
+}
+
 struct block_events block_events(struct state *state)
 {
     interrupts_watch();
@@ -66,7 +94,8 @@ struct block_events block_events(struct state *state)
         error_ignore();
         cancellations = task_cancellations(state);
     }
-    return (struct block_events){cancellations, interrupts_count(), puts_started, block};
+    return (struct block_events){cancellations, interrupts_count(), puts_started, block,
+                                 active_exception_id()};
 }
 
 int block_is_unfinished(struct state *state, struct block_events before, unsigned signals)

@@ -10,6 +10,9 @@ bool may_run_loop(struct state *state);
 /* Returns the current counts of task cancellations, interrupting signals and started puts. A `with`
  * block saves them on entry, to detect such events when it ends. Never raises. */
 struct block_events block_events(struct state *state);
+/* Calls `settle` with the arguments of __exit__(). If ExitStack.close() hides an exception from the
+ * block, passes that exception instead. `on_entry` is the block's block_events.exception. */
+PyObject *block_exit(PyObject *object, PyObject *args, size_t on_entry, PyCFunction settle);
 enum { BLOCK_INTERRUPTED = 1, BLOCK_CANCELED };
 /* Checks whether a `with` block that ended without an exception may ack its items, and returns 0 if
  * so. Returns BLOCK_INTERRUPTED if code in the block caught a request to shut down, such as Ctrl-C.

@@ -76,6 +76,7 @@ struct block_events {
     unsigned interrupts; /* the value of interrupts_count() */
     unsigned long long puts; /* the value of `puts_started` */
     unsigned long long block; /* the serial number of the block, or 0 outside an event loop */
+    size_t exception; /* the id() of sys.exception(), or 0 if there is none */
 };
 
 struct item_object {

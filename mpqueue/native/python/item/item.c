@@ -19,6 +19,7 @@
 #include "python/item/ack.h"
 #include "python/item/body.h"
 #include "python/item/lease.h"
+#include "python/item/exit.h"
 #include "python/item/nack.h"
 
 #define RELEASE_PAUSE_NS 1000000 /* as in mpqueue/stores/settle.py */
@@ -37,13 +38,6 @@ static bool item_in_flight(const struct item_object *item)
     return !item->settled && role_check(item->role, NULL) == MPQ_OK &&
            !mpq_consumer_is_closed(item->role->consumer) &&
            mpq_is_in_flight(item->role->consumer, item->seq, item->token);
-}
-
-/* Returns an item that the application left in flight to the queue. Returns true on success. */
-static bool item_abandon(struct item_object *item, enum mpq_nack_cause cause)
-{
-    return role_check(item->role, NULL) == MPQ_OK &&
-           mpq_abandon(item->role->consumer, item->seq, item->token, cause, NULL) == MPQ_OK;
 }
 
 /* Returns an unsettled item to the queue when its Item is deallocated. If the item came from
@@ -291,52 +285,6 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
     const bool gone =
         role_check(self->role, &error) != MPQ_OK || mpq_consumer_is_closed(self->role->consumer);
     return error_raise_item(self->role->state, gone ? MPQ_CLOSED : MPQ_STALE, &error);
-}
-
-static PyObject *item_exit(PyObject *object, PyObject *args)
-{
-    struct item_object *self = (struct item_object *)object;
-    self->blocks -= self->blocks != 0; /* ExitStack.push() exits without entering. */
-    if (self->settled)
-        Py_RETURN_FALSE;
-    if (PyTuple_Size(args) > 0 && PyTuple_GetItem(args, 0) != Py_None) {
-        PyObject *kind = PyTuple_GetItem(args, 0);
-        PyObject *value = PyTuple_Size(args) > 1 ? PyTuple_GetItem(args, 1) : NULL;
-        const bool failed = !is_shutdown_since(value, self->signals);
-        /* Every exception other than an orderly shutdown counts as a failure. That includes
-         * GeneratorExit and cancellation, because they can result from an error or a timeout while
-         * the item is being processed. */
-        if (failed)
-            item_record_failure(self, kind, value);
-        if (failed && value && is_shared_failure(value))
-            (void)item_abandon(self, MPQ_CAUSE_UNKNOWN);
-        else if (!PyErr_GivenExceptionMatches(kind, PyExc_Exception))
-            (void)item_abandon(self, failed ? MPQ_CAUSE_ITEM : MPQ_CAUSE_NONE);
-        else if (item_nack(self, DELAY_FROM_BACKOFF) < 0)
-            error_ignore(); /* propagate the block's exception instead */
-        self->settled = 1;
-        if (failed && !self->rejected) /* If item_nack() ran, it has already made this call. */
-            item_dead_letter_if_exhausted(self);
-        exit_report(self->role, value);
-        Py_RETURN_FALSE;
-    }
-    /* The block tried to nack, release, requeue or dead-letter the item, and that call failed or is
-     * still running in another thread. The item must not be acked. */
-    if (UNLIKELY(self->rejected)) {
-        (void)item_abandon(self, MPQ_CAUSE_ITEM);
-        self->settled = 1;
-        Py_RETURN_FALSE;
-    }
-    if (UNLIKELY(self->blocks != 0))
-        Py_RETURN_FALSE;
-    const int unfinished = block_is_unfinished(self->role->state, self->entered, self->signals);
-    if (UNLIKELY(unfinished)) {
-        (void)item_abandon(self, unfinished == BLOCK_CANCELED ? MPQ_CAUSE_UNKNOWN : MPQ_CAUSE_NONE);
-        self->settled = 1;
-    }
-    if ((unfinished ? unfinished : item_ack(self, false)) < 0)
-        return NULL;
-    Py_RETURN_FALSE;
 }
 
 static PyObject *item_array(PyObject *object, PyObject *args, PyObject *kwargs)

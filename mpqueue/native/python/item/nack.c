@@ -174,3 +174,9 @@ PyObject *item_method_dead_letter(PyObject *object, PyObject *const *args, Py_ss
         return NULL;
     Py_RETURN_NONE;
 }
+
+bool item_abandon(struct item_object *item, enum mpq_nack_cause cause)
+{
+    return role_check(item->role, NULL) == MPQ_OK &&
+           mpq_abandon(item->role->consumer, item->seq, item->token, cause, NULL) == MPQ_OK;
+}

@@ -488,7 +488,7 @@ static PyObject *refuse_unread(struct reserved_object *self)
     return NULL;
 }
 
-static PyObject *reserved_exit(PyObject *object, PyObject *args)
+static PyObject *settle_on_exit(PyObject *object, PyObject *args)
 {
     struct reserved_object *self = (struct reserved_object *)object;
     if (PyTuple_Size(args) > 0 && PyTuple_GetItem(args, 0) != Py_None) {
@@ -519,6 +519,12 @@ static PyObject *reserved_exit(PyObject *object, PyObject *args)
         settle(self, NULL, self->rejected ? OUTCOME_NACK : OUTCOME_ACK, false) < 0)
         return NULL;
     Py_RETURN_FALSE;
+}
+
+static PyObject *reserved_exit(PyObject *object, PyObject *args)
+{
+    const struct reserved_object *self = (struct reserved_object *)object;
+    return block_exit(object, args, self->entered.exception, settle_on_exit);
 }
 
 static PyObject *reserved_reduce(PyObject *Py_UNUSED(object), PyObject *Py_UNUSED(ignored))

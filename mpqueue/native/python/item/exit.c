@@ -1,0 +1,63 @@
+/* exit.c - Settle an item at the end of its `with` block.
+ *
+ * I1. Only the outermost block acks, and only if nothing shows that its work is unfinished. */
+#include "python/item/exit.h"
+
+#include "python/support/error.h"
+#include "python/checks/block_events.h"
+#include "python/checks/interrupts.h"
+#include "python/checks/shutdown.h"
+#include "python/item/ack.h"
+#include "python/item/nack.h"
+
+static PyObject *settle_on_exit(PyObject *object, PyObject *args)
+{
+    struct item_object *self = (struct item_object *)object;
+    self->blocks -= self->blocks != 0; /* ExitStack.push() exits without entering. */
+    if (self->settled)
+        Py_RETURN_FALSE;
+    if (PyTuple_Size(args) > 0 && PyTuple_GetItem(args, 0) != Py_None) {
+        PyObject *kind = PyTuple_GetItem(args, 0);
+        PyObject *value = PyTuple_Size(args) > 1 ? PyTuple_GetItem(args, 1) : NULL;
+        const bool failed = !is_shutdown_since(value, self->signals);
+        /* Every exception other than an orderly shutdown counts as a failure. That includes
+         * GeneratorExit and cancellation, because they can result from an error or a timeout while
+         * the item is being processed. */
+        if (failed)
+            item_record_failure(self, kind, value);
+        if (failed && value && is_shared_failure(value))
+            (void)item_abandon(self, MPQ_CAUSE_UNKNOWN);
+        else if (!PyErr_GivenExceptionMatches(kind, PyExc_Exception))
+            (void)item_abandon(self, failed ? MPQ_CAUSE_ITEM : MPQ_CAUSE_NONE);
+        else if (item_nack(self, DELAY_FROM_BACKOFF) < 0)
+            error_ignore(); /* propagate the block's exception instead */
+        self->settled = 1;
+        if (failed && !self->rejected) /* If item_nack() ran, it has already made this call. */
+            item_dead_letter_if_exhausted(self);
+        exit_report(self->role, value);
+        Py_RETURN_FALSE;
+    }
+    /* The block tried to nack, release, requeue or dead-letter the item, and that call failed or is
+     * still running in another thread. The item must not be acked. */
+    if (UNLIKELY(self->rejected)) {
+        (void)item_abandon(self, MPQ_CAUSE_ITEM);
+        self->settled = 1;
+        Py_RETURN_FALSE;
+    }
+    if (UNLIKELY(self->blocks != 0))
+        Py_RETURN_FALSE;
+    const int unfinished = block_is_unfinished(self->role->state, self->entered, self->signals);
+    if (UNLIKELY(unfinished)) {
+        (void)item_abandon(self, unfinished == BLOCK_CANCELED ? MPQ_CAUSE_UNKNOWN : MPQ_CAUSE_NONE);
+        self->settled = 1;
+    }
+    if ((unfinished ? unfinished : item_ack(self, false)) < 0)
+        return NULL;
+    Py_RETURN_FALSE;
+}
+
+PyObject *item_exit(PyObject *object, PyObject *args)
+{
+    const struct item_object *self = (struct item_object *)object;
+    return block_exit(object, args, self->entered.exception, settle_on_exit);
+}
