@@ -195,6 +195,7 @@ class Forwarder:
         self._backoff = Backoff()
         self._reached = False
         self._connected = False  # Whether the current run has connected at least once.
+        self._check_progress = 0  # How far a long check of the sink had come at the last failure.
         self._failing_since: float | None = None
         self._last_error = ""
         self._writes_failing = False  # The sink accepts connections, but writes fail.
@@ -314,7 +315,7 @@ class Forwarder:
         if self._acked is not None:
             raise ValueError(f"check() cannot apply acked={self._acked!r}; omit it or call run()")
         with self._queue.consumer(wait=self._wait), closing(self._sink):
-            with closing(StateFile(self._queue)) as file, _setting(self._sink, "_checking"):
+            with closing(StateFile(self._queue)) as file, _checking(self._sink):
                 reconciler = self._reconciler(file)
                 found, self.missing = reconciler.check(renew=False)
                 self._unverified = tuple(reconciler.unverified)
@@ -410,14 +411,11 @@ class Forwarder:
         while True:
             try:
                 with reconciler.saving_evidence():
-                    # The operator's choice applies to one connection, so it needs a full check.
-                    with _setting(self._sink, "_may_postpone", self._acked is None):
-                        self._connect(reconciler, file)
+                    self._connect(reconciler, file)
                     feed.sequencer.resume_after(offset_of(file.ledger.sink))
                     recent_until = time.monotonic() + _IDLE_CHECK_S
                     with suppress(Sealed):
-                        with _setting(self._sink, "_may_postpone"):
-                            self._pump(feed, reconciler, once, interval)
+                        self._pump(feed, reconciler, once, interval)
                         # After a short run, verify on the same connection, because reconnecting
                         # would add much to its duration.
                         if time.monotonic() < recent_until:
@@ -450,22 +448,19 @@ class Forwarder:
         took = 0.0
         while True:
             self._heartbeat()
-            # An unfinished check gets half of the time, or all of it if there is nothing to send.
-            postponed = getattr(self._sink, "_postponed", False)
             try:
-                batch = feed.take(0 if once else self._linger, 0 if postponed else wait)
+                batch = feed.take(0 if once else self._linger, wait)
             except Corrupt as error:  # The consumer has skipped the corrupt data.
                 self.loss_events += 1
                 self._warn(str(error))
                 continue
             now = time.monotonic()
-            idle_s, busy_s = (0.0, took) if postponed else (_IDLE_CHECK_S, busy_check_s)
-            if now - checked_at >= (idle_s if batch is None else busy_s):
+            if now - checked_at >= (_IDLE_CHECK_S if batch is None else busy_check_s):
                 reconciler.verify()
                 checked_at = time.monotonic()
                 # Base the interval on the faster of the last two checks. A single slow check may
                 # signal a failover, so it must not delay the next check.
-                before, took = 0.0 if postponed else took, checked_at - now
+                before, took = took, checked_at - now
                 busy_check_s = max(_BUSY_CHECK_S, min(before, took) / _BUSY_CHECK_SHARE)
                 if batch is None:
                     self._note_success()
@@ -484,8 +479,9 @@ class Forwarder:
 
     def _pause(self, error: SinkUnavailable) -> None:
         now = time.monotonic()
-        if self._failing_since is None:
-            self._failing_since = now
+        progress = getattr(self._sink, "_check_progress", 0)
+        if self._failing_since is None or progress != self._check_progress:
+            self._failing_since, self._check_progress = now, progress
         if (timeout := self._retry_timeout) is None:
             timeout = math.inf if self._reached else 0
         if (remaining := self._failing_since + timeout - now) <= 0:
@@ -616,12 +612,12 @@ def _batches(records: Iterable[Record], max_items: int, max_bytes: int) -> Itera
 
 
 @contextmanager
-def _setting(sink: Any, flag: str, value: bool = True) -> Iterator[None]:
-    """Set a flag of the sink during the block, if the sink has that flag."""
-    if supported := hasattr(sink, flag):
-        setattr(sink, flag, value)
+def _checking(sink: Any) -> Iterator[None]:
+    """During the block, tell the sink that it is opened for a check and not for sending."""
+    if supported := hasattr(sink, "_checking"):
+        sink._checking = True
     try:
         yield
     finally:
         if supported:
-            setattr(sink, flag, False)
+            sink._checking = False

@@ -445,6 +445,7 @@ class Prober:
             in_doubt=bool(self._file.state.in_doubt and state.receipt),
             heartbeat=self._heartbeat,
             notes=self._file.notes if any(share) else "",
+            annotate=self._annotate,
             offered=(state.offered_epoch, state.offered_seq),
             sent=partial(self.ledger.between_seqs, *share),
             count_presumed=self._count_presumed,
@@ -464,6 +465,11 @@ class Prober:
         self._stores_omissions, self._omissions = omissions is not None, omissions or Omissions()
         self._omitted.update(self._omissions.between(share[0], min(share[1], position_of(last))))
         return last
+
+    def _annotate(self, change: Callable[[str], str]) -> None:
+        self._file.annotate(change(self._file.notes))
+        self._file.save(self._file.state)
+        self._file.sync()
 
     def _load_omissions(self) -> Omissions | None:
         """Return the omissions of the open sink, or None if it cannot store any."""

@@ -83,6 +83,9 @@ class Source(NamedTuple):
     inherited: bool = False
     """For the built-in sinks only. Whether `uuid` or `name` is a former one. The sink can then have
     records after `confirmed` that `sent()` does not list, such as those sent after a backup."""
+    annotate: Callable[[Callable[[str], str]], object] = lambda change: None
+    """For the built-in sinks only. A function that replaces the saved `notes` with `change(notes)`
+    at once, so that evidence survives a check that does not complete."""
 
     def count_possible(self, after: int, until: int) -> int:
         """Return an upper bound on the records that were sent. For the built-in sinks only.

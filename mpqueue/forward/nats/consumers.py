@@ -25,6 +25,15 @@ from mpqueue.forward.nats.retention import stores_subject
 _MODERN = (2, 15)
 
 
+class Skip(NamedTuple):
+    """A range of sequence numbers in which a consumer skipped messages that were still stored."""
+
+    after: int
+    last: int
+    missed: int  # A lower bound for the skipped messages that it has not received since.
+    stored: int  # The number of messages in the range at the last check.
+
+
 class Progress(NamedTuple):
     """The counters of one JetStream consumer at one check of the stream."""
 
@@ -43,6 +52,7 @@ class Progress(NamedTuple):
     excluded: int = 0  # A lower bound for the later messages that the filter excludes.
     floor: int = 0  # The sequence number up to which all stored messages are proven acked, or 0.
     above_floor: int = 0  # The number of removed messages after the last consecutively acked one.
+    skip: Sequence[int] = ()  # The fields of a `Skip`, if there is one.
 
     @property
     def position(self) -> int:
@@ -72,6 +82,14 @@ class Baseline(NamedTuple):
     stored: int = 0  # A lower bound for the subject's messages, plus the messages sent since then.
     last_item: int | None = None  # The queue's sequence number for the last item before the check.
     removed_end: int = 0  # See `Snapshot`.
+    unreadable: Sequence[Sequence[int]] = ()  # The ranges that a later read-back could not read.
+    corrupt: bool = False  # Whether a leader did not list such a message as removed.
+
+    @property
+    def findings(self) -> dict[str, Any]:
+        """The fields that must be saved even if the current check fails, or {} if none is set."""
+        fields = {"unreadable": self.unreadable, "corrupt": self.corrupt}
+        return fields if any(fields.values()) else {}
 
     def after_send(self, messages: int) -> Baseline:
         """Return the baseline after the stream has stored more messages of the subject."""
@@ -105,6 +123,10 @@ class Snapshot(NamedTuple):
             count = max(count, others - outside)
         return max(0, count)
 
+    def stored_between(self, after: int, last: int) -> int:
+        """Return an upper bound for the stored messages after `after`, up to `last`."""
+        return last - after - self.removed_above(after) + self.removed_above(last)
+
     def removed_above(self, seq: int) -> int:
         """Return the number of messages after `seq` that are known to have been removed."""
         deleted = self.deleted or ()
@@ -133,10 +155,10 @@ def load_baselines(text: str) -> dict[str, Baseline]:
         return {}
 
 
-def with_reason(subject: str, reason: str, text: str) -> str:
-    """Add the reason why the forwarder stopped to `text`, the JSON saved by the last check."""
+def amend(subject: str, text: str, **fields: Any) -> str:
+    """Change fields of the subject's baseline in `text`, the JSON saved by the last check."""
     baselines = load_baselines(text)
-    baselines[subject] = baselines.get(subject, Baseline())._replace(reason=reason)
+    baselines[subject] = baselines.get(subject, Baseline())._replace(**fields)
     return json.dumps(baselines)
 
 
@@ -222,8 +244,57 @@ def compare(before: Baseline, now: Consumers, stream: Snapshot) -> list[Finding]
         excess &= stream.version >= _MODERN or new.in_memory or stream.own_removed <= 0
         reset = old is not None and (excess or _has_restarted(old, new))
         acked = old is not None and not (missed or reset) and _had_acked(old, stream)
+        if (skip := _earlier_skip(old, new)) and _may_be_removed(skip, stream):
+            acked = False
+            if skip.missed:
+                missed, reset = max(skip.missed, 0 if reset else missed), False
         findings.append(Finding(new.name, acked, plausible, missed, reset, main))
     return findings if replaced else _include_new_consumers(findings, pairs, stream)
+
+
+def remember_skips(before: Baseline, now: Consumers, stream: Snapshot) -> Consumers:
+    """Add the skipped messages that are still stored, so that `compare()` reports their removal."""
+    result, removed = dict(now), max(0, stream.removed_after - before.removed)
+    for key, new in now.items():
+        old = _find_earlier(before, key, new)
+        if (skip := _earlier_skip(old, new)) and _may_be_removed(skip, stream):
+            skip = None  # The current check reports it.
+        missed = _count_missed(before, old, new, stream) - removed
+        if missed > 0 and new.durable and new.deliveries and not (old and _has_restarted(old, new)):
+            if old and stream.version >= _MODERN and _may_have_been_reset(old, new):
+                missed = 0
+            skip = skip or Skip(old.position if old else 0, 0, 0, 0)
+            skip = skip._replace(last=max(skip.last, new.position), missed=skip.missed + missed)
+        if skip and (stored := stream.stored_between(skip.after, skip.last)) > 0:
+            result[key] = new._replace(skip=skip._replace(stored=stored))
+    return result
+
+
+def without_resent(now: Consumers, seq: int) -> Consumers:
+    """Forget the skipped messages after `seq`, because their items will be sent again."""
+    return {
+        key: each._replace(skip=()) if each.skip and Skip(*each.skip).after >= seq else each
+        for key, each in now.items()
+    }
+
+
+def _earlier_skip(old: Progress | None, new: Progress) -> Skip | None:
+    """Return the saved skip, less the messages that the consumer may have received since then."""
+    if not old or not old.skip:
+        return None
+    skip = Skip(*old.skip)
+    if _has_restarted(old, new) and new.skipped < skip.last:
+        return skip._replace(missed=0)
+    # The counters do not distinguish the late delivery of a skipped message from a redelivery.
+    late = max(0, old.skipped - new.skipped)
+    return skip._replace(missed=max(0, skip.missed - late))
+
+
+def _may_be_removed(skip: Skip, stream: Snapshot) -> bool:
+    """Return whether the messages removed since the last check may include a skipped one."""
+    # If acks remove messages, only the skipped ones are expected to remain.
+    expected = skip.stored if stream.settings["retention"] == "limits" else max(1, skip.missed)
+    return stream.own_removed > 0 and stream.stored_between(skip.after, skip.last) < expected
 
 
 def _include_new_consumers(
@@ -279,6 +350,11 @@ def _has_restarted(old: Progress, new: Progress) -> bool:
     """
     erased = new.in_memory and new.skipped == old.start
     return new.deliveries < old.deliveries or (new.skipped != old.skipped and erased)
+
+
+def _may_have_been_reset(old: Progress, new: Progress) -> bool:
+    """Return whether the count of deliveries may have restarted at the ack floor or after it."""
+    return old.deliveries > 0 and new.skipped >= (old.floor or old.position)
 
 
 def _count_missed(before: Baseline, old: Progress | None, new: Progress, stream: Snapshot) -> int:

@@ -82,7 +82,6 @@ class Evidence:
     # that the operator accepted with --allow-weak.
     removed: bool = False
     elected: bool = False  # Whether the leader has changed since the previous check.
-    leader_unchecked: bool = False  # Whether the leader restarted and had yet to be read back.
     consumers: Sequence[Finding] = ()
     # Whether messages of an interrupted batch may be gone, and no consumer accounts for them.
     unconfirmed_unread: bool = False

@@ -66,6 +66,10 @@ class Removals:
         removed = now["last_seq"] - now["messages"] - (state.last_seq - state.messages)
         return now.get("subjects", {}).get(subject, 0), removed
 
+    def has_listed(self, numbers: range) -> bool:
+        """Return whether the server last listed all these messages as removed."""
+        return self._listed is not None and self._listed.issuperset(numbers)
+
     def gaps(self) -> list[int] | None:
         """Return the sorted sequence numbers that the server last listed as removed, or None."""
         return None if self._listed is None else sorted(self._listed)

@@ -207,14 +207,18 @@ class Messages:
             until = start
 
     async def find_unreadable(
-        self, first: int, last: int, stop_at: Callable[[int], object]
-    ) -> list[tuple[int, int]]:
-        """Read the messages that a power cut can have corrupted, and return the missing ranges.
+        self,
+        first: int,
+        last: int,
+        stop_at: Callable[[int], object],
+        note: Callable[[range], object],
+    ) -> None:
+        """Read the messages that a power cut can have corrupted, and report the missing ones.
 
         These are the stream's messages from `first` to `last` that were stored shortly before
-        `last`. Each range of sequence numbers excludes its end. The server verifies a message's
-        checksum only when that message is requested, so a sample would not be enough. Reading
-        ends early if `stop_at` returns true for the next sequence number.
+        `last`. The server verifies a message's checksum only when that message is requested, so a
+        sample would not be enough. Each missing range is passed to `note` at once, because the
+        next request may fail. Reading ends early if `stop_at` returns true for the next number.
         """
 
         async def time_of(seq: int) -> datetime | None:
@@ -238,13 +242,12 @@ class Messages:
                 seq = middle + 1
             else:
                 high = middle
-        missing, reader = [], self._reader(">")
+        reader = self._reader(">")
         while seq <= last and not stop_at(seq):
             found = await reader.next(seq)
             if seq < (end := found["seq"] if found else seq + 1):
-                missing.append((seq, end))
+                note(range(seq, end))
             seq = end + bool(found)
-        return missing
 
     async def await_replication(self, timeout_s: float) -> None:
         """Wait until the leader has stored or rejected every message that it has received.

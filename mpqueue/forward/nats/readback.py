@@ -3,6 +3,9 @@
 A restarted server discovers lost messages only when they are read, which can take minutes. A step
 counts if the same server led the stream before and after it. Its result holds until that server
 restarts again, so an election or a lost connection costs at most one step.
+
+The messages that could not be read are saved in the baseline until a check completes, even if their
+step does not count. They are corrupt unless the leader, old or new, lists them as removed.
 """
 
 from __future__ import annotations
@@ -24,7 +27,6 @@ class ReadBack:
 
     def __init__(self, owner: object, ends: list[int], warn: Callable[[str], object]) -> None:
         self.owner, self.ends, self._warn = owner, ends, warn
-        self.corrupt = False  # Whether a step found a lost message that is not listed as removed.
         self.next_seq = 0  # The caller advances this when it has verified a step.
         self._report_at = monotonic() + _REPORT_AFTER_S
 
@@ -33,8 +35,8 @@ class ReadBack:
         """Whether every step has been verified."""
         return self.next_seq > self.ends[-1]
 
-    async def step(self, messages: Messages, first: int) -> tuple[list[tuple[int, int]], int]:
-        """Read more messages from `first` on. Return the missing ranges and where to continue."""
+    async def step(self, messages: Messages, first: int, note: Callable[[range], object]) -> int:
+        """Read from `first` on, pass each missing range to `note`, and return where to continue."""
         end = next(each for each in self.ends if each >= self.next_seq)
         resume, count = end + 1, 0
 
@@ -43,12 +45,12 @@ class ReadBack:
             if monotonic() >= self._report_at:
                 self._report_at = monotonic() + _REPORT_INTERVAL_S
                 self._warn(
-                    "sending is paused or slowed while the stream is checked for corruption; "
+                    "sending is paused while the stream is checked for corruption; "
                     f"reading messages {seq} to {self.ends[-1]}"
                 )
             if (count := count + 1) > _STEP_MESSAGES:
                 resume = seq
             return resume == seq
 
-        missing = await messages.find_unreadable(max(first, self.next_seq), end, stop_at)
-        return missing, resume
+        await messages.find_unreadable(max(first, self.next_seq), end, stop_at, note)
+        return resume

@@ -104,8 +104,8 @@ class Servers:
 
         `seq` is the sequence number of the last confirmed message. For each restart, the value that
         it had when the replica went down is remembered. Only the leader can be read, so those
-        numbers are returned while that replica leads. The second result is the state to pass as
-        `before` in the next call, after `mark_checked()` if the messages have been read.
+        numbers are returned once that replica leads. The second result is the state to pass as
+        `before` in the next call.
         """
         due, after = [], {}
         for name in sorted(self._names):
@@ -114,14 +114,9 @@ class Servers:
             if known not in ("", current):
                 restarts = sorted({*restarts, down_at or seq})
             if name == self._leader:
-                due = restarts
+                due, restarts = restarts, []
             after[name] = current, 0 if current in self.ids else down_at or seq, restarts
         return due, after
-
-    def mark_checked(self, replicas: dict[str, Any]) -> None:
-        """Remove the leader's restarts from a state that `track_restarts()` has returned."""
-        if self.leader in replicas:
-            replicas[self.leader] = *replicas[self.leader][:2], []
 
     @property
     def leader(self) -> str:

@@ -74,8 +74,6 @@ class NatsSubject:
 
     unverified: tuple[str, ...] = evidence.UNVERIFIED
     _offset_is_exact = True  # False if messages after the reported offset may have been delivered.
-    _may_postpone = False  # The forwarder sets this if another check will follow before it exits.
-    _postponed = False  # Whether the last check left a part of a read-back to the next one.
 
     def __init__(self, url: str, options: SinkOptions) -> None:
         self.name, self._servers, self._login = parse_url(url)
@@ -90,6 +88,7 @@ class NatsSubject:
         self._in_doubt = False
         self._scanning = False  # Whether the recent messages are being read, which can take long.
         self._read_backs: dict[tuple[str, str], ReadBack] = {}  # By subject and server name.
+        self._furthest: dict[tuple[str, str], int] = {}  # The highest `next_seq` of each of those.
         self._stream = ""
         self._created = 0  # A hash of the stream's creation time at the last check.
         self._leader = ""  # The id of the stream's leader on this connection.
@@ -131,6 +130,7 @@ class NatsSubject:
         # Keep the unsaved baselines of other subjects, such as that of the queue's former name.
         loaded = consumers.load_baselines(source.notes)
         own = loaded.get(self._subject, Baseline())
+        self._saved_findings = own.findings
         if source.confirmed and source.receipt > 0 and own.last_item is not None:
             # Only a check saves the baseline, so add the messages that were confirmed after it.
             item = max(own.last_item, source.confirmed[1])
@@ -147,7 +147,7 @@ class NatsSubject:
         found, self.receipt = self._run(self._find_last())
         self._last = found or NO_OFFSET
         self._confirmed, self._offset_read, self._in_doubt = found, True, False
-        self._notes = json.dumps(self._baselines)
+        self._notes, self._saved_findings = json.dumps(self._baselines), {}
         return found
 
     def write(self, batch: Sequence[Record]) -> int:
@@ -176,6 +176,7 @@ class NatsSubject:
                 with contextlib.suppress(TimeoutError):
                     return future.result(_HEARTBEAT_S)
                 if self._scanning:
+                    self._save_findings()
                     self._heartbeat()
             return future.result()
         except CancelledError:
@@ -185,6 +186,17 @@ class NatsSubject:
         finally:
             self._scanning = False
             future.cancel()
+            self._save_findings()
+
+    def _save_findings(self) -> None:
+        findings = self._baselines[self._subject].findings
+        if findings and findings != self._saved_findings and self.receipt not in (0, NO_EVIDENCE):
+            self._source.annotate(partial(consumers.amend, self._subject, **findings))
+            self._saved_findings = findings
+
+    @property
+    def _check_progress(self) -> int:
+        return sum(self._furthest.values())
 
     # ---- Methods that run in the event loop
 
@@ -398,9 +410,12 @@ class NatsSubject:
         seen, before = self._evidence(), self._baselines[self._subject]
         seen.earlier_reason = before.reason
         ends, replicas = self._running.track_restarts(before.replicas, saved.seq)
-        seen.leader_unchecked, self._postponed = bool(ends) and not seen.weak, False
-        if seen.suspect or seen.leader_unchecked:
-            seen.corrupt = await self._find_corruption(ends, seen.suspect)
+        if not saved.created or self.receipt == NO_EVIDENCE:
+            self._amend(unreadable=(), corrupt=False)  # These findings describe another stream.
+        await self._judge_unreadable()
+        if seen.suspect or (ends and not seen.weak):
+            await self._find_corruption(ends, seen.suspect)
+        seen.corrupt = self._baselines[self._subject].corrupt
         baseline = await self._examine_removals(saved, seen)
         end, last = seen.confirmed, await self._messages.last()
         # Check that the confirmed message has kept its sequence number. A single server whose
@@ -429,17 +444,16 @@ class NatsSubject:
                 f"cannot verify that the messages removed from the stream {self._stream} were "
                 f"processed, because {reason}; they will not be resent"
             )
-        if not self._postponed:
-            self._running.mark_checked(replicas)
-            self._read_backs.pop((self._subject, self._running.leader), None)
+        self._read_backs.pop((self._subject, self._running.leader), None)
         leader = "" if gaps or self._leader.endswith(" None") else self._leader
         item = max(end, found or end, self._messages.own_offset(last) or end, self._repair_until)[1]
         baseline = baseline._replace(leader=leader, reason="", replicas=replicas, last_item=item)
-        self._baselines[self._subject] = baseline
+        self._baselines[self._subject] = baseline._replace(unreadable=(), corrupt=False)
         if not gaps:
             return found, receipt
         self._offset_is_exact = False
         offset, seq = min((found or NO_OFFSET, Receipt.unpack(receipt).seq), *gaps)
+        self._amend(consumers=consumers.without_resent(baseline.consumers, seq))
         self._repair_until = max(self._repair_until, end, found or end, self._messages.offset(last))
         return None if offset == NO_OFFSET else offset, self._receipt_for(seq, offset)
 
@@ -486,7 +500,6 @@ class NatsSubject:
         settings = retention.without_unreached(self._settings, *peaks)
         weak = retention.find_weakness(settings, self._subject, version, clustered=False)
         same_leader = not self._clustered or saved.has_leader(self._running.ids[:1])
-        same_leader &= not seen.leader_unchecked
         seen.elected = changed and not (same_leader or weak or seen.suspect)
         first = await self._messages.next_link(1) if self._source.inherited else None
         stored, later = await self._removals.count_stored(self._subject, state)
@@ -546,43 +559,48 @@ class NatsSubject:
                     f"the consumer {each.name} has skipped at least {each.missed} messages, unless "
                     "it was reset; the stream may still have them, so read them before purging it"
                 )
-        if self._postponed and any(each.missed or not each.plausible for each in seen.consumers):
-            return before  # The consumer may have skipped a message that is yet to be read back.
+        if seen.consumers:
+            now = consumers.remember_skips(before, now, stream)
         baseline = Baseline(now, state.last_seq, removed, oldest, "", state.bytes, state.last_seq)
         baseline = baseline._replace(removed_end=stream.removed_end)
         return baseline if stream.deleted is None else baseline._replace(stored=stored)
 
-    async def _find_corruption(self, ends: list[int], suspect: bool) -> bool:
-        """Return whether the server has lost messages that it does not list as removed.
+    def _amend(self, **fields: Any) -> None:
+        self._baselines[self._subject] = self._baselines[self._subject]._replace(**fields)
 
-        Read the messages just before each sequence number in `ends`, and also the subject's newest
-        ones if a loss is suspected. Without any sign of a loss, the call may take only one step
-        and set `_postponed`, so that the forwarder can send in the meantime.
-        """
+    async def _find_corruption(self, ends: list[int], suspect: bool) -> None:
+        """Read back the messages before each number in `ends`, and the newest ones if `suspect`."""
         self._scanning = True
         if not (last := await self._messages.last()):
             await self._check_settings()
-            return False
+            return
         ends = sorted({min(end, last.seq) for end in ends + [last.seq] * suspect})
         key = self._subject, self._running.leader
         owner = self._running.leader_id or object(), self._created  # An unknown id never matches.
         scan = self._read_backs.get(key)
         if not scan or (scan.owner, scan.ends) != (owner, ends):
             scan = self._read_backs[key] = ReadBack(owner, ends, self._warn_once)
-        may_postpone = self._may_postpone and not (suspect or self._source.inherited)
-        while not (scan.finished or self._postponed):
-            unreadable, resume = await scan.step(self._messages, self._state.first_seq)
+        while not scan.finished:
+            resume = await scan.step(self._messages, self._state.first_seq, self._note_unreadable)
             # This raises after an election. The new state usually counts lost messages as removed.
             await self._check_settings()
-            if unreadable:
-                first, deleted = await self._removals.deleted(self._state)
-                numbers = (seq for low, high in unreadable for seq in range(max(first, low), high))
-                scan.corrupt |= deleted is not None and not deleted.issuperset(numbers)
-            scan.next_seq = resume
-            removed = (self._state.last_seq - self._state.messages) % REMOVED_MODULUS
-            intact = removed == Receipt.unpack(self.receipt).removed and not scan.corrupt
-            self._postponed = may_postpone and intact and not scan.finished
-        return scan.corrupt
+            await self._judge_unreadable()
+            scan.next_seq, self._furthest[key] = resume, max(resume, self._furthest.get(key, 0))
+
+    def _note_unreadable(self, numbers: range) -> None:
+        if not self._removals.has_listed(numbers):
+            earlier = self._baselines[self._subject].unreadable
+            self._amend(unreadable=[*earlier, (numbers.start, numbers.stop)])
+
+    async def _judge_unreadable(self) -> None:
+        """Record corruption if the leader does not list an unreadable message as removed."""
+        if ranges := self._baselines[self._subject].unreadable:
+            first, deleted = await self._removals.deleted(self._state)
+            numbers = (seq for low, high in ranges for seq in range(max(first, low), high))
+            if deleted is not None and not deleted.issuperset(numbers):
+                self._amend(unreadable=(), corrupt=True)
+            elif deleted is None or self._readers_remove:
+                self._amend(unreadable=())  # A later leader could not show that they were lost.
 
     async def _follow_chain(
         self, last: Any, saved: Receipt, seen: Evidence
@@ -654,7 +672,6 @@ class NatsSubject:
         gap = (NO_OFFSET, 0) if seen.corrupt else None
         if not gap and (seen.suspect or not self._readers_remove):
             elected = restarted and self._baselines[self._subject].leader != self._leader
-            elected |= seen.leader_unchecked
             doubt = seen.suspect or (elected and saved.created and not seen.drained)
             read_all = (
                 undone or self.receipt == NO_EVIDENCE or bool(seen.suspect and seen.displaced)
@@ -692,7 +709,7 @@ class NatsSubject:
         # Refuse to resend if the leader has every message, because it could drop the duplicates.
         if (choice := self._acked()) is None or (choice == "resend" and seen.leader_is_intact):
             refusal = self._refusal(seen.explain(self._stream, self._subject, gap))
-            refusal._annotate = partial(consumers.with_reason, self._subject, seen.reason)
+            refusal._annotate = partial(consumers.amend, self._subject, reason=seen.reason)
             raise refusal
         return choice == "resend"
 

@@ -1,7 +1,10 @@
-"""The read-back of a restarted NATS replica survives elections and does not block sending."""
+"""The read-back of a restarted NATS replica and its findings survive elections."""
 
 from __future__ import annotations
 
+import asyncio
+import os
+import signal
 from collections.abc import Callable
 from typing import Any
 
@@ -27,7 +30,7 @@ class Replicas:
         self.running = ["a1", "b1", "c1"]  # Each server's name and start count, leader first.
         self.read: list[int] = []
         self.hooks: dict[int, Callable[[], object]] = {}  # Each runs once, when a message is read.
-        self.unreadable = self.discarded = self.skipped = 0
+        self.unreadable = self.discarded = self.skipped = self.terminate_at = 0
 
     def elect(self, leader: str) -> None:
         self.running = [leader, *(each for each in self.running if each[0] != leader[0])]
@@ -50,16 +53,19 @@ def replicas(
         response = await original_request(sink, operation, **arguments)
         response.get("cluster", {})["leader_since"] = f"{2000 + state.term}-01-01T00:00:00.1Z"
         for consumer in response.get("consumers") or ():
-            consumer["delivered"]["consumer_seq"] -= state.skipped
+            consumer["delivered"]["consumer_seq"] -= state.skipped * (consumer["name"] == "reader")
         return response
 
     async def read(reader: Any, seq: int) -> Any:
         if reader._subject == ">":
             state.read.append(seq)
             state.hooks.pop(seq, lambda: None)()
+            if seq == state.terminate_at:
+                os.kill(os.getpid(), signal.SIGTERM)
+                await asyncio.Event().wait()
             if seq == state.discarded:
                 await reader._manager.purge_stream("mpq", seq=2)
-            seq += seq == state.unreadable
+            seq += seq == state.unreadable and state.running[0] == "c2"
         return await original_read(reader, seq)
 
     state = Replicas(open_queue())
@@ -77,13 +83,13 @@ def replicas(
     return state
 
 
-def test_items_are_sent_during_a_read_back_that_finishes_before_the_exit(
+def test_a_read_back_finishes_before_items_are_sent(
     nats: Nats, replicas: Replicas, forward_once: ForwardOnce
 ) -> None:
     depths = []
     replicas.hooks[39] = lambda: depths.append(len(replicas.q))
     forward_once(nats.url)
-    assert (depths, set(replicas.read)) == ([0], set(range(1, 41)))
+    assert (depths, set(replicas.read)) == ([len(NEW)], set(range(1, 41)))
     replicas.read.clear()
     forward_once(nats.url)
     assert replicas.read == []
@@ -99,7 +105,7 @@ def test_an_election_repeats_only_one_step_unless_the_replica_has_restarted(
 
 
 @pytest.mark.parametrize("fault", ["unreadable", "discarded"])
-def test_a_loss_in_a_postponed_step_is_reported_even_by_a_later_run(
+def test_a_loss_in_an_interrupted_step_is_reported_even_by_a_later_run(
     nats: Nats, replicas: Replicas, forward_once: ForwardOnce, fault: str
 ) -> None:
     def keep_electing() -> None:
@@ -124,14 +130,66 @@ def test_unsent_items_stay_queued_if_an_election_ends_the_run(
     assert bodies(nats, replicas.q) == OLD + NEW
 
 
-def test_a_partial_check_does_not_accept_that_a_consumer_skipped_a_message(
+def test_a_verified_step_restarts_the_retry_timeout(
     nats: Nats, replicas: Replicas, forward_once: ForwardOnce
 ) -> None:
-    async def consume(js: Any) -> None:
-        reader = await js.pull_subscribe_bind("reader", "mpq")
-        for _ in OLD:
+    replicas.hooks = dict.fromkeys([9, 39], lambda: replicas.elect("c2"))
+    forward_once(nats.url, "--retry-timeout", "1ms")
+
+
+@pytest.mark.parametrize("seq", [9, 39], ids=["same step", "later step"])
+@pytest.mark.parametrize("ending", ["retry", "exit", "sigterm"])
+def test_an_unreadable_message_is_reported_after_an_intact_replica_is_elected(
+    nats: Nats, replicas: Replicas, forward_once: ForwardOnce, seq: int, ending: str
+) -> None:
+    replicas.unreadable = 4
+    replicas.hooks[seq] = lambda: replicas.elect("a1")
+    if ending != "retry":
+        replicas.terminate_at = seq if ending == "sigterm" else 0
+        forward_once(nats.url, code=143 if ending == "sigterm" else 74)
+        replicas.terminate_at = 0
+    assert "cannot read some" in forward_once(nats.url, "--retry-timeout", "1h", code=7)
+    forward_once(nats.url, "--acked", "skip")
+    forward_once(nats.url)
+
+
+def consume(nats: Nats, count: int, name: str = "reader") -> None:
+    async def run(js: Any) -> None:
+        reader = await js.pull_subscribe("", name, "mpq")
+        for _ in range(count):
             await (await reader.fetch(timeout=60))[0].ack_sync(60)
 
-    nats.call(consume, timeout=60)
+    nats.call(run, timeout=60)
+
+
+def test_a_skipped_message_that_the_read_back_discards_is_reported(
+    nats: Nats, replicas: Replicas, forward_once: ForwardOnce
+) -> None:
+    consume(nats, len(OLD))
     replicas.skipped, replicas.discarded = 1, 39
     assert "--acked resend" in forward_once(nats.url, code=7)
+
+
+@pytest.mark.parametrize("receiver", ["", "reader", "other"])
+def test_the_removal_of_a_skipped_message_is_a_loss_unless_it_was_received_later(
+    nats: Nats, replicas: Replicas, forward_once: ForwardOnce, receiver: str
+) -> None:
+    consume(nats, 10)
+    forward_once(nats.url)
+    consume(nats, 10)
+    replicas.skipped = 1
+    assert "has skipped at least 1" in forward_once(nats.url)
+    nats.call(lambda js: js.purge_stream("mpq", seq=11))
+    assert "cannot verify" not in forward_once(nats.url)
+    if receiver == "reader":
+        replicas.skipped = 0
+    elif receiver:
+        consume(nats, 10, receiver)
+    nats.call(lambda js: js.purge_stream("mpq", seq=18))
+    if receiver:
+        assert "cannot verify" in forward_once(nats.url, "--strict")
+    else:
+        assert "reader missed at least 1" in forward_once(nats.url, code=7)
+        forward_once(nats.url, "--acked", "skip")
+    nats.call(lambda js: js.purge_stream("mpq", seq=21))
+    forward_once(nats.url)

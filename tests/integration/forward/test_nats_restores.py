@@ -151,4 +151,6 @@ def test_a_later_message_does_not_shorten_the_search_for_corruption() -> None:
 
     messages = pytest.importorskip("mpqueue.forward.nats.messages").Messages(None, "", "", "", 1)
     messages._reader = lambda subject: SimpleNamespace(next=read)
-    assert asyncio.run(messages.find_unreadable(1, 5, print)) == [(3, 4), (5, 6)]
+    missing: list[range] = []
+    asyncio.run(messages.find_unreadable(1, 5, print, missing.append))
+    assert missing == [range(3, 4), range(5, 6)]
