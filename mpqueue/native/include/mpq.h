@@ -183,6 +183,10 @@ extern const char mpq_semaphore_prefix[];
  * handle's items unless the queue is poisoned, and unmaps the files. Segments that are still
  * referenced stay mapped. The handle is closed even if the flush fails. Idempotent. */
 mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struct mpq_error *error);
+/* Replaces mpq_close in an exiting process whose other threads may never finish their calls. Closes
+ * the consumer and flushes, but does not wait for those calls, and leaves the files mapped. */
+mpq_status mpq_close_at_exit(struct mpq_queue *queue, const struct mpq_call *call,
+                             struct mpq_error *error);
 /* Prepares an open handle for process exit. Under the "interval" durability policy, a timer thread
  * flushes items, but that thread may not run again once the process is exiting. This function
  * therefore flushes those items now, and makes later puts under that policy wait for a flush. */

@@ -554,6 +554,30 @@ static void release(struct mpq_queue *queue)
     queue->semaphore = NULL;
 }
 
+static mpq_status close_consumer(struct mpq_queue *queue, struct mpq_error *error)
+{
+    struct mpq_consumer *consumer = mpq_consumer_retain(queue);
+    if (consumer == NULL)
+        return MPQ_OK;
+    const mpq_status status = mpq_consumer_close(consumer, error);
+    mpq_consumer_free(consumer);
+    return status;
+}
+
+mpq_status mpq_close_at_exit(struct mpq_queue *queue, const struct mpq_call *call,
+                             struct mpq_error *error)
+{
+    if (mpq_forked(queue))
+        return MPQ_OK;
+    struct mpq_error local;
+    const mpq_status status = close_consumer(queue, error);
+    const bool already_reported = mpq_load(queue->removed) != 0;
+    const mpq_status flushed = mpq_flush(queue, call, status == MPQ_OK ? error : &local);
+    if (status != MPQ_OK || flushed == MPQ_CLOSED) /* Another thread has flushed and closed. */
+        return status;
+    return close_status(queue, flushed, already_reported);
+}
+
 mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struct mpq_error *error)
 {
     if (atomic_load(&queue->closing) != 0)
@@ -572,11 +596,7 @@ mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struc
                 queue->io->pause(queue->io, MPQ_MS);
             return MPQ_OK;
         }
-        struct mpq_consumer *consumer = mpq_consumer_retain(queue);
-        if (consumer != NULL) {
-            status = mpq_consumer_close(consumer, error);
-            mpq_consumer_free(consumer);
-        }
+        status = close_consumer(queue, error);
         already_reported = mpq_load(queue->removed) != 0;
         const mpq_status flushed = last_flush(queue, call, status == MPQ_OK ? error : NULL);
         if (status == MPQ_OK)

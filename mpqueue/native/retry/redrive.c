@@ -90,18 +90,19 @@ mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t *seqs, cons
     struct mpq_queue *from = consumer->queue;
     struct copies copies = {.count = 0};
     *moved = 0;
-    mpq_status status = mpq_consumer_enter(consumer, error);
+    mpq_status status = mpq_enter(to, call, error);
     if (status != MPQ_OK)
         return status;
-    status = mpq_enter(to, call, error);
+    status = mpq_consumer_enter(consumer, error);
     if (status == MPQ_OK) {
         const struct mpq_copy_args args = {.target = MPQ_COPY_TO_ORIGIN,
                                            .max_attempts = mpq_load(to->control->max_attempts)};
         status = gather(consumer, seqs, tokens, count, &args, &copies, error);
-        if (status == MPQ_OK)
-            status = send(to, &copies, call, moved, error);
-        mpq_exit(to);
+        mpq_exit(from); /* A signal handler may close this handle while send() waits. */
     }
+    if (status == MPQ_OK)
+        status = send(to, &copies, call, moved, error);
+    mpq_exit(to);
     for (uint32_t i = 0; i < copies.count; i++)
         from->io->free(from->io, copies.items[i]);
     /* Ack the dead letters that were copied. If an ack fails because the delivery has ended, that
@@ -110,7 +111,6 @@ mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t *seqs, cons
         status = mpq_ack_many(consumer, seqs, tokens, *moved, NULL, error);
     else
         *moved = 0;
-    mpq_exit(from);
     return status == MPQ_STALE && *moved != 0 ? MPQ_OK : status;
 }
 

@@ -1,11 +1,13 @@
 """close() makes every blocked call on the same handle raise Closed.
 
 Each test starts a call in a thread, waits until the call blocks, and closes the handle from another
-thread.
+thread, a signal handler or a finalizer.
 """
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -14,7 +16,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
-from conftest import OpenQueue
+from conftest import OpenQueue, RunPython
 
 
 def _batch(q: mpqueue.Queue) -> None:
@@ -140,3 +142,59 @@ def test_consumer_role_acquired_during_close_is_released(open_queue: OpenQueue) 
         q.close()
         thread.join()
         other.consumer().close()
+
+
+def test_signal_handler_closes_the_queue_during_a_redrive(
+    run_python: RunPython, tmp_path: Path
+) -> None:
+    script = """
+        import mpqueue, signal, sys
+
+        q = mpqueue.Queue(sys.argv[1], capacity=1)
+        q.put(b"dead")
+        with q.consumer() as consumer:
+            consumer.reserve().dead_letter()
+        q.put(b"first")
+        waits = q.stats().waits
+
+        def close_if_blocked(*_):
+            if q.stats().waits > waits:
+                q.close()
+            else:
+                signal.setitimer(signal.ITIMER_REAL, 0.005)
+
+        signal.signal(signal.SIGALRM, close_if_blocked)
+        close_if_blocked()
+        try:
+            q.dead.redrive(timeout=3600)
+        except mpqueue.Closed:
+            print(len(q), len(q.dead))
+    """
+    assert run_python(script, tmp_path / "q") == "1 1\n"
+
+
+CLOSE_AT_EXIT = """
+import mpqueue, sys, threading, time
+
+class Owner:
+    def __del__(self, is_finalizing=sys.is_finalizing):
+        self.q.close()
+        stats = self.other._stats()
+        print(is_finalizing(), stats["unsynced_items"], stats["consumer_attached"])
+
+owner = Owner()
+owner.q = q = mpqueue.Queue(sys.argv[1], capacity=1, durability="none")
+owner.other = mpqueue.Queue(sys.argv[1])
+owner.consumer = q.consumer()
+q.put(b"first")
+threading.Thread(target=q.put, args=(b"victim",), daemon=True).start()
+while not q._producer_blocked():
+    time.sleep(0.001)
+"""
+
+
+def test_close_at_exit_does_not_wait_for_a_daemon_thread(tmp_path: Path) -> None:
+    """The interpreter stops the thread inside its put, before it runs the finalizer."""
+    command = [sys.executable, "-P", "-c", CLOSE_AT_EXIT, tmp_path / "q"]
+    done = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert (done.stdout, done.stderr) == ("True 0 0\n", "")

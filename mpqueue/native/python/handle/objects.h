@@ -28,6 +28,7 @@ struct handle {
     /* close_deferred is set if a signal handler called close() during a blocking call. waiter_end()
      * then performs the close. */
     bool close_in_progress, close_deferred;
+    size_t waiters; /* the number of blocking calls in progress, in all threads */
     /* A linked list of all Items, for items_refund(). The list owns no references. */
     struct item_object *items;
     struct reserved_object *batches; /* a similar list of all batches */

@@ -55,6 +55,8 @@ void waiter_begin(struct waiter *waiter, struct handle *handle, uint64_t deadlin
     waiter->producer = NULL;
     waiter->outer = innermost;
     innermost = waiter;
+    if (handle)
+        handle->waiters++;
     waiter->thread = PyEval_SaveThread();
 }
 
@@ -89,6 +91,8 @@ mpq_status waiter_end(struct waiter *waiter, mpq_status status)
 {
     PyEval_RestoreThread(waiter->thread);
     innermost = waiter->outer;
+    if (waiter->handle)
+        waiter->handle->waiters--;
     if (close_is_deferred(waiter) && !waiter_is_active(waiter->handle))
         close_now(waiter->handle);
     return PyErr_Occurred() ? MPQ_INTERRUPTED : status;

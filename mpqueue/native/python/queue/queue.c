@@ -198,10 +198,14 @@ static PyObject *queue_close(PyObject *object, PyObject *Py_UNUSED(ignored))
         Py_RETURN_NONE;
     }
     handle->close_in_progress = true;
+    /* While the interpreter is finalizing, a daemon thread stops as soon as it requests the GIL.
+     * A blocking call does so to check for signals, so it may never finish. */
+    const bool stranded = handle->waiters != 0 && !Py_IsInitialized();
     struct mpq_error error;
     struct waiter waiter;
     waiter_begin(&waiter, handle, FOREVER);
-    mpq_status status = mpq_close(handle->queue, &waiter.call, &error);
+    mpq_status status =
+        (stranded ? mpq_close_at_exit : mpq_close)(handle->queue, &waiter.call, &error);
     status = waiter_end(&waiter, status);
     handle->close_in_progress = false;
     if (status != MPQ_OK && status != MPQ_FORKED)
