@@ -32,7 +32,6 @@ class ThreadPool:
         self._path = path
         self._pid = getpid()
         self._pool = ThreadPoolExecutor(THREADS, thread_name_prefix="mpqueue-aio")
-        self._ended = False
 
     def start(
         self, function: Callable[P, R], *args: P.args, **kwargs: P.kwargs
@@ -40,14 +39,24 @@ class ThreadPool:
         """Run `function` in a thread and return its future. Raise Closed in a forked child."""
         self.check_process()
         loop = asyncio.get_running_loop()
-        if self._ended:  # The queue is closed, so the call returns or raises without blocking.
-            future: asyncio.Future[R] = loop.create_future()
-            try:
-                future.set_result(function(*args, **kwargs))
-            except Exception as error:
-                future.set_exception(error)
-            return future
-        return loop.run_in_executor(self._pool, partial(function, *args, **kwargs))
+        try:
+            return loop.run_in_executor(self._pool, partial(function, *args, **kwargs))
+        except RuntimeError as error:
+            if not str(error).startswith("cannot schedule new futures"):
+                raise  # If a thread could not start, the job is queued and must not run twice.
+
+        # The pool has shut down, because the queue is closed or the main thread has ended.
+        future: asyncio.Future[R] = loop.create_future()
+
+        def run_in_loop() -> None:
+            if not future.cancelled():
+                try:
+                    future.set_result(function(*args, **kwargs))
+                except Exception as error:
+                    future.set_exception(error)
+
+        loop.call_soon(run_in_loop)
+        return future
 
     def forked(self) -> bool:
         """Return whether this is a forked child of the process that created the pool.
@@ -70,7 +79,6 @@ class ThreadPool:
 
     def end(self) -> None:
         """Shut down the pool without waiting. Jobs that were already submitted still run."""
-        self._ended = True
         self._pool.shutdown(wait=False)
 
 

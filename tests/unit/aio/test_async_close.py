@@ -9,11 +9,12 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 
 import pytest
 
 import mpqueue
-from conftest import OpenQueue
+from conftest import OpenQueue, RunPython
 from mpqueue.aio import AsyncConsumer, AsyncQueue, executor
 
 
@@ -219,3 +220,22 @@ def test_close_during_consumer_entry_releases_the_role(open_queue: OpenQueue, wh
             open_queue().consumer().close()
 
     asyncio.run(main())
+
+
+def test_queue_works_after_the_main_thread_ends(run_python: RunPython, tmp_path: Path) -> None:
+    """From then on, a ThreadPoolExecutor rejects jobs."""
+    script = """
+        import asyncio, mpqueue.aio, sys, threading
+
+        async def main():
+            threading.main_thread().join()
+            async with mpqueue.aio.AsyncQueue(mpqueue.Queue(sys.argv[1])) as q:
+                await q.put(b"late")
+                asyncio.get_running_loop().call_soon(q.queue.consumer().close)
+                async with q.consumer(wait=3600) as consumer:  # This must let the callback run.
+                    await consumer.ack(item := await consumer.reserve(), durable=True)
+            print(item.value, q.queue.closed)
+
+        threading.Thread(target=asyncio.run, args=(main(),)).start()
+    """
+    assert run_python(script, tmp_path / "q") == "b'late' True\n"

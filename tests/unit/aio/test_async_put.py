@@ -12,6 +12,7 @@ import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -444,10 +445,10 @@ def test_puts_do_not_hang_if_their_flush_cannot_start(
         first, second = (asyncio.create_task(q.put(body)) for body in (b"a", b"b"))
         while not q._get_coordinator()._unflushed:
             await asyncio.sleep(0)
-        q._threads._pool.shutdown(wait=False)  # The end of the main thread has the same effect.
+        q._threads._pool.submit = Mock(side_effect=RuntimeError("can't start new thread"))
         queue.resume.set()
         await first
-        with pytest.raises(RuntimeError, match="shutdown"):
+        with pytest.raises(RuntimeError, match="new thread"):
             await second
 
     asyncio.run(main())
