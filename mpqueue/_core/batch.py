@@ -179,7 +179,7 @@ class Batch(Generic[T]):
                 self._entries.clear()
 
     def __del__(self) -> None:
-        if lost := len(self._entries):
+        if lost := len(getattr(self, "_entries", ())):  # A signal can interrupt __init__().
             # Replace the items with one placeholder, which frees their bodies. An enclosing `with
             # item:` block watches this list, and refuses to ack as long as the list is not empty.
             self._entries[:] = [(b"", None, None)]

@@ -171,6 +171,8 @@ class Tasks(FastTasks):
         _instances.add(self)
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if not hasattr(self, "ended_by_ctrl_c"):  # A signal interrupted __init__().
+            return
         try:
             self._close_consumer()
             self.warn_unacked()

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
+from mpqueue._core.tasks import Tasks
 from mpqueue._util import log
 
 
@@ -73,3 +74,8 @@ def test_the_postponed_exception_ends_a_wait(spool: Path, stop: type[BaseExcepti
             warnings.showwarning = interrupt
             with pytest.raises(stop):  # map() runs no Python code between the calls.
                 list(map(operator.call, [items.clear, consumer.skip, consumer.reserve]))
+
+
+@pytest.mark.parametrize("kind", [mpqueue.Batch, Tasks])
+def test_finalizer_reports_nothing_after_an_interrupted_constructor(kind: type) -> None:
+    kind.__new__(kind).__del__()
