@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import json
 import time
+from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
@@ -27,6 +28,7 @@ from mpqueue._model.ledger import Sent, count_certain, offset_of
 from mpqueue._model.offset import Offset
 from mpqueue._util.plural import count
 from mpqueue.forward.record import Record, Source
+from mpqueue.forward.redis.groups import Group, History, Missed, count_lost, merge, subtract
 from mpqueue.forward.redis.primary import FAILURES, IS_CLUSTER, IS_SENTINEL, Primary, sink_error
 from mpqueue.forward.redis.receipt import MODULUS, Receipt
 from mpqueue.forward.sink import (
@@ -110,13 +112,12 @@ class RedisStream:
         self._term = 0  # A hash that changes at every restart and every promotion.
         # For each stream, the term of the last check and the deficit of each consumer group.
         self._deficits: dict[str, tuple[int, dict[str, int]]] = {}
-        # For each stream, the result of _start() for each consumer group at the last check.
-        self._starts: dict[str, dict[str, int]] = {}
+        self._histories: dict[str, History] = {}
         self._body_max, self._size_setting = 0, ""
 
     @property
     def _notes(self) -> str:
-        return json.dumps({"redis": self._deficits, "redis_starts": self._starts})
+        return json.dumps({"redis": self._deficits, "redis_groups": self._histories})
 
     @property
     def receipt(self) -> int:
@@ -134,11 +135,10 @@ class RedisStream:
         self._ledger_end = source.confirmed[1] if source.inherited and source.confirmed else None
         # Keep the unsaved counts of other streams, such as that of the queue's former name.
         notes = json.loads(source.notes or "{}")
-        saved, starts = notes.get("redis", {}), notes.get("redis_starts", {})
+        saved = notes.get("redis", {})
         self._deficits = saved | self._deficits | {self._key: saved.get(self._key, (0, {}))}
-        # Earlier versions of mpqueue saved only the deficits.
-        own = starts.get(self._key, dict.fromkeys(self._deficits[self._key][1], 0))
-        self._starts = starts | self._starts | {self._key: own}
+        loaded = {key: History(*each) for key, each in notes.get("redis_groups", {}).items()}
+        self._histories = loaded | self._histories | {self._key: loaded.get(self._key, History())}
         try:
             self._client = self._primary.connect(self._key)
             with suppress(errors.ResponseError):  # The name is optional, and may be denied.
@@ -166,7 +166,7 @@ class RedisStream:
                 self._receipt = Receipt(server=self._server if repaired else 0)
                 self._last_id, self._in_doubt = _NO_ID, False
                 self._deficits[self._key] = self._term, {}
-                self._starts[self._key] = {}
+                self._histories[self._key] = History(self._term)
                 return None
             raise sink_error(error, self._primary.reached, self._key) from None
         self._last_id = _last_id(found)
@@ -355,9 +355,9 @@ class RedisStream:
                 "XTRIM MINID to avoid removing unread items)"
             )
             raise SinkRefused(f"{problem if unread else doubt}. {_RECOVERY}")
-        self._receipt, self._in_doubt = now, False
         if groups is not None:
-            self._starts[self._key] = {g["name"].hex(): self._start(g) for g in groups}
+            self._histories[self._key] = self._observe(stream, groups, known)
+        self._receipt, self._in_doubt = now, False
         if groups is not None and (changed or self._deficits[self._key][0] != self._term):
             deficits = {g["name"].hex(): self._deficit(stream, g)[1] for g in groups}
             self._deficits[self._key] = self._term, deficits
@@ -412,35 +412,33 @@ class RedisStream:
         except errors.NoPermissionError:
             return None
 
-    def _start(self, group: dict[str, Any]) -> int:
-        """Return the sequence number up to which a group's position is no evidence of reading.
-
-        A group that is created at a later ID, such as `$`, has no count of read entries at first.
-        Its position must be remembered, because Redis later counts all earlier entries as read.
-        """
-        starts, position = self._starts[self._key], _seq(group["last-delivered-id"])
-        if (name := group["name"].hex()) in starts:
-            return min(starts[name], position)
-        # A restart or failover can also erase the count. The group is then considered late only if
-        # other groups are known to have existed before it.
-        comparable = starts or self._deficits[self._key][0] == self._term
-        return position if comparable and group.get("entries-read", 0) is None else 0
+    def _observe(self, stream: dict[str, Any], groups: Any, known: Receipt) -> History:
+        """Return the stream's history, updated with a result of XINFO GROUPS."""
+        history = self._histories[self._key]
+        if known != self._receipt:  # The saved ranges may describe another stream.
+            history = History()
+        states = {
+            group["name"].hex(): Group(
+                position=_seq(group["last-delivered-id"]),
+                used=_may_have_read(group),
+                counted=group.get("entries-read", 0) is not None,
+            )
+            for group in groups
+        }
+        return history.observe(states, self._term, known.trimmed, _seq(_last_id(stream)))
 
     def _was_read(self, groups: Sequence[dict[str, Any]], seq: int) -> bool:
         """Return whether the consumer groups that are in use have acked the entries up to `seq`."""
-        acked = 0
-        for group in sorted(filter(_may_have_read, groups), key=self._start):
-            if acked < (start := self._start(group)) and self._sent(acked, start):
-                break
-            end = _seq(group["last-delivered-id"])
+        acked = []
+        for group in filter(_may_have_read, groups):
+            start, end = self._histories[self._key].current[group["name"].hex()]
             with suppress(errors.ResponseError):  # XPENDING is denied, or the group is gone.
                 if group["pending"]:
                     oldest = self._client.xpending(self._key, group["name"])["min"]
                     end = _seq(oldest) - 1 if oldest else end
-            if end >= seq or not self._sent(end, seq):
-                return True
-            acked = max(acked, end)
-        return False
+            acked.append((start, end))
+        unacked = subtract((0, seq), merge(acked))
+        return bool(acked) and not any(self._sent(*each) for each in unacked)
 
     def _count_removed_unread(self, stream: dict[str, Any], known: Receipt) -> tuple[int, Any]:
         """Return a lower bound on the newly removed entries that no consumer group has processed.
@@ -458,38 +456,32 @@ class RedisStream:
                     "whether removed entries were read, because XINFO GROUPS is not permitted"
                 )
                 return 0, None
-            unread = [
-                max(self._count_unread(stream, group, known), self._count_skipped(stream, group))
-                for group in groups
-            ]
-            pending = [self._count_trimmed_pending(stream, group, known) for group in groups]
-            totals = list(map(sum, zip(unread, pending, strict=True)))
-            total = self._count_missed_by_all(stream, list(zip(groups, totals, strict=True)), known)
-            if not total or all(unread) or time.monotonic() >= deadline:
+            pending = {g["name"].hex(): self._trimmed_pending(stream, g, known) for g in groups}
+            total = self._count_lost(stream, groups, pending, known)
+            if not (total and any(pending.values())) or time.monotonic() >= deadline:
                 return total, groups
             time.sleep(_ACK_WAIT_S / 10)
 
-    def _count_missed_by_all(
-        self, stream: dict[str, Any], counts: list[tuple[dict[str, Any], int]], known: Receipt
+    def _count_lost(
+        self, stream: dict[str, Any], groups: Any, pending: dict[str, list[Missed]], known: Receipt
     ) -> int:
-        """Combine the groups' counts of unprocessed removals into a lower bound for all groups.
+        """Return the most removed entries that one group missed and no other can have acked."""
+        history = self._observe(stream, groups, known)
+        skipped = {group["name"].hex(): self._skipped(stream, group) for group in groups}
+        credited = history.credited(skipped, pending)
 
-        A group's own count omits the entries before its start. It has therefore also missed the
-        entries that the earlier groups missed, except for as many as it can have read itself.
-        """
-        used: list[int] = []
-        unused, total = 0, 0
-        for group, own in sorted(counts, key=lambda each: self._start(each[0])):
-            missed = own
-            if (start := self._start(group)) > known.trimmed:
-                end = min(_seq(group["last-delivered-id"]), max(_removed_until(stream)))
-                read = self._source.count_possible(start, end) if start < end else 0
-                missed = max(own, total - read)
-            if _may_have_read(group):
-                used.append(missed)
-            else:
-                unused = max(unused, missed)
-            total = min(used, default=unused)
+        def lost(missed: Missed) -> int:
+            return count_lost(missed, credited, self._source.count_possible)
+
+        total, end = 0, max(_removed_until(stream))
+        for name, (_, position) in history.current.items():
+            unread = [
+                Missed(after, end, self._count_removed_after(stream, after, known))
+                for after, _ in subtract((max(position, known.trimmed), end), credited)
+            ]
+            undelivered = max(map(lost, [skipped[name], *unread]))  # These ranges can overlap.
+            unacked = sum(lost(each) for each in pending[name] if each.until <= position)
+            total = max(total, undelivered + unacked)
         return total
 
     def _deficit(self, stream: dict[str, Any], group: dict[str, Any]) -> tuple[int, int]:
@@ -506,52 +498,54 @@ class RedisStream:
         least = count_certain(self._sent(max(delivered, trimmed, deleted), last))
         return lag - most, max(0, lag - least)
 
-    def _count_skipped(self, stream: dict[str, Any], group: dict[str, Any]) -> int:
-        """Return a lower bound on the growth of a group's deficit since the last check.
+    def _skipped(self, stream: dict[str, Any], group: dict[str, Any]) -> Missed:
+        """Return the entries by which a group's deficit has grown since the last check.
 
         This reveals removed entries that the group has already passed, unless the server counts
         them as read, as Redis 8 does. A restart or failover can lower the group's count.
         """
         term, deficits = self._deficits[self._key]
         growth = self._deficit(stream, group)[0] - deficits.get(group["name"].hex(), 0)
-        return growth if term and term == self._term else 0
+        if growth <= 0 or not term or term != self._term:
+            return Missed(0, 0, 0)
+        # A trim that overtakes a group makes it skip the newest of the removed entries.
+        end, size = max(_removed_until(stream)), self._source.count_possible
+        width = bisect_left(range(end), growth, key=lambda width: size(end - width, end))
+        return Missed(end - width, end, growth)
 
-    def _count_unread(self, stream: dict[str, Any], group: dict[str, Any], known: Receipt) -> int:
-        """Return a lower bound on the newly removed entries that a consumer group never read."""
-        trimmed, deleted = _removed_until(stream)
-        delivered, last = _offset(group["last-delivered-id"]), _offset(_last_id(stream))
-        if last is None or (delivered and delivered >= last):
-            return 0
-        after = max(known.trimmed, _seq(group["last-delivered-id"]))
+    def _count_removed_after(self, stream: dict[str, Any], after: int, known: Receipt) -> int:
+        """Return a lower bound on the newly removed entries above the sequence number `after`."""
+        (trimmed, deleted), last = _removed_until(stream), _seq(_last_id(stream))
         counted = known.count_removed_after(after, _counters(stream), deleted, self._sent)
         if deleted <= after or deleted % MODULUS == known.deleted:
             checked = after < deleted <= trimmed  # An earlier check has dealt with that XDEL.
             return max(counted, count_certain(self._sent(after, trimmed)) - checked)
-        absent = count_certain(self._sent(after, last[1])) - int(stream["length"])
+        absent = count_certain(self._sent(after, last)) - int(stream["length"])
         return max(counted, absent, len(self._sent(deleted - 1, deleted)))
 
-    def _count_trimmed_pending(
+    def _trimmed_pending(
         self, stream: dict[str, Any], group: dict[str, Any], known: Receipt
-    ) -> int:
-        """Count a group's pending (read but unacked) entries trimmed since the last check.
+    ) -> list[Missed]:
+        """Return a group's pending (read but unacked) entries trimmed since the last check.
 
         Some readers call XDEL before XACK, which leaves a processed entry both deleted and pending.
         If the newest deleted entry is pending, assume such a reader and count only later entries.
-        Servers before Redis 7 do not report the newest deleted entry, so the result for them is 0.
+        Servers before Redis 7 do not report the newest deleted entry, so their result is empty.
         """
         if not (group["pending"] and "max-deleted-entry-id" in stream):
-            return 0
+            return []
 
-        def count_pending(after: int, until: int) -> int:
+        def pending(after: int, until: int) -> list[Missed]:
             if not (spans := self._sent(after, until)):
-                return 0
+                return []
             ids = (b"%d-%d" % offset_of(each + 1) for each in (spans[0].first, spans[-1].last))
-            return len(self._client.xpending_range(self._key, group["name"], *ids, _PENDING_MAX))
+            found = self._client.xpending_range(self._key, group["name"], *ids, _PENDING_MAX)
+            return [Missed(seq - 1, seq, 1) for seq in (_seq(each["message_id"]) for each in found)]
 
         trimmed, deleted = _removed_until(stream)
         try:
-            deletes_first = deleted > known.trimmed and count_pending(deleted - 1, deleted)
-            return count_pending(deleted if deletes_first else known.trimmed, trimmed)
+            deletes_first = deleted > known.trimmed and pending(deleted - 1, deleted)
+            return pending(deleted if deletes_first else known.trimmed, trimmed)
         except errors.NoPermissionError:
             self.unverified.append(
                 "whether removed entries were acknowledged, because XPENDING is not permitted"
@@ -559,7 +553,7 @@ class RedisStream:
         except errors.ResponseError as error:
             if "NOGROUP" not in str(error):  # The group may just have been destroyed.
                 raise
-        return 0
+        return []
 
     def _check_role(self, info: dict[str, Any]) -> None:
         """Raise if the server is a sentinel, a replica, or an unexpected Redis Cluster node."""

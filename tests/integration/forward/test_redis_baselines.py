@@ -351,6 +351,8 @@ def test_a_group_does_not_hide_a_trim_of_entries_before_its_start(
         forward_once(server.url)
         client.xreadgroup("late", "reader", {key: ">"}, noack=True)
     elif then == "fails over":
+        # Without this check, the group would look like a reader whose count the failover erased.
+        forward_once(server.url)
         promote(client)
     client.xtrim(key, 2, approximate=False)
     if unread:

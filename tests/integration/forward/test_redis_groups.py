@@ -1,0 +1,231 @@
+"""The Redis sink reports trimmed entries only if no consumer group has acked them.
+
+The oracle follows the commands that were issued, using a set of entries for each group. It shares
+no code with the sink, and does not use XINFO.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import dataclass, field
+from typing import Any
+from unittest import mock
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from forward_rig import run_server
+from instruments import size
+from mpqueue._model.ledger import Kind
+from mpqueue.forward import open_sink
+from mpqueue.forward.record import Source
+from mpqueue.forward.sink import SinkRefused
+from test_redis_baselines import ledger_of
+
+KEY = "mpq:q:uuid"
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[Any]:
+    for running in run_server("redis"):
+        with mock.patch("mpqueue.forward.redis.sink._ACK_WAIT_S", 0):
+            yield running
+
+
+def entry_id(seq: int) -> str:
+    return f"0-{seq + 1}" if seq else "0"
+
+
+def up_to(seq: int) -> set[int]:
+    return set(range(1, seq + 1))
+
+
+@dataclass
+class Reader:
+    position: int
+    has_read: bool = False
+    pending: set[int] = field(default_factory=set)
+    excluded: set[int] = field(default_factory=set)  # A check saw the group start after these.
+
+
+class Deployment:
+    """A real stream of ten entries, and the oracle for it."""
+
+    def __init__(self, server: Any, client: Any) -> None:
+        self.server, self.client = server, client
+        self.last = self.trimmed = self.checked = self.receipt = 0
+        self.notes = ""
+        self.groups: dict[str, Reader] = {}
+        self.positions: dict[str, int] = {}  # The positions at the last check.
+        self.acked: set[int] = set()
+        self.uncertain: set[int] = set()  # A destroyed group may have acked these.
+        self.overtaken = False
+        client.delete(KEY)
+        self.put(10)
+        self.check()
+
+    def put(self, number: int) -> None:
+        for _ in range(number):
+            self.last += 1
+            self.client.xadd(KEY, {"d": "x"}, entry_id(self.last))
+
+    def create(self, name: str, seq: int) -> None:
+        self.destroy(name)
+        self.groups[name] = Reader(seq := min(seq, self.last))
+        self.client.xgroup_create(KEY, name, entry_id(seq))
+        if seq < self.positions.get(name, 0):
+            self.check()  # Moving back leaves no trace after the group has caught up.
+
+    def destroy(self, name: str) -> None:
+        if group := self.groups.get(name):
+            if group.has_read and group.position != self.positions.get(name):
+                self.check()  # Destroying a group erases the evidence of its latest reads.
+            self.uncertain |= up_to(group.position) - group.excluded
+            self.client.xgroup_destroy(KEY, name)
+            del self.groups[name]
+
+    def read(self, name: str, number: int) -> None:
+        if group := self.groups.get(name):
+            group.has_read = True
+            self.overtaken |= max(group.position, self.checked) < self.trimmed
+            for _, entries in self.client.xreadgroup(name, "reader", {KEY: ">"}, number or None):
+                seqs = [int(each.split(b"-")[1]) - 1 for each, _ in entries]
+                group.pending.update(seqs)
+                group.position = seqs[-1]
+
+    def ack(self, name: str, after: int) -> None:
+        if group := self.groups.get(name):
+            for seq in group.pending - up_to(after):
+                self.client.xack(KEY, name, entry_id(seq))
+                group.pending.remove(seq)
+                self.acked.add(seq)
+
+    def process(self, name: str, number: int) -> None:
+        if group := self.groups.get(name):
+            before = group.position
+            self.read(name, number)
+            self.ack(name, before)
+
+    def trim(self, number: int) -> None:
+        if self.overtaken:
+            self.check()  # A second trim hides which entries a group has skipped.
+        self.trimmed = min(self.trimmed + number, self.last)
+        self.client.xtrim(KEY, self.last - self.trimmed, approximate=False)
+
+    def restart(self) -> None:
+        self.client.shutdown()
+        self.server.process.wait()
+        self.server.start()
+
+    def run_sink(self, choice: str | None) -> str:
+        source = Source("uuid", "q", "host", None, receipt=self.receipt, notes=self.notes)
+        sink: Any = open_sink(self.server.url)
+        with closing(sink):
+            sink.open(source._replace(sent=ledger_of(self.last, Kind.SENT), acked=lambda: choice))
+            try:
+                sink.last_offset()
+            except SinkRefused as error:
+                return str(error)
+        self.receipt, self.notes = sink.receipt, sink._notes
+        return ""
+
+    def check(self) -> int:
+        """Compare the sink with the oracle, accept any loss, and return the reported number."""
+        positions = {name: group.position for name, group in self.groups.items()}
+        if self.positions.keys() - positions.keys():
+            self.uncertain |= up_to(max(positions.values(), default=0))
+        removed = up_to(self.trimmed) - up_to(self.checked)
+        awaited, possible = set[int](), set(self.uncertain)
+        for group in self.groups.values():
+            if not group.has_read:
+                group.excluded = up_to(group.position)
+            awaited |= (removed - up_to(group.position)) | (removed & group.pending)
+            possible |= up_to(group.position) - group.pending - group.excluded
+        alarm = self.run_sink(None)
+        reported = int(alarm.split()[2]) if alarm else 0
+        assert reported <= len(removed - self.acked), "The sink reported acked entries."
+        assert alarm or awaited <= possible, "The sink overlooked a proven loss."
+        assert not (alarm and self.run_sink("skip"))
+        self.positions, self.checked, self.overtaken = positions, self.trimmed, False
+        return reported
+
+    def run(self, script: str) -> int:
+        for command, *words in map(str.split, script.split(",")):
+            getattr(self, command)(*(int(word) if word.isdigit() else word for word in words))
+        return self.check()
+
+
+COMMANDS = [
+    *["create {0} {1}", "process {0} {1}", "check"] * 3,
+    *["read {0} {1}", "ack {0} {1}", "trim {2}", "put {2}"] * 2,
+    *["destroy {0}", "restart"],
+]
+STEPS = st.builds(
+    str.format, *map(st.sampled_from, (COMMANDS, "ABC", range(16))), st.integers(1, 5)
+)
+
+
+@settings(max_examples=size(15, full=200))
+@given(steps=st.lists(STEPS, min_size=12, max_size=30))
+def test_reports_agree_with_the_oracle(server: Any, steps: list[str]) -> None:
+    with server.client() as client:
+        deployment = Deployment(server, client)
+        deployment.run(",".join(["create A 0", *steps]))
+        while deployment.trimmed < deployment.last:
+            deployment.run("trim 4")
+
+
+LATE = "create B 10, create C 10, check, put 10, process B 10, process C 10"
+CASES = {
+    "two late groups": (f"{LATE}, trim 19", 8),
+    "pending": (f"read A 3, process A 5, {LATE}, process A 10, trim 19", 3),
+    "recreated": ("create B 0, check, create B 10, check, put 1, process B 1, trim 9", 7),
+    "skipped by both": ("create B 0, process B 3, trim 6, process A 1, process B 1", 3),
+    "handover": ("create B 2, process B 4, check, process B 4, check, trim 9", 0),
+    "restart": ("create B 0, process B 10, restart, check, check, trim 9", 0),
+    "destroyed": ("create B 0, process B 10, destroy B, check, trim 9", 0),
+    "different pending entries": ("read A 8, create B 0, read B 10, ack B 2, trim 9", 0),
+    "replayed": ("create B 10, check, create B 0, process B 10, trim 9", 0),
+}
+
+
+@pytest.mark.parametrize(("script", "lost"), CASES.values(), ids=list(CASES))
+def test_groups_are_credited_with_their_own_ranges(server: Any, script: str, lost: int) -> None:
+    with server.client() as client:
+        assert Deployment(server, client).run(f"create A 0, process A 2, check, {script}") == lost
+
+
+def test_a_handover_between_two_checks_is_not_a_loss(server: Any) -> None:
+    with server.client() as client:
+        deployment = Deployment(server, client)
+        deployment.run("create idle 0, create A 0, process A 2")
+        deployment.process("A", 4)
+        deployment.create("B", 6)
+        client.xgroup_destroy(KEY, "A")
+        deployment.trim(6)
+        assert not deployment.run_sink(None)
+        deployment.trim(2)
+        assert "at least 2 items" in deployment.run_sink(None)
+
+
+@pytest.mark.parametrize("extra", [{}, {"redis_starts": {KEY: {b"B".hex(): 10}}}])
+def test_notes_in_the_previous_formats_are_read(server: Any, extra: dict[str, Any]) -> None:
+    with server.client() as client:
+        deployment = Deployment(server, client)
+        deployment.run("create A 0, create B 0, process B 10, restart")
+        deployment.notes = json.dumps({"redis": json.loads(deployment.notes)["redis"], **extra})
+        assert deployment.run("trim 9") == 0
+        assert deployment.run("put 2, trim 3") == 2
+
+
+@pytest.mark.parametrize("position", ["0", "$"])
+def test_moving_a_group_does_not_hide_its_pending_entries(server: Any, position: str) -> None:
+    with server.client() as client:
+        deployment = Deployment(server, client)
+        deployment.run("create A 0, process A 2, read A 3")
+        client.xgroup_setid(KEY, "A", position)
+        deployment.trim(5)
+        assert "at least 3 items" in deployment.run_sink(None)
