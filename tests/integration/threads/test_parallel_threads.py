@@ -77,12 +77,12 @@ def test_each_item_is_delivered_once(open_queue: OpenQueue, method: str, codec: 
 def test_items_are_created_and_freed_in_parallel(open_queue: OpenQueue) -> None:
     """All Items share a free list, and those of one handle share a list and a reference count."""
     queue = open_queue(durability="none")
-    queue.put_many([b"x"] * THREADS)
+    queue.put_many([b"x"] * THREADS * 20_001, atomic=False)
     consumer = queue.consumer()
 
     def churn() -> None:
         for _ in range(20_000):
-            consumer.reserve().release()
+            consumer.reserve().ack()  # Repeated releases would be throttled.
 
     run_together(*[churn] * THREADS)
     consumer.close()
