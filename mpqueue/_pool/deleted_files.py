@@ -14,10 +14,10 @@ from mpqueue._util import linux
 
 
 class DeletionCheck:
-    """The open output files, each with its size when it was last known to have a name."""
+    """The open output files, each with its offset at the last successful check."""
 
     def __init__(self) -> None:
-        self._sizes: dict[weakref.ref[io.FileIO], int] = {}
+        self._offsets: dict[weakref.ref[io.FileIO], int] = {}
 
     def add(self, file: io.FileIO) -> None:
         """Watch `file` if it is a named, write-only regular file other than stdout and stderr.
@@ -27,20 +27,21 @@ class DeletionCheck:
         status = os.fstat(file.fileno())
         named = stat.S_ISREG(status.st_mode) and status.st_nlink
         if named and file.fileno() > 2 and not file.readable():
-            self._sizes[weakref.ref(file)] = status.st_size
+            self._offsets[weakref.ref(file)] = file.tell()
 
     def check(self) -> None:
-        """Raise OSError if a deleted file has grown. The caller has flushed all files."""
-        for reference, size in list(self._sizes.items()):
+        """Raise OSError if a deleted file was written to. The caller has flushed all files."""
+        for reference, before in list(self._offsets.items()):
             try:
                 descriptor = file.fileno() if (file := reference()) else -1
-                status = os.fstat(descriptor)
+                offset = os.lseek(descriptor, 0, os.SEEK_CUR)
+                deleted = offset != before and not os.fstat(descriptor).st_nlink
             except (OSError, ValueError):  # The file was collected or closed.
-                del self._sizes[reference]
+                del self._offsets[reference]
                 continue
-            if status.st_nlink:
-                self._sizes[reference] = status.st_size
-            elif status.st_size > size and not _is_log(descriptor):
+            if not deleted:
+                self._offsets[reference] = offset
+            elif not _is_log(descriptor):
                 path = linux.descriptor_path(descriptor).removesuffix(" (deleted)")
                 raise OSError(errno.ESTALE, "the job wrote to a file that was deleted", path)
 

@@ -186,6 +186,7 @@ class OpenFiles:
         if type(file) in _BUFFERED:
             self._openers[file.fileno()] = threading.current_thread()
         _watch(file)
+        self._watch_deletion(file)
 
     def _watch_deletion(self, file: Any) -> None:
         with contextlib.suppress(AttributeError, OSError, ValueError):  # The file was closed.
@@ -212,7 +213,6 @@ class OpenFiles:
             while self._new:
                 if _needs_flush((reference := self._new.pop())()):
                     self._files.append(reference)
-                    self._watch_deletion(reference())
                     search |= type(reference()) in _BUFFERED
         if search:
             self._compressed = _compressed_files()

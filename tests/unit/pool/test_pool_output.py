@@ -621,7 +621,7 @@ def test_a_kept_exception_does_not_make_the_file_of_one_job_stop_the_pool(
 
 @FORK
 @pytest.mark.parametrize("buffering", [-1, 0])
-@pytest.mark.parametrize("opened_by", ["initializer", "job"])
+@pytest.mark.parametrize("opened_by", ["initializer", "job", "failing job"])
 def test_output_to_a_deleted_file_is_not_acked(
     open_queue: OpenQueue, tmp_path: Path, buffering: int, opened_by: str
 ) -> None:
@@ -629,11 +629,11 @@ def test_output_to_a_deleted_file_is_not_acked(
         kept.append(open(tmp_path / "out", "ab", buffering))
 
     def handle(value: bytes) -> None:
-        if not kept:
+        if not kept or opened_by == "failing job":
             connect()
         if value == b"1":
             (tmp_path / "out").unlink()
-        kept[0].write(value)
+        kept[-1].write(value)
 
     q = open_queue()
     with pytest.raises(OSError, match=r"was deleted.*/out"):
@@ -652,6 +652,7 @@ def test_deleting_a_log_or_a_scratch_file_does_not_stop_the_pool(
             kept[2].write(value)
         for name in ("log", "scratch", "lock"):
             if value == b"1":
+                (tmp_path / name).write_text("the output of another worker")
                 (tmp_path / name).unlink()
         kept[0].emit(logging.makeLogRecord({}))
         kept[1].write(value)
