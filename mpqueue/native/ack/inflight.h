@@ -115,9 +115,6 @@ struct mpq_consumer {
     uint64_t expired_seq;
     uint64_t highest_expired_seq; /* No item above this seq has ever had a lease expire. */
     uint64_t unreported_seq; /* the latest item whose lease expiry has not been reported, or 0 */
-    /* If this equals next_token + 1, a reserve has reached its timeout while it moved dead letters.
-     * The next search for a ready item then leaves the remaining moves to later calls. */
-    uint64_t overdue_token;
     /* A wall-clock time that was read after previous consumers stored their retry delays, or 0. */
     uint64_t retries_stored_at;
     uint64_t wall_offset; /* wall clock minus monotonic clock; see timer.c */

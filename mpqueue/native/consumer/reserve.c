@@ -214,9 +214,9 @@ static inline mpq_status next_ready(struct mpq_consumer *consumer, struct mpq_ra
     if (MPQ_UNLIKELY(mpq_load(consumer->queue->shutdown) == MPQ_SHUTDOWN_IMMEDIATE))
         return MPQ_EMPTY;
     const bool moves_due = mpq_dead_letter_due(consumer);
-    const bool defer_moves = consumer->overdue_token == consumer->next_token + UINT64_C(1) ||
-                             (moves_due && wanted == 0 && !consumer->ordered);
-    consumer->overdue_token = 0;
+    const bool defer_moves =
+        (MPQ_UNLIKELY(consumer->dead_letters != NULL) && mpq_reserve_take_overdue(consumer)) ||
+        (moves_due && wanted == 0 && !consumer->ordered);
     if (!defer_moves && (moves_due || must_compact(consumer, wanted)))
         return MPQ_AGAIN;
     if (MPQ_LIKELY(mpq_attempts_limit(consumer) == 0 && consumer->isolation.until_ns == 0))

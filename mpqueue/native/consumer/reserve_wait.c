@@ -322,6 +322,15 @@ static mpq_status wait_with_others(struct mpq_consumer *consumer, const struct m
     return status;
 }
 
+static _Thread_local const struct mpq_consumer *overdue_consumer;
+
+bool mpq_reserve_take_overdue(const struct mpq_consumer *consumer)
+{
+    const bool overdue = overdue_consumer == consumer && !consumer->ordered;
+    overdue_consumer = NULL;
+    return overdue;
+}
+
 /* Returns MPQ_TIMEOUT if the call has no time left to move more dead letters. A call that does not
  * wait, as in drain(), has no time limit. An ordered consumer must finish every move, because it
  * receives the item again if the move fails. */
@@ -331,7 +340,7 @@ static mpq_status check_move_deadline(struct mpq_consumer *consumer, const struc
     const bool overdue = !consumer->ordered && call->deadline_ns > MPQ_DEADLINE_UNCOUNTED &&
                          mpq_now(consumer) >= call->deadline_ns;
     if (overdue)
-        consumer->overdue_token = consumer->next_token + UINT64_C(1);
+        overdue_consumer = consumer;
     mpq_mutex_unlock(&consumer->mutex);
     return overdue ? MPQ_TIMEOUT : MPQ_OK;
 }

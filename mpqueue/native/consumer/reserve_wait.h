@@ -27,4 +27,8 @@ mpq_status mpq_check_replaced(struct mpq_consumer *consumer, struct mpq_error *e
  * thread that sees an item but does not take it must call this. */
 void mpq_reserve_wake_another(struct mpq_consumer *consumer);
 
+/* Returns true once after this thread's wait has reached its deadline while it moved dead letters.
+ * The final search for a ready item must then leave the remaining moves to later calls. */
+bool mpq_reserve_take_overdue(const struct mpq_consumer *consumer);
+
 #endif

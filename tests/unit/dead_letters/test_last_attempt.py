@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -119,3 +120,15 @@ def test_a_reserve_stops_moving_a_backlog_at_its_timeout(
             found.nack()  # The item does not wait behind the backlog.
         assert list(c.drain()) == []
     assert [each.body for each in q.dead] == backlog[:moved] + ready + backlog[moved:]
+
+
+def test_threads_receive_ready_items_while_a_backlog_is_moved(open_queue: OpenQueue) -> None:
+    q = open_queue()
+    q.put_many([b"exhausted"] * 100 + [b"ready"] * 40)
+    with q.consumer() as c, ThreadPoolExecutor(4) as pool:
+        for item in c.reserve_many(100):
+            item.nack()
+        q.set_options(max_attempts=1)
+        found = list(pool.map(c.reserve, [1e-6] * 40))
+        assert [item and item.body for item in found] == [b"ready"] * 40
+        c.ack_many(found)
