@@ -15,13 +15,14 @@ import sys
 import threading
 import time
 import weakref
+from contextlib import suppress
 from dataclasses import dataclass
 from types import AsyncGeneratorType, CodeType, CoroutineType, FrameType
 from typing import Any
 
 # The packages whose frames do not count as application code. Their event loops and executors run
 # unrelated calls, one after another, in the same thread.
-_RUNNERS = sys.stdlib_module_names | {"mpqueue", "anyio", "trio", "uvloop"}
+_RUNNERS = sys.stdlib_module_names | {"mpqueue", "anyio", "trio", "outcome", "uvloop"}
 # A task that has passed a call to another thread suspends soon afterward. This is the longest time
 # to wait for that.
 _SUSPEND_SECONDS = 1.0
@@ -33,7 +34,7 @@ class Stack:
     """The callers of a function."""
 
     frames: list[FrameType]  # Innermost first, including the frames of awaiting coroutines.
-    task: Any  # The asyncio task in another thread that is waiting for this thread, or None.
+    task: Any  # The asyncio or Trio task that is waiting for this thread, or None.
     error: BaseException | None  # The exception that the awaiting coroutines are handling.
 
     @property
@@ -59,14 +60,17 @@ def capture(depth: int) -> Stack:
     # calls the submitted function.
     if len(frames) >= 5 and frames[-5].f_code.co_qualname == "_WorkItem.run":
         future = frames[-5].f_locals["self"].future
-    elif len(frames) < 3 or (future := _anyio_future(frames[-3])) is None:
+    elif (task := _trio_task(frames)) is not None:
+        awaiting, error = _suspended_stack(task.coro)
+        return Stack(frames + awaiting, task, error)
+    elif (future := _anyio_future(frames)) is None:
         loop = running_loop()
         task = loop and sys.modules["asyncio"].current_task(loop)
         return Stack(frames, None, task and _inherited_error(task))
     task = _awaiting_task(future, 0 if hasattr(future, "_mpqueue_error") else _SUSPEND_SECONDS)
     if task is not None:
         _last_call.references = weakref.ref(future), weakref.ref(task)
-    awaiting, error = _suspended_stack(task) if task else ([], None)
+    awaiting, error = _suspended_stack(task.get_coro()) if task else ([], None)
     inherited = task and _inherited_error(task)
     # Save the exception that the task is handling at the first capture() of this executor call, and
     # report the same one at every later capture(). If the task fails later, that does not affect
@@ -92,9 +96,9 @@ def discards_result(depth: int) -> bool:
     return wrapper is not None and bool(wrapper.cancelled())
 
 
-def _suspended_stack(task: Any) -> tuple[list[FrameType], BaseException | None]:
-    """Return the frames of a suspended task, innermost first, and the exception that it handles."""
-    link, error = task.get_coro(), None
+def _suspended_stack(coroutine: Any) -> tuple[list[FrameType], BaseException | None]:
+    """Return a suspended coroutine's frames, innermost first, and the exception that it handles."""
+    link, error = coroutine, None
     frames: list[FrameType] = []
     while link is not None:
         if not isinstance(link, CoroutineType | AsyncGeneratorType):
@@ -122,11 +126,10 @@ def _inherited_error(task: Any) -> BaseException | None:
     therefore not affected if another task fails and then waits for it.
     """
     if not hasattr(task, "_mpqueue_error"):
-        outer = task
-        while (following := _guarding_future(outer)) is not None:
-            outer = following
-        waiter = None if outer is task else _task_awaiting(outer)
-        task._mpqueue_error = waiter and (_suspended_stack(waiter)[1] or _inherited_error(waiter))
+        waiter = _task_awaiting(_guarding_future(task))
+        task._mpqueue_error = waiter and (
+            _suspended_stack(waiter.get_coro())[1] or _inherited_error(waiter)
+        )
     error: BaseException | None = task._mpqueue_error
     return error
 
@@ -142,10 +145,24 @@ def _guarding_future(future: Any) -> Any:
 
 
 def _task_awaiting(future: Any) -> Any:
-    """Return a task that is suspended in `await future`, or None."""
+    """Return a task that awaits `future`, directly or through shield() or wait_for(), or None."""
     for callback, _ in getattr(future, "_callbacks", None) or ():
         if isinstance(task := getattr(callback, "__self__", None), sys.modules["asyncio"].Task):
             return task
+    return (outer := _guarding_future(future)) and _task_awaiting(outer)
+
+
+def _task_in_wait(future: Any) -> Any:
+    """Return a task that is suspended in `asyncio.wait([future])`, or None.
+
+    Ignore a task that waits for several futures, because their calls are independent jobs.
+    """
+    for callback, _ in getattr(future, "_callbacks", None) or ():
+        if getattr(callback, "__qualname__", "") == "_wait.<locals>._on_completion":
+            task = _task_awaiting(_closure_value(callback, "waiter"))
+            frames = _suspended_stack(task.get_coro())[0] if task else []
+            if frames and frames[0].f_locals.get("fs") == {future}:
+                return task
     return None
 
 
@@ -156,7 +173,11 @@ def _closure_value(function: Any, name: str) -> Any:
 
 def is_application(frame: FrameType) -> bool:
     """Return whether the frame is outside the standard library, mpqueue, AnyIO, Trio and uvloop."""
-    return str(frame.f_globals.get("__name__")).partition(".")[0] not in _RUNNERS
+    return _package(frame) not in _RUNNERS
+
+
+def _package(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
 def running_loop() -> Any:
@@ -184,15 +205,46 @@ def task_cancellations() -> int:
     return task.cancelling() if task else 0
 
 
-def _anyio_future(frame: FrameType) -> Any:
-    """Return the asyncio future of the call that an AnyIO worker thread is running.
+def _worker_variables(frames: list[FrameType], library: str) -> list[Any]:
+    """Return the values of the local variables in a library's worker thread loop.
 
-    Return None if `frame` is not the main loop of such a thread.
+    The result is empty unless `frames` is the stack of a thread that `library` started. Callers
+    search the values by type, because a library's private names change between releases.
     """
-    if frame.f_globals.get("__name__") != "anyio._backends._asyncio":
+    values: list[Any] = []
+    for frame in reversed(frames) if library in sys.modules else ():
+        package = _package(frame)
+        if package == library:
+            values += frame.f_locals.values()
+        elif package not in ("threading", "outcome"):  # Trio calls its functions through outcome.
+            break
+    return values
+
+
+def _anyio_future(frames: list[FrameType]) -> Any:
+    """Return the asyncio future of the call that an AnyIO worker thread is running, or None."""
+    for value in _worker_variables(frames, "anyio"):
+        if hasattr(type(value), "get_loop") and hasattr(type(value), "add_done_callback"):
+            return value
+    return None
+
+
+def _trio_task(frames: list[FrameType]) -> Any:
+    """Return the task that awaits this Trio worker thread, once it is suspended, or None."""
+    if not (values := _worker_variables(frames, "trio")):
         return None
-    future = frame.f_locals.get("future")
-    return future if hasattr(future, "get_loop") else None
+    lowlevel = sys.modules["trio"].lowlevel
+    with suppress(RuntimeError):
+        lowlevel.current_trio_token()  # This succeeds only in the thread of the event loop.
+        return None
+    for value in values:
+        # Trio keeps the task in a list, and replaces it with None if the task stops waiting.
+        if type(value) is list and value and isinstance(task := value[0], lowlevel.Task):
+            deadline = time.monotonic() + _SUSPEND_SECONDS
+            while getattr(task.coro, "cr_running", False) and _pause(deadline):
+                pass
+            return task
+    return None
 
 
 def _awaiting_task(future: Any, timeout: float) -> Any:
@@ -212,7 +264,7 @@ def _awaiting_task(future: Any, timeout: float) -> Any:
     running = asyncio.current_task(loop)
     while True:
         suspended = running is None or asyncio.current_task(loop) is not running
-        if (task := _task_awaiting(wrapper)) is not None:
+        if task := _task_awaiting(wrapper) or _task_in_wait(wrapper):
             return task
         if suspended or wrapper.done() or not _pause(deadline):
             return None

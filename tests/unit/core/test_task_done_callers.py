@@ -372,11 +372,12 @@ def test_a_worker_thread_is_not_affected_by_a_later_failure_of_its_task(q: Any) 
     assert left(q) == (2, 0)
 
 
-def test_a_function_in_an_anyio_thread_sees_the_awaiting_coroutine(q: Any) -> None:
-    to_thread = pytest.importorskip("anyio.to_thread")
+@pytest.mark.parametrize("runner", ["anyio on asyncio", "anyio on trio", "trio"])
+def test_a_function_in_a_worker_thread_sees_the_awaiting_coroutine(q: Any, runner: str) -> None:
+    to_thread = pytest.importorskip(f"{runner.split()[0]}.to_thread")
 
     async def main() -> None:
-        for divisor in (1, 0):
+        for divisor in (1, 1, 0):
             value = await to_thread.run_sync(q.get)
             try:
                 divmod(1, divisor)
@@ -384,12 +385,28 @@ def test_a_function_in_an_anyio_thread_sees_the_awaiting_coroutine(q: Any) -> No
                 await to_thread.run_sync(lambda value: q.task_done(value), value)
 
     with pytest.raises(ZeroDivisionError):
-        asyncio.run(main())
-    assert left(q) == (1, 1)
+        pytest.importorskip("anyio").run(main, backend=runner.split()[-1])
+    assert left(q) == (0, 1)
 
 
 def wait_for(awaitable: Any) -> Any:
     return asyncio.wait_for(awaitable, 60)
+
+
+@pytest.mark.parametrize("wait", [asyncio.shield, wait_for, lambda future: asyncio.wait([future])])
+def test_an_executor_call_sees_a_coroutine_that_waits_indirectly(q: Any, wait: Any) -> None:
+    async def main() -> None:
+        loop = asyncio.get_running_loop()
+        for divisor in (1, 1, 0):
+            await wait(loop.run_in_executor(None, q.get))
+            try:
+                divmod(1, divisor)
+            finally:
+                await wait(loop.run_in_executor(None, finish, q))
+
+    with pytest.raises(ZeroDivisionError):
+        asyncio.run(main())
+    assert left(q) == (0, 1)
 
 
 @pytest.mark.parametrize("guard", [asyncio.shield, wait_for, lambda c: wait_for(asyncio.shield(c))])
@@ -561,3 +578,32 @@ def test_a_canceled_get_in_a_thread_leaves_the_next_item(
     q, wait = open_queue(auto_ack=auto_ack), Tasks._wait
     asyncio.run(main())
     assert q.get_nowait() == b"late"
+
+
+def test_threads_that_one_task_waits_for_do_not_share_their_puts(q: Any) -> None:
+    step = threading.Barrier(2, timeout=30)
+
+    def produce() -> None:
+        step.wait()
+        with q.batch() as batch:
+            batch.append(b"d")
+            step.wait()
+            step.wait()
+
+    def consume() -> None:
+        q.get()
+        step.wait()
+        step.wait()
+        try:
+            q.task_done()
+        finally:
+            step.wait()
+
+    async def main() -> None:
+        loop = asyncio.get_running_loop()
+        futures = [loop.run_in_executor(None, function) for function in (produce, consume)]
+        await asyncio.wait(futures)
+        await asyncio.gather(*futures)
+
+    asyncio.run(main())
+    assert left(q) == (3, 0)
