@@ -215,8 +215,9 @@ class QueueRemoved(_SystemError, FileNotFoundError):
     """The queue's files were deleted or replaced while this handle was open.
 
     Under the "sync" and "group" policies, the next put detects this. Under the other policies, the
-    next flush, durable ack or close does. Truncating the control file also causes this error, but
-    renaming the directory does not, except when the dead letters are read.
+    next flush, durable ack or close does. Truncating the control file also causes this error. After
+    the directory is renamed, the handle keeps working, and only reading the dead letters raises
+    this error.
 
     This error is also raised if another queue appears at the handle's path, for example after a
     rename. No items are lost in that case. A consumer raises it once the original queue has

@@ -294,7 +294,8 @@ class Inbox:
             undo.callback(_in_block.discard, self._connection_id)
             _in_block.add(self._connection_id)
             for item in held:
-                if not item._ack_refused:  # Otherwise, an enclosing inbox will reset the flag.
+                # If the flag is already set, the block of an outer inbox set it and will clear it.
+                if not item._ack_refused:
                     undo.callback(setattr, item, "_ack_refused", False)
                     item._ack_refused = True
             yield
@@ -470,10 +471,11 @@ class Inbox:
         self._acked.clear()
 
     def _expired(self, cutoff: float, depth: int) -> list[str]:
-        """Return the IDs of the markers from before `cutoff` that match no queued item.
+        """Return the IDs of the inbox rows that are older than `cutoff` and match no queued item.
 
-        This reads the whole queue. To keep the cost per item constant, it returns nothing until the
-        numbers of acks and of old markers have both reached a tenth of the queue's `depth`.
+        Finding them requires reading all `depth` items in the queue. To keep the cost per ack
+        constant, that is done at most once per `depth // 10` acks, and only if more than
+        `depth // 10` rows are old enough. Otherwise, the result is empty.
         """
         if self._acks_since_expiry < depth // 10:
             return []

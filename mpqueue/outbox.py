@@ -220,10 +220,12 @@ class Outbox:
         too, and their changes name the partition or the child.
 
         Call this method again after changing the schema. In SQLite, writes to the table fail after
-        ALTER TABLE or CREATE UNIQUE INDEX until you do. Until then, the relay also fails if the
-        table was recreated or has a new PostgreSQL inheritance child. For a new partition, it only
-        logs a warning. In SQLite, a write also fails if a TEMP trigger, or a trigger that was
-        created after this call, changes the same row again.
+        ALTER TABLE or CREATE UNIQUE INDEX until you do. The relay fails if you omit the call after
+        recreating the table or adding a PostgreSQL inheritance child. If you omit it after adding a
+        partition, the relay only logs a warning.
+
+        In SQLite, a write also fails if it fires another trigger that changes the same row again.
+        This applies only to TEMP triggers and to triggers that were created after this call.
 
         Args:
             table: The table to watch.

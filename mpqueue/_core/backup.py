@@ -373,7 +373,11 @@ class _Snapshot:
         return pack_meta_slot(values)
 
     def _end_is_lost(self) -> bool:
-        """Return whether the last segment has lost items, which no later item may reveal."""
+        """Return whether the last segment has lost items to corruption.
+
+        Elsewhere, the sequence number of the next intact item reveals a loss. The last segment may
+        have no intact item after the lost ones.
+        """
         last, _ = layout.position_parts(max(self._end, 1) - 1)
         with inspect(self._directory) as view:
             scan = view.scan()
@@ -402,8 +406,8 @@ class _Snapshot:
             "committed_mark_number": acks.committed_mark_number,
             "window": 8 * len(bitmap),
             # The number of items that recovery expects when the copy is first opened. Recovery
-            # reports any shortfall as lost. Set the number only if items really are missing.
-            # Otherwise, items that were acked during the snapshot could be reported as lost.
+            # reports any shortfall as lost. Store 0 unless items really are missing, because
+            # recovery could otherwise report the items that were acked during the snapshot as lost.
             "durable_items": self._claimed if self._segments_missing or self._end_is_lost() else 0,
         }
         head.update({name: values[name] for name in ("recoveries", *layout.CONSUMER_COUNTERS)})

@@ -22,8 +22,9 @@ from mpqueue.exceptions import Closed, LockTimeout, Poisoned, TooLarge
 T = TypeVar("T", default=bytes)
 # A pending item: its body, deduplication key and delay.
 _Entry = tuple[bytes, bytes | str | None, float | None]
-# The wait for another thread's commit may exceed the timeout by this much. Otherwise, brief
-# contention would make a commit fail if its timeout is 0, or hide the fact that the queue is full.
+# A commit may wait this much longer than its timeout for another thread's commit to end. Without
+# this margin, a commit with a timeout of 0 would fail on any contention, and a commit to a full
+# queue could raise LockTimeout instead of Full.
 _LOCK_GRACE_S = 0.25
 
 
@@ -119,7 +120,8 @@ class Batch(Generic[T]):
         wait = -1 if timeout is None else min(float(timeout) + _LOCK_GRACE_S, threading.TIMEOUT_MAX)
         try:
             # Wait for any other thread's commit, which may be putting the items that this thread
-            # appended. As with the put below, the result is saved before a signal handler can run.
+            # appended. map() and extend() run in C, so a signal handler cannot raise between taking
+            # the lock and recording that in `locked`.
             locked.extend(map(self._committing.acquire, [True], [wait]))
             if locked != [True]:
                 raise LockTimeout(

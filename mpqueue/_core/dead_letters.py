@@ -147,7 +147,9 @@ class DeadLetters(Generic[T]):
         """Return whether the dead-letter queue exists, even if it has lost its `meta` file."""
         if isinstance(self._queue, mpqueue.Queue):
             with suppress(Closed):
-                self._queue._check_path()  # The dead letters at the path may be another queue's.
+                # Raise if another queue is now at this path, because the dead letters there would
+                # belong to that queue.
+                self._queue._check_path()
                 path = self._queue.path
                 if not os.path.exists(f"{path}/meta") and self._queue.stats().dead_items:
                     raise QueueRemoved(
@@ -387,8 +389,9 @@ class _RedriveTarget:
     def __init__(self, queue: mpqueue.Queue[Any], timeout: float | None) -> None:
         self.queue = queue
         self.timeout = timeout
-        # To save memory, IDs that differ only in their last two characters share one entry. Its
-        # value concatenates those two characters and a content checksum for each item.
+        # The items seen so far, grouped to save memory. A key is an item ID without its last two
+        # characters. For each item in the group, the value has those two characters followed by a
+        # checksum of the item's body and headers.
         self._seen: dict[str, bytes] = {}
 
     def is_first(self, item: Item[Any]) -> bool:

@@ -92,14 +92,19 @@ class StateFile:
         ledger: The current ledger. Change its contents only through `apply()`.
         bases: The records that count as sent although the sink does not store them under this
             queue's UUID. Change it only through `rebase()`.
-        bases_lost: Whether the journal lacks the bases or departures that the header describes.
-            The flag is saved, so clear it when the operator has chosen how to continue.
-        departures: The bases of earlier destinations. Change it only through `set_departures()`.
-        notes: The text for `Source.notes`. Change it only through `annotate()`.
+        bases_lost: Whether `bases` or `departures` could not be loaded correctly, according to the
+            checksum in the file's header. The flag persists across restarts, so the caller must
+            clear it once the operator has chosen how to continue.
+        departures: For each destination that was used earlier, the value that `bases` had when the
+            forwarder switched away from it. Change it only through `set_departures()`.
+        notes: Text that the sink saves here to detect a loss later. Change it only through
+            `annotate()`.
         corrupt: Whether the file had contents that could not be used.
         incomplete: Whether the ledger that was loaded may lack records up to `state.offered`.
-        synced: The header that matches the journal, if a power cut has left `progress` ahead of it
-            by confirmations alone. The ledger can be reconstructed more precisely from this header.
+        synced: The state as read from `forward`, or None. It is set only if a power cut has left
+            the copy in `progress` newer, and the copy merely counts more records as confirmed. This
+            older state matches the loaded ledger, so the missing part of the ledger can be
+            reconstructed more precisely from it than from `state`.
     """
 
     def __init__(self, queue: Queue[Any], name: str = NAME) -> None:
@@ -140,7 +145,8 @@ class StateFile:
         self.bases_lost = state.bases not in (0, self._checksum_bases())
         outdated = self._size != state.size or state.running == UNSAVED
         if self.bases_lost or (outdated and not state.bases):
-            # Outdated bases could make the forwarder skip items.
+            # Discard the ranges that were sent under earlier UUIDs or names. They may be out of
+            # date, and could then make the forwarder skip items that the sink lacks.
             self.rebase(())
         self._rewrite_at = _REWRITE_BYTES + 2 * len(_snapshot(self.ledger))
         self._unsaved = False  # Whether the file lacks a change because the disk was full.
@@ -171,7 +177,7 @@ class StateFile:
         return xxh64(_departures_entry(self.departures) + _bases_entry(self.bases)) >> 32 | 1
 
     def _header(self, size: int) -> State:
-        """Return the current state as the header of a journal of `size` bytes."""
+        """Return the state to write at the start of the file, ahead of `size` bytes of changes."""
         bases = -1 if self.bases_lost else self._checksum_bases()
         return self.state._replace(size=size, bases=bases)
 
@@ -196,7 +202,10 @@ class StateFile:
             self.bases = bases
 
     def set_departures(self, departures: Departures) -> None:
-        """Set the bases of earlier destinations. The next `save()` writes them."""
+        """Replace the ranges of sent items that are remembered for earlier destinations.
+
+        The next `save()` writes them to the file.
+        """
         if departures or self.departures:
             self._pending.append(_departures_entry(departures) + _bases_entry(self.bases))
             self.departures = departures

@@ -31,7 +31,8 @@ __all__ = ["IterationMixin", "LoopState", "ack_on_read", "release_if_interrupted
 _CHECK_INTERVAL_S = 0.1
 _DRAIN_FLUSH_S = 1.0  # How long drain() waits for an unfinished put before it flushes.
 _DRAIN_POLL_S = 0.002
-# The loop raises if the leases of this many items keep expiring. Fewer may just be jobs that hang.
+# The loop raises UnsettledItem if the leases of this many items keep expiring and nothing is acked.
+# A smaller number is tolerated, because the cause may just be a few jobs that hang.
 _LIVELOCK_ITEMS = 32
 
 

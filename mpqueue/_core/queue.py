@@ -221,8 +221,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         if on_loss is not None and not callable(on_loss):
             raise TypeError("on_loss must be None or a callable that accepts a Corrupt error")
         self._codec: Codec[T] | None = None
-        # The codec that is actually called. It differs from `_codec` for encryption, which depends
-        # on the queue's UUID.
+        # The codec that encodes and decodes items. For an encrypted queue, it is a version of
+        # `_codec` that has been given the queue's UUID, which encryption needs.
         self._bound_codec: Codec[T] | None = None
         self._named = codec
         self._raw = raw

@@ -16,11 +16,13 @@ class ReservedBatch(_native.Reserved):
 
     ack() and nack() settle all remaining items, or only those at the given positions. A `with`
     block acks on success and nacks on an exception. If an orderly shutdown ends the block, the
-    deliveries do not count as attempts; see `Item`. If a loop over the batch ends before an
-    unsettled item, the block returns the unsettled items to the queue and raises `UnsettledItem`.
-    This includes a `break` or `return` at the last item, unless it is settled or an empty slice
-    was nacked. If the batch is garbage-collected, its unsettled items are redelivered and a
-    RuntimeWarning is issued.
+    deliveries do not count as attempts; see `Item`. If the batch is garbage-collected, its
+    unsettled items are redelivered and a RuntimeWarning is issued.
+
+    If a loop over the batch ends without reaching all of the unsettled items, the `with` block
+    returns the unsettled items to the queue and raises `UnsettledItem`. A `break` or `return` at
+    the last item counts as not reaching that item. To leave the loop on purpose, first call
+    `batch.nack(slice(n, None))`, where `n` is the number of items that were processed.
     """
 
     __module__ = "mpqueue"

@@ -43,13 +43,17 @@ _current: ContextVar[object] = ContextVar("mpqueue_item", default=False)
 # For each queue UUID, the highest seq of an item with a key that this process has read.
 _highest_read: dict[bytes | str, int] = {}
 job_id: Callable[[], str] = lambda: os.environ.get("MPQUEUE_ID", "")  # noqa: E731
-"""Return the ID of the item whose job this process is running. A pool's worker replaces this."""
+"""Return the ID of the item whose job this process is running, or "" if there is none.
+
+`mpqueue exec` passes the ID in the environment. A worker of a pool replaces this function.
+"""
 
 
 def record_read(uuid: bytes | str, seq: int) -> object:
     """Record that this thread or task is now processing an item that has a deduplication key.
 
-    Return a unique object, with which is_current() can tell whether it has since read another one.
+    Return a unique object for is_current(), which returns True for that object until this thread or
+    task calls record_read() again.
     """
     if seq > _highest_read.get(uuid, 0):
         _highest_read[uuid] = seq

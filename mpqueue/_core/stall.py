@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from mpqueue._model.stats import Stats
 
 NO_CONSUMER_S = 10.0
-"""How long to wait by default if no consumer can free space. A consumer can restart meanwhile."""
+"""The default wait if no consumer can free space. It gives a consumer time to restart."""
 NO_PROGRESS_S = 300.0
 """How long to wait by default if a consumer has items but frees no space, as during a slow job."""
 

@@ -94,8 +94,9 @@ class StdlibMixin(Generic[T]):
     _is_shutdown: bool
     # After shutdown(immediate=True), join() does not wait for undelivered items.
     _immediate_shutdown = False
-    # Describes a put's or reserve's wait during which no item enters or leaves the queue: the
-    # monotonic times of the first and latest checks, and the unchanged value of progress_of().
+    # _stall() uses this to measure how long a put or reserve has waited while no item entered or
+    # left the queue. It holds the monotonic times of the first and latest checks in that period,
+    # and the value that progress_of() returned in those checks.
     _self_blocked = (0.0, 0.0, 0)
     _stall_check_at = 0.0  # The monotonic time of the next check in _warn_if_stalled().
     _warned_in_join = False
@@ -215,7 +216,8 @@ class StdlibMixin(Generic[T]):
 
         This is called periodically during a wait without a timeout.
         """
-        # Check the threads first, because the last worker may ack its item and exit meanwhile.
+        # Check for other threads before reading the statistics. In the opposite order, the last
+        # worker thread could ack its item and exit in between, which would look like a deadlock.
         alone = blocks_thread and _sleeps_alone() and not _expects_signal()
         if not ((full := self._exhausted()) or self._producer_blocked()):
             return
@@ -232,7 +234,8 @@ class StdlibMixin(Generic[T]):
             "queue's limit"
         )
         seconds = self._stall()[0]
-        # If the queue is only too full for one producer's put, a smaller put can end the wait.
+        # Raise only if no item of any size fits. If the queue merely lacks space for one large put,
+        # another producer can still put a smaller item, which would end the consumer's wait.
         if alone and full and seconds >= STALL_WARN_SECONDS:
             self._self_blocked = 0.0, 0.0, 0
             raise UnsettledItem(f"{problem}, and the process has no other thread. {remedy}")
@@ -243,7 +246,8 @@ class StdlibMixin(Generic[T]):
     def _stall(self) -> tuple[float, int]:
         """Return how many seconds a call has waited while no item entered or left the queue.
 
-        The second result is the counter from progress_of(), which increases when an item does so.
+        The second result is the counter from progress_of(), which increases whenever an item enters
+        or leaves the queue.
         """
         now, progress = time.monotonic(), progress_of(self.stats())
         first, last, before = self._self_blocked
@@ -409,7 +413,8 @@ class StdlibMixin(Generic[T]):
 
     def _join_stalled(self, seconds: float) -> None:
         """Warn or raise because the consumer in this process has finished no item for `seconds`."""
-        # Check the threads first, because the last worker may finish its item and exit meanwhile.
+        # Check for other threads before counting the items. In the opposite order, the last worker
+        # thread could finish its item and exit in between, which would look like a deadlock.
         alone = _sleeps_alone()
         if not (self._process_consumes() and (pending := self._pending())):
             return

@@ -54,14 +54,15 @@ WARN_ITEMS = 1000
 UNACKED_MAX = 32768  # Limits the memory that get() uses if task_done() calls are missing.
 STALL_WARN_SECONDS = 1.0
 SLOW_WARN_SECONDS = 30.0
-# get() pauses to let the items in progress finish once this many acks are deferred, or one has been
-# deferred this long. A small capacity lowers the first limit, and a short lease the second.
+# An ack is deferred if task_done() does not say which item is finished. get() pauses to let all
+# items finish once PAUSE_AFTER_ITEMS acks are deferred, or the oldest is PAUSE_AFTER_SECONDS old.
+# These limits are capped at half the queue's capacity and a quarter of its lease timeout.
 PAUSE_AFTER_ITEMS = 256
 PAUSE_AFTER_SECONDS = 2.0
 PAUSE_SECONDS = 0.5
 PAUSE_MAX_SECONDS = 5.0
-# If items are passed between threads and get() has paused in vain for them to finish, it does not
-# pause again for this many times the length of a pause.
+# After a pause times out, get() does not pause again for this multiple of a pause's length. This
+# applies only if the application calls get() and task_done() in different threads.
 PAUSE_SPACING = 20
 
 TOO_MANY = "task_done() called too many times: no item from get() is unfinished in this process"
@@ -104,7 +105,8 @@ class _PerThread(threading.local):
     # The application's functions that were on the stack when this thread's last get() raised an
     # exception. It is None if that get() succeeded.
     failed_get: set[int] | None = None
-    interrupts: int | None = None  # The count of interruptions, such as Ctrl-C, at its last get().
+    # The number of interruptions, such as Ctrl-C, at the time of this thread's last get().
+    interrupts: int | None = None
 
 
 def _out_of_space(queue: StdlibMixin[Any]) -> bool:
@@ -163,8 +165,8 @@ class Tasks(FastTasks):
         self._pause_until = 0.0
         # The delivery count and time when get() last gave up waiting for items to finish.
         self._failed_pause = 0, 0.0
-        # While unacked items block a get() or put(), this is the total number of completed get()
-        # and task_done() calls, and the time at which it last changed. Otherwise it is None.
+        # Measures how long unacked items have blocked a get() or put(), or is None if they do not.
+        # It holds the count of get() and task_done() calls, and the time when that count changed.
         self._stall: tuple[int, float] | None = None
         self._warned = False
         self.ended_by_ctrl_c = False  # Whether an uncaught KeyboardInterrupt is ending the process.
@@ -426,12 +428,14 @@ class Tasks(FastTasks):
         interrupted stays unacked.
         """
         stack = call_stack.capture(2)
-        task_groups.repair()  # The C version of get() does not apply this asyncio fix.
+        # Correct asyncio's count of cancellations here, because the C version of get() does not.
+        task_groups.repair()
         in_callback, found = unwinding.done_callback(stack)
         found = found or unwinding.current(stack)
         verdict = Verdict.FINISHED if found else self._flow.check_done(stack.frames)
         caught_ctrl_c = not found and self._this_thread.interrupts not in (None, interrupts())
-        # While exiting after Ctrl-C, executors reject work, so the job may have failed silently.
+        # Treat the work as interrupted if the process is exiting after Ctrl-C. Executors reject new
+        # work at that point, so the job may have failed unnoticed.
         if caught_ctrl_c or verdict is Verdict.INTERRUPTED or is_exiting_after_ctrl_c():
             found = unwinding.interruption()
         if self._task_items and found is None:
@@ -617,8 +621,9 @@ class Tasks(FastTasks):
         Deferred acks are applied only when no item is in progress. Without a pause, that would
         never happen while several threads are kept busy.
 
-        A pause times out if a slow job outlasts it. The next pause then needs twice as many
-        deferred acks, or one that is twice as old, and does not start while that job may still run.
+        A pause times out if a slow job outlasts it. No further pause starts while that job may
+        still be running. The two thresholds for pausing, the number of deferred acks and their age,
+        are also doubled.
         """
         with self._lock:
             now, scale = time.monotonic(), self._pause_scale
@@ -732,8 +737,9 @@ class Tasks(FastTasks):
         if prolonged or (noticeable and owes_acks):
             self._warn(problem)
         deadlocked = noticeable and left == math.inf and threading.active_count() == 1
-        # Unless items are passed between threads, no thread is left to ack them. If the timeout
-        # expires while ready items are withheld, raise at once, because Empty would be misleading.
+        # No other thread is working on an item. Unless the application passes items between
+        # threads, nothing will ack them, so raise after a long wait. Also raise if get() times out
+        # while UNACKED_MAX keeps it from returning ready items, because Empty would be misleading.
         abandoned = not self._handed_off and (prolonged or (withheld and left <= 0))
         if deadlocked or abandoned:
             raise UnfinishedTasks(self._explain(problem))

@@ -76,10 +76,13 @@ def current(stack: Stack | None = None) -> Unwinding | None:
 
 
 def hidden_by_close(on_entry: int) -> BaseException | None:
-    """Return the exception that is ending a `with` block that `ExitStack.close()` exits, if any.
+    """Return the propagating exception that `ExitStack.close()` hides from a `with` block, if any.
 
-    close() tells each block that it has succeeded, even in a `finally` clause. `on_entry` is the
-    id() of the exception that was active when the block began, which cannot have interrupted it.
+    In `finally: stack.close()`, the stack calls each `__exit__()` as if there were no exception, so
+    an item would be acked although its work failed.
+
+    `on_entry` is the id() of the exception that was already being handled when the block began.
+    That exception cannot have interrupted the block, so it is ignored.
     """
     if (error := sys.exception()) is None or id(error) == on_entry:
         return None
@@ -112,8 +115,8 @@ def _unhandled(innermost: BaseException, stack: Stack | None) -> BaseException |
 def _is_caller(frame: FrameType, error: BaseException, stack: Stack | None) -> bool:
     """Return whether `frame`, which is handling `error`, belongs to the caller.
 
-    The frame may belong to another task or thread, because all those that wait for a failed future
-    receive the same exception object.
+    The frame may belong to another task or thread, because all tasks and threads that wait for a
+    failed future receive the same exception object.
     """
     if stack is None:
         return any(frame is each for each, _ in walk_stack(sys._getframe()))

@@ -1,7 +1,7 @@
 """Notice a `break` or `return` in `for row in batch.array`.
 
 That requires a subclass of ndarray. Some libraries reject subclasses, so `ReservedArray.array`
-returns one only in the header of a `for` loop.
+returns the subclass only when it is evaluated after the `in` of a `for` statement.
 """
 
 from __future__ import annotations
@@ -35,7 +35,11 @@ class _WatchedArray(numpy.ndarray):  # type: ignore[type-arg, unused-ignore]
 
 
 def watch(array: NDArray[Any], batch: object, code: CodeType | None) -> NDArray[Any]:
-    """Return a view that tells `batch` how the loops in `code` over its rows or fields end."""
+    """Return a view of `array` that tells `batch` if a loop over it ends early.
+
+    Only the loops in the function `code` are watched. A loop over one field, as in
+    `for x in view["x"]`, is watched too.
+    """
     view = array.view(_WatchedArray)
     view.batch, view.code = batch, code
     return view

@@ -57,13 +57,15 @@ class State(NamedTuple):
             Any other value is the epoch in which changes were written but not synced.
         size: The length of the journal in bytes.
         events: The value of the queue's `loss_events` counter that a forwarder last reported on
-            exit. Until the first report, it is the counter's value before the first run.
+            exit. Until the first report, it is 0.
         missing: An upper bound on the confirmed records that the sink is known to lack, and that
             have been neither resent nor counted in `lost` yet.
         in_doubt: 1 if the sink may have lost records and the operator has not yet chosen whether to
             resend them, or else 0.
-        bases: A checksum of the bases of the current and earlier destinations. It shows whether an
-            incomplete journal still has them. It is 0 if there are none, and -1 if they were lost.
+        bases: A checksum of the ranges of items that were sent under an earlier UUID or name, as
+            saved for the current and earlier destinations. If the journal is incomplete, the
+            checksum shows whether those ranges survived. It is 0 if there are no such ranges, and
+            -1 if they were lost.
     """
 
     queue: str

@@ -62,15 +62,15 @@ class Kind(enum.IntEnum):
     """How certain it is that the items in a range were sent. The values are stored on disk."""
 
     SENT = 0
-    """Every position was sent."""
+    """Every item in the range was sent."""
     PRESUMED = 1
-    """The positions were probably sent. If the sink loses them, the count is an upper bound.
+    """The items were probably sent. If the sink loses them, the count is an upper bound.
 
     Either a power cut erased this part of the ledger, or the records are being resent or counted as
     lost although the sink may still have them, as with `--acked resend`.
     """
     SUMMARY = 2
-    """Some of the positions were sent, but it is not known which."""
+    """Some of the items in the range were sent, but it is not known which."""
 
 
 class Span(NamedTuple):
@@ -109,16 +109,21 @@ class Change(NamedTuple):
 class Omissions(NamedTuple):
     """The items that a sink lacks although it has stored later ones, such as dead letters.
 
-    The sink stores this value before the write that moves its offset past those positions. Any
-    replica or backup that has the write therefore has the value, and readers do not affect it.
-    A position in these ranges counts as not stored, even if the ledger lists it as sent. A range
-    that is too wide can cause duplicates, but no loss.
+    This list is stored in the sink. For example, if item 5 is dead-lettered, the sink records that
+    before it stores item 6. Any replica or backup that has item 6 therefore shows that item 5 is
+    missing. Programs that consume the sink's records do not change the list.
+
+    A listed item counts as not stored, even if the ledger says that it was sent. Listing too many
+    items can cause duplicates, but no loss.
     """
 
     lost: int = 0
-    """The queue's total of lost records. If the queue has a lower total, it was rolled back."""
+    """The queue's total of lost records when this list was saved.
+
+    The total never decreases, so a queue that now has a lower one was restored to an older state.
+    """
     ranges: Sequence[tuple[Position, Position]] = ()
-    """The ascending ranges (after, until] of the positions."""
+    """The missing items, as ascending ranges (after, until] of positions."""
 
     @classmethod
     def parse(cls, text: str) -> Omissions:
@@ -159,8 +164,11 @@ class Base(NamedTuple):
 
     position: Position = 0
     uuid: str = ""
-    """The UUID under which the sink stores the records, or "" if the operator chose to skip
-    all records up to `position`. The earlier bases then do not apply to the current destination."""
+    """The UUID under which the sink stores the records.
+
+    It is "" if the operator chose, with `--acked skip`, not to resend the records up to `position`.
+    The current sink is then not expected to have this range or any earlier one.
+    """
     receipt: int = 0
     """The sink's receipt for the last of these records, or for a later record with the same UUID.
     """
@@ -169,10 +177,14 @@ class Base(NamedTuple):
 
 
 Bases = tuple[Base, ...]
-"""A queue's `Base` ranges, oldest first. Each restore and each decision to skip adds one."""
+"""A queue's `Base` ranges, oldest first. Restoring a backup adds one, as does `--acked skip`."""
 
 Departures = dict[tuple[str, str], Bases]
-"""The bases of each (address, name) when the forwarder last left it, oldest departure first."""
+"""The `Bases` that applied to each earlier destination when the forwarder switched away from it.
+
+A key consists of the sink's address and the queue's name in that sink. The most recently used
+destination comes last.
+"""
 
 NO_EVIDENCE = -1
 """The receipt for a destination about which nothing is known. It equals `invalidated(0)`."""
@@ -230,10 +242,10 @@ def resume(sent: Bases, uuid: str, name: str, stored: Position) -> tuple[Bases, 
 
 
 def depart(departures: Departures, address: str, name: str, bases: Bases) -> Departures:
-    """Return a copy of `departures` that records that the forwarder leaves (address, name).
+    """Return a copy of `departures` with an entry for the destination that the forwarder leaves.
 
-    The new entry has the `bases` that follow the operator's last choice to skip. If there are no
-    such bases and no other entries, the result is empty.
+    The entry's key is (address, name). Its value is `bases`, without the ranges that the operator
+    chose not to resend. If that value is empty and there is no other entry, return an empty dict.
     """
     named = tuple(base._replace(name=base.name or name) for base in checked(bases))
     others = {key: each for key, each in departures.items() if key != (address, name)}
@@ -241,12 +253,17 @@ def depart(departures: Departures, address: str, name: str, bases: Bases) -> Dep
 
 
 def recall(departures: Departures, address: str, bases: Bases, own: Base) -> Bases:
-    """Add to `bases` the ranges on which a previously used destination depends.
+    """Return `bases` plus the ranges that were saved for a destination that is being used again.
 
-    `own` has the destination's UUID, name and last position. A sink offset does not show where the
-    records under a name begin, so every name depends on the bases that it had when it was left.
-    Two addresses may lead to the same sink. A departure from another address therefore applies too,
-    unless the forwarder has left the same name at this address since then.
+    Suppose that items 1 to 10 were sent under the name "a", and items 11 to 20 under "b". The sink
+    reports only that "b" ends at item 20, and not that it begins at item 11. When the forwarder
+    returns to "b", it needs the saved range for "a" to check that the sink still has items 1 to 10.
+    Any ranges that were saved when the forwarder left "a" are added in the same way.
+
+    `own` has the UUID, name and last stored position of the destination at `address`.
+
+    Two addresses may lead to the same sink. Entries of `departures` with the same name but another
+    address are therefore used too, unless they are older than the entry for `address`.
     """
 
     def saved_for(name: str) -> Iterator[Base]:
@@ -262,7 +279,8 @@ def recall(departures: Departures, address: str, bases: Bases, own: Base) -> Bas
             seen.add(key)
             for each in saved_for(base.name) if base.name != own.name else ():
                 add(each._replace(position=min(each.position, base.position)))
-            # If two ranges end together, keep the one on which the other depends.
+            # If two ranges end at the same position, keep the one that was added first. The ranges
+            # that were saved for this range's name were added above, so they take precedence.
             recalled = base._replace(receipt=invalidated(base.receipt))
             result.setdefault(base.position, current.get(key, recalled))
 
@@ -275,7 +293,11 @@ def recall(departures: Departures, address: str, bases: Bases, own: Base) -> Bas
 
 
 def checked(bases: Bases) -> Bases:
-    """Return the bases that follow the operator's last choice to skip."""
+    """Return the ranges in `bases` that the current sink is expected to have.
+
+    An entry without a UUID means that the operator chose not to resend the records up to that
+    point. Only the ranges after the last such entry are returned.
+    """
     return tuple(takewhile(lambda base: base.uuid, reversed(bases)))[::-1]
 
 
@@ -306,7 +328,7 @@ def check_bases(
     """Check whether the sink still has the records that were sent under earlier UUIDs or names.
 
     `sink_offset(base)` returns the last position that the sink stores under the UUID of `base`.
-    Only the bases that follow the operator's last choice to skip are checked.
+    Ranges that the operator chose not to resend are not checked.
 
     Returns:
         The bases without the records that the sink has lost, and the ascending ranges
@@ -366,9 +388,11 @@ class Ledger:
     def may_be_foreign(self, position: Position) -> bool:
         """Return whether a copy of this queue may have sent the sink's record at `position`.
 
-        That is possible if this queue sent earlier records but not this one. It is also possible if
-        the record is in a merged range, but in neither the first nor the last epoch of that range.
-        The epochs in between are not recorded, and a copy normally has its own epoch.
+        That is possible if this queue sent earlier records but not this one.
+
+        It is also possible inside a range that `summarize()` has merged. For example, a range from
+        epoch 2 to epoch 9 does not show whether this queue ever had epoch 5, so a record with epoch
+        5 may come from a copy. Records with epoch 2 or 9 count as this queue's own.
         """
         if not (index := bisect_right(self.spans, position, key=_FIRST)):
             return False

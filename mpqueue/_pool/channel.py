@@ -60,8 +60,8 @@ Kind = Literal[
     "undecodable",
     "missing_key",
     "unwritable",  # A file that outlives the job cannot be written, so the pool must stop.
-    # The job is waiting for space in the queue. `position` is the queue's activity counter; see
-    # progress_of().
+    # The job is waiting for space in the queue. In this report, `position` is a counter that
+    # increases whenever an item enters or leaves the queue.
     "blocked",
     "compressing",  # `cause` is the path of a compressed file that the worker has open, or "".
     "truncated",  # The starting worker has opened a file with mode "w". `cause` is its path.
@@ -236,8 +236,9 @@ class Channel:
     def refuse_put(self, progress: int) -> None:
         """Make the worker's put, which is waiting for space, raise Full.
 
-        `progress` is the queue's activity counter, as reported by the worker. The worker ignores
-        the refusal if the counter has changed since.
+        `progress` is the value that the worker reported for a counter that increases whenever an
+        item enters or leaves the queue. If the counter has changed since, there may be space, so
+        the worker ignores the refusal.
 
         The refusal is written into the shared file that holds the batch. Overwriting the batch is
         safe, because the worker has already loaded it.

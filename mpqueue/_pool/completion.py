@@ -58,7 +58,9 @@ def finish(
     If `tasks` is true, also wait for the asyncio tasks and executor calls that the awaitables
     start. Return `result`, or its final value if it is an awaitable or a future.
     """
-    # An initializer is exempt, because it may return the result of signal.signal().
+    # Reject a returned closure, which suggests that a misused decorator never ran the handler. Skip
+    # this check for an initializer (`tasks` is false), which may end with
+    # `return signal.signal(...)` and so return the previous signal handler.
     if tasks and type(result) is FunctionType and result.__closure__:
         raise Reject(
             f"the function returned {result.__qualname__}, an object of type function, instead of "

@@ -14,7 +14,7 @@ from mpqueue._util import linux
 
 
 class DeletionCheck:
-    """The open output files, each with its offset at the last successful check."""
+    """Detects writes to deleted files by comparing their offsets with those at the last check."""
 
     def __init__(self) -> None:
         self._offsets: dict[weakref.ref[io.FileIO], int] = {}
@@ -22,7 +22,8 @@ class DeletionCheck:
     def add(self, file: io.FileIO) -> None:
         """Watch `file` if it is a named, write-only regular file other than stdout and stderr.
 
-        The application can still use the contents of a readable file after it has been deleted.
+        A file that is also open for reading is not watched, because the application can still read
+        the data back after the file has been deleted.
         """
         status = os.fstat(file.fileno())
         named = stat.S_ISREG(status.st_mode) and status.st_nlink

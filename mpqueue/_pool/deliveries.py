@@ -300,9 +300,10 @@ class Deliveries:
     def _reject_later(self, item: Item[Any], reason: str, error: Exception) -> None:
         """Release an item that could not be dead-lettered for lack of space, to try again later.
 
-        Settling the other items can free space. A run with `until_empty` must not wait forever, so
-        if the move of this item has failed before, raise `error` in two cases: only rejected items
-        remain, or the moves keep failing while no other item is ready or running.
+        Settling the other items can free space. However, a run with `until_empty` must not wait for
+        that forever. From this item's second failure on, such a run raises `error` if all remaining
+        items are waiting to be dead-lettered. It also raises `error` if dead-lettering keeps
+        failing while no other item is ready or running.
         """
         if item.id not in self._rejected:
             self._rejected[item.id] = reason

@@ -97,7 +97,8 @@ def _serve(
             return
         files = output.OpenFiles(inherited)
         stray_errors.install()
-        stray_errors.collect_kept_tasks()  # The tasks that exist now belong to no job.
+        # Report the errors of tasks from startup now, so that they do not fail the first job.
+        stray_errors.collect_kept_tasks()
         with contextlib.suppress(Exception):  # Keep buffered text out of the first job's output.
             files.flush()
         end.end_output()
@@ -157,7 +158,9 @@ def _run_jobs(
         try:
             if (result := handler(value)) is not None:
                 completion.finish(result, loop.run)
-            result = None  # It may be the last reference to an unclosed file.
+            # Drop the result now. If it is the last reference to an unclosed file, Python closes
+            # the file here, and a write error fails this job.
+            result = None
             stray_errors.collect_kept_tasks()
             files.flush()
             if stray_errors.errors:

@@ -64,9 +64,9 @@ class OutputRelay:
         """Make the delivered output durable, or raise OSError."""
 
     def adopt(self, pipe: int) -> None:
-        """Keep copying an exited worker's stdout, if possible, as a subprocess may still use it.
+        """Keep relaying the output from `pipe`, the stdout of an exited worker, if possible.
 
-        The caller closes the descriptor.
+        A subprocess of the worker may still write to the pipe. The caller closes the descriptor.
         """
 
     def suspects(self) -> Sequence[Item[Any]]:

@@ -161,7 +161,9 @@ class OpenFiles:
             self._watch_deletion(reference())
         for stream in (sys.__stdout__, sys.__stderr__):
             with contextlib.suppress(OSError, ValueError):  # The stream was closed or detached.
-                # A buffered pipe or device keeps the unwritten data, so a flush finds its error.
+                # Intercept write errors if the stream is a regular file or is unbuffered. A
+                # buffered pipe or device does not need this: the unwritten data stays in the
+                # buffer, so the next flush raises the error again.
                 if _is_regular(stream) or type(getattr(stream, "buffer", None)) is io.FileIO:
                     raw = _layers(stream)[-1]
                     raw.write = functools.partial(_write_standard_stream, raw)
@@ -269,7 +271,8 @@ class OpenFiles:
                 if not (descriptor := compressed.descriptor_of(_layers(file)[-1])):
                     continue
                 self.compressed_path = linux.descriptor_path(descriptor)
-                # A running thread may be doing unrelated work, such as compressing a rotated log.
+                # Skip a file that was opened by a background thread that is still running. That
+                # thread's work may be unrelated to the job, such as compressing a rotated log.
                 opener = self._openers.get(descriptor)
                 if opener is not threading.main_thread() and opener in threading.enumerate():
                     continue
@@ -284,7 +287,8 @@ class OpenFiles:
 def _write_standard_stream(raw: io.FileIO, data: Any) -> int:
     """Write to the file behind stdout or stderr, and let is_stream_error() recognize a failure.
 
-    A later flush cannot detect the failure, because an unbuffered or large write leaves no data.
+    A later flush cannot detect the failure, because an unbuffered or large write bypasses the
+    buffer and so leaves nothing to flush.
     """
     try:
         return io.FileIO.write(raw, data)

@@ -27,7 +27,10 @@ errors: list[BaseException] = []
 """The errors that have occurred in this process since the list was last cleared."""
 
 thread_failures: list[str] = []
-"""Descriptions of the uncaught exceptions in threads that have not made a job fail."""
+"""Descriptions of uncaught exceptions in threads, except those raised during a job that failed.
+
+The worker reports the first one when it exits.
+"""
 
 
 def install() -> None:
@@ -40,7 +43,8 @@ def install() -> None:
     def on_thread_error(args: threading.ExceptHookArgs) -> None:
         if isinstance(args.exc_value, Exception):
             errors.append(args.exc_value)
-            # A daemon thread can fail merely because the exiting worker has closed its files.
+            # Do not count the failure of a daemon thread while the worker is exiting. The thread
+            # may have failed merely because the worker has closed the files that it was using.
             if threading.main_thread().is_alive() or not (args.thread and args.thread.daemon):
                 thread_failures.append(f"a thread raised {args.exc_type.__name__} outside a job")
         thread_hook(args)

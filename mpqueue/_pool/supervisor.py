@@ -52,7 +52,10 @@ class Child(ABC):
     canceled = False
     """Whether the process is being terminated because the supervisor is shutting down."""
     blocked_at: int | None = None
-    """The queue's activity counter (see progress_of()) when the job last reported a blocked put."""
+    """The value of progress_of() when the job last reported that its put is waiting for space.
+
+    That counter increases whenever an item enters or leaves the queue.
+    """
 
     @abstractmethod
     def has_exited(self) -> bool:

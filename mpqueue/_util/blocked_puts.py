@@ -59,8 +59,8 @@ class Listener:
     def answer(self, refuses: Callable[[bytes, int], bool]) -> None:
         """Read one message from a command whose put is blocked, and reply whether it must fail.
 
-        The function `refuses` decides. It receives the command's address and the value of the
-        queue's activity counter that the command saw.
+        The function `refuses` decides. It receives the command's address and the `progress` value
+        that the command passed to is_deadlocked().
         """
         assert self.socket is not None
         with contextlib.suppress(OSError):

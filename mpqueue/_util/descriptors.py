@@ -159,9 +159,9 @@ class Descriptor:
     def fileno(self) -> int:
         """Return the descriptor's number, or raise OSError if any code has closed it.
 
-        If the file was locked before a fork, the child tries to take the lock here. While the
-        parent is alive, the child may use the file without the lock. After that, BlockingIOError is
-        raised if another process has the lock.
+        If the file was locked before a fork, the child tries to take the lock here. If another
+        process has the lock and the parent has exited, BlockingIOError is raised. While the parent
+        is alive, the child may use the file without the lock.
         """
         if self.closed or self.lost:
             who = "" if self.closed else " by other code in this process"

@@ -56,7 +56,9 @@ class _Wrapper:
             if number in _COUNTED or number in _COUNTED_IF_RAISED:
                 note_signal(True)
             if isinstance(error, Exception):
-                vars(error)["_mpqueue_from_signal"] = True  # See error_ignore() in error.h.
+                # Flag the exception, so that error_ignore() in the C extension raises it again
+                # later instead of discarding it.
+                vars(error)["_mpqueue_from_signal"] = True
             # Omit this frame, so that the traceback of Ctrl-C ends in the interrupted code.
             error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next
             raise
@@ -69,7 +71,8 @@ def _run_pending() -> None:
     if _deferral.pending and _deferral.depth <= 0:
         number, (handler, frame) = _deferral.pending.popitem()
         try:
-            _run_pending()  # Earlier signals come first.
+            # popitem() took the newest signal, so handle the earlier ones first.
+            _run_pending()
         finally:
             handler(number, frame)
 

@@ -142,10 +142,12 @@ def take_read_lease(descriptor: int) -> None:
 
 
 def has_other_writer(descriptor: int) -> bool:
-    """Return whether a file is known to be open for writing apart from `descriptor`.
+    """Return whether the file of `descriptor` is known to be open for writing elsewhere too.
 
-    The kernel refuses a read lease on a file that has any writer, so `descriptor` is read-only
-    during the test. It loses its offset and locks. Only the file's owner or root gets an answer.
+    The test requests a read lease, which the kernel refuses if the file has any writer. So that it
+    does not count as a writer itself, `descriptor` is reopened read-only during the test, which
+    resets its offset and drops its locks. Only the file's owner and root can take a lease, so the
+    result is False for other users.
     """
     link = descriptor_link(descriptor)
     flags, tag = fcntl.fcntl(descriptor, fcntl.F_GETFL), io_signal(descriptor)

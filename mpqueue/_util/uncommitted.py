@@ -86,7 +86,10 @@ _thread_puts: ContextVar[tuple[int, _Puts] | None] = ContextVar("mpqueue_puts", 
 # block. Child tasks inherit this variable, and use it to add their puts to the parent's.
 _block: ContextVar[tuple[_Puts, object] | None] = ContextVar("mpqueue_block", default=None)
 put_caller: ContextVar[int] = ContextVar("mpqueue_put_caller", default=0)
-"""During an async put, identifies the task that called it. Another task may be running the put."""
+"""Identifies the task that called the current async put.
+
+That is not always the task that runs the put: `gather(q.put(a), q.put(b))` runs each in a new task.
+"""
 
 
 def _own_puts() -> _Puts:
@@ -260,9 +263,9 @@ def _is_canceled(number: int) -> bool:
 def record_unchecked_ack() -> None:
     """Record that the caller acks an item without checking that its own puts have finished.
 
-    If one of the caller's puts is unfinished, disable that check until the put finishes. The put
-    may contain the work of the acked item. Raising UnsettledItem for a later item would abort the
-    put, and so cause the loss that the check is meant to prevent.
+    If one of the caller's puts is unfinished, disable that check until the put finishes. For
+    example, an uncommitted batch may contain the output of the item that is being acked. Raising
+    UnsettledItem for a later item would discard the batch, and that output would be lost.
     """
     if puts_started() and not (puts := _own_puts()).checks_suspended():
         unfinished = (key for key, (_, is_unfinished, _) in list(puts.items()) if is_unfinished())

@@ -219,7 +219,8 @@ class AsyncConsumer(Generic[T]):
             if self._closing or self._threads.forked():
                 raise self._closed_error()
         if polling and self._waiters:
-            # This call cannot wait for its turn, so serve the earlier tasks now.
+            # This call has a timeout of 0, so it cannot wait behind the other tasks. Give them
+            # their items now, so that it can take an item if one is left.
             self._watch()
             self._dispatch(len(self._waiters))
         if not self._waiters:  # Do not overtake tasks that are already waiting.
@@ -316,7 +317,10 @@ class AsyncConsumer(Generic[T]):
         return loop
 
     def _check_stall(self) -> None:
-        """Warn if unacked items keep the tasks waiting. Any task or callback may still ack them."""
+        """Warn if tasks are waiting for an item while the consumer's unacked items fill the queue.
+
+        This is not an error, because another task or a callback may still ack those items.
+        """
         self._stall_timer = None
         if self._waiters and not self.closed:
             self._watch()

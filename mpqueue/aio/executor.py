@@ -43,9 +43,12 @@ class ThreadPool:
             return loop.run_in_executor(self._pool, partial(function, *args, **kwargs))
         except RuntimeError as error:
             if not str(error).startswith("cannot schedule new futures"):
-                raise  # If a thread could not start, the job is queued and must not run twice.
+                # The pool may have queued the call and then failed to start a thread. Running the
+                # function below as well could run it twice.
+                raise
 
-        # The pool has shut down, because the queue is closed or the main thread has ended.
+        # The pool has shut down, because the queue is closed or the main thread has ended. Run the
+        # function on the event loop instead.
         future: asyncio.Future[R] = loop.create_future()
 
         def run_in_loop() -> None:

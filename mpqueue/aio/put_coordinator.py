@@ -25,7 +25,9 @@ from mpqueue._util.uncommitted import current_block, put_caller
 from mpqueue.aio.executor import ThreadPool
 from mpqueue.exceptions import Full, LockTimeout
 
-DEADLOCK_SECONDS = 30.0  # Gives an idle task time to reserve and ack another item.
+# How long all `with item:` blocks must wait for space before their puts raise Full. In that time,
+# an idle task may still free space by reserving and acking another item.
+DEADLOCK_SECONDS = 30.0
 _OWN_FLUSH = 2**64 - 1
 """The ticket of a put that needs its own flush, as under the "sync" durability policy."""
 
@@ -48,7 +50,10 @@ class Turn:
     expired: bool = False
 
     def is_smaller(self, other: Turn) -> bool:
-        """Return whether this put needs less of the kind of space that `other` is waiting for."""
+        """Return whether this put is smaller than `other`, a put that could not write.
+
+        Compare the numbers of items if `other` hit the `capacity` limit, or else the sizes.
+        """
         if getattr(other.error, "reason", None) == "capacity":
             return self.items < other.items
         return self.size < other.size
@@ -66,7 +71,9 @@ class PutCoordinator:
         # take quadratic time.
         self._unreviewed: OrderedDict[Turn, None] = OrderedDict()
         self._overtaking: Turn | None = None  # The put that is trying to overtake the first one.
-        self._smallest: Turn | None = None  # The smallest put to fail since `first` last tried.
+        # The smallest put that has failed since the oldest put last tried to write, counting the
+        # oldest put itself. A put of at least this size would not fit either.
+        self._smallest: Turn | None = None
         self._stalled = False  # Whether the first put has failed more than once.
         self._review_scheduled = False
         self._deadlocked_since: float | None = None
@@ -84,8 +91,9 @@ class PutCoordinator:
     def join(self, turn: Turn) -> None:
         """Add a put to the line of waiting puts. The caller must later call `leave`.
 
-        If the deadline has passed and the put is behind one that is waiting for free space or a
-        lock, `turn.ready` raises Full or LockTimeout. Behind a slow write, it keeps waiting.
+        If the put's deadline passes while an earlier put is waiting for free space or a lock,
+        `turn.ready` raises Full or LockTimeout. If the earlier put is merely slow to write, this
+        put keeps waiting past its deadline.
         """
         if not self.turns:
             turn.ready.set_result(None)
@@ -157,7 +165,9 @@ class PutCoordinator:
             if turn.ready.done() or not (turn.expired or self._stalled):
                 continue
             smaller = turn.is_smaller(self.first if turn.expired else self._smallest)
-            may_fit = smaller or (turn.keyed and turn.error is None)  # A duplicate needs no space.
+            # A put with a deduplication key gets one try whatever its size, because it needs no
+            # space if it turns out to be a duplicate.
+            may_fit = smaller or (turn.keyed and turn.error is None)
             if may_fit and isinstance(error, Full) and self._is_next_of_its_task(turn):
                 self._overtaking = turn
                 turn.ready.set_result(None)
@@ -167,8 +177,9 @@ class PutCoordinator:
     def _is_next_of_its_task(self, turn: Turn) -> bool:
         """Return whether no earlier put of the same task is waiting.
 
-        A `with item:` block of this queue counts as a separate task, because an earlier put may
-        need the space that its ack will free.
+        If `turn` was made inside the `with` block of one of this queue's items, only the puts of
+        that block count. An earlier put from outside the block may be waiting for the space that
+        the item's ack will free, so waiting behind that put would deadlock.
         """
         own = self._by_caller[turn.caller]
         if (oldest := next(iter(own))).block == turn.block:

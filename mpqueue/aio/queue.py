@@ -115,7 +115,8 @@ class AsyncQueue(Generic[T]):
         encode = self.queue._encode
         body: Any = item if encode is None else encode(item)
         if isinstance(headers, Mapping):
-            headers = dict(headers)  # Another task may change them while this put waits.
+            # Copy the headers, because another task may change them while this put waits.
+            headers = dict(headers)
             if "once-id" in headers:
                 retries.check_put(self.queue, body, headers)
         coordinator = self._get_coordinator()
@@ -274,7 +275,9 @@ class AsyncQueue(Generic[T]):
         try:
             try:
                 await turn.ready
-            except Full:  # This put failed behind another one, so the core has not counted it.
+            except Full:
+                # This put failed while it was waiting behind another put. The error did not come
+                # from the C core, so add it to `Stats.full` here.
                 self.queue._count_full()
                 raise
             if (claimed := try_now()) is not None:
@@ -291,7 +294,8 @@ class AsyncQueue(Generic[T]):
                     if next_wait(turn.deadline) == 0:
                         if not yields:
                             raise
-                        # Rather than fail, take any space that was left to a larger put.
+                        # The timeout has expired. This put has been leaving free space to a larger
+                        # waiting put, so try once more, this time using that space too.
                         attempt = functools.partial(_native.repeat_put, claim, False)
                         wait, yields = 0.0, False
                         continue

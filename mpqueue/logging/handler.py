@@ -121,7 +121,9 @@ class QueueHandler(logging.handlers.QueueHandler):
             if self._pid != getpid():
                 self._after_fork()
             if record.msg is PUT_WARNING and self.queue.path in (record.args or ()):
-                _print(record)  # The warning is about this queue, which has no space for it.
+                # This is mpqueue's warning that a put into this very queue is waiting for space.
+                # Print it, because the queue has no space for the warning either.
+                _print(record)
                 return
             if watch.listeners and (cause := watch.cause(self.queue.uuid)):
                 # A handler of this queue's listener is logging into the same queue. Writing the new
@@ -142,7 +144,9 @@ class QueueHandler(logging.handlers.QueueHandler):
             elif watch.current() or self._count_drop(report=True):
                 self.handleError(record)
         except (mpqueue.TooLarge, mpqueue.NoSpace) as error:
-            if not watch.current():  # A listener would retry or dead-letter the record.
+            # Do not count a drop if a listener is calling this handler, because the listener will
+            # retry or dead-letter the record.
+            if not watch.current():
                 self._too_large |= isinstance(error, mpqueue.TooLarge)
                 self._count_drop(report=True)
                 with contextlib.suppress(mpqueue.MpqueueError):
@@ -198,7 +202,9 @@ class QueueHandler(logging.handlers.QueueHandler):
             except mpqueue.QueueRemoved as error:
                 if self._path is not None and _close_if_replaced(queue) and not error.accepted:
                     self._put(body, timeout)
-                raise  # Earlier records may have been left in the original queue.
+                # Report the error even if this record was put into the new queue, because earlier
+                # records may have been left in the original queue.
+                raise
             with self.lock:
                 if self.queue is queue:  # Copying a handle reopens the queue.
                     self.queue = copy.copy(queue)

@@ -463,7 +463,9 @@ def _pause(failures: int) -> float:
 
 def _is_caused_by_record(error: BaseException, output: watch.Output, record: Any) -> bool:
     """Return whether the record cannot be formatted or encoded, or is too long."""
-    if output.policy != "batch" and (  # An earlier record in a buffer can cause these errors.
+    # These errors point to this record only if the handler is not flushed in batches. Otherwise, an
+    # earlier record in the handler's buffer may have caused them.
+    if output.policy != "batch" and (
         isinstance(error, UnicodeEncodeError)
         or (isinstance(error, OSError) and error.errno == errno.EMSGSIZE)
         or (isinstance(error, AttributeError) and isinstance(error.obj, logging.LogRecord))

@@ -180,9 +180,10 @@ class Output:
         """Flush the handler. If that fails, queue its records for a retry and return False."""
         writes = self.unflushed
         if writes:
-            # The flush may itself log a message. To prevent loops, that message is dropped if the
-            # record being written was also logged by a handler. Therefore treat one of the
-            # application's records, if there is one, as the record being written.
+            # The flush may itself log a message. To prevent loops, QueueHandler drops that message
+            # if the record being written was also logged by a handler. A flush covers several
+            # records, so attribute it to one that the application logged, if there is one. The
+            # message is then kept.
             cause = min(writes, key=lambda write: is_feedback(write.delivery.record))
             if not self._run(self._flush, cause):
                 return self._fail(writes)
@@ -495,7 +496,8 @@ def watched_handle(handler: Any) -> Callable[[Any], Any]:
             return method(record)
         watch, parent, created = caller.watch, caller.write, getattr(record, "created", None)
         output = watch.outputs.get(key)
-        same = created == getattr(parent.record, "created", None)  # It may be a copy.
+        # Compare the records by creation time, because the calling handler may pass on a copy.
+        same = created == getattr(parent.record, "created", None)
         if output and output.running:  # The handler has called itself.
             return _handle_nested(caller, method, record)
         if caller.nested:
