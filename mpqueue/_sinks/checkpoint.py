@@ -43,9 +43,10 @@ class Checkpoint(NamedTuple):
     appending: bool = True  # Whether an unfinished write may have left bytes after `size`.
     lines: int = 0  # The number of lines or entries before `size`, or 0 if it is unknown.
     head: int = 0  # A hash of the start of the first line.
-    # The epoch and sequence number after which writing resumes if the data file is emptied.
-    # Normally they precede the file's first item. For `mpqueue logd`, whose lines have no item IDs,
-    # they identify the last item that had been written when the file was last emptied.
+    # The epoch and sequence number after which writing resumes if the data file is emptied. For the
+    # file sink, they precede the file's first item. For `mpqueue logd`, they identify the last item
+    # that had been written when the file was last emptied, so that logd does not restore the same
+    # lines twice.
     start_epoch: int = 0
     start_seq: int = 0
     generation: int = 0  # The generation of the inode, or 0 if it is unknown.
@@ -55,8 +56,12 @@ class Checkpoint(NamedTuple):
     # The Unix time in microseconds at which the data file last reached its size limit. After a
     # rotation to a dated name, this is the time in that name.
     rotated: int = 0
-    stamp: int = 0  # A random number that changes at each sign of a restore. See `line_audit`.
-    owed: int = 0  # How far `seq` is below the highest sequence number known to have been written.
+    # A random number that is replaced whenever the files may have been restored from a backup. See
+    # `line_audit`.
+    stamp: int = 0
+    # The highest sequence number known to have been written, minus `seq`. It is positive if `seq`
+    # was moved back so that lost lines are written again.
+    owed: int = 0
 
     def is_replaced_by(self, fd: int) -> bool:
         """Return whether an open file is not the data file of this checkpoint."""
@@ -131,8 +136,11 @@ class CheckpointFile:
     def write_omissions(self, text: str) -> None:
         """Durably append the list of the items that the data file lacks.
 
-        Afterward, if the list fits in the space of its older versions, copy it there and shorten
-        the file. Do nothing if `is_stale()` is true, because the next batch is then refused.
+        Afterward, if the older versions of the list take up enough space, overwrite them with the
+        new list and shorten the file.
+
+        If `is_stale()` is true, write nothing. The list is not needed then, because the batch that
+        follows it will fail.
         """
         if self.is_stale():
             return
@@ -182,6 +190,8 @@ def _newest(data: bytes) -> Checkpoint | None:
     slots = data[:SLOT], data[SLOT:]
     decoded = (sector_record.unpack(slot, Checkpoint) for slot in slots)
     valid = [saved for saved in decoded if saved is not None]
-    if len(valid) == 1:  # The torn slot may have recorded that an append was in progress.
+    # If one slot is invalid, assume that an append was in progress. The invalid slot may have been
+    # the one that said so.
+    if len(valid) == 1:
         return valid[0]._replace(appending=True)
     return max(valid, default=None)

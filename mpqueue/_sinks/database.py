@@ -458,7 +458,9 @@ class Postgres:
         self._connection = connection
         self._psycopg = psycopg
         self._pooled = False
-        self._in_step = False  # relay_step() has begun the transaction that transaction() commits.
+        # True if relay_step() has begun a transaction. transaction() then commits that one instead
+        # of beginning its own.
+        self._in_step = False
 
     def require_idle(self) -> None:
         """Implement `Database.require_idle`."""

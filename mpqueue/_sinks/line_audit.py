@@ -1,18 +1,20 @@
 """Check that a changed output file and its rotated copies still have the items written to them.
 
-A reader may remove rotated files, so normally only the entries of the current file are required.
-After a restore, however, the last entry does not prove that the earlier ones exist, because a
-backup can omit files. The sink's receipt therefore contains an identity of the output, which is
-computed from the inode of the checkpoint file and from a random stamp in the checkpoint. The stamp
-is replaced at each of these signs, none of which results from a rotation:
+A reader may delete rotated files, so normally only the current file must be complete. After a
+restore from a backup, the rotated files must be checked too, because the backup can omit some.
+
+To detect a restore, the sink saves the output's *identity* in its receipt. The identity is a
+checksum of the checkpoint file's inode and of a random number, the *stamp*, in the checkpoint. The
+stamp is replaced in each of these cases, none of which results from a rotation:
 
 - The checkpoint is missing, or is older than the last entry that the sink has confirmed.
 - The current file has entries, but has another inode or an earlier last entry.
 - The modification time of the current file has been set back.
 - The operator is asked about missing lines.
 
-If the identity differs from the one in the saved receipt, all entries of the ledger are required.
-The forwarder saves the new receipt only after that check, so a crash cannot erase the evidence.
+If the identity differs from the one in the saved receipt, the sink looks for every item that the
+ledger lists as sent. The forwarder saves the new receipt only after that search, so the search is
+repeated if a crash interrupts it.
 """
 
 from __future__ import annotations
@@ -42,7 +44,7 @@ class FileVanished(Exception):
 
 
 class Audit:
-    """Detect entries that are missing before the position from which the writer continues.
+    """Detect that entries (the lines of items) are missing before the output's last entry.
 
     Attributes:
         checking: Whether the writer raises `FileVanished` instead of assuming a rotation, which
@@ -112,9 +114,9 @@ class Audit:
         return mtime, _joined(sorted(runs))
 
     def adopt(self, fd: int, until: int) -> int:
-        """Make the open file the reference for later checks.
+        """Remember the open file's first item and modification time, to detect later changes.
 
-        Return the number of its items whose sequence numbers are at most `until`.
+        Return the number of the file's items whose sequence numbers are at most `until`.
         """
         # Reuse the scan of has_gap(). A new scan would accept any later change without checking it.
         scanned, self._scanned = self._scanned, None
@@ -189,9 +191,11 @@ class Audit:
 
     def _lacks(self, found: Runs, first: int, end: int, saved: Checkpoint) -> bool:
         """Return whether `found` lacks an entry whose sequence number is from `first` to `end`."""
-        # Try to decide from the checkpoint's count of entries first, because the ledger can list
-        # entries that the operator has skipped, and only summarizes old ones. `others` is the
-        # number of the file's entries that either follow `end` or are missing.
+        # Prefer the checkpoint's count of entries to the ledger, which can list items that the
+        # operator skipped, and only summarizes old items. Suppose that 10 entries were written, and
+        # 7 are found up to `end`. The 3 `others` are either missing or came after `end`. If 3 items
+        # were sent after `end`, none is missing. If fewer than 3 sequence numbers follow `end`,
+        # some are missing.
         others = saved.lines - _count(found, first, end)
         if others <= _count(self._expected(end + 1, saved.seq), 0, saved.seq):
             return False

@@ -185,9 +185,10 @@ def has_corrupt_successor(path: str) -> bool:
 
 
 def has_empty_successor(path: str, since_ns: int) -> bool:
-    """Return whether an empty file has taken the place of the one that was written at `since_ns`.
+    """Return whether the output file seems to have been emptied since the time `since_ns`.
 
-    This is either a restored file at `path`, or the first file that was rotated after that time.
+    There are two signs of this. One is that `path` is empty and was restored from a backup. The
+    other is that the first file that was rotated after `since_ns` is empty.
     """
     current = descriptors.stat_first(path)
     if current and not current.st_size and is_backdated(current, since_ns):
@@ -198,8 +199,8 @@ def has_empty_successor(path: str, since_ns: int) -> bool:
     # first may already have been deleted.
     if not newer or 1 < len(newer) == len(times):
         return False
-    # Also read the next older file. It was last written before `since_ns`, but may be an unreadable
-    # copy of the missing lines.
+    # Also try to read the next older file. If it is unreadable, it may contain the missing lines,
+    # so return False.
     nearest = list(times)[len(newer) - 1 : len(newer) + 1]
     starts = [read(name, lambda file: file.read(2)) for name in nearest]
     return starts[0] in BLANK and None not in starts

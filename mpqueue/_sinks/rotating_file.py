@@ -262,10 +262,10 @@ class RotatingFile:
         for position, data in entries:
             if limit is not None and size and size + len(data) > limit:
                 self._append(lines, last)
-                if self._size <= limit:  # Otherwise, the rotation has already been postponed.
+                if self._size <= limit:  # A file above the limit has already recorded this time.
                     self._rotated = max(self._rotated, time.time_ns() // 1000)
                 postponed = line_files.may_be_truncated(self.path, self._fd, self._rotated)
-                self._follow()  # A rotation would hide a change that was made during this batch.
+                self._follow()  # Detect changes by other programs before a rotation hides them.
                 self._require_position(last)
                 if postponed:
                     limit = None
@@ -559,7 +559,7 @@ class RotatingFile:
     def _was_emptied(self) -> bool:
         """Return whether the data file, of which there is no copy, was emptied and not rotated."""
         if self._file is not None and not self._file.closed:
-            # A rotated file that is not empty may be an unrelated one that has reused the inode.
+            # If the open file has another name and has data, it may only have reused the inode.
             blank = os.pread(self._fd, 2, 0) in line_files.BLANK
             if self._is_current_file() or (blank and os.fstat(self._fd).st_nlink > 0):
                 return True
@@ -590,7 +590,7 @@ class RotatingFile:
         return any(line_files.read(name, is_complete) for name in rotated)
 
     def _keep(self, copy: BinaryIO) -> bool:
-        """Flush a rotated copy, because a tool such as logrotate may not have. Return True."""
+        """Flush a rotated copy, which logrotate may have left unflushed. Always return True."""
         self._flush(copy.fileno())
         self._flush_directory()
         return True
@@ -736,7 +736,7 @@ class RotatingFile:
         path = line_files.find_inode(self.path, saved.inode)
         if path is None:
             return
-        # A rotated file may be read-only. Its interrupted batch is rewritten to the new file.
+        # If the file was rotated and made read-only, write the batch again to the new file.
         writable = path == self.path or os.access(path, os.R_OK | os.W_OK, effective_ids=True)
         if not (writable or os.access(path, os.R_OK, effective_ids=True)):
             return

@@ -98,8 +98,10 @@ def json_members(row: str, columns: list[str]) -> str:
 def order_guard(database: Database, table: str, key: list[str], prefix: str, event: str) -> str:
     """Return a statement that aborts an AFTER trigger if another trigger has changed its row.
 
-    SQLite fires TEMP triggers and newer triggers first, so the later change is already in the
-    outbox. `key` has the quoted names of the columns that identify a row.
+    SQLite fires TEMP triggers and newer triggers before the outbox's trigger. If one of them
+    changes the row again, that second change reaches the outbox before the first one.
+
+    `key` has the quoted names of the columns that identify a row.
     """
     info = database.read("SELECT name, pk FROM pragma_table_xinfo(?, 'main')", [table])
     columns = {_database.identifier(_database.text(name)): primary for name, primary in info}
@@ -115,8 +117,9 @@ def order_guard(database: Database, table: str, key: list[str], prefix: str, eve
     else:
         equal = same(list(columns), "NEW", " COLLATE BINARY")
         changed = f"NOT EXISTS (SELECT 1 {source} {same(key, 'NEW')} AND {equal})"
-    # A trigger cannot read the TEMP schema, so it detects a TEMP trigger by ruling out the other
-    # possible cause, a foreign key action. Only a delete or a change to a unique key starts one.
+    # A trigger cannot list the TEMP triggers. However, if no newer trigger exists, only a TEMP
+    # trigger or a foreign key action can have changed the row. `no_action` is an SQL condition that
+    # rules out a foreign key action, which requires a delete or a change to a unique key.
     no_action = "1" if event == "insert" else "0"
     if event == "update":
         unique = database.read(
@@ -126,7 +129,8 @@ def order_guard(database: Database, table: str, key: list[str], prefix: str, eve
         )
         names = [*key, *(_database.identifier(_database.text(row[0])) for row in unique)]
         no_action = " AND ".join(f"OLD.{name} COLLATE BINARY IS NEW.{name}" for name in names)
-    # The triggers of watch(), which all use a `_conflicts` table, never change the row.
+    # Look for a newer trigger on the table. Ignore those that watch() created, because they never
+    # change the row. They are recognized by their use of a `_conflicts` table.
     newer = (
         f"SELECT 1 FROM sqlite_master WHERE type = 'trigger' AND tbl_name = '{table}' COLLATE "
         """NOCASE AND NOT instr(sql, '_conflicts"') AND rowid > (SELECT rowid FROM """

@@ -102,7 +102,11 @@ class Command:
         return ""
 
     def _save_omissions(self, text: str) -> None:
-        """Do nothing, because this sink's offset is rolled back together with the queue."""
+        """Do nothing, because a command cannot store a list of lost and dead-lettered items.
+
+        Other sinks need the list if the queue is rolled back to a snapshot while they keep their
+        offset. This sink's offset is stored in the queue, so it is rolled back too.
+        """
 
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`."""

@@ -166,7 +166,9 @@ class LinesFile:
         Then update the receipt.
         """
         skipped, identity = divmod(self.receipt, _IDENTITIES)
-        # A receipt can lack an identity because the output is new, or because another sink made it.
+        # An identity of 0 means that the output is new, or that the receipt came from another kind
+        # of sink. In the second case, the comparison fails and the files are checked. A new output
+        # is checked only if the audit has seen a sign of a restore, which sets `stamp`.
         compare = identity or self._has_history
         changed = identity != self._audit.identity if compare else self._audit.stamp
         absent = self._audit.absent(position[1]) if changed and position else []

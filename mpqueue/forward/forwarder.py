@@ -136,7 +136,9 @@ class Forwarder:
     _reported_after: tuple[type[BaseException], ...] = ()
     # Called just before run() collects its results and clears the counts that it reports.
     _before_reporting: Callable[[], object] = staticmethod(lambda: None)
-    _stop_timeout_s = 3.0  # The time limit for the check in a shutdown, per 512 records in flight.
+    # The time limit for the last check of the sink during a shutdown. It grows in proportion if
+    # more than 512 records are unconfirmed.
+    _stop_timeout_s = 3.0
     # Given a time.monotonic() deadline, returns a context manager that raises SinkUnavailable at
     # that time. It limits the last check of the sink during a shutdown.
     _interrupt_at: Callable[[float], AbstractContextManager[object]] = nullcontext
@@ -528,7 +530,9 @@ class Forwarder:
 
         The result is 0 if the sink rejected the first record permanently.
         """
-        if self._pacer.is_limiting:  # The whole batch can take much longer than the timeout.
+        # Send a heartbeat before each part of a divided batch, because all parts together can take
+        # much longer than the timeout of one write.
+        if self._pacer.is_limiting:
             self._heartbeat()
         offered = reconciler.ledger.end
         try:

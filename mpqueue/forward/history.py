@@ -97,9 +97,11 @@ def possibly_sent(queue: Queue[Any], after: Position, until: Position) -> list[S
 
 
 def presumed_items(queue: Queue[Any], spans: Sequence[Span]) -> Iterator[Position]:
-    """Yield the positions in `spans` that are only presumed sent, and have an undelayed item.
+    """Yield the positions of the real items in the spans whose kind is `Kind.PRESUMED`.
 
-    Such a span can also include gaps and, if its segment was reclaimed, delayed items.
+    Those spans were probably sent, but can include sequence numbers that were not: gaps and delayed
+    items. A position is therefore yielded only if the queue's files still have its item, and the
+    item was put without a delay.
     """
     presumed = Ledger()
     presumed.spans = [span for span in spans if span.kind == Kind.PRESUMED]
@@ -185,11 +187,13 @@ def missing_records(
 def reconstruct(queue: Queue[Any], ledger: Ledger, state: State) -> tuple[Change, Position]:
     """Reconstruct the end of a ledger that was cut short by a power cut or a full disk.
 
-    `state.offered` is the offset of the last item that may have been sent. Up to that offset, items
-    were sent and acked in order, so the acks show which of them the sink had confirmed. A delayed
-    item is left out only if it is still queued or has a later copy. A position that the surviving
-    part of the ledger skips was not sent, because `Reconciler.offer` syncs the ledger before it
-    sends such a position.
+    `state.offered` is the offset of the last item that may have been sent. The items up to that
+    offset are presumed sent. They were sent and acked in order, so the acks show which of them the
+    sink had confirmed. Two kinds of items are left out:
+
+    - A delayed item that is still queued, or that was copied to the end of the queue.
+    - An item that the surviving part of the ledger skips, such as 6 if the ledger has 5 and 7.
+      `Reconciler.offer` would have synced the ledger before it sent item 6.
 
     Returns:
         The change that adds the unrecorded positions, and the last confirmed position.

@@ -247,7 +247,9 @@ class LogWriter(Forwarder):
         """
         file, ledger, position = self._state, self._state.ledger, position_of(last)
         address, origin = address_of(self._file), self._offsets.first_epoch
-        if file.state.origin < origin:  # The original queue may not have written these records.
+        # If the queue was restored from a backup, remove the unconfirmed records from the ledger.
+        # The original queue may never have written them.
+        if file.state.origin < origin:
             file.apply(Change(ledger.confirmed, ledger.end))
         same_path = file.state.sink == address and ledger.confirmed > 0
         if same_path and not uuid:  # The log's .mark file is missing or corrupt.
@@ -260,16 +262,17 @@ class LogWriter(Forwarder):
                     f"{self._file.name}: the .mark file is missing or corrupt, so the log is "
                     "compared with the records in the queue"
                 )
-                # The current file may have only a line that another program has written.
+                # If the current file matches no record, try the next older file. The current one
+                # may contain only a line that another program has written.
                 found = self._find(first) or self._find(next(ends, b"")) or self._rotated_position()
                 uuid, position = self._queue.uuid, min(found, ledger.confirmed)
                 if position < ledger.confirmed:
                     file.state = file.state._replace(receipt=-1)
                     self.lost_is_exact &= bool(found)
-        # Decide whether the ledger describes this log. Up to the last confirmed record, either the
-        # position must be in the ledger or the log's path must be unchanged. The checkpoint may
-        # then also name a queue that this one was restored from. A later position must be in the
-        # ledger, and its checkpoint must name this queue.
+        # Decide whether the ledger describes this log. If `position` is after the last confirmed
+        # record, the ledger must list it, and the checkpoint must name this queue. Otherwise the
+        # rules are looser: an unchanged path is enough even if the ledger does not list `position`,
+        # and the checkpoint may name a queue that this one was restored from.
         recorded = ledger.kind_at(position) is not None
         own = uuid == self._queue.uuid
         related = own or any(uuid == ancestor for ancestor, _ in self._offsets.ancestors)
@@ -359,10 +362,13 @@ class LogWriter(Forwarder):
     def _find(self, ending: bytes) -> Position:
         """Return the position of the last record in a file that ends with `ending`, or 0.
 
-        Records can have the same text. The one whose predecessors match best is chosen, and of
-        those the earliest, so that an ambiguous match causes records to be repeated instead of
-        skipped. If some records are no longer stored, one of them may be the true match, so the
-        preceding record must match as well.
+        If several records have the text of the file's last line, the records before each one are
+        compared with the preceding lines, and the longest match wins. In a tie, the earliest record
+        wins, so that records are repeated instead of skipped.
+
+        If the queue no longer stores all confirmed records, the last line may belong to one that is
+        gone. A match then counts only if the preceding stored record, if any, matches too, or if
+        the file contains nothing else.
         """
         ledger, text = self._state.ledger, b"\n" + ending
         recent: deque[bytes] = deque(maxlen=_RUN)
@@ -380,7 +386,9 @@ class LogWriter(Forwarder):
                 best, found = matched, position
                 convincing = matched >= min(2, len(recent)) or record.body == ending
             elif not best and position == ledger.confirmed and b"\n" + record.body in text:
-                found = position  # A torn record or another program's line follows it.
+                # The last confirmed record is in the file, but is followed by a partly written
+                # record or by another program's line.
+                found = position
                 convincing = b"".join(list(recent)[-2:]) in text
         return found if convincing or self._stores_all(ledger.confirmed) else 0
 

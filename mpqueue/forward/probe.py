@@ -144,7 +144,7 @@ class Prober:
         self.limit: Callable[[], AbstractContextManager[object]] = nullcontext
         """Returns a context that limits the time to open the sink and read its offset."""
         self.unverified: dict[str, None] = {}
-        """An ordered set of what the sink could not verify under any of the names and UUIDs."""
+        """Phrases that describe what the sink could not verify. The dict is an ordered set."""
         self.ledger = file.ledger
 
     def probe(self) -> Probe:
@@ -165,8 +165,9 @@ class Prober:
         last = self._open(self._queue.uuid, own, (end_of(saved), NO_END))
         if last is not None:
             explained = self._explains(last, state)
-            # A sink offset below the confirmed one cannot cause queued items to be skipped, because
-            # the ledger shows which of the items in that range were not sent.
+            # _validate() refuses an unknown sink offset that would make the forwarder skip queued
+            # items. An offset below the last confirmed one is exempt, because the ledger shows
+            # which of the items up to it were never sent.
             self._validate(last, explained or (has_sent and last < (state.epoch, state.seq)))
             if has_sent and not explained and self._choice(_FOREIGN) != "skip":
                 # This queue did not send the sink's last record, so a copy of the queue may have.
@@ -245,8 +246,9 @@ class Prober:
         def offset_under(base: Base) -> Position:
             epoch, seq = offset_of(base.position)
             if getattr(self._sink, "_shared_with_backups", False) and not base.name:
-                # The original and the restored queue write to the same file. If that file lacks the
-                # newest record, it may also lack the original queue's records.
+                # The original and the restored queue write to the same file. Make the sink look for
+                # the newest confirmed record instead of the base's last one. If the newest record
+                # is missing, the original queue's records may be missing too.
                 epoch, seq = state.epoch, state.seq
             inherited = _unconfirmed(state)._replace(epoch=epoch, seq=seq, receipt=base.receipt)
             may_abandon = base.name and self._acked() == "skip"
@@ -274,7 +276,8 @@ class Prober:
             base = abandoned[-1]
             self._on_choice(f"no items can be found under the former name {base.name}")
             if any(each.position < base.position for each in checked(bases)):
-                # The sink has items under an earlier name, to which the choice does not apply.
+                # The sink still has items under an even earlier name. Drop only the abandoned base,
+                # so that those items continue to be checked.
                 return self._check_bases(state, tuple(each for each in saved if each != base))
             return self._check_bases(state, skip_until(saved, base.position, self._queue.uuid))
         return saved, tuple(verified.get(base, base) for base in bases), gaps
@@ -362,9 +365,9 @@ class Prober:
         bases = tuple(base for base in sent[:-1] if base.position <= skipped)
         if skipped > end_of(bases):
             bases += (sent[-1]._replace(position=skipped),)
-        # The last base may have been sent under this name, but the sink has no records under it.
-        # At a new address, mark that base as skipped. At the same address, the sink has lost those
-        # records, so keep the base in order to detect the loss.
+        # Suppose that the last base was sent under the current name, for which the sink has no
+        # records. If the address is new, the sink may never have received them, so mark the base as
+        # skipped. Otherwise the sink has lost them, so keep the base to have the loss reported.
         if bases[-1].name == name and not self._renaming:
             bases = skip_until(bases, skipped, uuid)
         return state, relative_to(bases, name)
@@ -431,9 +434,10 @@ class Prober:
     ) -> Offset | None:
         """Open the sink for the queue with this UUID, and return its sink offset.
 
-        `share` is the range (after, until] of the positions that belong to this UUID and name.
-        Without it, the call only looks up the offset. The sink then does not receive its saved
-        counters, because it would compare them with an empty ledger.
+        `share` is the range (after, until] of the positions that belong to this UUID and name. The
+        sink sees only that part of the ledger. Omit `share` to look up just the offset. The sink
+        then sees an empty ledger, so it is not given the saved observations (`Source.notes`) that
+        it would compare with the ledger.
         """
         queue = self._queue
         renamed = not former_name and self._file.state.name not in ("", state.name)
@@ -495,7 +499,9 @@ class Prober:
         position = position_of(last)
         if position <= self.ledger.confirmed:
             own = end_of(self._file.bases) < position < self.ledger.confirmed
-            # logd is exempt, because it estimates its offset from the number of lines in the log.
+            # If the sink ends at an item that this queue may not have sent, a copy of the queue may
+            # have sent it. This does not apply to logd, which only estimates its offset by counting
+            # lines.
             if own and self._file.name == NAME and self.ledger.may_be_foreign(position):
                 return False
             return state.offset is not None
@@ -503,8 +509,9 @@ class Prober:
         # queue may have dead-lettered those items instead of sending them.
         if self._file.state.origin != state.origin:
             return False
-        # A reconstructed ledger omits the delayed items that are still queued. One of them may have
-        # been sent in place before a power cut undid its ack.
+        # Also accept a delayed item that is still queued. It may have been sent without being moved
+        # to the tail, and a power cut may then have undone its ack. The ledger that is
+        # reconstructed after a power cut does not list that item.
         return self.ledger.explains(position) or (
             last <= state.offered and history.is_delayed(self._queue, position)
         )

@@ -108,9 +108,9 @@ class Reconciler(Prober):
         self._permitted: Offset = (0, 0)
         # Another consumer may have acked any of the items before this sequence number.
         self._backlog_end = queue.stats().next_seq
-        # `_failures` holds the values that change when an item is lost, rejected, dead-lettered or
-        # corrupt. After each change, _note_omissions() tells the sink about the skipped ranges up
-        # to the sequence number `_failures_end`.
+        # `_failures` has values that change whenever an item is lost, rejected, dead-lettered or
+        # corrupt. When _note_omissions() sees a change, it advances the sequence number
+        # `_failures_end`. It tells the sink only about skipped ranges that start below that number.
         self._failures, self._failures_end = _NO_FAILURES, 0
         self._exact = True
         self._resends_by_choice = False  # Whether a resend is due only to --acked resend.
@@ -144,9 +144,10 @@ class Reconciler(Prober):
     def check(self, *, renew: bool) -> tuple[Probe, int]:
         """Probe the sink, and return the result and the number of acked items that the sink lacks.
 
-        The state file describes the sink of the last run, so it is updated only for that address
-        and name. The next run then knows of a loss even if it uses another sink, or if other
-        clients have hidden the evidence. If `renew` is true, an intact sink's receipt is saved too.
+        If the sink's address and the queue's name are those of the last run, also save that number
+        in the state file. The next run then knows of the loss even if it uses another sink, or if
+        writes by other clients have hidden the loss. If, in addition, `renew` is true and nothing
+        is missing, save the sink's new receipt.
         """
         saved = self._file.state
         current = saved.sink == address_of(self._sink) and self._name in (None, saved.name)
@@ -218,7 +219,8 @@ class Reconciler(Prober):
             for position in history.queued_until(self._queue, until, latest):
                 if position <= self.ledger.confirmed and self.ledger.was_sent(position):
                     raise self._never_sent(offset_of(position))
-        # An inexact sink offset can come from the saved state, so it does not prove anything.
+        # The sink offset normally proves that the sink has that record. An inexact offset does not,
+        # because the sink may have copied it from the forwarder's saved state.
         stored = {found.position} if getattr(self._sink, "_offset_is_exact", True) else set()
         for offset in getattr(self._sink, "_read_back", lambda first: ())(offset_of(end + 1)):
             stored.add(position_of(offset))
@@ -299,7 +301,10 @@ class Reconciler(Prober):
             file.set_departures(self._departures())
         file.rebase(found.bases)
         file.bases_lost = False
-        if self._omissions.lost > state.lost:  # Adopt the sink's total, to report the loss once.
+        # After a rollback of the queue, the sink has a higher count of lost items than the queue.
+        # Catch up with it, so that the next run does not report the same loss again. `forgotten` is
+        # subtracted here because _apply() adds it below.
+        if self._omissions.lost > state.lost:
             state = state._replace(lost=self._omissions.lost - forgotten)
             for after, until in self._omitted:
                 self._mark_inexact(after, until)
@@ -442,8 +447,10 @@ class Reconciler(Prober):
         skips = any(ledger.end < end + 1 < min(span.first, limit) for end, span in ends)
         self._note_lost_lines(ledger.sink)
         self._apply(ledger.offer(spans))
-        # After a power cut, the file on disk would imply that one of these records was not sent,
-        # or that an item was sent although another consumer had acked it.
+        # Sync the ledger in two cases in which history.reconstruct() would be wrong after a power
+        # cut. With `fills_gap`, the batch has an item that the ledger had skipped, which would
+        # appear unsent. With `skips`, the batch passes over an item that another consumer may have
+        # acked, which would appear sent.
         if fills_gap or (skips and any(self._permitted)):
             file.save(file.state)
             file.sync_or_discard_journal()
@@ -471,10 +478,10 @@ class Reconciler(Prober):
     def _note_omissions(self, spans: Sequence[Span]) -> None:
         """Tell the sink which items the next batch skips, if they may be lost or dead-lettered.
 
-        `spans` has the ranges of the batch's items. A batch also skips sequence numbers after a
-        reboot or a delayed item. Storing those could cost an extra request per batch. Skipped
-        ranges are therefore stored only after a loss or a rejection, and only for the next
-        `_LOOKAHEAD` sequence numbers at most.
+        `spans` has the ranges of the batch's items. Most skipped sequence numbers are harmless:
+        recovery leaves numbers unused, and a delayed item is sent under a new number. Reporting
+        them could cost an extra request per batch. Skipped ranges are therefore reported only after
+        a loss or a rejection, and only for the next `_LOOKAHEAD` sequence numbers at most.
         """
         sink, state, saved = self.ledger.sink, self._file.state, self._omissions.ranges
         ends = zip([sink, *(span.last for span in spans)], spans, strict=False)
@@ -486,9 +493,10 @@ class Reconciler(Prober):
                 self._failures_end = min(stats.next_seq, offset_of(self.ledger.end)[1] + _LOOKAHEAD)
             ranges = [each for each in ranges if offset_of(each[0])[1] < self._failures_end]
         if ranges or (saved and saved[-1][1] > sink):
-            # extended() merges the oldest ranges, and then the stored items between them appear to
-            # be omitted. Make their acks durable first, or a power cut would cause them to be
-            # resent. Skip this during a resend, when a checkpoint could reclaim needed items.
+            # If the list is too long, extended() merges its oldest ranges. For example, items 3 and
+            # 7 become 3 to 7, although the sink has 4 to 6. If a power cut then undid the acks of 4
+            # to 6, they would be sent twice, so make the acks durable first. Do not do so during a
+            # resend, because checkpoint() could reclaim the items that are still to be resent.
             if len(saved) > MAX_OMISSIONS and sink >= self.ledger.confirmed:
                 with suppress(MpqueueError):
                     self._queue.checkpoint()
@@ -514,7 +522,8 @@ class Reconciler(Prober):
     def confirm_interrupted(self, found: Probe) -> None:
         """Confirm the records that the sink stored during an interrupted write.
 
-        The next run would confirm them too, but a backup made before that run could not.
+        The next run of this queue would confirm them too. However, a queue that is restored from a
+        backup made before that run would not, because it distrusts unconfirmed ledger entries.
         """
         unconfirmed = found.position > self.ledger.confirmed and not found.gaps
         if found.last and unconfirmed and self.ledger.was_sent(found.position):
@@ -578,7 +587,8 @@ class Reconciler(Prober):
             raise error._with_offset(offset_of(after))
 
     def _note_undecodable(self, error: CodecError) -> None:
-        cause = error.__cause__  # The message of any other error could quote the item.
+        # Show the cause's message only for KeyMismatch. Other messages could quote the item.
+        cause = error.__cause__
         reason = cause if isinstance(cause, KeyMismatch) else type(cause).__name__
         self._advice = (
             f"item {error.id} cannot be decoded ({reason}); keep an encryption key for as long as "
@@ -634,8 +644,9 @@ class Reconciler(Prober):
             raise SinkLost(self._describe_loss(change.lost, change.exact))
         file = self._file
         file.apply(change)
-        # A record that was only presumed sent may be rejected when it is resent. A later change
-        # then counts it as lost, although the sink may never have had it.
+        # An inexact change makes the count of lost items an upper bound, even if the change only
+        # resends records. The sink may reject one of them, which is then counted as lost although
+        # the sink may never have had it.
         self._exact &= change.exact or not (change.lost or change.spans)
         if change.lost:
             self.exact &= self._exact

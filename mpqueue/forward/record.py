@@ -51,10 +51,12 @@ class Source(NamedTuple):
     origin_uuid: str = ""
     """The UUID of the original queue, which all of its backups share."""
     receipt: int = 0
-    """The last `receipt` that the sink reported, or 0 if there is none. If the confirmed record was
-    lost, or no record is confirmed, the value is the bitwise complement of that receipt, which is
-    negative. `~source.receipt` then gives the receipt that the sink reported. After a power cut,
-    the receipt can be one that the sink reported before it stored the record `confirmed`."""
+    """The last `receipt` that the sink reported, or 0 if there is none.
+
+    A negative value means that the record `confirmed` was lost, or that no record is confirmed. The
+    sink's receipt is then `~source.receipt`. After a power cut, the receipt can be older than the
+    record `confirmed`.
+    """
     renamed: bool = False
     """Whether the name has changed. Records sent under the previous name must then be ignored."""
     decrypted_from: str = ""
@@ -77,9 +79,12 @@ class Source(NamedTuple):
     heartbeat: Callable[[], object] = lambda: None
     """For the built-in sinks only. A function to call regularly during a long check."""
     count_presumed: Callable[[Sequence[Any]], int] = lambda spans: 0
-    """For the built-in sinks only. Given a result of `sent()` up to the sink offset, this function
-    returns a lower bound on the items that the sink must have although they are only presumed sent.
-    It can read the queue's files and call `_load_omissions()`."""
+    """For the built-in sinks only. A function that counts items whose send was not recorded.
+
+    After a power cut, the ledger lists some ranges as only probably sent. The function receives a
+    result of `sent()` up to the sink offset, and returns the least number of items that the sink
+    must have from those ranges. It can read the queue's files and call `_load_omissions()`.
+    """
     inherited: bool = False
     """For the built-in sinks only. Whether `uuid` or `name` is a former one. The sink can then have
     records after `confirmed` that `sent()` does not list, such as those sent after a backup."""

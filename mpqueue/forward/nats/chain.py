@@ -83,9 +83,12 @@ async def find_break(
 async def locate_removal(next_link: NextLink, deleted: Sequence[int], known: int) -> int:
     """Return a lower bound for the sequence number of the subject's newest removed message.
 
-    `deleted` has the sorted numbers of the removed messages of all subjects, and `known` is the
-    result of an earlier search. The search reads the message after each of the newest removed
-    ranges, and the message after `known`, where a purge of the oldest messages would end.
+    `deleted` has the sorted sequence numbers of the removed messages of all subjects, and `known`
+    is the result of an earlier search.
+
+    NATS does not report the subject of a removed message. The search therefore reads the subject's
+    next message after each of the newest removed ranges, and checks whether its predecessor is
+    gone. It also checks the next message after `known`, to detect a purge of the oldest messages.
     """
     ends = [seq for seq, later in pairwise([*deleted, 0]) if seq > known and later != seq + 1]
     for end in reversed([known, *ends[-_RANGES_MAX:]]):

@@ -8,6 +8,9 @@ above a message while the stream still stored that message.
 The counters can also show that a message was never delivered. A consumer at position 10 after 7
 deliveries has skipped at least 3 messages. It may have skipped more, because some of the deliveries
 may have been redeliveries. It will also skip every removed message after position 10.
+
+In this module, a "consumer" is a JetStream consumer, and sequence numbers are those of the stream.
+"The subject" is the one to which the queue publishes. A "shared" stream also has other subjects.
 """
 
 from __future__ import annotations
@@ -20,8 +23,8 @@ from typing import Any, NamedTuple
 from mpqueue.forward.nats import marker
 from mpqueue.forward.nats.retention import stores_subject
 
-# The oldest tested version that supports consumer resets and moves a consumer back only during a
-# reset. NATS 2.9 also moves it back if a redelivered message is too large for a pull request.
+# The oldest tested version in which a consumer can be reset, and in which only a reset lowers its
+# position. NATS 2.9 lowers the position if a redelivered message is too large for a pull request.
 _MODERN = (2, 15)
 
 
@@ -30,7 +33,7 @@ class Skip(NamedTuple):
 
     after: int
     last: int
-    missed: int  # A lower bound for the skipped messages that it has not received since.
+    missed: int  # At least this many of the skipped messages have still not been delivered.
     stored: int  # The number of messages in the range at the last check.
 
 
@@ -41,17 +44,21 @@ class Progress(NamedTuple):
     deliveries: int
     skipped: int  # The number of skipped messages, minus the number of redeliveries.
     ahead: int  # The number of removed messages that the consumer has not reached yet.
-    own_ahead: int  # Like `ahead`, but in a shared stream only those before its oldest message.
+    # Equal to `ahead`, unless the stream is shared. It then counts only the removed messages
+    # between the consumer's position and the stream's oldest message.
+    own_ahead: int
     may_skip: int  # At most this many upcoming messages are removed or excluded by the filter.
     in_memory: bool  # Whether a server restart can return the consumer to the oldest message.
     start: int  # The sequence number before the stream's oldest message.
-    settled: bool  # Whether it has enough acks to explain the removed messages that it has passed.
+    # Whether the consumer seems to have acked at least as many messages as were removed up to its
+    # position.
+    settled: bool
     filtered: bool  # Whether the consumer receives only some of the stream's subjects.
     durable: bool
     from_start: bool  # Whether the consumer seems to have started at the oldest message or earlier.
-    excluded: int = 0  # A lower bound for the later messages that the filter excludes.
-    floor: int = 0  # The sequence number up to which all stored messages are proven acked, or 0.
-    above_floor: int = 0  # The number of removed messages after the last consecutively acked one.
+    excluded: int = 0  # The filter excludes at least this many stored messages after `position`.
+    floor: int = 0  # The ack floor, or 0 if it does not prove that the earlier messages were acked.
+    above_floor: int = 0  # The number of removed messages after the ack floor that NATS reported.
     skip: Sequence[int] = ()  # The fields of a `Skip`, if there is one.
 
     @property
@@ -78,12 +85,14 @@ class Baseline(NamedTuple):
     first_seq: int = 0  # The stream's first sequence number.
     lost: int = 0  # A hash of the leader's id and its list of lost messages.
     limits: Mapping[str, int] = {}  # The size limits that discard messages if they are lowered.
-    replicas: Mapping[str, Any] = {}  # Each replica's server id and unchecked restarts, by name.
-    stored: int = 0  # A lower bound for the subject's messages, plus the messages sent since then.
+    replicas: Mapping[str, Any] = {}  # The state of `Servers.track_restarts()`, by replica name.
+    # A lower bound for the number of messages in the subject. Each send increases it.
+    stored: int = 0
     last_item: int | None = None  # The queue's sequence number for the last item before the check.
     removed_end: int = 0  # See `Snapshot`.
-    unreadable: Sequence[Sequence[int]] = ()  # The ranges that a later read-back could not read.
-    corrupt: bool = False  # Whether a leader did not list such a message as removed.
+    # The ranges of messages that could not be read back since this check. See `nats.readback`.
+    unreadable: Sequence[Sequence[int]] = ()
+    corrupt: bool = False  # Whether a message was unreadable, but was not listed as removed.
 
     @property
     def findings(self) -> dict[str, Any]:
@@ -101,7 +110,7 @@ class Snapshot(NamedTuple):
 
     state: Any  # The stream's state before the consumers were listed.
     deleted: Sequence[int] | None  # The sorted removed numbers after `state.first_seq`, if known.
-    removed_after: int  # The number of removed messages after the consumers were listed.
+    removed_after: int  # The stream's total of removed messages, read after listing the consumers.
     settings: Any
     version: tuple[int, ...]
     subject: str
@@ -225,7 +234,9 @@ def compare(before: Baseline, now: Consumers, stream: Snapshot) -> list[Finding]
     def rank(old: Progress | None, new: Progress) -> tuple[bool, bool, bool, bool]:
         # A durable consumer without deliveries is unused only if another consumer does the work.
         unused = served and new.durable and not new.deliveries
-        # A new consumer without deliveries explains no removal, unless it replaces one that might.
+        # A new consumer without deliveries says nothing about the removed messages, so it ranks
+        # lower. The exception is if an earlier consumer has disappeared, because the new one may
+        # continue the work of a consumer that received those messages.
         informative = bool(old or new.deliveries or replaced)
         return not unused, new.durable, (old or new).from_start, informative
 
@@ -236,11 +247,15 @@ def compare(before: Baseline, now: Consumers, stream: Snapshot) -> list[Finding]
         if main:
             plausible &= new.settled and from_start
         elif not used or not (old or from_start):
-            plausible = True  # Such a consumer skips messages even if nothing was lost.
+            # A consumer that is unused, or that is new and started in the middle of the stream,
+            # skips messages even if nothing was lost.
+            plausible = True
         missed = max(0, _count_missed(before, old, new, stream)) if durable else 0
         # If the consumer seems to have missed more messages than were removed, assume a reset.
         excess = missed > max(0, stream.removed_after - before.removed)
-        # On an older server, a purge of the subject can also make a consumer skip other messages.
+        # Before NATS 2.15, purging the subject can make a consumer skip more messages than were
+        # removed. On those versions, if messages of the subject were removed, assume a reset only
+        # for a consumer that is stored in memory.
         excess &= stream.version >= _MODERN or new.in_memory or stream.own_removed <= 0
         reset = old is not None and (excess or _has_restarted(old, new))
         acked = old is not None and not (missed or reset) and _had_acked(old, stream)
@@ -253,12 +268,15 @@ def compare(before: Baseline, now: Consumers, stream: Snapshot) -> list[Finding]
 
 
 def remember_skips(before: Baseline, now: Consumers, stream: Snapshot) -> Consumers:
-    """Add the skipped messages that are still stored, so that `compare()` reports their removal."""
+    """Return `now` with a `Skip` for each consumer that skipped messages that are still stored.
+
+    Those messages are not lost yet. If they are removed later, `compare()` reports them as missed.
+    """
     result, removed = dict(now), max(0, stream.removed_after - before.removed)
     for key, new in now.items():
         old = _find_earlier(before, key, new)
         if (skip := _earlier_skip(old, new)) and _may_be_removed(skip, stream):
-            skip = None  # The current check reports it.
+            skip = None  # compare() reports this removal in the current check.
         missed = _count_missed(before, old, new, stream) - removed
         if missed > 0 and new.durable and new.deliveries and not (old and _has_restarted(old, new)):
             if old and stream.version >= _MODERN and _may_have_been_reset(old, new):
@@ -285,7 +303,8 @@ def _earlier_skip(old: Progress | None, new: Progress) -> Skip | None:
     skip = Skip(*old.skip)
     if _has_restarted(old, new) and new.skipped < skip.last:
         return skip._replace(missed=0)
-    # The counters do not distinguish the late delivery of a skipped message from a redelivery.
+    # `skipped` decreases both when a skipped message is delivered late and when a message is
+    # redelivered. Assume the former, so that `missed` remains a lower bound.
     late = max(0, old.skipped - new.skipped)
     return skip._replace(missed=max(0, skip.missed - late))
 
@@ -300,13 +319,18 @@ def _may_be_removed(skip: Skip, stream: Snapshot) -> bool:
 def _include_new_consumers(
     findings: list[Finding], pairs: Sequence[tuple[Progress | None, Progress]], stream: Snapshot
 ) -> list[Finding]:
-    """Charge each new consumer with the missed messages that its deliveries cannot explain."""
+    """Return the findings with an updated `missed` for the consumers created since the last check.
+
+    A new consumer has no earlier counters to compare, so the older main consumers are used instead.
+    For example, if each of them missed at least 10 removed messages, and the new consumer can have
+    received only 3 removed messages, then it missed at least 7.
+    """
     both = list(zip(findings, pairs, strict=True))
     earlier = (0 if each.reset else each.missed for each, (old, _) in both if old and each.main)
     unreceived, result = min(earlier, default=0), []
     for each, (old, new) in both:
         received = new.deliveries
-        if not new.filtered:  # The deliveries of messages that are still stored explain nothing.
+        if not new.filtered:  # Count only the deliveries of messages that have been removed.
             received = min(received, max(0, stream.removed_after - new.ahead - new.skipped))
         missed = each.missed if old else max(each.missed, unreceived - received)
         result.append(each._replace(missed=missed))
@@ -335,9 +359,10 @@ def _adds_up(old: Progress | None, new: Progress, workqueue: bool) -> bool:
     """Return whether the consumer's deliveries and acks can explain the new removals."""
     ahead = new.ahead - (old.ahead if old else 0)
     total = ahead + new.skipped - (old.skipped if old else 0)
-    # Redeliveries make `total` negative, and can hide skipped messages. Accept that only for a
-    # stream that removes messages when they are acked. Such a stream has new removals at most
-    # checks, and most leader elections cause redeliveries.
+    # `total` is the number of newly missed messages minus the number of new redeliveries, so a
+    # negative value can hide missed messages. Accept it only if the stream removes messages when
+    # they are acked. That kind of stream has new removals at most checks, and most leader elections
+    # cause redeliveries, so a strict test would stop the forwarder after most elections.
     balanced = total <= 0 if workqueue else total == 0
     return ahead <= 0 and balanced and (new.settled or not new.deliveries)
 
@@ -353,7 +378,11 @@ def _has_restarted(old: Progress, new: Progress) -> bool:
 
 
 def _may_have_been_reset(old: Progress, new: Progress) -> bool:
-    """Return whether the count of deliveries may have restarted at the ack floor or after it."""
+    """Return whether a reset of the consumer could explain why it seems to have skipped messages.
+
+    A reset sets the count of deliveries to zero. A consumer that is reset at its ack floor of 10
+    therefore seems to have skipped 10 messages.
+    """
     return old.deliveries > 0 and new.skipped >= (old.floor or old.position)
 
 
@@ -377,7 +406,8 @@ def _count_missed(before: Baseline, old: Progress | None, new: Progress, stream:
     # Of the newly removed messages ahead of the consumer, at most `others` had another subject.
     others = stream.state.last_seq - stream.state.messages - before.removed - stream.own_removed
     ahead = new.ahead - old.ahead - int(others)
-    # Whatever else was removed, the consumer never received a message that it has not reached.
+    # If a newly removed message of the subject lies beyond the consumer's position, the consumer
+    # has missed at least that message.
     if stream.removed_end > max(old.position, new.position, before.removed_end):
         ahead = max(ahead, 1)
     ahead = min(stream.own_removed, ahead + min(0, skipped))

@@ -33,5 +33,6 @@ async def create_stream(js: Any, replicas: int, version: tuple[int, ...]) -> str
             ) from error
         if error.err_code != _NOT_CLUSTERED:
             raise
-        await create_stream(js, 1, version)  # A single leaf node also has a cluster name.
+        # The server is not in a cluster after all. A single leaf node also reports a cluster name.
+        await create_stream(js, 1, version)
     return STREAM

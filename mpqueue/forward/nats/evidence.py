@@ -74,7 +74,7 @@ class Evidence:
     running: list[str]  # The ids of the stream's servers.
     lowered: str  # The limits that were added or lowered since the previous check.
     weak: bool  # Whether the operator accepts that every missing message counts as consumed.
-    has_sent: bool = False  # Whether the stream of the receipt has received any of the items.
+    has_sent: bool = False  # Whether any item was sent to the stream that the receipt describes.
     corrupt: bool = False  # Whether the server cannot read a message that it has not removed.
     lost: bool = False  # Whether the server reports a new loss.
     forbidden: bool = False  # Whether messages disappeared although no reader can remove any.
@@ -83,9 +83,11 @@ class Evidence:
     removed: bool = False
     elected: bool = False  # Whether the leader has changed since the previous check.
     consumers: Sequence[Finding] = ()
-    # Whether messages of an interrupted batch may be gone, and no consumer accounts for them.
+    # Whether messages that were sent but not confirmed may have been removed before a consumer
+    # received them.
     unconfirmed_unread: bool = False
-    deferred: bool = False  # Whether a consumer missed messages that no check has classified.
+    # Whether a consumer missed messages, and an earlier check postponed its verdict on a removal.
+    deferred: bool = False
     earlier_reason: str = ""  # Why an earlier run stopped, if the operator has not yet responded.
     # Describes how the last confirmed message has moved or vanished, if it has.
     displaced: str = ""
@@ -112,7 +114,10 @@ class Evidence:
 
     @property
     def unconfirmed_suspect(self) -> bool:
-        """Whether a missing message may have been lost, given that its item is still queued."""
+        """Whether a message that was sent but never confirmed may have been lost.
+
+        This can be true even if `drained` is, because `drained` covers only confirmed messages.
+        """
         if self.unconfirmed_unread and not self.weak:
             return True
         undrained = Receipt.unpack(self.receipt)._replace(undrained=True).pack()

@@ -55,7 +55,9 @@ class _Reader:
     async def next(self, seq: int) -> Any:
         """Return the subject's first raw message at or after a sequence number, or None."""
         if seq not in self._responses:
-            # Few responses are used if the messages are far apart, so request fewer in that case.
+            # Request several consecutive sequence numbers at once. If the subject's messages are
+            # far apart, most of the responses repeat one message and go unused. Limit the count by
+            # how many of the previous responses were used.
             count = min(4 * self._used, 2 * len(self._responses), self._count_max)
             client, numbers = self._client, range(seq, seq + max(1, count))
             before = client.stats["in_bytes"]
@@ -157,12 +159,14 @@ class Messages:
     ) -> tuple[Offset, int] | None:
         """Return the last message before the subject's first gap, or None if there is no gap.
 
-        `deleted` is the server's list of removed messages. Without it, all messages are read, and
-        the chain must reach the offset `until`. If `whole` is true, it also counts as a gap if the
-        queue's first messages are missing. If `reordered` is true, they may follow later ones.
+        `deleted` is the server's list of removed messages. If it is None, all messages are read,
+        and the chain must reach the offset `until`. If `whole` is true, it also counts as a gap if
+        the queue's first messages are missing. If `reordered` is true, those first messages may
+        have been resent, so they are also searched for later in the stream.
 
-        `sent` is `Source.sent`. An item that it lists must be in the chain. The forwarder links
-        past an item that it counts as lost, but a rollback of the queue's disk erases that count.
+        `sent` is `Source.sent`. It is a gap if the chain omits an item that `sent` lists. For
+        example, after item 5 is counted as lost, item 6 names item 4 as its predecessor. If the
+        queue's disk is then rolled back, the queue forgets the loss, which must be found again.
         """
 
         async def read(next_link: NextLink, seq: int) -> Link | None:
@@ -190,8 +194,9 @@ class Messages:
     def read_back(self, first: Offset, last: Offset, run: Callable[[Any], Any]) -> Iterator[Offset]:
         """Yield the offsets of the newest messages.
 
-        Reading stops when the chain from `last` has passed `first`, or well before `first` if the
-        chain is broken. `run` executes a coroutine in the event loop.
+        Reading proceeds backward, and stops once the messages link the offset `last` to an offset
+        below `first`. If a link is missing, it stops at the start of the stream, or after about
+        `GAP_SEARCH_LIMIT` messages below `first`. `run` executes a coroutine in the event loop.
         """
         newest, next_link = run(self.last()), self.scan()
         until, older = newest.seq + 1 if newest else 0, 0
@@ -226,7 +231,8 @@ class Messages:
             in_range = found and found["seq"] <= last
             return datetime.fromisoformat(found["time"][:19]) if in_range else None
 
-        # If `last` is gone, measure from the message before it. The next one can be much newer.
+        # Find the time at which `last` was stored. If that message is gone, use the time of the
+        # preceding one, because the following one can be much newer.
         low, high, newest = max(first, 1), last, await time_of(last)
         if not newest:
             while low < high:

@@ -75,7 +75,9 @@ class Publisher:
 
         An earlier connection may have sent the records up to the offset `offered`.
         """
-        # If the first record must be resent under a new id, no record may overtake it.
+        # Send the first record alone if an earlier connection may have sent it. The cluster may
+        # drop it as a duplicate although it never stored the original. The rest of the batch would
+        # then be stored before the record could be resent under a new id.
         retried = self._clustered and self._may_be_rejected and batch[0].offset <= offered
         if retried:
             return batch[:1]
@@ -122,7 +124,9 @@ class Publisher:
         for number, record in enumerate(batch):
             fields, reply = self._headers(batch, number, after, 0), ""
             fields |= {"Nats-Batch-Id": batch_id, "Nats-Batch-Sequence": str(number + 1)}
-            if number == count - 1:  # The commit also fails if any earlier message has failed.
+            # Request a response only for the last message, which commits the batch. The commit
+            # fails if any earlier message has failed.
+            if number == count - 1:
                 fields["Nats-Batch-Commit"], reply = "1", f"{inbox}.0"
             await self._client.publish(self._subject, record.body, reply=reply, headers=fields)
         await self._answered.wait()

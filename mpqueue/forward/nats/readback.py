@@ -1,11 +1,13 @@
 """Read a stream's recent messages after a restart, in steps that need not be repeated.
 
-A restarted server discovers lost messages only when they are read, which can take minutes. A step
-counts if the same server led the stream before and after it. Its result holds until that server
-restarts again, so an election or a lost connection costs at most one step.
+A restarted server discovers lost messages only when they are read, which can take minutes. The
+messages are therefore read in steps. A step is *verified* if the same server led the stream before
+and after it. A verified step is not repeated until that server restarts again, so an election or a
+lost connection wastes at most one step.
 
-The messages that could not be read are saved in the baseline until a check completes, even if their
-step does not count. They are corrupt unless the leader, old or new, lists them as removed.
+The numbers of the unreadable messages are kept in `Baseline.unreadable` until a check completes,
+even if their step was not verified. Those messages count as corrupt unless the current leader lists
+them as removed.
 """
 
 from __future__ import annotations

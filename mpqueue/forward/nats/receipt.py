@@ -30,7 +30,11 @@ from mpqueue._model.ledger import NO_EVIDENCE
 from mpqueue._model.offset import Offset
 
 REMOVED_MODULUS = (1 << 23) - 15
-"""A prime, because the number of messages in a lost file is often a power of two."""
+"""The modulus for the count of removed messages.
+
+Losing a multiple of this number leaves the count unchanged. It is a prime because the number of
+messages in a lost file is often a power of two.
+"""
 
 DISTRUSTED = 1
 """Replaces the saved server ids after a stream is refused, so that no running server matches."""
@@ -128,7 +132,9 @@ def find_displacement(saved: Receipt, confirmed: Offset, found: Offset | None, e
     if not any(found):
         return f"the confirmed message {saved.seq} now belongs to another subject"
     current = saved.offset == hash_offset(confirmed)
-    if saved.reordered:  # The message filled a gap, so only an upper bound is known.
+    # The confirmed message was an older item that was resent to fill a gap. The receipt does not
+    # identify that item, so only an upper bound for its offset is known.
+    if saved.reordered:
         same = found <= confirmed or not current
     else:
         same = found == confirmed if current else saved.offset in (0, hash_offset(found))

@@ -100,12 +100,14 @@ class Servers:
         return min(tuple(map(int, re.findall(r"\d+", text)[:3])) for text in texts)
 
     def track_restarts(self, before: Mapping[str, Any], seq: int) -> tuple[list[int], Any]:
-        """Detect restarted replicas, and return the places at which to check for lost messages.
+        """Detect restarted replicas, and return where to check the leader for lost messages.
 
-        `seq` is the sequence number of the last confirmed message. For each restart, the value that
-        it had when the replica went down is remembered. Only the leader can be read, so those
-        numbers are returned once that replica leads. The second result is the state to pass as
-        `before` in the next call.
+        A replica can lose the messages that it stored just before it went down. For each restart,
+        this method therefore remembers what `seq`, the sequence number of the last confirmed
+        message, was at that time. Only the leader can be read, so a replica's numbers are kept
+        until it becomes the leader.
+
+        Return the leader's numbers, and the state to pass as `before` in the next call.
         """
         due, after = [], {}
         for name in sorted(self._names):
@@ -160,7 +162,9 @@ class Servers:
         key = "cluster" if own.get("cluster") else "server_id"
         for url, info in zip(others, await asyncio.gather(*map(greeting, others)), strict=True):
             if info and info.get(key) != own[key]:
-                await self._client.flush()  # This fails if the id differs because of a restart.
+                # Both URLs may lead to one server that has just restarted with a new id. In that
+                # case, this connection is dead, so flush() raises and the forwarder retries.
+                await self._client.flush()
                 raise SinkRefused(
                     f"the servers in the URL are not in one cluster ({describe(connected, own)}, "
                     f"and {describe(url, info)}), so the items could be split between them; list "

@@ -88,7 +88,7 @@ class NatsSubject:
         self._in_doubt = False
         self._scanning = False  # Whether the recent messages are being read, which can take long.
         self._read_backs: dict[tuple[str, str], ReadBack] = {}  # By subject and server name.
-        self._furthest: dict[tuple[str, str], int] = {}  # The highest `next_seq` of each of those.
+        self._furthest: dict[tuple[str, str], int] = {}  # How far each read-back has ever come.
         self._stream = ""
         self._created = 0  # A hash of the stream's creation time at the last check.
         self._leader = ""  # The id of the stream's leader on this connection.
@@ -325,8 +325,8 @@ class NatsSubject:
         """
         self._rollout.reset()
         refusal = kind(message)
-        # The forwarder passes no receipt after a change of address. Its saved receipts may then
-        # describe another sink, so change only those that describe this stream.
+        # After a change of address, the sink has no receipt, and the forwarder's saved receipts may
+        # describe another sink. In that case, change only those that describe this stream.
         refusal._distrust = partial(without_survivor, None if self.receipt else self._created)
         return refusal
 
@@ -418,8 +418,8 @@ class NatsSubject:
         seen.corrupt = self._baselines[self._subject].corrupt
         baseline = await self._examine_removals(saved, seen)
         end, last = seen.confirmed, await self._messages.last()
-        # Check that the confirmed message has kept its sequence number. A single server whose
-        # subject ends earlier needs no check, because its missing messages are resent anyway.
+        # Check that the confirmed message has kept its sequence number. Skip this on a single
+        # server if the subject ends before that message, because it is then resent anyway.
         if last and saved.seq and (self._clustered or self._messages.offset(last) >= end):
             message = last if last.seq == saved.seq else await self._messages.get(seq=saved.seq)
             offset = self._messages.own_offset(message)
@@ -504,11 +504,13 @@ class NatsSubject:
         first = await self._messages.next_link(1) if self._source.inherited else None
         stored, later = await self._removals.count_stored(self._subject, state)
         if first and before.last_item is not None:
-            # Messages that the original queue sent after a backup must not offset removed ones.
+            # The original queue may have sent more messages after this queue's backup was made. Add
+            # them to the expected count, or they would hide an equal number of removals.
             unlisted = stored - self._source.count_possible(first.offset[1] - 1, before.last_item)
             before = before.after_send(max(0, min(unlisted, state.last_seq - before.last_seq)))
         own_removed = before.stored - stored - later
-        # Search before listing the consumers, so that their positions include concurrent reads.
+        # Find the newest removed message before listing the consumers. Otherwise a message that is
+        # read and removed between the two steps would appear to have been missed.
         same_numbers = self.receipt > 0 and before.removed_end <= state.last_seq
         removed_end = before.removed_end if same_numbers else 0
         shared = settings["subjects"] != [self._subject]
@@ -543,8 +545,8 @@ class NatsSubject:
             seen.removed = changed or removed != before.removed
             seen.consumers = consumers.compare(before, now, stream)
         if seen.removed and not self._offset_read and (last := await self._messages.last()):
-            # The messages of an interrupted batch were attributed to other publishers above. After
-            # a reboot, `batch` is 0, and the forwarder reads that batch back instead.
+            # Compare again, now counting an interrupted batch as this queue's messages. After a
+            # reboot its size is unknown, so `batch` is 0 and the forwarder reads it back instead.
             batch = count_certain(self._sent(seen.confirmed[1], self._messages.offset(last)[1]))
             with_batch = stream._replace(own_removed=stream.own_removed + batch)
             findings = consumers.compare(before.after_send(batch), now, with_batch)
@@ -582,7 +584,7 @@ class NatsSubject:
             scan = self._read_backs[key] = ReadBack(owner, ends, self._warn_once)
         while not scan.finished:
             resume = await scan.step(self._messages, self._state.first_seq, self._note_unreadable)
-            # This raises after an election. The new state usually counts lost messages as removed.
+            # Raise if the leader has changed. Also refresh the count of removed messages.
             await self._check_settings()
             await self._judge_unreadable()
             scan.next_seq, self._furthest[key] = resume, max(resume, self._furthest.get(key, 0))
@@ -683,8 +685,8 @@ class NatsSubject:
                 deleted = None if read_all else (await self._removals.deleted(self._state))[1]
                 whole, reordered = seen.suspect or undone, read_all and not self._readers_remove
                 gap = await self._messages.find_gap(deleted, whole, reordered, until, self._sent)
-                # _follow_chain() detects that the subject ends too early only if readers do not
-                # remove messages.
+                # If acks remove messages, _follow_chain() accepts a subject that ends before the
+                # confirmed message. A loss is suspected here, so treat that as a gap.
                 if not gap and self._readers_remove and self._messages.offset(last) < end:
                     gap = self._messages.offset(last), last.seq
         if undone and not seen.displaced:
@@ -706,7 +708,8 @@ class NatsSubject:
 
         Raise SinkRefused if the operator has not passed --acked.
         """
-        # Refuse to resend if the leader has every message, because it could drop the duplicates.
+        # Refuse a resend if only other replicas may lack messages. The leader could drop the resent
+        # messages as duplicates, so they would not reach those replicas.
         if (choice := self._acked()) is None or (choice == "resend" and seen.leader_is_intact):
             refusal = self._refusal(seen.explain(self._stream, self._subject, gap))
             refusal._annotate = partial(consumers.amend, self._subject, reason=seen.reason)
@@ -749,7 +752,7 @@ class NatsSubject:
         batch = retention.within_limit(self._publisher.limit(batch, self._offered), self._size_max)
         if batch[0].offset < self._resend_until:
             # Lost records are being resent. _find_last() cannot detect a gap just before the
-            # subject's first message or before the record that was confirmed earlier. To avoid such
+            # subject's first message or just before the record `_resend_until`. To prevent both
             # gaps, send the subject's first message alone, and end the batch before that record.
             below = [record for record in batch if record.offset < self._resend_until]
             batch = below[:1] if self._last == NO_OFFSET else below

@@ -19,11 +19,13 @@ therefore also counts as a replacement:
 A partition is identified by the OID of its file, which changes if the partition is truncated or
 rewritten. An unpartitioned table counts as its own only partition.
 
-The receipt has no room for a list of partitions, so it holds the highest OID and three sums: of the
-OIDs, of the hashes of the bounds, and of a checksum of both. If one partition is dropped, the sums
-decrease by its three values, and the checksum confirms that nothing else has changed. The summary
-keeps the dropped bounds until the next drop, because a check can take place after a restore has
-dropped a partition and before it has recreated that partition.
+The receipt has no room for a list of partitions, so it holds a summary: the highest OID and three
+sums over all partitions. Each partition adds its OID to the first sum, a hash of its bounds to the
+second, and a checksum of those two values to the third. If exactly one partition is dropped, the
+decrease of the third sum is therefore the checksum of the other two decreases.
+
+The summary also keeps the hash of the dropped bounds until the next drop, because a check can take
+place after a restore has dropped a partition and before it has recreated that partition.
 """
 
 from __future__ import annotations
@@ -117,8 +119,8 @@ def compare_partitions(
         )
     if replaced or (drained and not dropped):
         highest = dropped = 0
-    # Otherwise keep the highest OID even if its partition was dropped, so that a table that was
-    # created before that partition is not mistaken for a new one.
+    # Unless `highest` was just reset, keep it even if its partition was dropped. An older table
+    # that is attached later could otherwise be mistaken for a new one.
     packed = _SUMMARY.pack(max([highest, *hashes]), dropped, *_sums(hashes))
     return int.from_bytes(packed), replaced
 

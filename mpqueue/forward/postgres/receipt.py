@@ -76,8 +76,10 @@ def renew(
     advance, rows = (seq - saved.checked) % _SEQ_MODULUS, count_rows(None, seq)
 
     def has_copies(added: list[int], just_dropped: bool) -> bool:
-        # If the first rows of a default partition appear together with a drop, even those that were
-        # sent since the last check may have come from the dropped partition.
+        # Normally, ignore the rows that were sent since the last check, because the sink may have
+        # written them to a default partition itself. Count them too if a partition was just dropped
+        # and the default partitions had none of the queue's rows before. They may then have been
+        # copied from the dropped partition.
         until = seq if just_dropped and not saved.default_rows else seq - advance
         grown = rows > saved.default_rows and count_rows(None, until) > saved.default_rows
         return grown or bool(added and count_rows(added, seq))
@@ -97,7 +99,8 @@ def renew(
 def is_former_primary(previous: int, receipt: int) -> bool:
     """Return whether the server is an old primary, given the last and the current receipt.
 
-    It is if it has the same table but a lower timeline, a number that every promotion increases.
+    A server is an old primary if it has the same table as before, but a lower timeline. The
+    timeline is a number that every promotion of a standby increases.
     """
     before, now = Receipt.unpack(previous), Receipt.unpack(receipt)
     return now.table == before.table and 0 < now.timeline < before.timeline

@@ -151,10 +151,12 @@ _ALL_FILES = (
 _IDENTITY = (
     "concat_ws('/', 'mpq_message'::regclass::oid, "
     "(SELECT oid FROM pg_database WHERE datname = current_database()), "
-    # A recreated column has a new number. The default numbers are omitted, as in older receipts.
+    # Include the column numbers of headers and payload, which change if a column is recreated. Omit
+    # the usual numbers, 5 and 4, so that receipts from earlier versions still match.
     "(SELECT nullif(array_agg(attnum ORDER BY attname), '{5,4}') FROM pg_attribute "
     "WHERE attrelid = 'mpq_message'::regclass AND attname IN ('headers', 'payload')), "
-    # Only the transaction that creates a table writes the pg_depend row of its row type.
+    # Include the ID of the transaction that created the table. Read it from the pg_depend row of
+    # the table's row type, which no later transaction changes.
     "(SELECT min(xmin::text) FROM pg_depend WHERE refclassid = 'pg_class'::regclass "
     "AND refobjid = 'mpq_message'::regclass AND classid = 'pg_type'::regclass AND deptype = 'i'))"
 )
@@ -423,7 +425,9 @@ class PostgresTables:
                 read_newest_row(self._session, self._queue)
                 replaced = self._table_was_replaced(last)
             except errors.DataCorrupted as error:
-                self._acked()  # Asking makes the forwarder require --acked after the repair too.
+                # This call makes the forwarder remember that rows may be lost, so that it still
+                # requires --acked after the database has been repaired.
+                self._acked()
                 raise SinkRefused(f"{_line(error)}; {CORRUPT}") from error
         if self._in_doubt or (replaced and (epoch or self._has_sent)):
             # _must_resend() may scan the whole queue, so call it outside the watchdog's time limit.

@@ -1,8 +1,9 @@
 """A model of the entries that a stream's consumer groups may have acked. It performs no I/O.
 
-Redis reports a group's position, but not the ID at which the group started. A group is therefore
-credited with every entry up to its position, unless a check has shown that it started later. A
-removed entry is lost if one group has missed it and no group is credited with it.
+A group's *position* is the sequence number of its last delivered entry. Redis does not report where
+the group started. The group is therefore assumed to have read every entry up to its position,
+unless a check has shown that it started later. The ranges that a group may have acked are called
+*credited*. A removed entry is lost if some group has missed it and it is in no credited range.
 """
 
 from __future__ import annotations
@@ -47,13 +48,16 @@ class History(NamedTuple):
     def observe(self, groups: Mapping[str, Group], term: int, checked: int, last: int) -> History:
         """Return the history after another check of a stream that ends at `last`.
 
-        The removals up to `checked` have been dealt with, so older ranges are dropped.
+        Removed entries up to the sequence number `checked` have already been examined, so the
+        ranges in `former` that end at or before it are dropped.
         """
         current, former = {}, dict(self.former)
         for name, (position, used, counted) in groups.items():
             start, end = self.current.get(name, (0, 0))
-            # Reading the last entry always sets the count, but a restart or failover can erase it.
-            # At any other position, an unknown count is normal for a group that is reading.
+            # `placed` means that XGROUP CREATE or SETID put the group at its position, so it did
+            # not get there by reading. One sign is a group at the last entry whose count of read
+            # entries is unknown, because reading that entry always sets the count. This sign is
+            # ignored after a restart or failover, which can erase the count.
             placed = not used or (position == last and not counted and 0 != term == self.term)
             if position < end or (position > end and placed):
                 former[name] = merge([*former.get(name, ()), (start, end)])
@@ -61,7 +65,8 @@ class History(NamedTuple):
             elif position == start and used and counted:
                 start = 0  # The group was moved back, and has read up to its old position.
             current[name] = start, position
-        # A destroyed group may have read on until another group took over from it.
+        # A destroyed group may have read more entries after the last check. Assume that it read up
+        # to the highest position at which a remaining group started.
         handover = max((start for start, _ in current.values()), default=0)
         for name in self.current.keys() - current.keys():
             start, end = self.current[name]
@@ -77,7 +82,8 @@ class History(NamedTuple):
         for name, read in self.current.items():
             ranges += subtract(read, merge(each[:2] for each in (skipped[name], *pending[name])))
         for name, former in self.former.items():
-            # A pending entry outside the current range has been pending since before the move.
+            # If a group was moved, its pending (read but unacked) entries outside its current range
+            # were read before the move. Exclude them from its former ranges.
             start, end = self.current.get(name, (0, 0))
             old = merge(each[:2] for each in pending.get(name, ()) if not start < each.until <= end)
             for read in former:

@@ -69,7 +69,10 @@ class Receipt(NamedTuple):
 
     @property
     def is_counted(self) -> bool:
-        """Whether `added` is valid. Redis 7 starts to count at the length of an older stream."""
+        """Whether `added` is valid. Servers before Redis 7 do not count the added entries.
+
+        After an upgrade, Redis 7 initializes the count to the stream's length.
+        """
         return bool(self.added or not self.seq)
 
     def after_write(self, seq: int, entries: int) -> Receipt:
@@ -116,7 +119,8 @@ class Receipt(NamedTuple):
         candidates = count_possible(sent(after, max(now.trimmed, deleted)))
         if not candidates or self.removed == UNKNOWN:
             return 0
-        # Only the remainder of the earlier count was saved, so assume the highest possible count.
+        # The receipt has the earlier count of removals only modulo MODULUS. Assume the highest
+        # possible count with that remainder, so that the result is a lower bound.
         untouched = count_certain(sent(max(self.trimmed, deleted), self.seq))
         limit = min(now.removed, self.added - untouched)
         earlier = max(self.removed, limit - (limit - self.removed) % MODULUS)

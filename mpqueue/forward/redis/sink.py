@@ -110,7 +110,8 @@ class RedisStream:
         self._last_id = _NO_ID
         self._server = 0  # A hash of the server's run ID, which changes at every restart.
         self._term = 0  # A hash that changes at every restart and every promotion.
-        # For each stream, the term of the last check and the deficit of each consumer group.
+        # For each stream, the `_term` of the last check and an upper bound on the number of entries
+        # that each consumer group had missed. See _deficit().
         self._deficits: dict[str, tuple[int, dict[str, int]]] = {}
         self._histories: dict[str, History] = {}
         self._body_max, self._size_setting = 0, ""
@@ -245,7 +246,9 @@ class RedisStream:
         try:
             entry = self._client.exists(key) and self._client.xinfo_stream(key)["last-entry"]
         except errors.NoPermissionError:
-            # If access is granted later, only the stream's count shows that the list is incomplete.
+            # Without access, lost items cannot be added to the list. If access is granted later,
+            # the list is incomplete. Only the stream's count of added entries reveals that, and
+            # Redis 6 has no such count.
             if self._version.startswith("6.") and not self._options.allow_weak:
                 raise SinkRefused(
                     f"the user cannot access {key}, which is needed to detect missing items on "
@@ -369,10 +372,11 @@ class RedisStream:
             )
 
     def _check_inherited(self, stream: dict[str, Any], known: Receipt) -> None:
-        """Raise SinkRefused if entries that the ledger does not list may hide an incomplete copy.
+        """Raise SinkRefused if the stream of a former UUID or name may be an incomplete copy.
 
-        A restored queue does not know how many entries the original added after the backup. They
-        must be subtracted from the stream's total before it is compared with the ledger.
+        The original queue may have added entries after the backup, which a restored queue's ledger
+        does not list. They could hide missing entries, so they are subtracted from the stream's
+        count of added entries before that count is compared with the ledger.
         """
         now = _counters(stream)
         if self._ledger_end is None or known.trimmed >= self._ledger_end:
@@ -385,7 +389,8 @@ class RedisStream:
 
         if now.seq <= end or not is_short(now.seq - end):
             return
-        # The original may have skipped sequence numbers, so count the entries that remain.
+        # The test above assumed an entry for every sequence number after `end`, but the original
+        # queue may have skipped some numbers. Repeat it after counting the stored entries.
         start = max(end, *_removed_until(stream))
         later = start - end + self._count_after(start, _last_id(stream))
         if is_short(later) and self._acked() != "skip":
@@ -465,7 +470,11 @@ class RedisStream:
     def _count_lost(
         self, stream: dict[str, Any], groups: Any, pending: dict[str, list[Missed]], known: Receipt
     ) -> int:
-        """Return the most removed entries that one group missed and no other can have acked."""
+        """Return a lower bound on the removed entries that no consumer group has acked.
+
+        For each group, count the removed entries that it missed and that no other group can have
+        acked. Return the largest count and not the sum, because groups can miss the same entries.
+        """
         history = self._observe(stream, groups, known)
         skipped = {group["name"].hex(): self._skipped(stream, group) for group in groups}
         credited = history.credited(skipped, pending)
@@ -487,8 +496,9 @@ class RedisStream:
     def _deficit(self, stream: dict[str, Any], group: dict[str, Any]) -> tuple[int, int]:
         """Return a lower and an upper bound on a consumer group's deficit.
 
-        The deficit is the number of entries that the group has not counted as read and can no
-        longer read, because it has passed them or they were removed.
+        The deficit is the number of entries that the group has missed, because it skipped them or
+        they were removed before it read them. For example, if 100 entries were ever added, the
+        group has read 60, and 30 remain for it to read, its deficit is 10.
         """
         if group.get("entries-read") is None:
             return 0, 0  # When Redis recomputes an unknown count, it includes all earlier entries.
@@ -499,16 +509,18 @@ class RedisStream:
         return lag - most, max(0, lag - least)
 
     def _skipped(self, stream: dict[str, Any], group: dict[str, Any]) -> Missed:
-        """Return the entries by which a group's deficit has grown since the last check.
+        """Return the entries that a group has missed since the last check, using `_deficit()`.
 
-        This reveals removed entries that the group has already passed, unless the server counts
-        them as read, as Redis 8 does. A restart or failover can lower the group's count.
+        This finds removed entries even if the group has since read later ones, unless the server
+        counts removed entries as read, as Redis 8 does. The result is empty after a restart or
+        failover, because either can lower the group's count of read entries.
         """
         term, deficits = self._deficits[self._key]
         growth = self._deficit(stream, group)[0] - deficits.get(group["name"].hex(), 0)
         if growth <= 0 or not term or term != self._term:
             return Missed(0, 0, 0)
-        # A trim that overtakes a group makes it skip the newest of the removed entries.
+        # A trim removes the oldest entries, and the group reads those first. The entries that it
+        # missed are therefore the newest `growth` of the removed ones.
         end, size = max(_removed_until(stream)), self._source.count_possible
         width = bisect_left(range(end), growth, key=lambda width: size(end - width, end))
         return Missed(end - width, end, growth)
