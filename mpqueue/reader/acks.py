@@ -1,4 +1,4 @@
-"""Read the ack window and the delivery counts, and decide which items are resolved.
+"""Read the ack window and the attempt counts, and decide which items are resolved.
 
 The ack window is a bitmap with one bit for each recently read item. It is taken from the control
 file if that file is current (valid and built since the last boot), and otherwise from the cursor
@@ -24,7 +24,7 @@ class Acks:
 
     A bitmap, the ack window, covers the items from `window_start` on. An earlier item is resolved
     unless it is held, which means that the window moved past it while it was unfinished. The state
-    of such an item is stored in its frame header, in a word called the mark.
+    of a held item is stored in its frame header, in a word called the mark.
 
     Attributes:
         window_start: The first sequence number in the ack window.
@@ -103,13 +103,13 @@ class Acks:
         return struct.pack(f"<{len(indexes)}I", *(self._words.get(index, 0) for index in indexes))
 
     def attempts(self, seq: int, state: int) -> int:
-        """Return an item's number of deliveries. `state` is the first word of its header."""
+        """Return an item's number of attempts. `state` is the first word of its header."""
         if (found := mark.decode(state)) is not None:
             return found.attempts
         return self.unmarked_attempts().get(seq, 0)
 
     def unmarked_attempts(self) -> Mapping[int, int]:
-        """Return the delivery counts from the control or cursor file, by sequence number.
+        """Return the attempt counts from the control or cursor file, by sequence number.
 
         If an item's frame header also has a count, that count takes precedence.
         """
@@ -145,7 +145,7 @@ class Acks:
             index = first + (slot - first) % count
             if value >> 32 == index & _TAG and value & _TAG:
                 self._words[index] = value & _TAG
-        # An ack writes the changed word of the bitmap to the consumer's progress record first, and
+        # An ack writes the changed word of the bitmap to the consumer record first, and
         # then to the bitmap. The consumer may have died in between, so apply that copy too.
         last = control.consumer["word_value"]
         index = first + ((last >> 32) - first) % (1 << 32)
@@ -153,10 +153,10 @@ class Acks:
             self._words[index] = self._words.get(index, 0) | (last & _TAG)
 
     def _load_attempts(self, control: Control) -> None:
-        """Load the items' delivery counts from the control file.
+        """Load the items' attempt counts from the control file.
 
         From the highest bit down, each 64-bit entry holds a flag that is not needed here, the low
-        47 bits of the sequence number and a 16-bit delivery count.
+        47 bits of the sequence number and a 16-bit attempt count.
         """
         count = int(control.values["window_items"])
         base = int(control.values["attempts_offset"])

@@ -146,7 +146,7 @@ def ring_entry(control: Control, generation: int, code: int) -> dict[str, Any] |
 
 
 def is_kept(control: Control | None, generation: int) -> bool:
-    """Return whether the control file lists a segment as a finished file that awaits reuse."""
+    """Return whether the control file lists a segment as reclaimed and kept for reuse."""
     return control is not None and ring_entry(control, generation, layout.RING_KEPT) is not None
 
 
@@ -177,7 +177,7 @@ def record_is_valid(data: bytes) -> bool:
 def _control_reason(raw: bytes, values: Mapping[str, Any], meta: Meta, path: Path) -> str:
     """Return why the control file's header is corrupt or out of date, or "" if it is valid.
 
-    The records of the producers' and the consumer's progress are not checked here.
+    The tail record and the consumer record are not checked here.
     """
     identity = layout.CONTROL.offset("identity_hash")
     if values["magic"] != layout.CONTROL_MAGIC:
@@ -214,8 +214,9 @@ def _files_changed(directory: Path, descriptor: int, recorded: int) -> bool:
     if not recorded or not changed or recorded == stamp:
         return False
     with descriptors.closing(open_file(directory / "meta")) as meta:
-        # Check for a live member. Members lock single bytes after BYTE_MEMBERS. If that first byte
-        # is locked too, the lock belongs to a recovery instead.
+        # Check for a live member. Each member locks one byte after BYTE_MEMBERS. A recovery locks
+        # the whole range, including the byte at BYTE_MEMBERS itself, and must not be mistaken for a
+        # member.
         first = layout.BYTE_MEMBERS
         if linux.is_locked(meta, first, 0) and not linux.is_locked(meta, first):
             return False

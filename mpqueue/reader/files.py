@@ -116,7 +116,7 @@ class Cursor(NamedTuple):
         totals: The counters of resolved items by name, such as "acked_items" and "lost_items".
         bitmap: The ack window, in which a set bit stands for a resolved item. Bit 0 belongs to
             `window_start` rounded down to a multiple of 32.
-        attempts: The delivery counts by sequence number. It is empty except in format 1.
+        attempts: The attempt counts by sequence number. It is empty except in format 1.
         delivered_items: The number of deliveries.
         redelivered_items: The number of deliveries that were not an item's first.
         nacked_items: The number of nacks.

@@ -52,7 +52,8 @@ class Frame(NamedTuple):
     enqueued_at: int = 0
     state: int = 0
     epoch: int = 0
-    unnumbered: bool = False  # The lost items have unknown sequence numbers, from `seq` on.
+    # True if the `span` lost items may have any sequence numbers from `seq` on.
+    unnumbered: bool = False
 
     @property
     def position(self) -> int:
@@ -74,9 +75,9 @@ class Frame(NamedTuple):
         """Count the unreadable items in this range that are still unresolved after the scan.
 
         `source` is the queue's state before the scan, and `after` has the acks after it. The acks
-        show how many held items were resolved during the scan, but not which ones. If this range
-        stands for missing held items, they are assumed to be the resolved ones, so the result can
-        be too low.
+        show how many held items were resolved during the scan, but not which ones. For a range of
+        missing held items, that whole number is subtracted, so the result can be too low. For
+        example, if 3 held items are missing and any 2 were resolved, the result is 1.
         """
         before = source.acks
         if self.kind in (ITEM, CORRUPT) and self.seq < after.window_start:

@@ -33,8 +33,8 @@ from mpqueue.reader.scan import Scan, start_after_detached
 
 # After its scan, `items` scans again for the items that a consumer moved to the end of the queue in
 # the meantime. The number of such passes is limited, because the consumer may keep moving items.
-# The first _TAIL_PASSES read only the new frames. The others read the whole queue, which takes
-# longer but lets the number of items prove that none was missed.
+# The first _TAIL_PASSES passes read only the new frames. The others read the whole queue. That
+# takes longer, but if one of them finds as many items as the queue's depth, none was missed.
 _MOVE_PASSES = 12
 _TAIL_PASSES = 4
 _BODY_HASH = struct.Struct("<40xQ").unpack_from
@@ -50,7 +50,7 @@ class QueueRecord(NamedTuple):
         enqueued_at: The time of the put, as Unix time in seconds.
         due_at: The earliest delivery time, as Unix time in seconds, or None if neither the put nor
             the last nack had a delay.
-        attempts: The number of recorded deliveries.
+        attempts: The number of deliveries that counted as attempts.
         headers: The headers passed to the put.
         body: The stored bytes, without decoding or decryption.
         state: "resolved" if the item is resolved. Otherwise "ready", even if delayed or in flight.
@@ -273,8 +273,10 @@ class Inspection:
         before, generation = self, 0
         for number in range(_MOVE_PASSES):
             with Inspection(self.path) as later:
-                # The previous pass began at `generation`. It can have missed a moved item only if
-                # the ack window has left that segment, which allows the consumer to free it.
+                # Stop if the previous pass cannot have missed an item. That is so if no item was
+                # moved since it began. It is also so if the window start has not passed segment
+                # `generation`, where that pass started, because the consumer then cannot have
+                # reclaimed any of the segments that the pass read.
                 if (
                     later.counters.get("moved_items", 0) == before.counters.get("moved_items", 0)
                     or layout.position_parts(later.acks.window_position)[0] <= generation
@@ -373,7 +375,8 @@ class Inspection:
             return stored
         inherited = extension.integer(entries, layout.EXT_ATTEMPTS)
         if not self.trusted and mark.decode(frame.state) is None:
-            return stored + inherited  # A cursor of format 1 lists only the item's own attempts.
+            # The count in a format 1 cursor omits the attempts made before the item was moved.
+            return stored + inherited
         return stored or inherited
 
     def _count_omitted(self) -> None:

@@ -34,8 +34,9 @@ W10 Below the window start, only held items are unresolved and a missing segment
 W11 The scan skips frames only at the caller's request, and reports them with a placeholder. A skip
     stops at the window start. If the control file is not current, it also stops at the durable
     watermark.
-W12 A range of lost items that exceeds the ack window may include sequence numbers that a rebuild
-    skipped. It is shortened to agree with the queue's item totals, but keeps at least one item.
+W12 A range of missing sequence numbers that is longer than the ack window may include numbers that
+    a rebuild skipped, which were never items. The scan shortens the range until its count of
+    unresolved items matches the queue's own count, but reports at least one lost item.
 """
 
 from __future__ import annotations
@@ -76,7 +77,9 @@ class Scan:
         self._source = source
         self._deep = deep
         self._skip_below = 0
-        self._unissued: int | None = None  # The numbers that W12 has yet to remove, once counted.
+        # How many never-issued sequence numbers _shorten() must still remove from the lost ranges,
+        # or None if they have not been counted yet.
+        self._unissued: int | None = None
         self._current: SegmentScan | None = None
         self.segments: list[SegmentFile] = []  # The segments scanned so far, already closed.
         self.next_seq = 0
@@ -181,7 +184,11 @@ class Scan:
         return frame._replace(span=end - frame.seq, unnumbered=True)
 
     def _count_unissued(self) -> int:
-        """Return by how much the unresolved sequence numbers exceed the queue's item totals."""
+        """Return how many of the unresolved sequence numbers never belonged to an item.
+
+        A rebuild skips numbers, and a scan can mistake them for lost items. They are the difference
+        between the scan's count and the number of unresolved items that the queue has recorded.
+        """
         source = self._source
         scan = Scan(source, deep=False, resolved=False)
         scan.skip_to(self.window_generation)
@@ -193,7 +200,7 @@ class Scan:
         if (cursor := source.cursor) is None:
             return 0
         claimed = cursor.claimed_items + scan.next_seq - cursor.next_seq
-        # A backup from an earlier release does not record the total.
+        # A backup made by an older mpqueue does not store claimed_items, so `claimed` is 0.
         return max(0, found + cursor.totals["resolved_items"] - claimed) if claimed else 0
 
     def _range_end(self, seq: int, items: int) -> int:
@@ -384,14 +391,18 @@ class Scan:
             if cursor is not None:
                 self.next_seq = max(expected, cursor.next_seq)
                 accepted = max(cursor.durable_items, accepted)
-                # A backup records its last segment, and all of its items were flushed.
+                # A backup's last segment is generation_high_water - 1. If that file is missing or
+                # invalid, count every claimed item as accepted, because a backup has no unflushed
+                # items.
                 last = source.meta.generation_high_water - 1
                 if source.meta.is_unopened_backup and not self._is_intact(last):
                     accepted = max(cursor.claimed_items, accepted)
                 resolved = cursor.totals["resolved_items"]
             missing = accepted - resolved - pending if resolved >= 0 else 0
             if cursor is None and resolved >= 0:
-                # An acked item can be part of both `resolved` and `pending`.
+                # Without the cursor, the scan counts acked items in `pending` although `resolved`
+                # includes them too. `missing` is then too low, so also compute it from the sequence
+                # numbers.
                 window = source.meta.window_items
                 missing = max(missing, source.loss_bounds.items_from(expected, window))
             if missing <= 0 and (self._all_segments_missing() or self._newest_segment_missing()):
@@ -402,9 +413,11 @@ class Scan:
             yield from self._lost(expected, end_seq, self._end, until, self._epoch)
 
     def _newest_segment_missing(self) -> bool:
-        """Return whether the log continues in a lost segment that no control file describes.
+        """Return whether the log continues in a segment that is missing or invalid.
 
-        The rules are those of newest_segment_missing() in rebuild_scan.c.
+        The result is false if the old control file still has its item totals, because the caller
+        then computes the loss from those. The rules are those of newest_segment_missing() in
+        rebuild_scan.c.
         """
         source = self._source
         newest, offset = layout.position_parts(self._end)
@@ -420,7 +433,8 @@ class Scan:
             source.loss_bounds.resolved < 0
             and last < newest < source.meta.generation_high_water
             and not self._is_intact(newest)
-            # A newer epoch means that the queue was opened during the scan.
+            # If the epoch has changed, another process rebuilt the queue during the scan and may
+            # have removed the segment.
             and read_meta(source.directory)[0].epoch == source.meta.epoch
         )
 
@@ -458,8 +472,8 @@ def start_after_detached(source: Source) -> tuple[int, int] | None:
     """Infer the sequence number and position of the start of the ack window from the segments.
 
     This is for a queue whose cursor file is lost. A segment is flagged as detached if the window
-    moved past it while it had unresolved items, so the window starts after the last such segment.
-    Return None if there is none.
+    moved past it while it had unresolved items, so the window starts after the last detached
+    segment. Return None if there is none.
     """
     following, seq = 0, 0
     for generation in reversed(_own_segments(source)):

@@ -7,9 +7,9 @@ cut) or lost:
 - If their file exists, they are torn if they start at or above the durable watermark (the position
   up to which data is known to be flushed), and lost otherwise.
 - If their file is missing, they are normally lost, because a power cut does not remove a segment.
-- There is one exception. The saved window start can point to the beginning of a segment whose file
-  had not been created yet, so a power cut can explain why that file is missing. Its items are torn
-  if the next segment starts at or above the durable watermark.
+- There is one exception. A rebuild that finds no items places the window start in a generation that
+  has no file. Any items that seem to be missing from that generation were really at the start of
+  the next segment. They are torn if that segment starts at or above the durable watermark.
 """
 
 from __future__ import annotations

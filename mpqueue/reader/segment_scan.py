@@ -2,7 +2,7 @@
 
 A segment is a file that holds items, and a frame is the stored form of one item. A placeholder is a
 `Frame` object that stands for items that are missing or were skipped. The header of scan.py defines
-the other terms and lists the invariants W1 to W11.
+the other terms and lists the invariants W1 to W12.
 """
 
 from __future__ import annotations

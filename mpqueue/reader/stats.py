@@ -161,7 +161,7 @@ def _free_in_segments(control: Control, average: int) -> int:
     oldest = values["oldest_generation"]
     unused: int = values["max_segments"] - 1 - (tail + 1 - oldest) - values["held_segments"]
     if unused < 0 and values["spare_generation"] >= tail:
-        # The queue ends in a segment that is reserved for moved items. Puts cannot use it.
+        # The tail is in a spare segment, which only the consumer may fill.
         return 0
     free = 0
     if offset >= layout.SEGMENT_FIRST:
@@ -291,7 +291,7 @@ Files = list[tuple[int, int]]
 
 
 def _files(control: Control) -> tuple[Files, Files]:
-    """Return the segments in use, and the finished ones that are kept for reuse.
+    """Return the segments in use, and the reclaimed ones that are kept for reuse.
 
     The first list includes the preallocated next segment. It omits old segments that remain only
     because of slow, delayed or failing items.

@@ -65,9 +65,11 @@ int mpq_descriptor_reopen(mpq_io *io, struct mpq_descriptor *descriptor, int dir
     }
     const bool same_number = fd == current;
     (void)io->tag(io, fd, descriptor->tag);
-    /* If another thread has reopened the file first, use its descriptor and close ours. The
-     * exception is when open() returned the number that was already stored. Other threads may have
-     * started using that number as soon as it was tagged, so it must stay open. */
+    /* If another thread has reopened the file first, use its descriptor and close ours.
+     *
+     * open() can also return the number that is already stored, because the accidental close made
+     * that number free. Never close our descriptor in that case: other threads may have started to
+     * use it as soon as it was tagged. */
     if (same_number || atomic_compare_exchange_strong(&descriptor->number, &current, fd))
         return fd;
     io->close(io, fd);

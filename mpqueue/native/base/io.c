@@ -41,8 +41,8 @@ static int reserve_standard_streams(void)
             fd = open("/", O_PATH | O_CLOEXEC);
         if (fd < 0)
             return -1;
-        /* open() returned a higher number, so another thread has opened something on the closed
-         * standard descriptor in the meantime. */
+        /* Another thread has opened something as the closed standard descriptor in the meantime, so
+         * open() returned a higher number, which is not needed. */
         if (fd > STDERR_FILENO)
             close(fd);
     }
@@ -199,8 +199,9 @@ static int set_directory_access(mpq_io *io, int dirfd, const char *name, mode_t 
     struct stat now;
     int rc = -1;
     /* Change the owner and mode only if the directory is empty, as a new one must be. The owner of
-     * the parent directory could have swapped in another directory under this name. A process that
-     * runs as root would then give that user access to the other directory's files. */
+     * the parent directory could have swapped in another directory under this name. Without the
+     * check, a process that runs as root would give that user access to the other directory's
+     * files. */
     if (parent >= 0 && sys_list(io, fd, stop_at_first, NULL) == 0 && fstat(fd, &now) == 0) {
         inherit_owner(fd, parent, dirfd != AT_FDCWD);
         rc = dirfd == AT_FDCWD ? 0 : fchmod(fd, mode | (now.st_mode & S_ISGID));

@@ -147,9 +147,9 @@ _Static_assert(offsetof(struct mpq_frame, header_hash) == 32, "hashed bytes are 
 #define MPQ_EXT_HISTORY 9u
 #define MPQ_EXT_ENQUEUED 10u /* time of a dead letter's original put, as a u64 in ns since 1970 */
 /* Present if `mpqueue import` generated the item's deduplication key from its ID. Dead-lettering
- * the item does not release such a key. The value is a single byte, always 1. */
+ * the item does not release a generated key. The value is a single byte, always 1. */
 #define MPQ_EXT_IMPORT_KEY 11u
-/* Present if the item has a deduplication key and was redriven. Such an item takes no part in
+/* Present if the item has a deduplication key and was redriven. The item takes no part in
  * deduplication, because a newer item may have its key. The value is a single byte, always 1. */
 #define MPQ_EXT_REDRIVEN 12u
 
@@ -161,7 +161,8 @@ _Static_assert(offsetof(struct mpq_frame, header_hash) == 32, "hashed bytes are 
 #define MPQ_SEGMENT_ROLL_B 12288u
 #define MPQ_SEGMENT_WATERMARK_A 8704u
 #define MPQ_SEGMENT_WATERMARK_B 12800u
-#define MPQ_SEGMENT_SUCCESSOR 13312u /* see mpq_segment_set_successor() */
+/* Offset of the flag that shows that the tail has moved into the next segment. */
+#define MPQ_SEGMENT_SUCCESSOR 13312u
 #define MPQ_SEGMENT_FIRST 16384u /* offset of the first frame */
 
 /* A position is a single integer that locates a frame: generation << 27 | offset / 32. Later frames
@@ -405,7 +406,8 @@ struct mpq_cursor_slot {
     uint64_t dead_items; /* items acked because they were moved to the dead-letter queue */
     uint64_t moved_items; /* items acked because they were copied to the tail */
     uint64_t held_items;
-    uint64_t committed_mark_number; /* the last committed mark number */
+    /* A resolved mark with a higher number has not taken effect (see MPQ_MARK_RESOLVED). */
+    uint64_t committed_mark_number;
     uint64_t reserved[27];
     uint64_t hash; /* checksum of the slot with this field zeroed, seeded with the hash seed */
 };
@@ -454,7 +456,8 @@ struct mpq_dedup_ring {
     _Atomic uint64_t saved; /* the `keys` file is up to date through this key number */
     _Atomic uint64_t corrupt; /* number of corrupt records that the last rebuild found */
     _Atomic uint64_t lost; /* how often the key of a lost item has been released */
-    _Atomic uint64_t lost_saved; /* the value of `lost` that the `keys` file reflects */
+    /* The value of `lost` when those releases were last saved in the `keys` file. */
+    _Atomic uint64_t lost_saved;
     _Atomic uint64_t reserved[11];
 };
 _Static_assert(sizeof(struct mpq_dedup_ring) == 128, "the dedup header fills one cache line");
@@ -498,7 +501,8 @@ struct mpq_consumer_record { /* written by the consumer process under its mutex 
     _Atomic uint64_t word_value;
     _Atomic uint64_t held_items;
     _Atomic uint64_t first_held; /* the lowest seq of a held item, or 0 */
-    _Atomic uint64_t committed_mark_number; /* the last committed mark number */
+    /* A resolved mark with a higher number has not taken effect (see MPQ_MARK_RESOLVED). */
+    _Atomic uint64_t committed_mark_number;
     _Atomic uint64_t totals[8]; /* struct mpq_totals */
     _Atomic uint64_t check; /* checksum of the preceding words */
 };
@@ -540,7 +544,7 @@ struct mpq_member {
     char command[16];
     _Atomic uint32_t role;
     /* Set if the member has a weak lock, which is a file lock that depends on an open descriptor.
-     * Other code in the process can release such a lock by accidentally closing the descriptor. See
+     * Other code in the process can release a weak lock by accidentally closing the descriptor. See
      * shm/file_lock.c. */
     _Atomic uint32_t weak;
     _Atomic uint64_t joined_at; /* when the member joined, in ns since 1970 */
@@ -614,7 +618,7 @@ struct mpq_control {
     _Atomic uint64_t semaphore_device; /* st_dev of the members' semaphore, 0 if unknown */
     _Atomic uint64_t semaphore_inode; /* st_ino of the same semaphore */
     /* When producers have reached their limit on segments, the consumer can still add a spare
-     * segment for the items that it moves to the tail. This is the generation of the newest such
+     * segment for the items that it moves to the tail. This is the generation of the newest spare
      * segment. */
     _Atomic uint64_t spare_generation;
     /* The space that the detached segments take, measured in segments. It counts toward
@@ -705,11 +709,11 @@ struct mpq_control {
     _Atomic uint64_t isolated_until_ns;
     /* The waiting put that gets free space first (see producer/priority.c). These fields change
      * only under the header lock, and their times are monotonic. */
-    _Atomic uint64_t priority_items; /* 0 if there is no such put */
+    _Atomic uint64_t priority_items; /* 0 if no put has priority */
     _Atomic uint64_t priority_bytes;
     _Atomic uint64_t priority_since_ns;
     _Atomic uint64_t priority_renewed_ns;
-    _Atomic uint64_t priority_enforced; /* nonzero if other puts may be waiting for that put */
+    _Atomic uint64_t priority_enforced; /* set if other puts may be waiting for the priority put */
     _Atomic uint64_t progress_items; /* the count of resolved items that a waiting put last saw */
     _Atomic uint64_t progress_ns; /* when progress_items last changed */
     /* The disk space that a refused put needs. The consumer's next reclamation frees retained
@@ -719,9 +723,9 @@ struct mpq_control {
     _Atomic uint32_t flush_waiting[2];
     _Alignas(MPQ_LINE) _Atomic uint32_t segment_event;
     _Atomic uint32_t segment_waiting;
-    /* An upper bound on the generations of the segments that contain a large body. Their files are
-     * slow to flush (see producer/body.c), so reclamation avoids reusing any file up to this
-     * generation. */
+    /* No segment with a higher generation had a large body written to it with pwrite(). Files that
+     * were written that way are slow to flush once they store small items (see producer/body.c), so
+     * reclamation avoids reusing any file up to this generation. */
     _Atomic uint64_t large_body_generation;
     /* Fields that change only on rare events, such as a member joining. */
     _Alignas(MPQ_LINE) _Atomic uint64_t next_incarnation; /* the last incarnation assigned */

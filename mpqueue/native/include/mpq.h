@@ -368,9 +368,9 @@ MPQ_CHECKED mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket,
 /* Makes all published items and the acks of this handle's consumer durable, under any policy. */
 MPQ_CHECKED mpq_status mpq_flush(struct mpq_queue *queue, const struct mpq_call *call,
                                  struct mpq_error *error);
-/* Sets whether this thread's next blocking put is a retry that the `full` statistic has already
- * counted. Unlike a put with MPQ_DEADLINE_REPEAT, that put can wait for space. If `yields` is true,
- * it leaves free space to the priority put (see producer/priority.c). */
+/* Configures this thread's next blocking put. If `repeat` is true, the put is a retry and does not
+ * increment the `full` statistic again, but it can still wait for space. If `yields` is true, it
+ * leaves free space to a larger put that is waiting (see producer/priority.c). */
 void mpq_put_set_repeat(bool repeat, bool yields);
 /* Increments the `full` statistic. */
 void mpq_count_full(struct mpq_queue *queue);
@@ -545,10 +545,10 @@ void mpq_segment_release(struct mpq_segment *segment);
 void mpq_segment_retain(struct mpq_segment *segment);
 /* Copies from a mapped item. Returns false if its segment file has been truncated. */
 MPQ_CHECKED bool mpq_copy_out(void *to, const void *from, size_t bytes);
-/* Returns true if the item's segment is still in the ring, or if the item is held. Call this after
- * copying or mapping the item's data. If the result is false, the segment may have been trimmed or
- * reused, so the caller must discard the data. The check covers `count` adjacent items,
- * starting with `item`. The consumer must be open. */
+/* Returns true if the stored data of `count` adjacent items, starting with `item`, is still valid:
+ * either their segment is still in the ring, or they are all held. Call this after copying or
+ * mapping the data. If the result is false, the segment may have been trimmed or reused, so the
+ * caller must discard the data. The consumer must be open. */
 bool mpq_item_intact(struct mpq_consumer *consumer, const struct mpq_item *item, uint32_t count);
 /* Determines why mpq_item_intact returned false. MPQ_OK means that the item was resolved normally,
  * so the caller can go on to read another item. MPQ_INTERNAL means that the control file was
@@ -606,8 +606,8 @@ MPQ_CHECKED mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, 
                                    enum mpq_nack_cause cause, struct mpq_error *error);
 /* Call this after a nack. If the item has no attempts left, this dead-letters it at once. Errors
  * are ignored, because a later reserve retries the move. If `item` is not NULL, the exhausted
- * item's deduplication key is released before the call returns. That holds even if the move fails
- * or is running in another thread. May block. */
+ * item's deduplication key is released before the call returns. The key is released even if the
+ * move fails or is running in another thread. May block. */
 void mpq_dead_letter_if_exhausted(struct mpq_consumer *consumer, uint64_t seq,
                                   const struct mpq_item_in *item);
 /* Returns the backoff in nanoseconds after the given number of attempts, or 0 if there is none. If
@@ -632,8 +632,8 @@ MPQ_CHECKED mpq_status mpq_unreserve(struct mpq_consumer *consumer, uint64_t seq
  * such loop. If loop_seq is NULL, the check is skipped. */
 MPQ_CHECKED mpq_status mpq_release(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                    uint64_t *loop_seq, struct mpq_error *error);
-/* Sets the lease to expire `ns` from now. Does nothing if the delivery has no lease. Returns
- * MPQ_STALE if the delivery has ended. An `ns` of 0 ends the delivery, with or without a lease. */
+/* Sets the delivery's lease, if it has one, to expire `ns` from now. An `ns` of 0 ends the
+ * delivery, even if it has no lease. Returns MPQ_STALE if the delivery has already ended. */
 MPQ_CHECKED mpq_status mpq_lease_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                         uint64_t ns, struct mpq_error *error);
 /* Returns true if the delivery is still in flight: it has not been acked, nacked or otherwise
@@ -738,8 +738,9 @@ uint64_t mpq_depth(struct mpq_queue *queue);
  * since opening. Also fails if the control file was truncated or its identity was overwritten.
  * Segment files are not checked. */
 MPQ_CHECKED mpq_status mpq_check_files_exist(struct mpq_queue *queue, struct mpq_error *error);
-/* Returns MPQ_REMOVED if the handle's path now leads to another queue. Later puts then fail too.
- * Flushes do not make this check, because the consumer needs them to finish the remaining items. */
+/* Returns MPQ_REMOVED if the handle's path now leads to another queue. Later puts then fail too. A
+ * flush does not check the path, because the consumer must still be able to flush while it finishes
+ * the items of the original queue. */
 MPQ_CHECKED mpq_status mpq_check_path(struct mpq_queue *queue, struct mpq_error *error);
 /* Calls mpq_check_path() if the handle has put items and has no consumer. */
 MPQ_CHECKED mpq_status mpq_check_producer_path(struct mpq_queue *queue, struct mpq_error *error);

@@ -122,9 +122,9 @@ static bool abandon_dead_claim(struct mpq_queue *queue, struct mpq_segment *segm
 /* Scans one segment from *position on, and advances *position past the range read. Adds the frames
  * that are claimed but not yet published to *unpublished and *unpublished_bytes.
  *
- * The durable watermark must not pass such a frame, so the position of the first one is stored in
- * snap->complete. *contiguous is true until that frame is found. Up to that point, the claims of
- * dead producers are turned into gaps and not counted. */
+ * The durable watermark must not pass an unpublished frame, so the position of the first one is
+ * stored in snap->complete. *contiguous is true until that frame is found. Up to that point, the
+ * claims of dead producers are turned into gaps and not counted. */
 static void scan_segment(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t *position,
                          const struct mpq_tail_snapshot *tail, struct snapshot *snap,
                          bool *contiguous, uint64_t *unpublished, uint64_t *unpublished_bytes)
@@ -147,9 +147,8 @@ static void scan_segment(struct mpq_queue *queue, struct mpq_segment *segment, u
             offset = next;
         }
         if (info.code == MPQ_CLAIMED) {
-            /* Cancel a dead producer's unfinished put. The consumer also does this, but if none is
-             * running, the position up to which the queue counts as flushed would never advance
-             * past that put. */
+            /* Turn a dead producer's claim into a gap. The consumer also does this, but there may
+             * be no consumer, and the durable watermark cannot advance past a claim. */
             if (*contiguous && abandon_dead_claim(queue, segment, offset, info.header.state))
                 continue;
             if (*contiguous)
@@ -259,7 +258,8 @@ static mpq_status write_segment(struct mpq_queue *queue, struct mpq_segment *seg
     } else if (segment->is_new_file) {
         to = write_ahead(segment, from, to);
     }
-    /* The last flush of a segment includes the successor flag in its header. */
+    /* If the flush reaches the end of the segment, start at offset 0. This also writes the header's
+     * successor flag, which tells recovery that a later segment is in use. */
     uint64_t start = to == segment->bytes ? 0 : from & ~(host_page - 1);
     if (start >= to)
         return MPQ_OK;
@@ -676,7 +676,7 @@ mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket, const struct 
             !mpq_ring_ready(queue, next) && mpq_ring_has_space(queue, next) &&
             now >= queue->prepare_after_ns) {
             /* The segment is not needed yet, so do not wait for the lock on meta, whose holder may
-             * be stopped. A failure only postpones the next attempt. */
+             * be stopped. If the preparation fails, a later put tries again. */
             const struct mpq_call nonblocking = {0, call->check, call->arg};
             if (mpq_segment_prepare(queue, next, queue->segment_size, &nonblocking, NULL) != MPQ_OK)
                 queue->prepare_after_ns = now + MPQ_WAIT_INTERVAL_NS;

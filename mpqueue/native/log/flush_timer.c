@@ -53,7 +53,8 @@ static bool timer_step(struct mpq_queue *queue, bool last)
 {
     struct mpq_flush_timer *timer = &queue->fork->timer;
     uint64_t sleep_ns = last || mpq_sigterm_pending() ? 0 : time_left_ns(queue);
-    (void)mpq_detect_replacement(queue); /* The next put reports it. */
+    /* If the path now leads to another queue, make the next put fail. */
+    (void)mpq_detect_replacement(queue);
     /* Also flush if the policy is no longer "interval", because the items that were put under that
      * policy must still become durable in time. */
     if (sleep_ns == 0 || mpq_load(queue->control->durability) != MPQ_DURABILITY_INTERVAL) {
@@ -138,10 +139,10 @@ uint64_t mpq_interval_check_ns(struct mpq_queue *queue)
 {
     if (mpq_load(queue->control->durability) != MPQ_DURABILITY_INTERVAL)
         return UINT64_MAX;
-    /* The consumer normally waits until the current flush interval ends. If that time has passed,
-     * the next put will flush at once and start a new interval. No item can be overdue before that
-     * interval ends, so the consumer waits for a whole interval. The wait is limited to about
-     * MPQ_WAIT_INTERVAL_NS, so that the consumer notices if another process changes the options. */
+    /* Return the time until the current flush interval ends. If it has already ended, return a
+     * whole interval: the next put will flush at once and start a new interval, so no new item can
+     * be overdue sooner. The result is limited to about MPQ_WAIT_INTERVAL_NS, so that the consumer
+     * notices if another process changes the options. */
     const uint64_t left_ns = time_left_ns(queue);
     const uint64_t due_ns = left_ns != 0 ? left_ns : mpq_load(queue->control->interval_ns);
     return mpq_min64(due_ns, MPQ_WAIT_INTERVAL_NS) + GRACE_NS;

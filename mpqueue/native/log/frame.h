@@ -113,7 +113,7 @@ bool mpq_frame_next(const struct mpq_queue *queue, struct mpq_frame_iter *iter);
 
 /* The two steps of mpq_frame_search. mpq_frame_next_candidate is a cheap filter that returns the
  * next offset below `before` with a plausible sequence number, or 0. mpq_frame_check_candidate
- * verifies the frame at such an offset. */
+ * verifies the frame at the returned offset. */
 uint64_t mpq_frame_next_candidate(const struct mpq_segment *segment, uint64_t offset,
                                   uint64_t before, uint64_t min_seq);
 bool mpq_frame_check_candidate(const struct mpq_queue *queue, const struct mpq_segment *segment,
@@ -124,7 +124,7 @@ bool mpq_frame_check_candidate(const struct mpq_queue *queue, const struct mpq_s
  * and stores its sequence number in *seq, or returns 0 if there are none.
  *
  * The consumer uses this when it skips corrupt data, to avoid counting a lost item twice. Recovery
- * writes padding over the items that it has already accounted for. If such padding follows the
+ * writes padding over the items that it has already accounted for. If that padding follows the
  * corrupt data, only the items below *seq are newly lost. */
 uint64_t mpq_frame_pads_before(const struct mpq_queue *queue, const struct mpq_segment *segment,
                                uint64_t from, uint64_t end, uint64_t min_seq, uint64_t *seq);

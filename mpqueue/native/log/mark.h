@@ -17,8 +17,8 @@ struct mpq_mark {
 unsigned mpq_mark_code(uint64_t state);
 struct mpq_mark mpq_mark_decode(uint64_t state);
 
-/* Return the header word for an unresolved item and for a resolved item, respectively. The retry
- * time `due` is stored only if `confirmed` is true. */
+/* Return the mark of a held item and of a resolved item, respectively. The due time of a retry,
+ * `due`, is stored only if `confirmed` is true. */
 uint64_t mpq_mark_held(uint16_t attempts, bool confirmed, uint64_t due);
 uint64_t mpq_mark_resolved(uint64_t number);
 
@@ -30,9 +30,9 @@ uint64_t mpq_mark_resolved(uint64_t number);
  * the window start from the same snapshot. */
 bool mpq_mark_is_held(uint64_t state, uint64_t committed_mark_number);
 
-/* When the disk blocks of consecutive resolved items are freed, the first item's header stores the
- * size of the range. These functions convert between that size in bytes and the header word.
- * Decoding returns 0 for any other word. */
+/* A hole is a series of resolved frames whose disk blocks were freed. The state word of its first
+ * frame stores the hole's size. These functions convert between that size in bytes and the state
+ * word. Decoding returns 0 if the word does not describe a hole. */
 uint64_t mpq_hole_encode(uint64_t bytes);
 uint64_t mpq_hole_decode(uint64_t state);
 

@@ -83,7 +83,8 @@ bool mpq_segment_matches_header(const struct mpq_queue *queue, const uint8_t *ba
     return size_in_header(queue, base, generation) == bytes;
 }
 
-/* The flag's value depends on the generation, so that it is not set in a reused file. */
+/* Returns the value that means that the successor flag is set. The value depends on the generation,
+ * so that a flag left over from a file's previous use reads as not set. */
 static uint64_t successor_value(const struct mpq_queue *queue, const struct mpq_segment *segment)
 {
     return queue->hash_seed + segment->generation * MPQ_SEED_GENERATION;

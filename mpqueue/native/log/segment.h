@@ -10,8 +10,7 @@
  * reused. */
 #define MPQ_RING_CORRUPT 1ULL
 
-/* Producers look for reusable files among this many segment numbers before the oldest one in
- * use. */
+/* Producers look for a reusable file among this many generations before the oldest one in use. */
 #define MPQ_KEPT_RANGE 64u
 
 void mpq_segment_name(uint64_t generation, char name[MPQ_NAME_MAX]);
@@ -77,9 +76,8 @@ uint64_t mpq_segment_trimmed_bytes(struct mpq_queue *queue, uint64_t generation)
  * that stays on disk for its held items while later segments are reclaimed. */
 uint64_t mpq_detached_bytes(const struct mpq_queue *queue, uint64_t trimmed_bytes);
 
-/* Tells producers how much of max_segments is taken up by old segments that stay on disk for
- * unresolved items. `bytes` is the sum of their mpq_detached_bytes() values, and is rounded up to
- * whole segments. */
+/* Tells producers how much of max_segments the detached segments take up. `bytes` is the sum of
+ * their mpq_detached_bytes() values, which this function rounds up to whole segments. */
 void mpq_detached_publish(struct mpq_queue *queue, uint64_t bytes);
 
 /* Returns the number of segments that count toward max_segments if `generation` is the newest. */

@@ -287,8 +287,8 @@ static mpq_status build(struct mpq_queue *queue, uint64_t generation, uint64_t b
     uint64_t state = atomic_load(&entry->state);
     while (MPQ_STATE_CODE(state) != MPQ_RING_PREPARED ||
            mpq_load(entry->generation) != generation) {
-        /* If the segment was filled, consumed and freed in the meantime, do not announce it as
-         * ready for puts. */
+        /* Do not mark the segment as prepared if other members have filled and reclaimed it in the
+         * meantime. */
         if (generation < atomic_load(&control->oldest_generation) ||
             (MPQ_STATE_CODE(state) == MPQ_RING_KEPT && mpq_load(entry->generation) == generation))
             break;

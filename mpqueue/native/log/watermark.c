@@ -30,7 +30,7 @@ struct mpq_watermark mpq_watermark_read(const struct mpq_queue *queue,
     struct mpq_watermark best = {0}, watermark;
     for (int i = 0; i < 2; i++) {
         memcpy(&watermark, segment->base + places[i], sizeof watermark);
-        /* Check the generation too, because a reused file still contains the flush position from
+        /* Check the generation too, because a reused file still contains the watermark record from
          * its previous use. */
         if (watermark.hash == watermark_hash(queue, &watermark) &&
             MPQ_POSITION_GEN(watermark.position) == segment->generation &&
@@ -40,9 +40,9 @@ struct mpq_watermark mpq_watermark_read(const struct mpq_queue *queue,
     return best;
 }
 
-/* Returns how far the queue has been flushed according to shared memory, or zeros if that value is
- * invalid. The value has no checksum, so it is compared with the end of the queue, which has
- * one. */
+/* Returns the durable watermark from the control file. The watermark has no checksum there, so it
+ * is checked against the tail, which has one. Returns zeros if the tail is corrupt or the watermark
+ * is beyond the tail. */
 static struct mpq_watermark current(const struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;

@@ -451,7 +451,8 @@ static MPQ_INLINE mpq_status claim_frames(struct mpq_queue *queue, const struct 
         return status;
     claim->need = MPQ_NEED_NOTHING;
     if (MPQ_UNLIKELY(mpq_load(queue->replaced)))
-        (void)mpq_detect_replacement(queue); /* The queue may have been moved back. */
+        /* Check the path again, because the original queue may have been moved back to it. */
+        (void)mpq_detect_replacement(queue);
     const uint64_t now_ns = timestamp(queue);
     claim->enqueued_at = now_ns;
     uint64_t entered[ROLL_MAX + 1];

@@ -281,7 +281,8 @@ mpq_status mpq_dedup_lookup(struct mpq_queue *queue, struct mpq_claim *claim)
         if (found != FOUND_ITEM) {
             /* Another put of this key may be unfinished, so this put must wait. However, if the
              * loop has already found duplicates, remove them from new_items first and wait on the
-             * next call. That call skips known duplicates, so it might never remove them. */
+             * next call. The removal cannot be postponed, because a call updates new_items only if
+             * it finds a new duplicate. */
             if (claim->need == MPQ_NEED_SMALLER_BATCH)
                 break;
             keyed->wait_position = position;
@@ -432,8 +433,9 @@ void mpq_dedup_invalidate(struct mpq_queue *queue, uint64_t seq)
 
 /* ---- releasing the keys of lost items */
 
-/* Releases key `number`, unless its seq is outside [first, end). A key that is
- * already released is counted again, because a consumer may have died before counting it. */
+/* Releases key `number` if it belongs to an item in [first, end), and increments dedup->lost so
+ * that mpq_dedup_save_lost() saves the change. The counter is incremented even if the key is
+ * already released, because an earlier consumer may have died between the two steps. */
 static void release_if_within(struct mpq_queue *queue, uint64_t number, uint64_t first,
                               uint64_t end)
 {
@@ -481,8 +483,10 @@ void mpq_dedup_release_lost(struct mpq_queue *queue, struct mpq_lost_key lost)
     uint64_t position;
     const uint64_t number = mpq_dedup_find(queue, lost.hash, lost.original_seq,
                                            queue->initial_options.key_window, &position);
-    /* The hash comes from a corrupt frame, so the original seq must match too. However, the copy of
-     * an imported item does not record its original seq in this queue. */
+    /* The hash was computed from a corrupt frame and could match another item's key, so release the
+     * key only if its seq is the item's original seq. An imported item is the exception. Its ID
+     * names another queue, so its original seq in this queue is unknown (original_seq equals seq),
+     * and any earlier seq is accepted. */
     if (number != 0)
         release_if_within(queue, number, lost.original_seq == lost.seq ? 0 : lost.original_seq,
                           lost.seq);
@@ -508,9 +512,10 @@ static uint64_t claimant_of(struct mpq_queue *queue, struct mpq_dedup_batch *key
     uint64_t claimant = 0;
     if (mpq_frame_read(queue, segment, offset, 0, &info) != MPQ_FRAME_VALID ||
         info.code == MPQ_GAP) {
-        /* If the frame is corrupt, the other put may never have finished. Forget its key, because
-         * dropping this put as a duplicate could lose the item. Forget the key of a gap too, so
-         * that the next lookup does not need this mapping, which the claim may evict. */
+        /* Invalidate the other put's key. If its frame is corrupt, that put may never have
+         * finished, and dropping this put as a duplicate could lose the item. If its frame is a
+         * gap, invalidating the key saves the next lookup from reading the frame again. The segment
+         * may no longer be mapped by then. */
         uint64_t position = keyed->wait_position;
         (void)atomic_compare_exchange_strong(&keyed->wait_slot->position, &position,
                                              MPQ_DEDUP_INVALID);

@@ -38,13 +38,15 @@ uint64_t mpq_dedup_find(const struct mpq_queue *queue, const uint64_t hash[2], u
  * can be put again. The consumer must call this before it resolves the gap that the put left. */
 void mpq_dedup_invalidate(struct mpq_queue *queue, uint64_t seq);
 
-/* Identifies the deduplication key of a lost item. The table lists the key of an item that was
- * moved to the tail under its original seq. For any other item, only `seq` is set. */
+/* Identifies the deduplication key of the lost item `seq`. If the item was moved to the tail, the
+ * table still lists its key under the seq of the original put, so `original_seq` and the key's
+ * `hash` are needed too. For any other item, they are 0. */
 struct mpq_lost_key {
     uint64_t seq, original_seq, hash[2];
 };
 
-/* Reads what remains of the corrupt item `seq`. `segment` is NULL if the file is missing. */
+/* Reads the corrupt frame of item `seq` to identify the item's deduplication key. `segment` is NULL
+ * if the file is missing. */
 struct mpq_lost_key mpq_dedup_identify(const struct mpq_queue *queue,
                                        const struct mpq_segment *segment, uint64_t offset,
                                        uint64_t seq);

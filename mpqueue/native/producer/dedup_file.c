@@ -241,7 +241,8 @@ mpq_status mpq_dedup_save_lost(struct mpq_queue *queue, struct mpq_error *error)
         update_file(queue, first, count + 1, mpq_load(keys->saved) + 1, error);
     if (status == MPQ_OK)
         mpq_store(keys->lost_saved, lost);
-    /* If the disk has no space to replace a missing file, acks must still become durable. */
+    /* Report success if the `keys` file is missing or incomplete and the disk has no space to
+     * replace it. An error would keep the caller from making acks durable. */
     return status == MPQ_NO_SPACE && !mpq_dedup_file_is_complete(queue) ? MPQ_OK : status;
 }
 

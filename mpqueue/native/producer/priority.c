@@ -3,12 +3,13 @@
  * Acks free space a little at a time. If small puts took that space at once, there would never be
  * enough for a large put. The control file therefore describes one waiting put, the "priority put".
  * After it has waited for a second, smaller puts that are waiting too leave the free space to it.
- * It is identified by its size, because an asynchronous put consists of many calls to the core.
+ * An asynchronous put retries through many separate calls to the core, so the core recognizes the
+ * priority put by its numbers of items and bytes.
  *
  * I1. Only a put that has already found the queue full can be made to wait for the priority put.
  * I2. No put waits for the priority put if acks have stopped, or if only delayed and in-flight
  *     items remain. A put that may never fit thus does not block the others.
- * I3. The priority expires unless the put renews it, so a dead producer needs no cleanup. */
+ * I3. The priority expires unless the put keeps retrying, so a dead producer needs no cleanup. */
 #include "producer/priority.h"
 
 #include "shm/handle.h"
@@ -17,7 +18,8 @@
 
 #define HEAD_START_NS (1000 * MPQ_MS) /* how long smaller puts may overtake the priority put */
 #define EXPIRY_NS (5 * MPQ_WAIT_INTERVAL_NS)
-/* This is less than the 5 seconds after which the Python layer reports a put as deadlocked. */
+/* If no item is resolved for this long, smaller puts stop waiting for the priority put. This is
+ * less than the 5 seconds after which the Python layer reports a put as deadlocked. */
 #define NO_PROGRESS_NS (4000 * MPQ_MS)
 
 static bool is_active(const struct mpq_control *control, uint64_t now_ns)

@@ -221,7 +221,8 @@ static mpq_status wait_for_space(struct mpq_queue *queue, struct mpq_waiter *wai
         status = mpq_wait_sleep(queue, waiter, call, MPQ_WAIT_INTERVAL_NS, error);
         if (status == MPQ_OK)
             status = mpq_check_files_exist(queue, error);
-        (void)mpq_detect_replacement(queue); /* The next claim reports it. */
+        /* If the path now leads to another queue, make the next claim fail. */
+        (void)mpq_detect_replacement(queue);
     }
     if (status == MPQ_OK)
         *waiter = mpq_wait_arm(&queue->control->space_event, &queue->control->space_waiting);
@@ -324,8 +325,9 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
         }
         struct mpq_error full;
         bool is_full = status == MPQ_FULL;
-        /* Another process may be syncing meta. Like the header lock, the lock on meta is worth a
-         * short wait after the deadline, so that a non-blocking put does not fail by chance. */
+        /* The steps below may need the lock on meta, which another process holds while it syncs
+         * that file. Allow at least MPQ_GRACE_NS for that wait, as for the header lock, so that a
+         * non-blocking put does not fail merely because of its timing. */
         struct mpq_call extended = *call;
         if (status == MPQ_AGAIN && mpq_claim_adds_items(claim_kind) && !repeated && !uncounted)
             extended.deadline_ns =
@@ -342,8 +344,8 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
                 record_allocation(queue, status, attempt.claim.need_bytes,
                                   counted_full && !uncounted, error);
         } else if (status == MPQ_AGAIN && attempt.claim.need == MPQ_NEED_HIGH_WATER_MARK) {
-            /* Raise the limit on sequence numbers that is stored on disk. It can never be lowered,
-             * so first verify the checksum of the current number, from which it is computed. */
+            /* Raise the high-water mark of the sequence numbers. The new value is computed from the
+             * tail and can never be lowered, so verify the tail's checksum first. */
             struct mpq_tail_snapshot tail;
             status = mpq_tail_read_verified(queue->control, &tail)
                          ? mpq_raise_high_water_marks(queue, tail.next_seq + 2 * MPQ_SEQ_BLOCK,
@@ -366,7 +368,8 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
             slept |= armed && status != MPQ_TIMEOUT;
             attempt.claim.waiting |= armed && status != MPQ_TIMEOUT;
             if (status == MPQ_TIMEOUT && attempt.claim.waiting && !repeated) {
-                /* Rather than fail, try once more to take space that was left to another put. */
+                /* This put may have been leaving free space to the priority put. Its deadline has
+                 * now passed, so try once more and take that space if it exists. */
                 attempt.claim.waiting = false;
                 status = MPQ_OK;
             } else if (status == MPQ_TIMEOUT) {

@@ -229,7 +229,8 @@ static uint64_t summarize(struct pass *pass, uint64_t holder)
     uint64_t from = pass->consumer->held_items != 0 ? 0 : pass->consumer->window_position;
     if (holder != 0)
         from = mpq_max64(pass->consumer->window_position, mpq_load(control->read_position));
-    /* Read the tail first. A put raises delayed_end before it advances the tail. */
+    /* Read the tail before delayed_end. A put raises delayed_end before it advances the tail, so
+     * the value that is read then covers every delayed put below `tail`. */
     const uint64_t tail = mpq_tail_position(control);
     const uint64_t end = mpq_min64(tail, atomic_load(&control->delayed_end));
     trim(index, from, pass->now);

@@ -471,7 +471,9 @@ static mpq_status open_new(const struct mpq_open_args *args, const struct mpq_ca
         mpq_free(queue);
         return status;
     }
-    if (!args->nested) /* Only the parent queue reports another queue at its path. */
+    /* Enable the check for whether another queue has taken this path. A dead-letter queue leaves
+     * that check to its main queue. */
+    if (!args->nested)
         mpq_remember_root(queue);
     mpq_settings_finish(queue);
     mpq_interval_open(queue);
@@ -573,7 +575,8 @@ mpq_status mpq_close_at_exit(struct mpq_queue *queue, const struct mpq_call *cal
     const mpq_status status = close_consumer(queue, error);
     const bool already_reported = mpq_load(queue->removed) != 0;
     const mpq_status flushed = mpq_flush(queue, call, status == MPQ_OK ? error : &local);
-    if (status != MPQ_OK || flushed == MPQ_CLOSED) /* Another thread has flushed and closed. */
+    /* MPQ_CLOSED is not an error here: another thread has flushed the handle and closed it. */
+    if (status != MPQ_OK || flushed == MPQ_CLOSED)
         return status;
     return close_status(queue, flushed, already_reported);
 }

@@ -44,9 +44,8 @@ static bool matches_meta(const struct mpq_control *head, const struct mpq_meta_s
            head->epoch == meta->epoch && !mpq_meta_is_unopened_backup(meta);
 }
 
-/* Reads from the previous control file how many items were ever put and how many have left the
- * queue. Each total is stored twice. Totals only increase, so the larger valid copy is the newer
- * one. */
+/* Reads from the previous control file how many items were ever accepted and resolved. Each total
+ * is stored twice. Totals only increase, so the larger valid copy is the newer one. */
 static void read_records(const struct mpq_control *head, bool same_boot,
                          struct mpq_loss_bounds *bounds)
 {

@@ -9,8 +9,7 @@
 struct mpq_loss_bounds {
     uint64_t accepted; /* a lower bound on the number of items ever put, or 0 if unknown */
     uint64_t position; /* A power cut cannot have torn the data before this position. */
-    /* The sequence number and position at which the bitmap of recent acks starts, or 0 if the
-     * cursor file's values must be used. */
+    /* The window start and the position of its frame, or 0 if the cursor's values must be used. */
     uint64_t window_start, window_position;
     uint64_t held_items, committed_mark_number; /* valid if window_start is not 0 */
     uint64_t resolved;
@@ -21,8 +20,11 @@ struct mpq_loss_bounds {
 };
 
 /* Returns the number of accepted items from sequence number `next` on, excluding those below the
- * window start. A range from earlier epochs that exceeds `window` counts as one item, because it
- * may include numbers that were never issued. */
+ * window start.
+ *
+ * The numbers from before the last rebuild may include a range that an even earlier rebuild
+ * skipped. If there are more than `window` of those numbers, their item count is therefore unknown,
+ * and together they count as one item. */
 uint64_t mpq_loss_bounds_items_from(const struct mpq_loss_bounds *bounds, uint64_t next,
                                     uint64_t window);
 

@@ -21,7 +21,7 @@ struct mpq_rebuild_state {
     struct mpq_queue *queue;
     const struct mpq_rebuild_options *options;
     struct mpq_repair_report *report;
-    uint8_t *slots[2]; /* the cursor file's two snapshots of the acks, newest valid one first */
+    uint8_t *slots[2]; /* the two cursor slots, newest valid one first */
     int valid; /* number of valid slots */
     int newest_index;
     int cursor_fd;
@@ -35,7 +35,7 @@ struct mpq_rebuild_state {
     uint64_t unresolved, unresolved_bytes;
     uint64_t delayed_end; /* All delayed items are stored before this position. */
     uint64_t held_items, first_held, committed_mark_number; /* see struct mpq_consumer_record */
-    /* old segments that must be kept, mainly for their unresolved items */
+    /* segments to keep for held items or the `retain` option */
     struct mpq_generations held;
     struct mpq_lost_key *lost_keys; /* the keys of the corrupt items that a repair has removed */
     uint32_t lost_key_count, lost_key_capacity;
@@ -43,8 +43,9 @@ struct mpq_rebuild_state {
     /* The number of unresolved sequence numbers that the scan has accounted for so far, either by
      * finding their frames or by counting them as missing. */
     uint64_t accounted;
-    /* How many of those numbers may never have been issued: all but one of each long range (see
-     * ack/corruption.c). */
+    /* How many of the numbers in `accounted` may never have belonged to an item. A missing range
+     * that is longer than the ack window may include numbers that an earlier rebuild skipped, so
+     * all but one of its numbers are counted here (see ack/corruption.c). */
     uint64_t uncertain;
     /* The number of items that are missing after the last frame. The consumer reports them as
      * lost. */
@@ -64,7 +65,7 @@ struct mpq_rebuild_state {
     uint64_t torn_from, torn_to;
     uint32_t batch_count;
     uint64_t batch_seq; /* seq expected next in the partly scanned batch, or 0 if there is none */
-    /* An item of the current batch was already consumed, which proves that the producer finished
+    /* An item of the current batch was already resolved, which proves that the producer finished
      * writing the whole batch. */
     bool batch_complete;
 };
@@ -105,9 +106,9 @@ void mpq_rebuild_pad(struct mpq_rebuild_state *r, struct mpq_segment *segment, u
 void mpq_rebuild_quarantine(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
                             uint64_t to);
 
-/* Counts the unresolved items that are older than the bitmap of recent acks, and lists their
+/* Counts the held items, which are the unresolved items below the window start, and lists their
  * segments in r->held. The list also includes segments with corrupt data, which may have contained
- * such items. */
+ * held items. */
 mpq_status mpq_rebuild_held(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                             struct mpq_error *error);
 

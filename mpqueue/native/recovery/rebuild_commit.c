@@ -41,7 +41,9 @@ static mpq_status sync_segments(struct mpq_rebuild_state *r, const struct mpq_ge
         }
         if (generation == r->last && r->end >= MPQ_SEGMENT_FIRST)
             mpq_rebuild_pad(r, segment, r->end, segment->bytes);
-        if (generation == r->last) /* remove_unused_segments() removes the later files. */
+        /* Clear the last segment's successor flag, because remove_unused_segments() removes the
+         * later files. The next rebuild could otherwise report them as lost. */
+        if (generation == r->last)
             mpq_segment_set_successor(queue, segment, false);
         if (r->options->poisoned)
             mpq_redirty(segment, 0, segment->bytes);
@@ -89,7 +91,8 @@ static mpq_status write_cursor(struct mpq_rebuild_state *r, const struct mpq_tai
     head->claimed_bytes = tail->bytes;
     if ((r->last != 0 || r->valid != 0) && !r->restored && !r->upgraded)
         head->recoveries++;
-    /* Overwrite the older of the two snapshots first, so that a crash always leaves one intact. */
+    /* Overwrite the older of the two cursor slots first, so that a crash always leaves one
+     * intact. */
     for (int i = 0; i < 2; i++) {
         int slot = i == 0 ? 1 - r->newest_index : r->newest_index;
         head->number++;
@@ -101,8 +104,8 @@ static mpq_status write_cursor(struct mpq_rebuild_state *r, const struct mpq_tai
     return MPQ_OK;
 }
 
-/* Computes where the next put goes after recovery. If the newest items are missing, one segment
- * number is skipped, so that the consumer finds a file missing and reports the loss. */
+/* Computes the tail after recovery. If the newest items are missing, one generation is skipped, so
+ * that the consumer finds a file missing and reports the loss. */
 static struct mpq_tail_snapshot compute_tail(struct mpq_rebuild_state *r,
                                              const struct mpq_meta_slot *meta,
                                              const struct mpq_generations *found)
@@ -399,10 +402,12 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
         if (found->list[i] >= window_generation && found->list[i] <= r->last)
             oldest = found->list[i];
     /* If the segment file at the window start is missing, still include it in the ring, so that the
-     * consumer tries to read it and reports the loss. `no_file` is true in the two cases in which
-     * that file may never have existed: the queue was new, or an earlier rebuild found no items and
-     * placed the window start in a generation without a file. The generation is then included only
-     * if the scan found that items are missing. */
+     * consumer tries to read it and reports the loss.
+     *
+     * However, that file may never have existed (`no_file`). Either the queue was new, or an
+     * earlier rebuild found no items and placed the window start in a generation without a file. If
+     * `no_file` is true, include the generation only if the scan found items missing before the
+     * first frame. */
     const bool no_file =
         window_generation == 0 || r->window_position == MPQ_POSITION(oldest - 1, 0);
     if (r->last != 0 && window_generation < oldest && (!no_file || r->missing_head))

@@ -27,11 +27,13 @@
 struct key_entry {
     uint64_t hash[2], seq;
     bool released;
-    /* Set if the key was found only in the frame of an item from `mpqueue import`. If that item was
-     * requeued, its key appears in the list under two seqs. The two cannot be matched by the item's
-     * ID, which contains a seq from another queue. restore_key() therefore matches them by key, and
-     * treats the later entry as released if the earlier one is. A frame without an attempt count is
-     * treated as a new import, not as a requeued copy, so this flag is not set for it. */
+    /* Set if the key was found only in a frame that may be the requeued copy of an imported item.
+     * That frame has an attempt count and an ID from another queue.
+     *
+     * The ID does not reveal the item's original seq in this queue, so the key can be listed twice.
+     * For example, an item that was imported as seq 5 and requeued as seq 9 is listed under both.
+     * restore_key() matches the two entries by key, and releases the later one if the earlier one
+     * is released. */
     bool imported;
 };
 
@@ -78,8 +80,8 @@ static void add_key(struct mpq_rebuild_state *r, struct key_list *key_list,
     key_list->list[key_list->count++] = *key_entry;
 }
 
-/* Reads the deduplication keys stored at offset `base` of `fd`. Adds to `key_list` those whose
- * items the consumer has moved past or dead-lettered (I1). Increments *corrupt for each invalid
+/* Reads the deduplication keys stored at offset `base` of `fd`. Adds to `key_list` the released
+ * keys and the keys of items below the window start (I1). Increments *corrupt for each invalid
  * record, and once if the file is too short. Returns 0, or -1 if the file cannot be read. */
 static int read_records(struct mpq_rebuild_state *r, struct key_list *key_list, int fd,
                         uint64_t base, uint64_t *corrupt)
@@ -136,8 +138,8 @@ static mpq_status read_file(struct mpq_rebuild_state *r, struct key_list *key_li
     return status;
 }
 
-/* On a full disk, recovery backs up the deduplication keys inside the old control file. If an
- * interrupted recovery left such a backup, adds its keys to `key_list`. */
+/* On a full disk, recovery keeps a safety copy of the deduplication keys inside the old control
+ * file. If an interrupted recovery left that copy behind, adds its keys to `key_list`. */
 static mpq_status read_safety_copy(struct mpq_rebuild_state *r, struct key_list *key_list,
                                    struct mpq_error *error)
 {

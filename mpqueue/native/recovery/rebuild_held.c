@@ -73,8 +73,8 @@ static mpq_status scan_segment(struct mpq_rebuild_state *r, struct mpq_segment *
     return status;
 }
 
-/* Saves the corrupt parts of old segments in corrupt/. A repair calls this when it finds fewer
- * unresolved items there than expected, because those parts may have contained them. */
+/* Saves the corrupt parts of the segments in r->held in corrupt/. A repair calls this when it finds
+ * fewer held items than expected, because the missing items may have been in those parts. */
 static void quarantine_corrupt(struct mpq_rebuild_state *r)
 {
     for (uint32_t i = 0; i < r->held.count; i++) {

@@ -169,10 +169,10 @@ static void track_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment
     }
 }
 
-/* Counts the unresolved items in [r->next, upto) as missing, and returns their number. If
- * `guaranteed` is false, the items may never have been flushed, and at most MPQ_SEQ_BLOCK of them
- * count as puts that a power cut interrupted. Otherwise a repair counts them as lost, and normal
- * recovery leaves them for the consumer to report. */
+/* Counts the unresolved items in [r->next, upto) as missing, and returns their number. `guaranteed`
+ * means that a power cut cannot explain their absence. A repair then counts them as lost, and
+ * normal recovery leaves them for the consumer to report. Without `guaranteed`, they count as torn
+ * writes, up to a limit of MPQ_SEQ_BLOCK items. */
 static uint64_t count_missing(struct mpq_rebuild_state *r, bool guaranteed, uint64_t upto)
 {
     uint64_t count = 0, seq = r->next;
@@ -232,7 +232,7 @@ static void recover_frame(struct mpq_rebuild_state *r, struct mpq_segment *segme
             /* Leave the corrupt frame in place. The consumer records the loss when it gets
              * there. */
         } else if (info->code == MPQ_READY && resolved_before(r, seq)) {
-            /* The corrupt item was already consumed, so leave it unchanged. Treating it as an
+            /* The corrupt item was already resolved, so leave it unchanged. Treating it as an
              * unfinished put would discard the other items of its batch too. */
         } else if (!resolved_before(r, seq) && guaranteed) {
             mpq_rebuild_quarantine(r, segment, offset, offset + info->extent);
@@ -428,9 +428,9 @@ static mpq_status check_owner(struct mpq_rebuild_state *r, const struct mpq_gene
         r->queue->path);
 }
 
-/* Returns the index of the segment at which recovery starts reading if the saved acks are lost. It
- * skips past the newest segment whose header says that later files may have been freed. Starting
- * earlier would report those freed files as lost. */
+/* Returns the index of the segment at which the scan starts if the cursor is lost: the one after
+ * the newest detached segment, or 0 if none is detached. The files after a detached segment may
+ * have been reclaimed, so starting earlier would report them as lost. */
 static uint32_t first_in_ring(struct mpq_rebuild_state *r, const struct mpq_generations *found)
 {
     for (uint32_t i = found->count; i > 0; i--) {
@@ -503,7 +503,7 @@ static bool is_intact(struct mpq_rebuild_state *r, uint64_t generation)
 }
 
 /* Returns true if the log continues after the last scanned frame in a segment that is missing or
- * invalid. A power cut cannot cause that, because a segment is durable before the roll. */
+ * invalid. A power cut cannot cause that, because a segment is durable before its first use. */
 static bool newest_segment_missing(struct mpq_rebuild_state *r, const struct mpq_meta_slot *meta)
 {
     uint64_t newest = MPQ_POSITION_GEN(r->scanned);
@@ -533,9 +533,10 @@ static void quarantine_end(struct mpq_rebuild_state *r)
         mpq_rebuild_quarantine(r, segment, MPQ_POSITION_OFF(start), MPQ_POSITION_OFF(end));
 }
 
-/* Removes from the counts the sequence numbers that earlier rebuilds skipped in missing segments.
- * The cursor records how many items were claimed before its next_seq. Every rebuild writes the
- * cursor, so each later number is one more item. */
+/* Corrects the counts if the missing ranges include sequence numbers that an earlier rebuild
+ * skipped, which were never items. The counts must not exceed the number of items ever claimed.
+ * That number is the cursor's claimed_items plus one for each seq from the cursor's next_seq up to
+ * r->next. None of those seqs was skipped, because a rebuild would have rewritten the cursor. */
 static void discount_unissued(struct mpq_rebuild_state *r, uint64_t resolved)
 {
     const struct mpq_cursor_slot *head = (void *)r->slots[0];
@@ -560,7 +561,8 @@ static void count_missing_end(struct mpq_rebuild_state *r, const struct mpq_meta
     for (int i = 0; i < r->valid; i++) {
         const struct mpq_cursor_slot *slot = (void *)r->slots[i];
         accepted = mpq_max64(accepted, slot->durable_items);
-        /* A backup records its last segment, and all of its items were flushed. */
+        /* A backup's last segment is generation_high_water - 1. If that file is missing or invalid,
+         * count every claimed item as accepted, because a backup has no unflushed items. */
         if (mpq_meta_is_unopened_backup(meta) && !is_intact(r, meta->generation_high_water - 1))
             accepted = mpq_max64(accepted, slot->claimed_items);
     }
@@ -572,8 +574,8 @@ static void count_missing_end(struct mpq_rebuild_state *r, const struct mpq_meta
     uint64_t count = 0;
     if ((r->valid != 0 || r->bounds.resolved_known) && accepted > resolved + r->accounted)
         count = accepted - resolved - r->accounted;
-    /* If the acks are lost, an acked item can be part of both `resolved` and r->accounted, so the
-     * totals understate the loss. Compare the sequence numbers too. */
+    /* If the acks are lost, the scan counts acked items in r->accounted although `resolved`
+     * includes them too. `count` is then too low, so also compute it from the sequence numbers. */
     if (r->valid == 0 && r->bounds.resolved_known && r->bounds.window_start == 0) {
         const uint64_t window = r->queue->initial_options.window_items;
         count = mpq_max64(count, mpq_loss_bounds_items_from(&r->bounds, r->next, window));
@@ -604,7 +606,7 @@ static void count_missing_end(struct mpq_rebuild_state *r, const struct mpq_meta
 }
 
 /* Returns the sequence number that follows the previous segment's last item, as recorded in the
- * header of segment `to`. Returns 0 if that header cannot be read. */
+ * roll record of segment `to`. Returns 0 if that record cannot be read. */
 static uint64_t previous_end_seq(struct mpq_rebuild_state *r, struct mpq_segment *to)
 {
     struct mpq_roll roll;
@@ -622,7 +624,7 @@ static void skip_to_base(struct mpq_rebuild_state *r, struct mpq_segment *segmen
         r->next = mpq_max64(r->next, mpq_min64(roll.base_seq, first_seq));
 }
 
-/* Rewrites the header of segment `to` to say that the preceding items ended at sequence number
+/* Rewrites the roll record of segment `to` to say that the preceding items ended at sequence number
  * `next`. Recovery has already counted the missing items from there on, and this keeps the consumer
  * or a later recovery from counting them again. */
 static void resolve_before(struct mpq_rebuild_state *r, struct mpq_segment *to, uint64_t next,
@@ -654,8 +656,8 @@ static mpq_status close_up_to(struct mpq_rebuild_state *r, const struct mpq_gene
         struct mpq_segment *segment = mpq_rebuild_map(r, found->list[i], &status, error);
         if (segment == NULL)
             continue;
-        /* Even a segment without a readable item shows where the previous one ended. The consumer
-         * uses that record to count the items of missing files, so recovery must use it too. */
+        /* Even a segment without a readable item has a roll record, which shows where the previous
+         * one ended. The consumer counts the items of missing files from it, so do the same. */
         struct mpq_roll roll;
         if (mpq_roll_read(r->queue, segment, &roll) && r->next < roll.previous_seq &&
             roll.previous_seq <= first_seq &&

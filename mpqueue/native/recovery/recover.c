@@ -58,9 +58,9 @@ static bool identity_matches(const struct mpq_queue *queue, const struct mpq_met
            head->epoch == meta->epoch && !mpq_meta_is_unopened_backup(meta);
 }
 
-/* Returns true if the queue's files were replaced with an earlier copy of themselves. Such files
- * are consistent, but without a full recovery, new items would reuse IDs that were issued after the
- * copy was made. */
+/* Returns true if the queue's files were replaced with an earlier copy of themselves. The restored
+ * files are consistent, but without a full recovery, new items would reuse IDs that were issued
+ * after the copy was made. */
 static bool was_restored(struct mpq_queue *queue)
 {
     const uint64_t recorded = mpq_load(queue->control->files_stamp), now = mpq_files_stamp(queue);
@@ -108,7 +108,8 @@ static bool cursor_is_ahead(struct mpq_queue *queue, uint64_t next_seq, mpq_stat
     mpq_io *io = queue->io;
     const int fd = io->open(io, mpq_dir_fd(queue), "cursor", O_RDWR, 0);
     if (fd < 0) {
-        if (mpq_errno_is_inconclusive(errno)) /* oldest_needed() reports the other errors. */
+        /* If the file is missing or inaccessible, leave it to oldest_needed() to handle that. */
+        if (mpq_errno_is_inconclusive(errno))
             *status = mpq_fail_errno(error, "%s: cannot open the cursor file", queue->path);
         return false;
     }
@@ -364,9 +365,10 @@ static mpq_status reuse_control(struct mpq_queue *queue, const struct mpq_meta_s
         mpq_store(control->poison_stage, meta->poison_stage);
     }
     mpq_config_store(control, &meta->options);
-    /* Each open handle takes a unique ID from this counter. Raise it to the current time in
-     * microseconds, so that no ID is reused even if the counter is corrupt. The time exceeds every
-     * earlier ID, because handles are opened less often than once per microsecond. */
+    /* Each member takes its incarnation from this counter. Raise the counter to the current time in
+     * microseconds, so that no incarnation is reused even if the counter is corrupt. The time
+     * exceeds every earlier incarnation, because members join less often than once per
+     * microsecond. */
     mpq_atomic_max(&control->next_incarnation,
                    mpq_max64(meta->epoch, queue->io->wall_ns(queue->io) / 1000));
     /* No process is waiting for a flush, so the flush counters can restart at 0. */

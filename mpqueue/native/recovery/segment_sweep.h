@@ -9,9 +9,9 @@
 void mpq_sweep_segments(struct mpq_queue *queue, const struct mpq_generations *found,
                         const struct mpq_generations *held, uint64_t oldest, uint32_t keep);
 
-/* Stores in shared memory how much of max_segments is taken up by old segments that stay on disk
- * for unresolved items. These are the segments in `held` that are numbered below `oldest`. Space
- * that was already freed inside them does not count. */
+/* Stores in the control file how much of max_segments the detached segments take up. These are the
+ * segments in `held` with a generation below `oldest`. Space that trimming has freed inside them
+ * does not count. */
 void mpq_count_detached(struct mpq_queue *queue, const struct mpq_generations *held,
                         uint64_t oldest);
 

@@ -15,7 +15,7 @@ enum mpq_file_lock_kind {
 struct mpq_file_lock { /* The lock is held for as long as `map` or `file` exists. */
     void *map;
     struct mpq_descriptor file; /* open only if a mapping cannot keep the lock alive */
-    uint32_t kind; /* an mpq_file_lock_kind while such a lock is held, and otherwise 0 */
+    uint32_t kind; /* the lock's mpq_file_lock_kind, or 0 if it has none or is not held */
 };
 
 #define MPQ_NO_FILE_LOCK ((struct mpq_file_lock){.file.number = -1})

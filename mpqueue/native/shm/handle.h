@@ -71,8 +71,9 @@ struct mpq_queue {
      * be used to test any lock, including those of this handle. */
     struct mpq_descriptor meta_file;
     uint64_t meta_inode, meta_device;
-    /* The process's root directory when the queue was opened. root_inode is 0 if `path` cannot be
-     * used to detect a replacement. */
+    /* The process's root directory when the queue was opened. After a chroot(), `path` may lead to
+     * another queue although this one was not replaced, so mpq_detect_replacement() compares the
+     * root too. If root_inode is 0, that function never reports a replacement. */
     uint64_t root_inode, root_device;
     uint8_t uuid[16]; /* the UUID in the file headers, which a backup shares with its source */
     uint8_t own_uuid[16];
@@ -125,7 +126,7 @@ struct mpq_queue {
     _Atomic uint32_t close_flush_result;
     _Atomic uint32_t removed; /* queue files were deleted or replaced, so claims fail */
     _Atomic bool replaced; /* another queue was last seen at `path`, so each put checks again */
-    _Atomic bool replacement_reported; /* a call has failed because of that queue */
+    _Atomic bool replacement_reported; /* a call has already failed because `replaced` is set */
     _Atomic uint32_t control_truncated; /* set if the control file was truncated; see sigbus.c */
     _Atomic uint32_t active_calls; /* number of blocking calls in progress */
     /* How often the header lock was busy since the last sched_yield(). */

@@ -47,7 +47,7 @@ int64_t mpq_member_pid(struct mpq_queue *queue, uint64_t incarnation)
 }
 
 /* A weak lock is a file lock that a stray close() can release (see file_lock.c), so its absence
- * does not prove that the member has died. Returns true if the member uses such a lock and,
+ * does not prove that the member has died. Returns true if the member uses a weak lock and,
  * according to /proc, its process may still be running. A process in another PID namespace cannot
  * be looked up, so the result for it is false. */
 static bool weak_but_alive(struct mpq_queue *queue, uint64_t incarnation)
@@ -59,7 +59,8 @@ static bool weak_but_alive(struct mpq_queue *queue, uint64_t incarnation)
     if (mpq_load(member->pid_namespace) != pid_namespace)
         return pid_namespace == 0 && mpq_errno_is_inconclusive(errno); /* I4 */
     char state = 'X';
-    errno = ENOENT; /* A start time of 0 without a failed call counts as a missing process. */
+    /* If the next call returns 0 without setting errno, treat the process as gone. */
+    errno = ENOENT;
     uint64_t started = mpq_process_start_time(queue->io, mpq_load(member->pid), &state);
     if (started == 0)
         return mpq_errno_is_inconclusive(errno);
@@ -291,12 +292,13 @@ static uint32_t adjust_thread_calls(const struct mpq_queue *queue, int change)
     return thread_calls[at].calls += (uint32_t)change;
 }
 
-/* A forked child's attempt to join. Only the thread that has set fork->joining may proceed. */
+/* A forked child's attempt to join the queue. fork->joining acts as a lock, so that only one thread
+ * at a time performs the join. */
 struct join_attempt {
     struct mpq_queue *queue;
     const struct mpq_call *call;
     bool claimed; /* This attempt has set fork->joining. */
-    bool interrupted; /* The caller's check has failed. */
+    bool interrupted; /* The call->check callback asked to stop. */
 };
 
 static bool claim_join(struct join_attempt *attempt)
@@ -305,9 +307,10 @@ static bool claim_join(struct join_attempt *attempt)
     return attempt->claimed;
 }
 
-/* Runs the caller's check with fork->joining cleared. The check can run a signal handler that uses
- * the handle, which would otherwise wait forever for the join that it has interrupted. Returns
- * nonzero if the check fails, another call has taken over the join, or a close has begun. */
+/* Runs the call->check callback while a forked child waits to join the queue. The callback can run
+ * a signal handler that uses the handle and therefore needs to join too. fork->joining is cleared
+ * during the callback, because the handler would otherwise wait for it forever. Returns nonzero if
+ * the callback asks to stop, another call has taken over the join, or a close has begun. */
 static int check_during_join(void *arg)
 {
     struct join_attempt *attempt = arg;
@@ -475,14 +478,17 @@ mpq_status mpq_enter_for_close(struct mpq_queue *queue, const struct mpq_call *c
                                struct mpq_error *error)
 {
     while (mpq_forked(queue)) {
-        /* rejoin() resets active_calls, so a separate count keeps the handle open meanwhile. */
+        /* Count this call in `joiners`, so that a concurrent close waits for the join. active_calls
+         * cannot serve that purpose, because rejoin() resets it. */
         const pid_t pid = getpid();
         atomic_fetch_add(&queue->fork->joiners, 1);
         const mpq_status status =
             atomic_load(&queue->fork->joins_stopped) || atomic_load(&queue->closing) != 0
                 ? mpq_fail(error, MPQ_CLOSED, "%s: this handle was closed", queue->path)
                 : rejoin(queue, call, error);
-        if (getpid() == pid) /* If a signal handler has forked, the child's count is already 0. */
+        /* If a signal handler forked during rejoin() and this is the new child, the kernel has
+         * already reset `joiners` to 0. */
+        if (getpid() == pid)
             atomic_fetch_sub(&queue->fork->joiners, 1);
         if (status != MPQ_OK && status != MPQ_AGAIN)
             return status;

@@ -54,7 +54,8 @@ mpq_status mpq_call_check(struct mpq_queue *queue, const struct mpq_call *call,
                           struct mpq_error *error);
 void mpq_exit(struct mpq_queue *queue);
 
-/* Records the root directory for mpq_detect_replacement(). Called when the queue is opened. */
+/* Records the process's root directory, so that mpq_detect_replacement() can recognize a later
+ * chroot(). Called when the queue is opened. */
 void mpq_remember_root(struct mpq_queue *queue);
 /* Returns true, and makes later puts fail, if queue->path leads to another queue. Returns false if
  * the path is missing or inaccessible, or if chroot() has changed its meaning. */

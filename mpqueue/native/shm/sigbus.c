@@ -185,9 +185,9 @@ static void on_bus(const struct entry *entry, int signal_number, siginfo_t *info
 {
     struct mpq_guard *guard = mpq_guard_top;
     const bool fault = mpq_signal_is_fault(info);
-    /* A handler installed after ours may have caught the fault and raised the signal again. Such a
-     * signal has no fault address, so it is unknown which pages were truncated. They are replaced
-     * later, when a fault reaches our handler directly. */
+    /* A handler installed after ours may have caught the fault and raised the signal again. The
+     * second signal has no fault address, so it is unknown which pages were truncated. They are
+     * replaced later, when a fault reaches our handler directly. */
     const bool reraised = guard != NULL && mpq_signal_is_from_raise(info);
     const bool replaced = fault && replace_truncated_pages((uintptr_t)info->si_addr);
     if (guard != NULL && (fault || reraised)) {

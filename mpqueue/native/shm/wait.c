@@ -51,7 +51,9 @@ static mpq_status after_sleep(struct mpq_queue *queue, const struct mpq_call *ca
     /* Reinstall our SIGBUS handler in case another library replaced it during the sleep. The caller
      * is about to read the control file, which may have been truncated. */
     mpq_guard_install();
-    if (atomic_load(&queue->fork->incarnation) != 0) /* Until then, `member` can change. */
+    /* Count the sleep only if the handle has joined the queue. Before that, another thread that
+     * performs the join may be changing queue->member. */
+    if (atomic_load(&queue->fork->incarnation) != 0)
         atomic_fetch_add_explicit(&queue->member->waits, 1, memory_order_relaxed);
     return mpq_call_check(queue, call, error);
 }
