@@ -59,7 +59,8 @@ void mpq_resolve_commit(struct mpq_consumer *consumer)
         /* Make the commit visible before mpq_wake_next() checks for waiting producers. Otherwise a
          * producer could miss both the freed space and the wakeup. */
         atomic_thread_fence(memory_order_seq_cst);
-        /* If one put has priority, wake all of them, because it may not be the next in line. */
+        /* If the free space is being kept for one particular put, wake every waiting producer.
+         * Waking only the next one could leave that put asleep. */
         if (mpq_load(control->priority_enforced) != 0)
             mpq_wake(queue, &control->space_event, &control->space_waiting);
         else
@@ -194,9 +195,11 @@ mpq_status mpq_fail_stale(struct mpq_consumer *consumer, uint64_t seq, bool acke
 }
 
 /* Acks one delivery. The caller must call mpq_resolve_commit() afterward. Returns MPQ_OK, also for
- * a repeated ack, or MPQ_STALE if the delivery ended in another way, such as a nack. If the
- * consumer no longer has an entry for the item, the result is MPQ_OK only if `seq` is below the
- * bound of an earlier mpq_ack_up_to(). */
+ * a repeated ack, or MPQ_STALE if the delivery ended in another way, such as a nack.
+ *
+ * The consumer eventually forgets a resolved item, and can then no longer check its token. The
+ * result for a forgotten item is MPQ_OK if an earlier mpq_ack_up_to() covered `seq`, and otherwise
+ * MPQ_STALE. */
 static mpq_status resolve_one(struct mpq_consumer *consumer, uint64_t seq, uint64_t token)
 {
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);

@@ -75,8 +75,10 @@ mpq_status mpq_entry_mark(struct mpq_consumer *consumer, struct mpq_entry *entry
         mpq_atomic_max(&consumer->queue->control->delayed_end,
                        entry->position + (entry->extent >> 5));
         consumer->cursor_dirty = true;
-        /* A mark with a due time cannot record that the item is only a suspect. Store it with one
-         * attempt left, as compaction does, so that the next consumer does not dead-letter it. */
+        /* If another item may have caused this item's last failure, this item must not be
+         * dead-lettered yet. However, a header that stores a due time always blames the item
+         * itself. Keep the stored count below max_attempts, so that the next consumer delivers the
+         * item again. */
         const uint32_t limit = mpq_attempts_limit(consumer);
         if (!entry->confirmed && limit != 0)
             attempts = (uint16_t)mpq_min64(attempts, limit - 1);

@@ -1,17 +1,20 @@
 /* corruption.c - Skip corrupt data, count the items that it contained, and report the loss once.
  *
- * Each rebuild skips many sequence numbers, and the record of that jump can be lost with a segment.
- * A long range is a range of missing numbers that exceeds the ack window, as such a jump does.
+ * Sequence numbers jump forward whenever the control file is rebuilt, as after a reboot. The
+ * control file records only the latest jump. If the segment that recorded an earlier jump is lost,
+ * the skipped numbers look like lost items. A "long range" is a range of missing numbers that may
+ * contain an earlier jump: it starts before the latest jump and is larger than the ack window.
  *
  * I1. Losses are counted by sequence number. Numbers that were already resolved or never issued do
- *     not count. The size of a long range comes from the queue's totals instead: it is the number
- *     of missing items that no other range explains, and at least 1. In that calculation, each
- *     later long range counts as one item.
+ *     not count. For a long range, the count is limited to the number of items that are not
+ *     accounted for elsewhere, or to 1 if there are none. For example, if 100 items were put, 60
+ *     are resolved and 30 are still readable, the range has lost 10. If there are several long
+ *     ranges, each one after the first is assumed to have lost one item.
  * I2. The window start does not pass the start of a lost range until the whole range is counted.
  * I3. Corrupt bytes are quarantined (copied to corrupt/), if space allows, before the consumer
  *     skips them.
- * I4. A lost item stays unresolved until the consumer reports it. The totals are the only record of
- *     the items that are missing from a long range or from the end of the log. */
+ * I4. A lost item stays unresolved until the consumer reports it. If it was in a long range or at
+ *     the end of the log, only the queue's totals show that it existed. */
 #include "ack/corruption.h"
 
 #include "base/error.h"
@@ -123,8 +126,9 @@ bool mpq_segment_is_truncated(struct mpq_queue *queue, const struct mpq_segment 
                               uint64_t seq)
 {
     const struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
-    /* The scan must not pass the tail, even if the missing items were already counted as lost.
-     * Otherwise the segment would be reclaimed while producers still need it. */
+    /* Report a file that ends before the tail, even if its missing items were already counted as
+     * lost. Otherwise the scan would continue into the next segment, and this one would be
+     * reclaimed while producers still need it. */
     if (segment->generation == MPQ_POSITION_GEN(tail.position))
         return MPQ_POSITION_OFF(tail.position) > segment->bytes;
     /* If seq_at_end() fails, mpq_skip_corruption() calls it again and reports the error. */
@@ -149,8 +153,9 @@ static struct lost_range find_range(struct mpq_queue *queue, struct mpq_segment 
     const bool last = MPQ_POSITION_GEN(tail->position) == generation;
     const uint64_t limit = last ? MPQ_POSITION_OFF(tail->position) : UINT64_MAX;
     struct lost_range range = {.first = seq, .from = from};
-    /* A segment or an epoch can start with a higher number, if the numbers in between were never
-     * issued or were already counted as lost. */
+    /* Sequence numbers can jump at the start of a segment or after a rebuild of the control file.
+     * Start the range after the jump, because the skipped numbers were never issued or were already
+     * counted as lost. */
     struct mpq_roll roll;
     if (offset == MPQ_SEGMENT_FIRST && segment != NULL && mpq_roll_read(queue, segment, &roll) &&
         roll.base_seq > seq)
@@ -186,9 +191,11 @@ static bool is_long(const struct mpq_queue *queue, const struct lost_range *rang
 
 /* The unresolved items, including the lost items that have not been reported yet (I4). */
 struct backlog {
-    uint64_t items; /* Each long range counts as one item. */
-    uint64_t bytes; /* Lost items are left out, because an overestimate could block puts forever. */
-    uint64_t seq; /* the sequence number that the count expects next */
+    uint64_t items; /* A lost range whose size is unknown (see I1) counts as one item. */
+    /* The total size of the readable items. The size of lost items is not estimated, because too
+     * high an estimate could make the queue look full forever. */
+    uint64_t bytes;
+    uint64_t seq; /* the sequence number expected in the next frame */
     bool incomplete; /* A segment cannot be mapped, but may be intact. */
     bool has_long_range;
 };
@@ -265,7 +272,9 @@ static struct backlog count_backlog(struct mpq_consumer *consumer,
     return found;
 }
 
-/* Returns the greatest number of items that the next long range can have (I1). */
+/* Returns the most items that can have been lost in the next range of unknown size (a "long range",
+ * see I1). That is the number of items ever put, minus those that are resolved or counted
+ * elsewhere, but at least 1. Returns UINT64_MAX if the tail cannot be read. */
 static uint64_t long_range_limit(struct mpq_consumer *consumer)
 {
     struct mpq_tail_snapshot tail;
@@ -284,7 +293,8 @@ void mpq_recount(struct mpq_consumer *consumer)
     struct mpq_totals *totals = &consumer->record.totals;
     const struct backlog found = count_backlog(consumer, &tail);
     const uint64_t resolved = tail.items - mpq_min64(found.items, tail.items);
-    /* If a long range remains, `resolved` is only an upper bound. */
+    /* A lost range of unknown size was counted as only one unresolved item. If there is one,
+     * `resolved` may be too high, so use it only to lower the total. */
     if (!found.incomplete && (!found.has_long_range || resolved < totals->resolved_items))
         totals->resolved_items = resolved;
     totals->resolved_bytes = tail.bytes - mpq_min64(found.bytes, tail.bytes);
@@ -292,7 +302,8 @@ void mpq_recount(struct mpq_consumer *consumer)
     mpq_resolve_commit(consumer);
 }
 
-/* Releases the deduplication keys of the unresolved items in a range. */
+/* Forgets the deduplication keys of the unresolved items in a lost range, so that producers can put
+ * those items again. */
 static void release_keys(struct mpq_consumer *consumer, const struct lost_range *range)
 {
     uint64_t seq = range->first;
@@ -415,7 +426,7 @@ void mpq_defer_error_locked(struct mpq_consumer *consumer, const struct mpq_erro
     struct mpq_error *pending = &consumer->pending_error;
     if (consumer->has_pending_error && error->status != MPQ_CORRUPT)
         return;
-    /* A loss is added to an unreported loss, and replaces any other error. */
+    /* If an earlier loss has not been reported yet, combine the two losses into one error. */
     if (consumer->has_pending_error && pending->status == MPQ_CORRUPT) {
         const uint64_t items = pending->lost_items + error->lost_items;
         const uint64_t bytes = pending->lost_bytes + error->lost_bytes;

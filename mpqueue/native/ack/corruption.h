@@ -12,9 +12,11 @@
 mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment *segment,
                                struct mpq_error *error);
 
-/* Returns true if the segment's header does not match its file, as after truncation, and the
- * segment may have had items from `seq` on. For the segment that contains the tail, returns true if
- * the file ends before the tail. */
+/* Returns true if the end of the segment's file may have been cut off. For the segment that
+ * contains the tail, this means that the file ends before the tail. For an earlier segment, both of
+ * these conditions must hold:
+ * - The segment's header is invalid, or does not match the file.
+ * - The segment may have contained item `seq` or later items. */
 bool mpq_segment_is_truncated(struct mpq_queue *queue, const struct mpq_segment *segment,
                               uint64_t seq);
 
@@ -36,9 +38,13 @@ mpq_status mpq_fail_peek_corrupt(struct mpq_queue *queue, struct mpq_error *erro
  * once its items are consumed. Does nothing if the segment is no longer listed there. */
 void mpq_segment_set_corrupt(struct mpq_queue *queue, uint64_t generation);
 
-/* Saves an error for the next reserve to report. Only one error is kept. A report of lost items is
- * added to a saved loss, and replaces any other saved error. Other errors are saved only if none is
- * pending. The _locked variant requires consumer->mutex, and the other variant acquires it. */
+/* Saves an error for the next reserve to report. Only one error is kept, so if one is already
+ * saved:
+ * - If both errors report lost items, their counts are added together.
+ * - If only the new error reports lost items, it replaces the saved error.
+ * - Otherwise, the new error is discarded.
+ *
+ * The _locked variant requires consumer->mutex, and the other variant acquires it. */
 void mpq_defer_error(struct mpq_consumer *consumer, const struct mpq_error *error);
 void mpq_defer_error_locked(struct mpq_consumer *consumer, const struct mpq_error *error);
 

@@ -44,8 +44,9 @@ void mpq_fairness_note_failure(struct mpq_consumer *consumer, const struct mpq_e
 uint64_t mpq_fairness_note_release(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
 /* Returns true if the next unread item should be delivered before the ready item that has this
- * rank. A deferred item is always overtaken. Any other item that was moved back is overtaken while
- * the scan is below others_end. */
+ * rank. That is always so if isolation has deferred the ready item. If the ready item was moved
+ * back for another reason, such as repeated failures, only unread items with a seq below others_end
+ * go first. */
 static inline bool mpq_scan_goes_first(const struct mpq_consumer *consumer, uint64_t rank)
 {
     return rank >= (consumer->read_seq < consumer->fairness.others_end ? MPQ_RANK_OVERDUE

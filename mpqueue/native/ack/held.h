@@ -44,7 +44,7 @@ struct mpq_held {
     uint64_t active; /* held entries that are neither resolved nor delayed, in all segments */
     uint64_t first_active; /* the lowest seq among the entries that `active` counts, or 0 */
     uint64_t missing; /* held items that were not found, and whose loss is not yet reported */
-    bool file_missing; /* Those items were lost with a whole segment file. */
+    bool file_missing; /* The items that `missing` counts were lost with a whole segment file. */
     /* Every item whose header the consumer has modified starts before this position. */
     uint64_t marks_end;
     uint32_t reads; /* uses of the mappings since their pages were last released */

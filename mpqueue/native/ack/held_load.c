@@ -83,9 +83,10 @@ static mpq_status load_segment(struct mpq_consumer *consumer, struct mpq_held_se
     return status;
 }
 
-/* Releases the deduplication keys of the seqs below the window start that have no readable frame,
- * and returns the number of those seqs. Unless `all` is set, a run of such seqs is included only if
- * there is corrupt data between the frames that surround it. */
+/* Forgets the deduplication keys of the items below the window start whose frames cannot be read,
+ * and returns how many sequence numbers that covers. If `all` is false, only numbers that are
+ * missing where a file has corrupt data are covered. If it is true, all missing numbers are,
+ * including those of deleted files. */
 static uint64_t release_unreadable(struct mpq_consumer *consumer, bool all)
 {
     struct mpq_queue *queue = consumer->queue;
@@ -136,9 +137,10 @@ static void report_missing(struct mpq_consumer *consumer, uint64_t items)
         mpq_segment_set_corrupt(queue, mapping->generation);
         position = position != 0 ? position : MPQ_POSITION(mapping->generation, iter.corrupt_from);
     }
-    /* The marks that identified the held items are lost, so release the key of every item that may
-     * have been one. Start with the items in corrupt data. If they are too few, a file is missing.
-     * A missing file looks like a reclaimed one, so release the keys of both kinds. */
+    /* Forget the deduplication keys of the lost items, so that producers can put them again. Their
+     * seqs are unknown, so first forget the keys of all items in corrupt data. If that covers fewer
+     * items than were lost, a whole file must be missing. A lost file cannot be told from one that
+     * was reclaimed normally, so then forget the keys of all items that are no longer on disk. */
     if (queue->dedup != NULL && release_unreadable(consumer, false) < items)
         (void)release_unreadable(consumer, true);
     mpq_defer_held_loss(consumer, position, items);

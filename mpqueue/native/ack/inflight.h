@@ -115,7 +115,8 @@ struct mpq_consumer {
     uint64_t expired_seq;
     uint64_t highest_expired_seq; /* No item above this seq has ever had a lease expire. */
     uint64_t unreported_seq; /* the latest item whose lease expiry has not been reported, or 0 */
-    /* A wall-clock time that was read after previous consumers stored their retry delays, or 0. */
+    /* A wall-clock time by which previous consumers had stored all their retry delays, or 0 if
+     * unknown. timer.c uses it to detect that the clock has since been set back. */
     uint64_t retries_stored_at;
     uint64_t wall_offset; /* wall clock minus monotonic clock; see timer.c */
     uint64_t delays_checked_ns; /* when mpq_delays_expire() last made the due items ready */
@@ -165,7 +166,9 @@ struct mpq_consumer {
     /* The number of consecutive waits after which the log had unread frames, but the consumer still
      * could not read them, for example because they were not flushed yet. */
     uint32_t idle_waits;
-    uint64_t next_path_check_ns; /* when an empty reserve next checks the path of the queue */
+    /* The earliest time at which a reserve that finds no item checks again whether the queue's
+     * directory was replaced. */
+    uint64_t next_path_check_ns;
     bool peeking; /* A peek is in progress, so corruption must not be recorded as a loss. */
     bool has_pending_error; /* The next reserve must report pending_error. */
     struct mpq_error pending_error;

@@ -64,8 +64,9 @@ static bool is_reusable(struct mpq_queue *queue, uint64_t generation)
     return true;
 }
 
-/* Subtracts a freed segment from the space that a refused put needs, so that retention resumes as
- * soon as enough segments are freed. */
+/* Subtracts `bytes` from wanted_bytes, the space needed by a put that failed because the disk was
+ * full. The `retain` option is ignored until wanted_bytes reaches 0, so that acked segments are
+ * freed to make room. */
 static void reduce_wanted(struct mpq_control *control, uint64_t bytes)
 {
     uint64_t wanted = mpq_load(control->wanted_bytes);
@@ -137,8 +138,9 @@ static bool may_retain(struct mpq_queue *queue)
     struct mpq_control *control = queue->control;
     if (mpq_load(control->retain_ns) == 0)
         return false;
-    /* Leave disk space for the next segments. A put can still be refused, because its item is large
-     * or because of a quota, which the filesystem's free space does not show. */
+    /* Stop retaining acked segments if the disk is nearly full, or if a put has failed for lack of
+     * disk space (wanted_bytes). The second check is needed because a very large item or a disk
+     * quota can make a put fail while the filesystem still reports free space. */
     if (mpq_disk_is_short(queue, 0) || mpq_load(control->wanted_bytes) != 0)
         return false;
     uint64_t needed = MPQ_POSITION_GEN(mpq_tail_position(control)) + 2;
@@ -311,7 +313,9 @@ static void reclaim_segments(struct mpq_consumer *consumer)
         mpq_trim(consumer);
         (void)count_detached(consumer, end);
     }
-    /* The refused put may never be repeated, so it must not end the retention of later items. */
+    /* Cancel what remains of the failed put's request for disk space. The put may never be
+     * repeated, and the request would otherwise override `retain` for items that are acked
+     * later. */
     reduce_wanted(control, wanted);
     mpq_guarded_lock(queue);
     mpq_segments_evict_freed(queue);

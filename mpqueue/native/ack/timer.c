@@ -56,10 +56,12 @@ bool mpq_deadline_due(const struct mpq_consumer *consumer)
            (consumer->delays.count != 0 && clock_step(consumer) > 0);
 }
 
-/* Returns a wall-clock reading that was taken no earlier than the frame's due time was stored, or 0
- * if none is known. For a delayed put, this is the time of the put. A retry or an item with
- * inherited attempts got its due time after the put, and the clock may have been set back in
- * between, so the time of its put cannot be used. */
+/* Returns a wall-clock time by which the frame's due time had been stored, or 0 if none is known. A
+ * clock that now reads earlier than the result must have been set back.
+ *
+ * For a delayed put, the result is the time of the put. That time cannot be used for an item that
+ * was retried or copied, because the clock may have changed between the put and the storing of the
+ * due time. */
 static uint64_t due_stored_at(const struct mpq_consumer *consumer,
                               const struct mpq_segment *segment, uint64_t offset,
                               const struct mpq_frame *header)
@@ -77,10 +79,12 @@ static uint64_t deadline_of(const struct mpq_consumer *consumer, uint64_t due, u
 {
     const uint64_t now = mpq_now(consumer), wall = now + consumer->wall_offset;
     /* The remaining delay is normally the due time minus the current time. If the clock was set
-     * back to before `stored_at`, subtract that time instead. For example, an item that was
-     * put at 10:00 and is due at 10:05 waits five minutes even if the clock now reads 09:00.
-     * The result is not stored, because a clock that is only briefly wrong, as during a boot, would
-     * then end every delay when it is corrected. */
+     * back to before `stored_at`, use the due time minus `stored_at` instead. For example, an item
+     * that was put at 10:00 and is due at 10:05 waits five minutes even if the clock now reads
+     * 09:00.
+     *
+     * The stored due time is not changed to 09:05. The clock may be only briefly wrong, as during a
+     * boot, and correcting it would then end the delay at once. */
     const uint64_t from = stored_at > wall + 2 * MPQ_MS ? stored_at : wall;
     return due > from ? now + mpq_min64(due - from, DELAY_MAX_NS)
                       : now - mpq_min64(from - due, now);

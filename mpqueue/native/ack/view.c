@@ -110,8 +110,8 @@ mpq_status mpq_check_item_resolved(struct mpq_consumer *consumer, struct mpq_err
 {
     struct mpq_queue *queue = consumer->queue;
     mpq_status status = mpq_check_control(queue, error);
-    /* A segment is freed only after the consumer has moved past it. If the control file says that a
-     * later segment was freed, that file must have been overwritten. */
+    /* A segment is freed only after the window start has passed it. If oldest_generation is beyond
+     * the segment of the window start, the control file must have been overwritten. */
     const bool local = mpq_consumer_lock_if_local(consumer);
     const uint64_t window_start = MPQ_POSITION_GEN(consumer->record.window_position);
     mpq_consumer_unlock_if_local(consumer, local);

@@ -80,8 +80,10 @@ static mpq_status load_state(struct mpq_consumer *consumer, struct mpq_error *er
         status = mpq_held_load(consumer, error);
     if (status == MPQ_OK)
         status = mpq_copies_load(consumer, error);
+    /* Return without overwriting control->read_position. The next open needs the previous
+     * consumer's value to find the retry delays that it must sync. */
     if (status != MPQ_OK)
-        return status; /* The next open needs the previous consumer's read position. */
+        return status;
     mpq_held_reconcile(consumer, held_items);
     if (recount)
         mpq_recount(consumer);

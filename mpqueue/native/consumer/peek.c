@@ -154,7 +154,7 @@ mpq_status mpq_next_delay(struct mpq_consumer *consumer, uint64_t *ns, struct mp
     *ns = mpq_timers_next_timeout(consumer);
     if (consumer->isolation.blocking || consumer->isolation.deferred)
         *ns = mpq_min64(*ns, ISOLATION_POLL_NS);
-    else if (consumer->ready.count != 0) /* Another thread has ended a delay since the peek. */
+    else if (consumer->ready.count != 0) /* Another thread has made an item ready since the peek. */
         *ns = 0;
     mpq_consumer_unlock_if_local(consumer, locked);
     return MPQ_OK;

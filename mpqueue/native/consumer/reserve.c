@@ -284,8 +284,10 @@ static mpq_status reserve_one(struct mpq_consumer *consumer, struct mpq_range *r
     return MPQ_OK;
 }
 
-/* Reports another queue at the handle's path to a consumer that polls instead of waiting. The check
- * needs a system call, so it runs only as often as it does during a wait. */
+/* Checks whether the queue's directory was replaced by another queue, and if so returns the result
+ * of mpq_check_replaced(). A waiting reserve makes its own check, so this one is for consumers that
+ * never wait. It needs a system call, so it runs only every MPQ_WAIT_INTERVAL_NS until it finds a
+ * replacement. */
 static mpq_status poll_path(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     const uint64_t now = consumer->queue->io->coarse_ns(consumer->queue->io);
@@ -303,8 +305,9 @@ static mpq_status empty_or_sealed(struct mpq_consumer *consumer, const struct mp
     struct mpq_queue *queue = consumer->queue;
     if (!mpq_drained(consumer)) {
         mpq_status status = mpq_check_control(queue, error);
-        /* A drain() that has delivered items ends normally, because an error would make
-         * list(drain(ack="on_read")) discard them. */
+        /* Check whether the queue's directory was replaced, except in a drain() that has already
+         * delivered items. With list(drain(ack="on_read")), an exception would discard the partial
+         * list, whose items are already acked. */
         if (status == MPQ_OK && (range == NULL || range->first == 0))
             status = poll_path(consumer, error);
         if (status != MPQ_OK)

@@ -251,7 +251,7 @@ static mpq_status wait_once(struct mpq_consumer *consumer, const struct mpq_call
         longest_ns = mpq_min64(MPQ_MS << mpq_min64(waits, 7), longest_ns);
     }
     const uint64_t interval_ns = watch_deadline(consumer, watched);
-    if (interval_ns == 0) /* A deadline has passed since the check for work. */
+    if (interval_ns == 0) /* A lease or delay has ended since the check for work. */
         return MPQ_OK;
     status = mpq_wait_sleep(queue, &waiter, call, mpq_min64(interval_ns, longest_ns), error);
     const bool repeated = call->deadline_ns == MPQ_DEADLINE_REPEAT;
@@ -331,9 +331,12 @@ bool mpq_reserve_take_overdue(const struct mpq_consumer *consumer)
     return overdue;
 }
 
-/* Returns MPQ_TIMEOUT if the call has no time left to move more dead letters. A call that does not
- * wait, as in drain(), has no time limit. An ordered consumer must finish every move, because it
- * receives the item again if the move fails. */
+/* Called after an item was moved to the dead-letter queue. Returns MPQ_TIMEOUT if the call's
+ * deadline has passed, so that the remaining moves are left to later calls. The deadline is ignored
+ * in two cases:
+ * - The call is non-blocking, as in drain().
+ * - The consumer has called mpq_keep_order(). It receives an item again if the move fails, so it
+ *   must finish each move before it delivers later items. */
 static mpq_status check_move_deadline(struct mpq_consumer *consumer, const struct mpq_call *call)
 {
     mpq_mutex_lock(&consumer->mutex);
@@ -365,7 +368,8 @@ mpq_status mpq_checkpoint(struct mpq_consumer *consumer, const struct mpq_call *
     mpq_status status = mpq_consumer_enter(consumer, error);
     if (status != MPQ_OK)
         return status;
-    /* The wait for another member's flush is short, so signal handlers run only afterward. */
+    /* Do not run signal handlers during the flush. It may wait for another handle's flush, but only
+     * briefly. */
     const struct mpq_call unchecked = {.deadline_ns = call->deadline_ns};
     status = mpq_flush(consumer->queue, &unchecked, error);
     for (int i = 0; i < 2 && status == MPQ_OK; i++)

@@ -18,17 +18,20 @@ bool mpq_head_orphaned(struct mpq_consumer *consumer, bool map);
  * counts as work. The caller holds consumer->mutex. */
 bool mpq_reserve_has_work(struct mpq_consumer *consumer, bool rescan);
 
-/* Called when another queue is at the handle's path. Fails unless an item is ready or in flight.
- * Delayed items do not postpone the error, because they must not block the ready items of the other
- * queue. The caller holds consumer->mutex. */
+/* Called when the queue's directory has been replaced by a new queue. Returns MPQ_OK if the
+ * consumer is closing, or if the old queue still has work, such as items that are unread, ready or
+ * in flight. Otherwise fails with MPQ_REMOVED, which tells the application to open the new queue.
+ * Delayed items do not count as work, because the new queue would go unread until they were due.
+ * The caller holds consumer->mutex. */
 mpq_status mpq_check_replaced(struct mpq_consumer *consumer, struct mpq_error *error);
 
 /* Wakes one thread that is waiting for items, if there is one. A put wakes only one thread, so a
  * thread that sees an item but does not take it must call this. */
 void mpq_reserve_wake_another(struct mpq_consumer *consumer);
 
-/* Returns true once after this thread's wait has reached its deadline while it moved dead letters.
- * The final search for a ready item must then leave the remaining moves to later calls. */
+/* Returns true if mpq_reserve_wait() timed out in this thread while moving items to the dead-letter
+ * queue, and clears that state. The reserve then looks for a ready item one last time, without
+ * first moving the remaining dead letters. */
 bool mpq_reserve_take_overdue(const struct mpq_consumer *consumer);
 
 #endif

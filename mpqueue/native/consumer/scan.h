@@ -9,8 +9,9 @@
 /* Returns the position up to which the durability policy allows the consumer to read. */
 uint64_t mpq_visible_limit(const struct mpq_queue *queue);
 
-/* Records that the frame at the read position is an unfinished put of the live member `claimant`.
- * Posts MPQ_EVENT_STALLED_PUT once if the put stays unfinished. */
+/* Records that the scan is blocked by an unfinished put whose producer, the handle `claimant`, is
+ * still alive. If the same put blocks the scan for STALLED_PUT_NS, posts MPQ_EVENT_STALLED_PUT
+ * once. */
 void mpq_note_unfinished_put(struct mpq_consumer *consumer, uint64_t claimant);
 
 /* Advances the read position to the next deliverable item and describes that item in *out. The read

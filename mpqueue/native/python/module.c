@@ -152,7 +152,7 @@ static PyMethodDef functions[] = {
     {"signals_handled", module_signals_handled, METH_NOARGS,
      "Return how often the program has handled SIGINT or SIGTERM without an exception."},
     {"is_exiting_after_ctrl_c", module_is_exiting_after_ctrl_c, METH_NOARGS,
-     "Return whether this thread has outlived a main program that Ctrl-C has ended."},
+     "Return whether Ctrl-C has ended the main program. This is always False in the main thread."},
     {"count_put", module_count_put, METH_NOARGS,
      "Count a put that has started but will finish later, as in a batch or an AsyncQueue.\n"
      "Return the number of such puts so far."},
@@ -160,7 +160,7 @@ static PyMethodDef functions[] = {
     {"note_signal", module_note_signal, METH_O,
      "Count a signal, in interrupts() if the argument is True and otherwise in signals_handled()."},
     {"interrupts", module_interrupts, METH_NOARGS,
-     "Return how often SIGINT or SIGTERM has interrupted this thread.\n"
+     "Return how often a signal such as SIGINT has interrupted this thread.\n"
      "Only signals that arrive after the first call are counted."},
     {"create_semaphore", module_create_semaphore, METH_VARARGS,
      "Create a named semaphore with the given mode and the value 0, unless it exists."},

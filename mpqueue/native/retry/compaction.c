@@ -90,9 +90,10 @@ struct copies {
     uint64_t seqs[BATCH_ITEMS];
     uint64_t deadlines[BATCH_ITEMS];
     uint64_t dues[BATCH_ITEMS]; /* in ns since 1970 */
-    /* The attempt count of copy i is kept below limits[i], unless that is 0. An item that reached
-     * max_attempts through a failure that another item may have caused is owed one more delivery. A
-     * copy cannot record that, so with the full count it would be dead-lettered at once. */
+    /* The attempt count of copy i is kept below limits[i], unless that is 0. The limit is set if
+     * another item may have caused the item's last failure, because the item must then be delivered
+     * again. A copy does not store who was to blame, so with a count of max_attempts it would be
+     * dead-lettered without that delivery. */
     uint32_t limits[BATCH_ITEMS];
     struct mpq_item_copy *items[BATCH_ITEMS];
     struct mpq_item_in in[BATCH_ITEMS];
@@ -115,7 +116,9 @@ static void gather(struct mpq_consumer *consumer, const struct mpq_held_segment 
         copies->limits[copies->count] = entry->confirmed ? 0 : mpq_attempts_limit(consumer);
         copies->deadlines[copies->count] = mpq_heap_rank(&consumer->delays, entry);
         copies->dues[copies->count++] = mpq_delay_due(consumer, entry);
-        entry->token = 0; /* Reject a late ack after a lease expiry, even if the move fails. */
+        /* A delivery whose lease has expired can normally still be acked. Clear its token to
+         * prevent that from now on, even if the move fails. */
+        entry->token = 0;
         mpq_delay_end(consumer, entry, MPQ_ENTRY_MOVING);
         mpq_count_moving(consumer, 1);
     }

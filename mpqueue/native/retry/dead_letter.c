@@ -141,7 +141,9 @@ static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *err
     if (status != MPQ_OK || consumer->dead_letters->queue != NULL)
         return status;
     (void)snprintf(name, sizeof name, "%s/" MPQ_DEAD_LETTER_DIR, queue->path);
-    /* The holder of the lock may be stopped, so do not wait for it again in every move. */
+    /* If the last open timed out and the dead-letter queue's open lock is still held, fail at once.
+     * The process that holds the lock may be suspended, and every move would otherwise wait for the
+     * full timeout. */
     if (consumer->dead_letters->open_timed_out && open_lock_is_held(queue))
         return mpq_fail(error, MPQ_TIMEOUT, "%s: the open lock is still held by another process",
                         name);
@@ -380,7 +382,8 @@ static bool deliver_instead(struct mpq_consumer *consumer, uint64_t seq)
     return deliver;
 }
 
-/* Moves the item `seq` if it is waiting to be moved, and otherwise the oldest such item. */
+/* Moves one of the items that are waiting to be dead-lettered: item `seq` if it is among them, and
+ * otherwise the one that has waited longest. */
 static bool move_pending(struct mpq_consumer *consumer, uint64_t seq)
 {
     static const char reason[] = "attempts";

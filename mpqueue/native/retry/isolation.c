@@ -26,11 +26,11 @@
  *     flight can finish. If some do not, the oldest is recorded as a "long job". As long as that
  *     job stays in flight, there is no further pause: suspects are delivered alongside it, and
  *     block other items only briefly.
- * I6. The total time for isolating all suspects is also at most EXCLUSION_FACTOR times the limit of
- *     I2. Any remaining suspects are then delivered like other items, until the next shared
- *     failure. Otherwise, an application that collects 100 items before it acks any would wait out
- *     the limit for each of 100 suspects. The supervisor of a worker pool does not collect items,
- *     so there the total starts again with each suspect. */
+ * I6. Isolation ends after EXCLUSION_FACTOR times the limit of I2 (one minute at first), however
+ *     many suspects remain. They are then delivered like other items, until the next shared
+ *     failure. Otherwise, an application that collects 100 items before it acks any would wait 10
+ *     seconds for each of 100 suspects. A worker pool settles each item separately, so for a pool
+ *     this period restarts with each suspect. */
 #include "retry/isolation.h"
 
 #include "shm/control.h"
@@ -131,7 +131,8 @@ void mpq_isolation_end_deferral(struct mpq_consumer *consumer)
         mpq_now(consumer) < isolation->next_turn_ns)
         return;
     isolation->deferred = false;
-    /* Lowering a rank moves only nodes that the loop has already visited. */
+    /* Changing the heap during this loop is safe. A node whose rank is lowered moves toward index
+     * 1, so the nodes after index i stay in place. */
     for (uint32_t i = 1; i <= consumer->ready.count; i++) {
         const struct mpq_heap_node node = consumer->ready.nodes[i];
         if (node.rank >= MPQ_RANK_DEFERRED)

@@ -21,7 +21,8 @@ bool mpq_isolation_excludes(struct mpq_consumer *consumer, const struct mpq_scan
 /* Returns true if a ready item was deferred and must still wait for the suspect in flight. */
 bool mpq_isolation_withholds(struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
-/* Returns true if the ready heap has an item that isolation does not withhold. */
+/* Returns true if there is a ready item that does not have to wait for an item that is being
+ * retried alone. */
 static inline bool mpq_has_deliverable(struct mpq_consumer *consumer)
 {
     return consumer->ready.count != 0 &&

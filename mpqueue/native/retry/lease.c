@@ -49,7 +49,9 @@ static mpq_status expire_leases(struct mpq_consumer *consumer, struct mpq_error 
         if (status != MPQ_OK)
             return status;
         entry->token = token;
-        if (token != 0) { /* The application did not end the lease with extend_lease(0). */
+        /* The token is 0 if the application ended the lease itself with extend_lease(0). In that
+         * case, do not warn or double the next lease. */
+        if (token != 0) {
             if (entry->expiries < MPQ_EXPIRIES_MAX)
                 entry->expiries++;
             consumer->highest_expired_seq = mpq_max64(consumer->highest_expired_seq, entry->seq);
@@ -90,7 +92,8 @@ mpq_status mpq_lease_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_
         status = mpq_fail_stale(consumer, seq, mpq_entry_is_acked(entry, seq, token), error);
     } else if (entry->heap_index != 0) {
         mpq_lease_set(consumer, entry, ns);
-        if (ns == 0) /* The application is giving the item up, so its `with` block must not ack. */
+        /* A lease of 0 returns the item to the queue, so a later ack of this delivery must fail. */
+        if (ns == 0)
             entry->token = 0;
     } else if (ns == 0) {
         MPQ_CONSUMER_UNLOCK(consumer, guard);

@@ -98,7 +98,9 @@ mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t *seqs, cons
         const struct mpq_copy_args args = {.target = MPQ_COPY_TO_ORIGIN,
                                            .max_attempts = mpq_load(to->control->max_attempts)};
         status = gather(consumer, seqs, tokens, count, &args, &copies, error);
-        mpq_exit(from); /* A signal handler may close this handle while send() waits. */
+        /* End the call on the dead-letter queue before send() waits. A signal handler may close
+         * that queue during the wait, and a close waits for all calls to end. */
+        mpq_exit(from);
     }
     if (status == MPQ_OK)
         status = send(to, &copies, call, moved, error);

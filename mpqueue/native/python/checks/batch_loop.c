@@ -1,9 +1,12 @@
 /* batch_loop.c - The BatchLoop type: an iterator that notices `break` and `return`.
  *
- * A `break` at the last item makes the same calls to an iterator as a complete loop over
- * zip(results, batch). The two differ only in the instruction that discards the iterator, which is
- * POP_TOP for `break` and `return`. The type is written in C because a finalizer in Python could
- * swallow a KeyboardInterrupt.
+ * A batch must not ack its last item if the loop was left before that item was processed. Counting
+ * calls to next() cannot detect this. After a `break` at the last item, the iterator has returned
+ * every item but has not raised StopIteration. The same is true after a complete loop over
+ * zip(results, batch), because zip() stops when `results` ends. BatchLoop therefore checks which
+ * bytecode instruction discards it. For `break` and `return`, that is POP_TOP.
+ *
+ * The type is written in C because a finalizer in Python could swallow a KeyboardInterrupt.
  *
  * I1. When BatchLoop(batch, iterator) is discarded, it sets batch._left_at. If `break` or `return`
  *     ended the loop, the value is the number of items returned. Otherwise, it is 0. */
@@ -43,8 +46,9 @@ static bool is_generator(PyObject *frame)
     return found;
 }
 
-/* Returns true if `break` or `return` is discarding an iterator, or if the check fails. The caller
- * of a generator is checked too, because its `break` may be closing that generator. */
+/* Returns true if `break` or `return` is discarding an iterator, or if the check fails. If the
+ * current function is a generator, its caller is checked too: a `break` in the caller closes the
+ * generator, which then discards the iterator. */
 static bool is_leaving_loop(void)
 {
     int found = 0;

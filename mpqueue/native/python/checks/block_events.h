@@ -10,8 +10,10 @@ bool may_run_loop(struct state *state);
 /* Returns the current counts of task cancellations, interrupting signals and started puts. A `with`
  * block saves them on entry, to detect such events when it ends. Never raises. */
 struct block_events block_events(struct state *state);
-/* Calls `settle` with the arguments of __exit__(). If ExitStack.close() hides an exception from the
- * block, passes that exception instead. `on_entry` is the block's block_events.exception. */
+/* Calls `settle` with the arguments of __exit__(). ExitStack.close() passes no exception to
+ * __exit__(), even from a `finally` clause while an exception is propagating. In that case,
+ * `settle` receives the propagating exception, so that it does not ack. `on_entry` is the id() of
+ * the exception that was already active when the block began, which is ignored. */
 PyObject *block_exit(PyObject *object, PyObject *args, size_t on_entry, PyCFunction settle);
 enum { BLOCK_INTERRUPTED = 1, BLOCK_CANCELED };
 /* Checks whether a `with` block that ended without an exception may ack its items, and returns 0 if

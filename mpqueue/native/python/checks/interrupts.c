@@ -1,4 +1,4 @@
-/* interrupts.c - Keep the count of interruptions by SIGINT and SIGTERM.
+/* interrupts.c - Count the signals that interrupt the program, such as Ctrl-C.
  *
  * mpqueue/_util/interrupts.py wraps the Python handlers of all signals and decides which signals
  * are interruptions. The count is kept here because every `with item:` block reads it twice.

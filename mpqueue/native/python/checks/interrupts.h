@@ -1,4 +1,4 @@
-/* interrupts.h - Keep the count of interruptions by SIGINT and SIGTERM. */
+/* interrupts.h - Count the signals that interrupt the program, such as Ctrl-C. */
 #ifndef MPQ_PYTHON_CHECKS_INTERRUPTS_H
 #define MPQ_PYTHON_CHECKS_INTERRUPTS_H
 
@@ -12,8 +12,9 @@ extern atomic_uint signals_handled;
 /* Starts counting the signals that interrupt the main thread (see interrupts.c). This may run
  * Python code, but it never raises. It is cheap enough to call for every item. */
 void interrupts_watch(void);
-/* Returns how often SIGINT or SIGTERM has interrupted the main thread since interrupts_watch() was
- * first called. Returns 0 in any other thread. */
+/* Returns how often a signal has interrupted the main thread since interrupts_watch() was first
+ * called, for example by raising KeyboardInterrupt. mpqueue/_util/interrupts.py lists the signals
+ * that count. Returns 0 in any other thread. */
 unsigned interrupts_count(void);
 /* Like is_shutdown(), but also treats the cancellation of a task as an orderly shutdown if the
  * program has handled SIGINT or SIGTERM since the item was delivered. Earlier signals are ignored,

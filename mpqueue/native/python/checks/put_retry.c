@@ -126,9 +126,9 @@ void retry_read_record(struct item_object *item, bool entering)
         error_ignore();
 }
 
-/* Returns whether the application is processing `item`, and `seq` is its current or original
- * sequence number. A requeued or redriven item has a new seq, but its deduplication key still
- * refers to the seq in its ID. */
+/* Returns true if the application is processing `item` and the item's current or original sequence
+ * number is `seq`. Both are compared because a requeued or redriven item gets a new seq, while its
+ * deduplication key still refers to the original one. */
 static bool is_original(const struct item_object *item, uint64_t seq)
 {
     if (item->settled || !item->read_id)
@@ -147,8 +147,10 @@ static bool is_original(const struct item_object *item, uint64_t seq)
 
 int retry_duplicate_check(const struct handle *handle, uint64_t seq, bool delayed, bool others_put)
 {
-    /* Duplicates are common, so skip the check in a process that cannot be processing a keyed item.
-     * Such a process has not imported the module below, and is not running a job (MPQUEUE_ID). */
+    /* Duplicates are common, so skip the check unless this process may be processing an item that
+     * has a deduplication key. There are two signs of that: mpqueue._core.retries is imported,
+     * which happens when the item is read, or MPQUEUE_ID is set because the process is running a
+     * job. */
     PyObject *name = PyUnicode_FromString("mpqueue._core.retries");
     PyObject *module = name ? PyImport_GetModule(name) : NULL;
     if (!module && !PyErr_Occurred() && getenv("MPQUEUE_ID"))

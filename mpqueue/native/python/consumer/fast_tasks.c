@@ -126,7 +126,7 @@ static void report_failure(struct tasks_object *tasks, PyObject *item)
         PyObject_CallMethod((PyObject *)tasks, "_get_failed", "OO", item ? item : Py_None, type);
     if (result) {
         PyErr_Restore(type, value, traceback);
-    } else { /* Raise the new exception instead, because it may be a KeyboardInterrupt. */
+    } else { /* _get_failed() raised. Keep its exception, which may be a KeyboardInterrupt. */
         Py_XDECREF(type);
         Py_XDECREF(value);
         Py_XDECREF(traceback);
@@ -203,7 +203,8 @@ static PyObject *fast_task_done(PyObject *object, PyObject *const *args, Py_ssiz
     if (UNLIKELY(tasks && tasks->puts != puts_started) && is_open_here(tasks) && tasks->item) {
         if (refuse_uncommitted(tasks->puts) < 0)
             return NULL;
-        /* Read the field again, because other threads may have run during that call. */
+        /* Read queue->tasks again, because another thread may have changed it during
+         * refuse_uncommitted(). */
         tasks = (struct tasks_object *)queue->tasks;
     }
     if (!is_open_here(tasks) || !tasks->item || (nargs && args[0] != tasks->value) || !frame ||

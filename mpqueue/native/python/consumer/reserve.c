@@ -29,8 +29,9 @@
 
 #define STALL_CHECK_NS 500000000u
 
-/* Calls Queue._reserve_blocked() periodically while items are in flight. Returns -1 if it raised.
- */
+/* Calls Queue._reserve_blocked() periodically while items are in flight. That method warns or
+ * raises if no new item can arrive because the consumer's own unacked items fill the queue. Returns
+ * -1 if it raised. */
 static int report_blocked(struct consumer_object *self)
 {
     const uint64_t now = mpq_monotonic_ns();

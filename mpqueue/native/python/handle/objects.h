@@ -82,7 +82,8 @@ struct block_events {
 
 struct item_object {
     PyObject_HEAD struct role *role;
-    struct item_object *next, **link; /* in handle->items; `link` points to this item */
+    /* Links in the list handle->items. `link` is the address of the pointer to this item. */
+    struct item_object *next, **link;
     PyObject *body;
     PyObject *ext; /* NULL or bytes: the frame's extension */
     /* Optional callback, called with the seq if the item is deallocated while in flight. It returns
@@ -94,7 +95,10 @@ struct item_object {
      * that uses the same table. */
     PyObject *outputs;
     PyObject *headers; /* NULL until Item.headers is read */
-    PyObject *read_id; /* NULL, or the latest result of retries.record_read() for this item */
+    /* NULL, or an object that identifies the application's latest read of this item.
+     * _core/retries.py uses it to tell whether a thread or task has since moved on to another
+     * item. */
+    PyObject *read_id;
     uint64_t seq, epoch, origin_seq, enqueued_at, token;
     uint32_t attempts;
     uint32_t blocks; /* the number of open `with` blocks; only the outermost one acks */
@@ -111,7 +115,8 @@ struct item_object {
     char acked;
     char single; /* reserved by itself, not by reserve_many() */
     char lost; /* this delivery is known to have ended because its lease expired */
-    char ack_refused; /* an inbox has not yet committed the effect of the item */
+    /* Acks are refused because the item's Inbox.once() transaction is still open. */
+    char ack_refused;
 };
 
 /* Returns the value of the item's extension entry of the given type, or NULL if it has none. */

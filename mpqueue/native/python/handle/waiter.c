@@ -20,8 +20,9 @@ static bool close_is_deferred(const struct waiter *waiter)
 
 int waiter_report_blocked(PyObject *producer, const struct handle *handle)
 {
-    /* After a fork, the put may still be joining the queue. The callback uses the handle, so it
-     * would wait for the join without regard to the put's timeout. */
+    /* In a forked child, the put may still be registering the handle as a member of the queue. Skip
+     * _put_blocked() until that is done, because the method uses the handle and would itself wait
+     * for the registration. */
     if (!producer || handle->closing || !mpq_is_joined(handle->queue) ||
         !mpq_producer_blocked(handle->queue))
         return 0;
@@ -103,7 +104,9 @@ mpq_status waiter_end(struct waiter *waiter, mpq_status status)
 int greenlet_sleeper(struct state *state, uint64_t deadline_ns, PyObject **sleep)
 {
     *sleep = NULL;
-    if (deadline_ns == 0 || deadline_ns == MPQ_DEADLINE_UNCOUNTED || innermost) /* I3 */
+    /* Do not switch greenlets if the call does not wait, or if this thread is inside another core
+     * call (I3). */
+    if (deadline_ns == 0 || deadline_ns == MPQ_DEADLINE_UNCOUNTED || innermost)
         return 0;
     PyObject *monkey = PyImport_GetModule(state->gevent_name);
     PyObject *module = monkey ? PyImport_ImportModule("mpqueue._util.greenlets") : NULL;

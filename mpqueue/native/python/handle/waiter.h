@@ -33,8 +33,9 @@ int greenlet_sleep(PyObject *sleep, unsigned round, uint64_t deadline_ns);
 mpq_status waiter_end(struct waiter *waiter, mpq_status status);
 /* Returns whether this thread is inside a blocking call on the handle. */
 bool waiter_is_active(const struct handle *handle);
-/* Calls producer._put_blocked() if any put has waited for space since space was last freed. Returns
- * -1 if that raises. Does nothing if `producer` is NULL or the handle is closing. */
+/* Calls producer._put_blocked(), which warns or raises if a put seems to be stuck on a full queue.
+ * Returns -1 if it raises. Does nothing if `producer` is NULL, the handle is closing or is not yet
+ * registered after a fork, or no put has waited since space was last freed. */
 int waiter_report_blocked(PyObject *producer, const struct handle *handle);
 
 #endif

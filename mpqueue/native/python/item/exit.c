@@ -13,7 +13,9 @@
 static PyObject *settle_on_exit(PyObject *object, PyObject *args)
 {
     struct item_object *self = (struct item_object *)object;
-    self->blocks -= self->blocks != 0; /* ExitStack.push() exits without entering. */
+    /* The count may already be 0, because ExitStack.push() causes a call to __exit__() without a
+     * call to __enter__(). */
+    self->blocks -= self->blocks != 0;
     if (self->settled)
         Py_RETURN_FALSE;
     if (PyTuple_Size(args) > 0 && PyTuple_GetItem(args, 0) != Py_None) {
@@ -32,7 +34,9 @@ static PyObject *settle_on_exit(PyObject *object, PyObject *args)
         else if (item_nack(self, DELAY_FROM_BACKOFF) < 0)
             error_ignore(); /* propagate the block's exception instead */
         self->settled = 1;
-        if (failed && !self->rejected) /* If item_nack() ran, it has already made this call. */
+        /* item_nack() sets `rejected`, and itself dead-letters an item that has no attempts
+         * left. */
+        if (failed && !self->rejected)
             item_dead_letter_if_exhausted(self);
         exit_report(self->role, value);
         Py_RETURN_FALSE;

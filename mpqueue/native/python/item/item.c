@@ -22,7 +22,9 @@
 #include "python/item/exit.h"
 #include "python/item/nack.h"
 
-#define RELEASE_PAUSE_NS 1000000 /* as in mpqueue/stores/settle.py */
+/* How long release() sleeps if the application keeps releasing the same item.
+ * mpqueue/stores/settle.py uses the same value. */
+#define RELEASE_PAUSE_NS 1000000
 
 /* ---- settling -------------------------------------------------------------------------------- */
 
@@ -265,8 +267,8 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
         self->entered = block_events(self->role->state);
     /* This delivery may be stale, because its lease expired and the item was redelivered. For an
      * item from reserve_many(), run the block anyway, because raising would abort the loop over the
-     * other items. For any other item, raise. It has probably waited in an executor, whose backlog
-     * would grow if it ran stale deliveries too. */
+     * other items. For any other item, raise StaleItem. Its lease probably expired while it waited
+     * in a busy thread pool, and processing both deliveries would put that pool further behind. */
     if (LIKELY(item_in_flight(self)) || (item_is_lost(self) && !self->single)) {
         if (LIKELY(yield_refuse(self->role->state) == 0))
             return Py_NewRef(object);
@@ -358,7 +360,9 @@ static PyObject *without_id(PyObject *item, PyObject *stored)
         return Py_NewRef(stored);
     PyObject *id = item_get_id(item, NULL), *result = NULL;
     const char *text = id ? PyUnicode_AsUTF8AndSize(id, &size) : NULL;
-    const Py_ssize_t prefix = (Py_ssize_t)strlen(key); /* The ID may be followed by "@...". */
+    /* The prefix ends at the first NUL byte. In a key that `mpqueue import` generated, it is the
+     * item's ID, optionally followed by "@" and further identifying details. */
+    const Py_ssize_t prefix = (Py_ssize_t)strlen(key);
     if (text && (strcspn(key, "@") != (size_t)size || memcmp(text, key, (size_t)size) != 0))
         result = Py_NewRef(stored);
     else if (text && length > prefix + 1)

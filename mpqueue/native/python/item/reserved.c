@@ -152,7 +152,7 @@ struct settling {
     struct mpq_error error;
     uint32_t count;
     uint64_t seqs[CHUNK], tokens[CHUNK];
-    size_t indexes[CHUNK]; /* positions in the batch */
+    size_t indexes[CHUNK]; /* indexes of the items within the batch */
     uint64_t lost_seq; /* an item whose delivery had ended through lease expiry, or 0 */
 };
 
@@ -456,9 +456,11 @@ static PyObject *reserved_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
     return Py_NewRef(object);
 }
 
-/* Returns true if a loop over the batch ended before an item that is still unsettled. A `break` at
- * the last item may have skipped its work, so that item is treated as unread. The application can
- * show that it was processed by nacking the empty slice that follows it. */
+/* Returns true if a loop over the batch did not reach an item, and that item is still unsettled.
+ *
+ * After a `break` at the last item, it is unknown whether that item was processed, so it counts as
+ * not reached. The exception is if the application nacked an empty slice or range. For example,
+ * batch.nack(slice(3, None)) on a batch of three items says that all three were processed. */
 static bool has_unread_item(const struct reserved_object *self)
 {
     size_t first = self->iterated ? self->reached : self->count;

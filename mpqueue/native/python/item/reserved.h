@@ -8,7 +8,8 @@
  * which refers to adjacent frames in a segment. See reserved.c. */
 struct reserved_object {
     PyObject_HEAD struct role *role;
-    struct reserved_object *next, **link; /* in handle->batches; `link` points to this batch */
+    /* Links in the list handle->batches. `link` is the address of the pointer to this batch. */
+    struct reserved_object *next, **link;
     /* A bytearray if the bodies were copied into a buffer. For a run (see below), bytes or a
      * View. */
     PyObject *data;
@@ -23,11 +24,15 @@ struct reserved_object {
     size_t count, capacity; /* number of items, and number of entries allocated */
     size_t used; /* buffer only: the total size of the bodies */
     size_t reached; /* the number of leading items that the application has read one by one */
-    size_t left_at; /* See I1 in python/checks/batch_loop.c. */
+    /* The number of items that the last loop had received when `break` or `return` ended it, or 0.
+     * See python/checks/batch_loop.c. */
+    size_t left_at;
     struct block_events entered; /* the event counters when the `with` block was entered */
     unsigned signals; /* the value of `signals_handled` at the delivery */
     char iterated; /* The application has started a loop over the batch. */
-    char rest_is_empty; /* An empty slice or range was nacked, as after the last item. */
+    /* The application nacked an empty slice or range, which shows that a loop left no item
+     * unprocessed. See has_unread_item(). */
+    char rest_is_empty;
     char settled; /* the batch was settled as a whole */
     char rejected; /* A nack had invalid arguments, so the `with` block must not ack any item. */
 };

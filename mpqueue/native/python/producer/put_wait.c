@@ -39,7 +39,9 @@ mpq_status put_wait(struct queue_object *self, const struct mpq_item_in *in, uin
                              ? -1
                              : greenlet_sleep(sleep, round, deadline_ns);
         if (more == 0 && status == MPQ_FULL && call_deadline_ns == MPQ_DEADLINE_REPEAT) {
-            /* Rather than fail, try once more to take space that was left to another put. */
+            /* The timeout has expired. While this put was waiting, it may have left free space to a
+             * larger put that has priority. Try once more as a non-waiting put, which may use that
+             * space. */
             call_deadline_ns = MPQ_DEADLINE_UNCOUNTED;
             continue;
         }

@@ -12,18 +12,22 @@ mpq_status put_wait(struct queue_object *self, const struct mpq_item_in *in, uin
 /* Waits for the flush identified by `ticket`, with the GIL released. */
 mpq_status flush_wait(struct queue_object *self, uint64_t ticket, struct mpq_error *error);
 
-/* One atomic batch of a put_many(atomic=False), and the deadline to put it with. */
+/* put_many(atomic=False) splits its items into atomic batches, called parts. This is the size of
+ * one part and the deadline for putting it. */
 struct put_part {
     uint32_t count;
     uint64_t deadline_ns;
 };
 
-/* Chooses the next part from the `count` remaining items. `previous` is the status of the last
- * part. A part waits for space only if it is a single item, because several might never fit. */
+/* Chooses how many of the `count` remaining items to put next. That is as many as fit in one atomic
+ * batch and in the free space, but at least one. It is exactly one if `previous`, the status of the
+ * last part, is an error. Only a part with one item waits for space, because the queue might never
+ * have room for several at once. */
 struct put_part put_next_part(struct queue_object *self, const struct mpq_item_in *in,
                               uint32_t count, uint64_t deadline_ns, mpq_status previous);
 
-/* Returns true if a part that failed with `status` should be retried with only its first item. */
+/* Returns true if a part with several items failed only because it would have had to wait. The
+ * caller then retries with just the first item. */
 bool put_part_must_shrink(struct put_part part, mpq_status status);
 
 #endif

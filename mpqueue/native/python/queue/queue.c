@@ -181,8 +181,10 @@ static PyObject *queue_close(PyObject *object, PyObject *Py_UNUSED(ignored))
     if (!handle)
         Py_RETURN_NONE;
     events_report(self);
-    /* mpq_stats_get() must not be the call that joins the queue in a forked child. It would wait
-     * with the GIL held, possibly for a join that this thread's signal handler has interrupted. */
+    /* In a forked child, register the handle as a member now, so that its final statistics can be
+     * saved below. Skip this if a signal handler called close() during another call on the handle.
+     * The interrupted call may itself be registering the handle, and waiting for it would
+     * deadlock. */
     if (!waiter_is_active(handle) && handle_join(handle) < 0)
         return NULL;
     if (!handle->closing)
@@ -198,8 +200,9 @@ static PyObject *queue_close(PyObject *object, PyObject *Py_UNUSED(ignored))
         Py_RETURN_NONE;
     }
     handle->close_in_progress = true;
-    /* While the interpreter is finalizing, a daemon thread stops as soon as it requests the GIL.
-     * A blocking call does so to check for signals, so it may never finish. */
+    /* Do not wait for the blocking calls of other threads if the interpreter is finalizing. Those
+     * calls acquire the GIL to check for signals, and a daemon thread that does so during
+     * finalization is stopped forever. */
     const bool stranded = handle->waiters != 0 && !Py_IsInitialized();
     struct mpq_error error;
     struct waiter waiter;

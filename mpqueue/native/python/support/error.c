@@ -95,7 +95,8 @@ static int raise_deferred(void *error)
     return -1;
 }
 
-/* mpqueue/_util/interrupts.py adds this attribute to the exceptions of signal handlers. */
+/* Returns true if a signal handler raised `error`. mpqueue/_util/interrupts.py sets an attribute on
+ * those exceptions. */
 static bool is_from_signal(PyObject *error)
 {
     PyObject *attributes = PyObject_GenericGetDict(error, NULL);
@@ -105,8 +106,9 @@ static bool is_from_signal(PyObject *error)
     return found;
 }
 
-/* If the current exception must reach the application, clears it, schedules it to be raised again
- * and returns true. */
+/* Postpones the current exception if it came from a signal handler or does not derive from
+ * Exception, as with KeyboardInterrupt. The exception is cleared now, and raised again when Python
+ * code next runs. Returns true if it was postponed, which is possible only in the main thread. */
 static bool defer_interruption(void)
 {
     PyObject *type, *value, *traceback;

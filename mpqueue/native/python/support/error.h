@@ -28,7 +28,8 @@ void error_ignore(void);
  * exception must be set. */
 void error_report(PyObject *source);
 /* Runs signal handlers, and raises any exception that error_ignore() or error_report() postponed.
- * A wait must call this, because it runs no Python code. Returns -1 if an exception is set. */
+ * Python normally does both while it runs bytecode, so C code that waits must call this function.
+ * Returns -1 if an exception is set. */
 int signals_check(void);
 /* Sets the `accepted` attribute of the current exception and returns NULL. */
 PyObject *raise_with_accepted(uint64_t accepted);
