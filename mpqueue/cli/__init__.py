@@ -61,8 +61,9 @@ def _dispatch(words: list[str]) -> int:
     if not (secret and (reader := stdout_pipe.Reader()).is_pipe):
         return int(args.run(args))
     pipe_format.announce_decrypted(reader.descriptor)
-    # announce_decrypted() holds a lock on the pipe, and exiting releases it. Keep running until the
-    # output has been read, unless a signal stopped the command.
+    # The reader learns that the output is decrypted from a lock that this process holds on the
+    # pipe. Exiting would release that lock, so wait until the output has been read. Do not wait if
+    # a signal stopped the command.
     if (code := int(args.run(args))) < 128:
         sys.stdout.flush()
         reader.wait(

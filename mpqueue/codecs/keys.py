@@ -123,10 +123,12 @@ class KeyRing(_Unpicklable):
             self._checked_at = now
 
     def is_outdated(self, id: int, key_state: KeyState) -> bool:
-        """Return whether the queue uses an encryption key `id` that is missing or different here.
+        """Return whether the queue has an encryption key `id` that this KeyRing does not have.
 
-        Return False if that key is older than all of this object's keys, because the user has then
-        presumably removed it on purpose.
+        A different key with the same ID counts as missing.
+
+        Return False if the queue's key is older than all of this object's keys, because the user
+        has then presumably removed it on purpose.
         """
         uuid, _, recorded, _ = key_state
         check = dict(itertools.dropwhile(lambda key: key[0] not in self._keys, recorded)).get(id)

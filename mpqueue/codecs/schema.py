@@ -28,8 +28,8 @@ def has_loose_equality(type: Any) -> bool:
     """Return whether `==` can miss a difference between two values of this type.
 
     This is assumed if the type contains a named tuple, an enum, a dataclass or a struct with its
-    own `__eq__`. Named tuples and some enums ignore their class in comparisons, and the other two
-    can ignore fields.
+    own `__eq__`. Named tuples and some enums ignore their class in comparisons, and a dataclass or
+    a custom `__eq__` can ignore fields.
     """
     from msgspec import Struct
     from msgspec.inspect import DataclassType, EnumType, NamedTupleType, StructType, type_info

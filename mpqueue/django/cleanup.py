@@ -43,15 +43,18 @@ def require_committed() -> None:
 def roll_back(*, close: bool) -> None:
     """Roll back every open transaction. If `close` is true, also close the connections.
 
-    Django's cleanup after a request misses a transaction that was begun with SQL, and leaves a
-    connection unusable if an atomic block was entered but not exited. A connection with such a
-    block is closed even if `close` is false, as is one whose rollback failed.
+    A connection is always closed if its rollback fails, or if the task entered an `atomic()` block
+    and never left it.
+
+    Django's own cleanup after a request is not enough. It misses a transaction that was begun with
+    raw SQL, and leaves a connection with an open `atomic()` block unusable.
     """
     for connection in _open_connections():
         raw, reusable = connection.connection, False
         with contextlib.suppress(db.Error):
             connection._rollback()  # rollback() refuses to run inside an atomic block.
-            # In autocommit mode, psycopg2 ignores the rollback.
+            # Check that the transaction has ended, because psycopg2 ignores a rollback in
+            # autocommit mode.
             reusable = connection.vendor != "postgresql" or raw.info.transaction_status == _IDLE
         if close or connection.in_atomic_block or not reusable:
             connection.in_atomic_block = connection.closed_in_transaction = False

@@ -121,7 +121,11 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         return True
 
     def _has_deliverable(self) -> bool:
-        """Return whether `_returned` has an item that need not wait for the suspect in flight."""
+        """Return whether one of the ready items in `_returned` can be delivered now.
+
+        Items that may have caused a crash do not count while they wait for another item's retry in
+        isolation.
+        """
         withheld = self._returned.count_deferred() if self._isolation.has_other_suspect() else 0
         return len(self._returned) > withheld
 
@@ -233,7 +237,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         return StoreItem(self, seq, entry, before, None)
 
     def _must_wait(self, seq: int, count: int, deliver: bool) -> bool:
-        """Decide whether to defer an item whose last attempt may have crashed the consumer.
+        """Decide whether an item must wait because its latest attempt may have caused a crash.
 
         If the item must be retried alone or after other items, return it to the queue, possibly
         with a delay, and return True. `count` is its number of attempts so far.
@@ -313,8 +317,8 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         """Return the store operations that record the attempts of items about to be delivered.
 
         If an item is on its last attempt and no other item is in flight, record that it is to blame
-        for any crash. Withdraw that record if another item is delivered while the first is still in
-        flight. The caller holds the lock.
+        for any crash. If a second item is delivered before that attempt ends, either one could
+        cause a crash, so record that the first is no longer to blame. The caller holds the lock.
         """
         queue, seqs = self.queue, [item.seq for item in items]
         joined = self._in_flight.get(self._sole_seq)
@@ -366,8 +370,8 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
     def _begin(self, item: StoreItem[T], delivery: Delivery) -> StoreItem[T]:
         """Count a delivery in memory, and return the item.
 
-        If the item was moved back in the delivery order, it regains its normal place. If this is a
-        retry, its stored due time is now obsolete, so record that close() has to erase it.
+        Also discard the scheduling of the previous retry. The item no longer has to let others go
+        first, and close() will erase the due time of that retry from the store.
         """
         queue = self.queue
         with self._lock:

@@ -99,9 +99,10 @@ class Headroom:
     ) -> None:
         """Call `write`. If the disk is full, release some of the reserved space and try again.
 
-        The reserved space is not for new items. A commit that adds items must first reserve the
-        full amount again, and may not release any. Both rules are waived if the database's own
-        files have enough unused pages to make up the difference.
+        The space in the headroom file is kept for draining the queue. A commit that adds items must
+        therefore restore the file's full size first, and may not shrink it. However, unused pages
+        in the database can take the place of that space. For example, if the file is 1 MiB too
+        small but the database has 2 MiB of unused pages, a small put is accepted.
 
         Args:
             store: The store, which is read to tell new items from rewritten ones.
@@ -125,8 +126,8 @@ class Headroom:
             return reusable() >= max(0, target - self._size) + released + size + _SMALL_PUT
 
         short = self._size < target and _adds_items(store, ops)
-        # Try twice to reserve the space, because the check in between can compact the database and
-        # so free disk space.
+        # Try twice to reserve the space, because the call to fits_in_files() can compact the
+        # database and so free disk space.
         if short and not (self._resize(target) or fits_in_files(0) or self._resize(target)):
             raise disk_full(os.path.dirname(self._path))
         step = _STEP

@@ -1,8 +1,9 @@
-"""The in-memory state of a StoreConsumer: its position, its items in flight and their leases.
+"""The in-memory state of a StoreConsumer: its read position, items in flight and leases.
 
-The consumer reads the store in sequence order, and `_read_seq` is its read position. A ready item
-is either at or after that position, or in `_returned`, which also decides the order of delivery.
-Each delivery has its own `Delivery` object, so an item object from an earlier delivery cannot
+The consumer reads the store in sequence order. Its read position, `_read_seq`, is the first
+sequence number that it has not read. If an earlier item becomes ready, for example after a nack, it
+is added to `_returned`. That object also decides whether one of its items or an unread item is
+next. Each delivery has its own `Delivery` object, so an item object from an earlier delivery cannot
 settle a later one.
 """
 
@@ -120,10 +121,12 @@ class InFlight(Generic[T]):
     def _expire(self, seq: int, delivery: Delivery) -> None:
         """Schedule a redelivery after a lease has expired. The caller holds the lock.
 
-        If several leases expire together, one slow item may have kept the others waiting, so none
-        of them is dead-lettered for this expiry without first being retried alone. From the third
-        attempt on, their retries are also delayed. A lease that expires alone uses the backoff from
-        the second attempt on, so that a job that hangs does not occupy every worker.
+        If a lease expires alone, the item waits for the backoff from its second attempt on, so that
+        a job that hangs does not occupy every worker.
+
+        If several leases expire together, one slow item may have kept the others waiting. Each item
+        is therefore retried alone before it can be dead-lettered. These items wait for a backoff
+        only from their third attempt on.
         """
         while self._leases:  # Discard obsolete entries, to find the next lease that will expire.
             due, other = self._leases[0]
@@ -346,12 +349,12 @@ class InFlight(Generic[T]):
 
         The item stays in flight, so the caller must return it to the queue.
 
-        Pass false for `cause_known` if another item may have caused the failure. This matters only
-        on the last attempt. If other items were in flight during that attempt, the item is later
-        retried alone. In all other cases, the item is blamed for the failure.
+        The item is normally blamed for the failure. Pass false for `cause_known` if another item
+        may have caused it. If this was the item's last attempt and it was not alone in flight, it
+        is then retried alone instead of being dead-lettered.
 
-        A repeated failure also lets up to OTHERS_PER_FAILURE unread items go before the items that
-        are moved back in the delivery order. This method does not move the item back.
+        If the item has failed repeatedly, up to OTHERS_PER_FAILURE unread items are scheduled ahead
+        of all repeated failures. To make this item wait for them, call `_rank_retry()` too.
         """
         queue, count = self.queue, self._in_flight[seq].attempts
         if count and (cause_known or not attempts.exhausted(queue, count)):

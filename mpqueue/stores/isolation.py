@@ -1,16 +1,17 @@
 """Retry an item alone before dead-lettering it for a consumer crash.
 
-A suspect is an item whose last attempt ended in a failure that another item may have caused. The
-typical case is a crash of the consumer with several items in flight.
+A suspect is an item that has reached `max_attempts` through a failure that another item may have
+caused. The typical case is a crash of the consumer with several items in flight.
 
 The rules are the same as for `mpqueue.Queue` (see docs/explanation/flow.md). The caller holds the
 queue's state lock.
 
 I1  A suspect blocks other items for a limited time, which is LIMIT_S at first.
-I2  The time limit doubles with each attempt, at most _DOUBLINGS_MAX times. An item that takes a
-    long time to crash the consumer is thus eventually still alone in flight when it does.
-I3  Items that were in flight during a crash wait _EXCLUSION_FACTOR times as long as other items
-    before they are delivered alongside a suspect, because they are likely to cause another crash.
+I2  The time limit doubles with each attempt, at most _DOUBLINGS_MAX times. For example, an item
+    that crashes the consumer after 15 seconds is blamed once it may run alone for 20 seconds.
+I3  A suspect blocks some items for longer: those that were themselves in flight during a crash.
+    They wait until the suspect is settled or isolation ends (I6). If one of them ran alongside the
+    suspect and the consumer crashed again, the cause would still be unknown.
 I4  Suspects and other items take turns. Other items therefore do not have to wait until every
     suspect has been retried. A suspect stays ready while it waits for its turn.
 I5  A suspect waits up to LIMIT_S for the items in flight, and delivery pauses meanwhile. An item
@@ -40,7 +41,7 @@ def _time_limit(extra: int) -> float:
 
 
 class Isolation:
-    """Decides when an item suspected of a crash, and the items after it, may be delivered.
+    """Schedules the retries of suspects, and pauses other deliveries so that each runs alone.
 
     Args:
         in_flight: A live view of the deliveries in flight by sequence number, oldest first.
@@ -54,7 +55,8 @@ class Isolation:
         # While `_suspect` is in flight, it blocks the other items that were in flight during the
         # crash. The block ends at this monotonic time at the latest.
         self._exclusion_end = 0.0
-        # When an item that must be retried alone stops waiting for the items in flight, or 0.
+        # A suspect waits for the items in flight to finish, but only until this monotonic time. The
+        # value is 0 if no deadline is set.
         self._wait_end = 0.0
         # The sequence number and delivery of a slow item that was still in flight at `_wait_end`.
         # Later retries do not wait for it again.
@@ -64,7 +66,7 @@ class Isolation:
         self._next_turn = 0.0
         self._waiting = False  # An item is waiting to be retried until no other item is in flight.
         self._reported = False  # The warning about retrying items alone has been logged.
-        # When one-at-a-time retries began after several items last failed together, or 0.
+        # The monotonic time at which isolation began (I6). A new shared failure resets it to 0.
         self.period_began = 0.0
         self.refused = False  # The last call to resume() returned False.
         # The monotonic time at which deliveries resume, even if the item that is being retried
@@ -79,7 +81,8 @@ class Isolation:
     def resume(self) -> bool:
         """Return False if deliveries are paused so that one item can be retried alone.
 
-        Unlike `blocks()`, this records the outcome in `refused`, and ends a wait that is over.
+        Unlike `blocks()`, this method changes the state. It sets `refused` if deliveries are
+        paused. Otherwise, it records that no suspect is waiting for the items in flight any longer.
         """
         self.refused = self.blocks()
         if self.refused:
@@ -97,7 +100,10 @@ class Isolation:
         return seq
 
     def has_other_suspect(self, seq: int = 0) -> bool:
-        """Return whether a suspect other than `seq` is being retried alone (I3)."""
+        """Return whether a suspect other than `seq` is in flight, and isolation has not timed out.
+
+        If so, any other item that was in flight during a crash must wait (I3).
+        """
         other = self._suspect != seq and self._suspect in self._in_flight
         return other and time.monotonic() < self._exclusion_end
 
@@ -106,15 +112,18 @@ class Isolation:
         return self._next_turn != 0 and time.monotonic() < self._next_turn
 
     def others_go_first(self, moved_back: bool) -> bool:
-        """Return whether the suspect that is next should be moved behind the other items.
+        """Return whether the next suspect should be moved behind the other ready items (I4).
+
+        The other items get a turn after suspects have been retried for _TURN_S. That turn ends
+        early if a suspect that was moved back is next again, because no other item is ready then.
 
         Args:
-            moved_back: Whether the suspect was already behind them, which means that their turn
-                is over.
+            moved_back: Whether the suspect was moved behind the other items before.
         """
         elapsed = time.monotonic() - self._turn_began
         if self._turn_began and elapsed >= _TURN_S:
-            # Both turns are equally long, unless the suspects took more than LIMIT_S.
+            # Give the other items as much time as the suspects have just had, but limit the two
+            # turns together to 2 * LIMIT_S.
             self._next_turn = self._turn_began + 2 * min(elapsed, LIMIT_S)
             self._turn_began = 0.0
         elif moved_back:

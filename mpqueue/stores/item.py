@@ -72,8 +72,8 @@ class StoreItem(Generic[T]):
         self._on_drop: Callable[[int], bool] | None = None
         self._exception = 0  # The id() of sys.exception() when the `with` block began.
         self._cancellations = 0  # How often the task was canceled before the `with` block.
-        # The process's count of started puts when work on this item began. The `with` block does
-        # not ack while a later put of its own is unfinished.
+        # How many puts this process had started when work on this item began. The `with` block uses
+        # the number to find the puts started inside it, and does not ack if one is unfinished.
         self._puts_started = uncommitted.puts_started()
         self._interrupts = 0  # How often Ctrl-C was pressed before the `with` block.
         self._single = False  # The item was reserved by itself, not by reserve_many().
@@ -142,10 +142,10 @@ class StoreItem(Generic[T]):
         cipher = self._consumer.queue._cipher
         if key is not None and cipher is not None:
             key = cipher.decrypt_key(key)
-        # Remember which bytes object is returned. If the application passes this same object as the
-        # key of a put, the put can be rejected instead of being dropped as a duplicate (see
-        # _core/retries.py). Skip a one-byte key: Python shares such objects, so an unrelated put
-        # could pass the same one.
+        # Remember the returned object, so that `put(..., key=item.key)` can recognize it by
+        # identity and raise an error. That put would otherwise be dropped as a duplicate (see
+        # _core/retries.py). Skip one-byte keys, because Python uses one object for all equal
+        # one-byte values, so an unrelated put could pass the same object.
         if key is not None and len(key) > 1 and self._delivery is not None:
             if retries.this_thread.key != (last := (key, self._consumer.queue.uuid)):
                 retries.this_thread.key = last
@@ -359,9 +359,9 @@ class StoreItem(Generic[T]):
             return
         reported = self._on_drop is not None and self._on_drop(self.seq)
         consumer._abandon(self)
-        # An exception in a loop over a batch drops the remaining items, which needs no warning. A
-        # finalizer cannot see that exception. Therefore warn only if, since the delivery, no
-        # `with item:` block has raised and no signal has interrupted the program.
+        # Do not warn about the items that are left over when an exception ends a loop over a batch.
+        # A finalizer cannot see that exception. Assume that there was one if, since the delivery,
+        # any `with item:` block has raised or a signal has interrupted the program.
         if not reported and self._count_exceptions() == self._exceptions:
             warnings.warn(
                 f"{consumer.queue.path}: an item was dropped without ack or nack and will be "

@@ -307,16 +307,18 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         return any(retries.is_current(read_ids.get(seq)) for seq in seqs)
 
     def _read_ids(self) -> dict[int, object]:
-        """Identify the latest read of each item in flight that has a deduplication key.
+        """Return the `Delivery.read_id` of each item in flight that has a deduplication key.
 
-        The result maps the sequence number of the item's original put to a value for
-        `retries.is_current()`, which tells whether the caller is processing that item.
+        Pass one of these values to `retries.is_current()` to learn whether the calling thread or
+        task is processing that item. The dict is keyed by the sequence number of the item's
+        original put, because a duplicate put returns that number.
         """
         read_ids, consumer = {}, self._own_consumer()
         for seq, delivery in () if consumer is None else consumer._in_flight.copy().items():
             first = self._dedup.seq_of(hash_of(delivery.key)) if delivery.key else None
-            # The key of a requeued item refers to an earlier sequence number. A later one belongs
-            # to another item that was put after the key was released.
+            # `first` is the sequence number of the put that stored the key. It is below `seq` if
+            # this item was requeued. If it is above `seq`, the queue has forgotten this item's key
+            # and a newer item has reused it, so skip this item.
             if first is not None and first <= seq:
                 read_ids[first] = delivery.read_id
         return read_ids

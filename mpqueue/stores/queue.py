@@ -172,7 +172,8 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         """Yield the ready, delayed and in-flight items without delivering them."""
         consumer: Any = SimpleNamespace(queue=self)
         seq = 0
-        # Also read the items that arrive during the scan, because they may have been requeued.
+        # Also read the items that are appended during the scan. A concurrent requeue moves an item
+        # to the end of the queue, so stopping at the original end could miss that item.
         for _ in range(2 * len(self) + 1):
             found = self.store.seek(entries.key_of(self._prefix, seq + 1))
             if found is None or not found[0].startswith(self._prefix):

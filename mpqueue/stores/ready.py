@@ -7,8 +7,8 @@ Items are normally delivered in sequence order. An "unread" item is one that the
 reached yet. A "repeated failure" is an item that has had at least two unsuccessful attempts. An
 attempt that ended in a crash of the consumer counts as unsuccessful.
 
-The following rules move repeated failures back. They do not apply in the dead-letter queue, or if
-the queue's `backoff` is empty or ends with a delay of 0.
+The following rules let other items go before repeated failures. They do not apply in the
+dead-letter queue, or if the queue's `backoff` is empty or ends with a delay of 0.
 
 I1  From an item's second failure on, each failure lets up to OTHERS_PER_FAILURE unread items go
     before all repeated failures. A new consumer does the same when it reads a repeated failure
@@ -18,8 +18,9 @@ I2  If the consumer crashed during an item's second or later attempt, all unread
 I3  Repeated failures do not starve each other. Retries are delivered in the order in which they
     became due. Among the items that I2 moves back, the one with the fewest attempts is first.
 
-Two other kinds of items can be moved back too: an item that isolation has deferred (see
-isolation.py), and an item that the application keeps releasing.
+An item that the application keeps releasing also lets other items go first. So does a "deferred"
+item, which may have crashed the consumer and is waiting for its turn to be retried (see
+isolation.py).
 """
 
 from __future__ import annotations
@@ -28,9 +29,9 @@ import bisect
 from collections.abc import Callable, Iterable, Iterator
 
 OTHERS_PER_FAILURE = 1000
-# Ready items are delivered in the order of their ranks, lowest first; see ReadyItems. A retry that
-# was already due when the consumer found it has its due time in nanoseconds as its rank. That is
-# always below these values.
+# Ready items are delivered in the order of their ranks, lowest first; see ReadyItems. These values
+# exceed any time in nanoseconds, because rank_overdue() uses due times as ranks and its items must
+# come earlier.
 _FIRST_CRASHED_RANK = 1 << 64
 _FIRST_RETRY_RANK = 2 << 64
 _DEFERRED_RANK = 3 << 64
@@ -39,10 +40,15 @@ _DEFERRED_RANK = 3 << 64
 class ReadyItems:
     """The items that the consumer has already read past and that are ready for delivery again.
 
-    They are sorted by a number called the rank, and then by sequence number. The rank of an
-    ordinary item is 0, and that of an item whose deferral has ended is 1. Repeated failures follow
-    in three groups: retries that were already due when the consumer found them, items that were in
-    flight during a crash, and other retries. Deferred items come last.
+    They are sorted by a number called the rank, and then by sequence number. From first to last,
+    the order is:
+
+    - Ordinary items, which have rank 0.
+    - Items that were deferred until end_deferral() was called, which have rank 1.
+    - Repeated failures that an earlier consumer delayed, and that were due when this one read them.
+    - Repeated failures that were in flight during a crash.
+    - Other repeated failures.
+    - Deferred items, which may have caused a crash and are waiting for their turn.
     """
 
     def __init__(self) -> None:
@@ -79,7 +85,10 @@ class ReadyItems:
                 del self._sorted[bisect.bisect_left(self._sorted, (self._ranks.get(seq, 0), seq))]
 
     def rank_retry(self, seq: int) -> None:
-        """Order a repeatedly failed item after all others. Call this before adding the item."""
+        """Order a repeatedly failed item after all ready items except the deferred ones.
+
+        Call this before adding the item.
+        """
         self._ranks[seq] = self._next_retry_rank
         self._next_retry_rank += 1
 
@@ -104,15 +113,15 @@ class ReadyItems:
         self._ranks[seq] = _DEFERRED_RANK
 
     def is_deferred(self, seq: int) -> bool:
-        """Return whether an item is deferred."""
+        """Return whether rank_deferred() has placed an item behind all other ready items."""
         return self._ranks.get(seq) == _DEFERRED_RANK
 
     def count_deferred(self) -> int:
-        """Return the number of deferred items."""
+        """Return the number of ready items that rank_deferred() has placed behind all others."""
         return len(self._sorted) - bisect.bisect_left(self._sorted, (_DEFERRED_RANK, 0))
 
     def end_deferral(self) -> None:
-        """Order the deferred items directly after the ordinary items."""
+        """Move the deferred items from the end of the order to just before repeated failures."""
         for _ in range(self.count_deferred()):
             seq = self._sorted.pop()[1]
             self._ranks[seq] = 1

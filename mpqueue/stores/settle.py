@@ -319,8 +319,9 @@ class SettleMixin(InFlight[T], Generic[T]):
     def _note_release(self, seq: int) -> bool:
         """Count a release, and return whether the application seems to release items endlessly.
 
-        Only one item is watched at a time, and it need not be `seq`. The result is true once that
-        item has been released RELEASE_LOOP times.
+        The releases of only one item are counted at a time. Once that item has been released
+        RELEASE_LOOP times, the result is true for every `seq`, for as long as the counted item is
+        ready or in flight.
         """
         with self._lock:
             watched, count, others = self._released

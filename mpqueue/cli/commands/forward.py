@@ -203,7 +203,8 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
         )
         failed = False
     except exit_codes.Terminated:
-        # With --once, status 0 means that every ready item was sent, so exit with 143 instead.
+        # SIGTERM normally gives status 0. With --once, that would wrongly say that every ready item
+        # was sent, so exit with 143 unless there is a loss to report.
         if once and not (forwarder.lost or forwarder.missing or forwarder.loss_events):
             raise
         failed, stopped = False, True

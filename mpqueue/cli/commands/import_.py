@@ -209,7 +209,8 @@ class _Importer:
         self._warned: set[str] = set()
         discarded = queue.stats().items_skipped
         self._key_suffix = f"/{discarded}" if discarded else ""
-        # The first due time and the number of copies of each recent line, by the line's hash.
+        # Maps the hash of a recent line's ID, body and headers to two values: the due time of the
+        # first line with that hash, and the number of such lines so far.
         self._seen: dict[int, tuple[float | None, int]] = {}
 
     def _identity(self, id: str, enqueued_at: float, content: str, location: str = "") -> bytes:
@@ -222,10 +223,11 @@ class _Importer:
         return f"{id}@{location}/{int(enqueued_at * 1000)}/{content}{self._key_suffix}".encode()
 
     def _distinguish(self, entry: framing.Entry) -> framing.Entry:
-        """Return the entry, with a new ID if it must not be deduplicated against an earlier line.
+        """Return the entry, with a new ID if the user seems to have copied its line on purpose.
 
-        That applies if an earlier line has the same ID, body and headers, and this line either has
-        another due time or was edited after the export.
+        A line with the same ID, body and headers as an earlier line is normally skipped as a
+        duplicate. It gets a new ID, and so becomes a separate item, if its due time differs or its
+        checksum shows that it was edited after the export.
         """
         line = hash((entry.id, entry.body, entry.headers and str(entry.headers)))
         due_at, copies = self._seen.get(line, (entry.due_at, 0))

@@ -105,7 +105,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _finalize_status() -> None:
-    if not isinstance(sys.exception(), SinkRefused):  # The writer starts over after a refusal.
+    if not isinstance(sys.exception(), SinkRefused):  # After SinkRefused, LogWriter runs again.
         Interrupts.finalize_status()
 
 

@@ -222,7 +222,8 @@ def run(args: argparse.Namespace) -> int:
         # before the first put, and dead letters, because the queue has forgotten their keys.
         checked = key_from and (form, key_from) != ("jsonl", "id")
         own = _uuids(Path(queue.path)) if checked else ()
-        # The dead-letter queue may not exist until its first item arrives.
+        # Read the UUIDs of the dead-letter queue only when they are needed, because that queue may
+        # be created after this command has started.
         dead = functools.cache(lambda: _uuids(Path(queue.dead.path)))
         try:
             if args.file is not None:

@@ -239,9 +239,10 @@ def _attempts(value: Mapping[str, Any]) -> int:
 def _used_attempts(attempts: int, export_codec: object, checksum: object) -> int:
     """Return the number of attempts to store for an imported line.
 
-    In a line from `get` or `exec`, `attempts` includes the delivery to that command. It is
-    subtracted, so that moving an item does not use up an attempt. A line is assumed to come from
-    one of those commands if it has a checksum and `export_codec` is None. That argument is the
+    `get` and `exec` count their own delivery in `attempts`. Subtract 1 for their lines, so that
+    moving an item to another queue does not use up an attempt.
+
+    Their lines are recognized by having a checksum but no `export_codec`, which is the value of the
     `codec` field that `export` writes.
     """
     return attempts - 1 if attempts and checksum and export_codec is None else attempts

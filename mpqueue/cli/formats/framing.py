@@ -377,9 +377,9 @@ def decodable(
 
     The entries before that body are yielded first. A body is invalid if another codec is known to
     have encoded it. That codec may be named in the entry's `body_codec` field, or by the command
-    that writes to the pipe `descriptor` (see `pipe_format`). If neither names a codec, the body is
-    decoded as a test, unless `codec` is unsafe, unknown or not installed. The codec "bytes" accepts
-    every body.
+    that writes to the pipe `descriptor` (see `pipe_format`). Unless `body_codec` matches `codec`,
+    the body is also decoded as a test. That test is skipped if `codec` is unsafe, unknown or not
+    installed. The codec "bytes" accepts every body.
 
     The first `skip` entries are not checked. An entry whose own `codec` field names a codec other
     than "bytes" is not checked either, because the caller checks it with `check_codec`.
@@ -481,13 +481,15 @@ def headers_problem(headers: Any) -> str:
 def locator(meta: Meta) -> Locator:
     """Return a function that gives an item's location as "UUID:SEQ", or "" if it never moved.
 
-    `meta` describes the queue that holds the item. An item keeps its ID when it moves between
-    queues. With the location, `import` can tell an item that is returning from another queue from
-    an item whose export is being imported twice.
+    `meta` describes the queue that holds the item. The location consists of that queue's UUID and
+    the item's sequence number there. Unlike the ID, it changes when the item moves. Suppose that an
+    item is imported into queue B, moved to C and imported into B again. Its new location tells
+    `import` that this is not a repeat of the first import.
 
-    A backup has a new UUID, but its items have not moved. The location therefore uses the UUID that
-    the queue had when the item was put, which is looked up by the epoch of a QueueRecord. An Item
-    has no epoch, so the current UUID is used. At worst, `import` then stores that item twice.
+    An item should have the same location in a backup as in the original queue, although the backup
+    has a new UUID. For a QueueRecord, the epoch is therefore used to look up the UUID that the
+    queue had at the time of the put. An Item has no epoch, so the current UUID is used. At worst,
+    `import` then stores that item twice.
     """
     uuids = queues.uuids(meta)
 

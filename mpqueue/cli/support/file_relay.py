@@ -50,7 +50,8 @@ class FileRelay(OutputRelay):
         # Do not check for an incomplete last line if stderr goes to the same file, because a
         # progress message need not end with a newline.
         self._check_end = not os.path.sameopenfile(descriptor, 2)
-        # A failed sync is permanent, because a later one can succeed although data was lost.
+        # Remember a failed sync and keep reporting it. Linux reports a write error only once, so a
+        # later sync could succeed although data was lost.
         self._sync_error: OSError | None = None
 
     @property

@@ -56,7 +56,11 @@ def add_allow_plaintext(parser: argparse.ArgumentParser) -> None:
 
 @contextlib.contextmanager
 def protect_jobs(args: argparse.Namespace) -> Iterator[None]:
-    """Keep a `put` or `import` that a job runs from storing decrypted data as plaintext."""
+    """Set an environment variable that tells jobs that their input has been decrypted.
+
+    If a job runs `put` or `import` without a key, that command then refuses to store anything. The
+    variable is set only with --key-file and without --allow-plaintext.
+    """
     with contextlib.ExitStack() as stack:
         if args.key_file and not args.allow_plaintext and not os.environ.get(_DECRYPTED):
             os.environ[_DECRYPTED] = "1"

@@ -28,13 +28,13 @@ from mpqueue._util import linux
 from mpqueue.cli.support.exit_codes import UsageError
 
 AMBIGUOUS = "ambiguous"
-"""The format of a single item whose body contains the separator that follows it."""
+"""`get` announces this if a body contains the separator, so that `put` does not split the item."""
 
 JOBS = "jobs"
 """The format of `exec` and `work`. They end each job's output with the reader's separator."""
 
 WITHOUT_HEADERS = "without headers"
-"""The format of an item that has headers, if only its body is written."""
+"""`get` announces this if its output omits an item's headers, so that `put` refuses the item."""
 
 EXPORT = "export"
 """The format that `export` announces, regardless of its format option."""
@@ -90,8 +90,9 @@ def comes_from(descriptor: int, uuid: str) -> bool:
 def announce_stall(descriptor: int, uuid: str, progress: int) -> None:
     """Announce that no item of the queue `uuid` can be acked until the pipe is read.
 
-    `progress` is a counter that increases whenever an item enters or leaves the queue. The
-    announcement applies only until that counter changes.
+    This lets `put` detect the deadlock in `exec A | put A` when A is full. `progress` is a counter
+    that increases whenever an item enters or leaves the queue. The announcement applies only until
+    that counter changes.
     """
     with contextlib.suppress(OSError):
         fcntl.lockf(descriptor, fcntl.LOCK_UN, _STALLS, _STALLS)
@@ -215,7 +216,8 @@ def check(descriptor: int, form: str) -> None:
 def _is_readable(written: str, form: str) -> bool:
     """Return whether a reader of the format `form` accepts the announced format `written`."""
     if written in (BINARY, EXPORT, *JOB_FORMATS.values()):
-        # A reader of JSON or frames detects a mismatch when it parses the input.
+        # Only --lines and --null need a matching format, because they would split any input without
+        # an error. A reader of JSON or frames detects a mismatch when it parses the input.
         return form not in ("lines", "null") or written == JOB_FORMATS[form]
     return written == form or (written == JOBS and form != "file")
 

@@ -5,7 +5,8 @@ on the pipe while it writes an item.
 
 A command can also be killed in the middle of an item, which releases the lock. To let the next
 writer and the reader detect this, the pipe's sticky bit is set while an item is incomplete. The
-kernel ignores that bit on pipes. It is not used on a named pipe, where it would outlast the data.
+kernel ignores that bit on pipes. The bit is not used on a named pipe, because it would stay set on
+the file after the pipe was closed and its data discarded.
 """
 
 from __future__ import annotations
@@ -79,8 +80,9 @@ class WriteLock:
         try:
             fcntl.lockf(self._descriptor, operation, 1, pipe_format.WRITE_LOCK)
         except BlockingIOError:
-            # A lock on the whole pipe belongs to another program, such as a parent process that
-            # waits for this one. That lock already excludes other writers.
+            # Proceed without the lock if another program has locked the whole pipe, which mpqueue
+            # never does. That program may be a parent that is waiting for this process, so waiting
+            # for its lock could deadlock.
             return linux.find_lock(self._descriptor, pipe_format.WRITE_LOCK, 1) == 0
         except OSError:  # Some sandboxes do not support locks on pipes.
             pass

@@ -106,7 +106,8 @@ def chunks(
             pipe_format.check(descriptor, form)
             has_ending = has_ending or bool(ending and ending in data)
             yield data[len(kept) :]
-            # A socket may carry messages, and reading part of a message discards the rest.
+            # Leave an incomplete item in a pipe, but remove everything from a socket. On a
+            # message-based socket, reading part of a message would discard the rest of it.
             end = max(0, len(data) - incomplete()) if stat.S_ISFIFO(mode) else len(data)
             remove(data[:end])
             kept = data[end:]
@@ -153,7 +154,10 @@ class _Socket:
         return self._connection.recv(size)
 
     def peek_beyond(self, size: int) -> bytes | None:
-        """Return None, because a reader cannot tell whether unread data blocks the sender."""
+        """Return None, which makes the caller consume the buffered data before it waits for more.
+
+        The unread data may be blocking the sender, and a socket does not show whether it is.
+        """
         return None
 
 
@@ -201,8 +205,10 @@ class _Pipe:
         with contextlib.suppress(OSError):  # The system limits the size of pipes.
             while size < CHUNK:
                 ended = any(events & select.POLLHUP for _, events in self._readable.poll(0))
-                # The capacity of a pipe is a number of buffers, which may be partly filled. tee(2)
-                # copies each buffer, so a copy with the same capacity is full if the pipe is.
+                # Find out whether the input pipe is full by copying it to a pipe of the same
+                # capacity and testing whether that one is writable. Counting bytes would not work,
+                # because a pipe is full when all of its buffers are in use, even if they are partly
+                # filled. tee(2) preserves those buffers.
                 capacity = linux.pipe_size(self._descriptor)
                 linux.resize_pipe(self._writing, capacity)
                 copied = self._copy(CHUNK)

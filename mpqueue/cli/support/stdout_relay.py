@@ -8,9 +8,10 @@ job's output ends with a complete item, for example by adding a newline.
 At first the kind of reader is unknown, so only the first job's output is written. If the reader
 reads it without having identified itself, it is an ordinary program.
 
-If `put` or `import` announces a rejection, any output that is still in the pipe may be the cause.
-The output of a retried job is therefore never in the pipe with other output, so that a second
-rejection identifies the job. If the reader exits without that announcement, no job has failed.
+`put` and `import` tell the relay when they find invalid input, but not which job wrote it. Every
+job with output in the pipe then fails. When one of those jobs is retried, its output is sent alone,
+so that a second rejection identifies the job. If the reader exits without reporting invalid input,
+no job fails.
 """
 
 from __future__ import annotations
@@ -158,9 +159,10 @@ class StdoutRelay(OutputRelay):
             self._identify(output)
         if self._sent and self._form != _ORDINARY:
             neighbors = (*self._sent[-1][1], *self._pending[0][1])
-            # Keep the output of a retried job, and that of the first job, alone in the pipe. If
-            # `put` reads several outputs and they do not all fit in its queue, it leaves them all
-            # in the pipe. Sending the first one alone lets each run ack at least one job.
+            # Send a retried job's output alone, so that a rejection identifies the job. Send the
+            # first job's output alone too. If `put` reads several outputs that do not all fit in
+            # its queue, it leaves them all in the pipe, so the run could end without acking any
+            # job.
             if not self._delivered() or any(item.attempts > 1 for item in neighbors):
                 return False
         if self._form in ("u32", "full") and self._offset in (0, self._written):
@@ -170,7 +172,8 @@ class StdoutRelay(OutputRelay):
         while self._offset < output.size:
             data = output.read(self._offset, select.PIPE_BUF)
             if separator and self._offset + len(data) < output.size:
-                # Write whole lines if possible, because other programs do not take the lock.
+                # End each write at a separator if possible. Programs other than mpqueue ignore the
+                # pipe's write lock, so their output could otherwise land in the middle of a line.
                 data = data[: data.rfind(separator) + 1] or data
             if not self._write(data, separator):
                 return False

@@ -33,14 +33,14 @@ from mpqueue.reader.stats import (
 )
 
 _STALL_S = 2.0  # How long a process may keep others waiting before it is reported.
-# If delivery is paused for at least this many more seconds to retry an item alone, treat the pause
-# as having no time limit. A consumer that must keep items in order pauses in that way.
+# Delivery pauses while an item is retried alone. If this many seconds or more remain, the pause has
+# no time limit, so do not advise the user to wait. `mpqueue forward`, for example, sets no limit.
 _FOREVER_S = 1e9
 _SEGMENTS_MAX = layout.RING // 2
 
-# Each key is a field of the control file that identifies a process that others wait for. Each value
-# holds the field that changes when that process makes progress, and the message to show if it makes
-# none.
+# The ways in which one process can block the others. Each key is the field of the control file that
+# identifies the blocking process. Each value is a pair: a field that changes when the process makes
+# progress, and the message to show if that field stays the same.
 _HOLDERS = {
     "owner": ("tail_select", "holds the header lock, which blocks all puts"),
     "flush_owner": ("flush_done", "has not finished a flush, which blocks durable puts"),
@@ -92,8 +92,9 @@ def limits(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]
         left = output.human_bytes(min(free.values()))
         if free.get("capacity") == min(free.values()):
             left = f"capacity of {count(options['capacity'] - depth, 'item')}"
-            # Of max_bytes and max_segments, take the limit that leaves less space. If a single item
-            # can fill that space, this limit may have refused the put, so suggest raising it too.
+            # Although `capacity` is the tightest limit, one large item may have exceeded
+            # `max_bytes` or `max_segments`. Suggest raising the tighter of those two as well if it
+            # leaves no more than `max_item` bytes.
             in_bytes = min(free.keys() - {"capacity"}, key=free.__getitem__)
             if in_bytes not in reached and free[in_bytes] <= options["max_item"]:
                 reached.append(in_bytes)
@@ -303,7 +304,7 @@ def _consumer(view: Inspection, now: Stats) -> Iterator[str]:
 def _isolation(view: Inspection, now: Stats) -> Iterator[str]:
     """Report a consumer that has paused delivery in order to retry one item alone."""
     control = view.source.control
-    waiting = now.ready_items + now.delayed_items  # A suspect may be delayed.
+    waiting = now.ready_items + now.delayed_items  # The item to retry may itself be delayed.
     if control is None or not (now.consumer_pid and waiting and now.reserved_items):
         return
     if (left := control.values["isolated_until_ns"] / 1e9 - time.monotonic()) > 0:

@@ -50,7 +50,7 @@ class BatchPipe:
     def _wait(self, limit: int) -> bool:
         """Wait until at most `limit` bytes are unread. Return False if close() is called first."""
         start = time.monotonic()
-        # The kernel has no event for data leaving a pipe.
+        # Poll, because the kernel does not notify a writer each time that data is read.
         while linux.unread_bytes(self.reading) > limit:
             if self._closing.wait(min(_MIN_PAUSE_S + (time.monotonic() - start) / 8, _MAX_PAUSE_S)):
                 return False

@@ -95,7 +95,7 @@ class Command(Child):
         self.exited_at = math.inf
         """The monotonic time at which the command exited. Subprocesses may still use its stdout."""
         self.reported = False
-        """Whether the wait for those subprocesses has been reported."""
+        """Whether the user was told that a subprocess is keeping the command's stdout open."""
         self._batch: BatchPipe | None = None
         self.stdout: Capture | None = None
         self.pipe = relay.open_pipe()
@@ -128,10 +128,10 @@ class Command(Child):
                 stderr=self.pipe.writing,
                 env={**environ, RUN_ID_VARIABLE: reaper.run_id},
                 process_group=0,
-                # If the supervisor dies, the ProcessReaper's pipe closes and the reaper kills
-                # every process whose environment has the run ID. The child has that environment
-                # only after exec(). Let it inherit the pipe, which it closes on exec(), so that
-                # the reaper does not search too early.
+                # Let the child keep the pipe to the ProcessReaper open until exec(). When that pipe
+                # closes, the reaper kills every process with the run ID in its environment. The
+                # child has the ID only after exec(). If it closed the pipe earlier and the
+                # supervisor died just then, the reaper would miss the child.
                 close_fds=False,
             )
             on_failure.pop_all()

@@ -31,12 +31,19 @@ class RetrySearch:
         """The items to postpone when the search ends."""
 
     def record(self, items: Items, succeeded: bool) -> int:
-        """Record that a command has ended, and return how often its batch was refused before."""
+        """Return how many earlier commands exited with 75 for this batch, and reset that count.
+
+        Call this when a command ends. If it succeeded, two splits are added to the budget.
+        """
         self._budget = min(self._depth, self._budget + 2 * succeeded)
         return max(self._refusals.pop(item.id, 0) for item in items) if self._refusals else 0
 
     def begin(self, items: Items, refusals: int) -> bool:
-        """Begin a search of a refused batch, or return False if the caller must postpone it."""
+        """Decide whether to start bisecting a batch whose command has exited with 75.
+
+        `refusals` is the number of times that this has happened. If the result is False, the caller
+        must retry the whole batch later.
+        """
         if len(items) > 1 and not self.batch:
             if refusals >= _REFILL_AFTER:
                 self._budget = self._depth
@@ -52,7 +59,8 @@ class RetrySearch:
         if len(items) > 1 and self._budget:
             self._budget -= 1
             halves = [items[len(items) // 2 :], items[: len(items) // 2]]
-            # A fixed order could spend the budget on the same items in every search.
+            # Try the halves in random order. The number of splits is limited, so with a fixed
+            # order, every search could use them all on the first half and never split the second.
             self.parts += random.sample(halves, 2)
         else:
             self.refused = [*self.refused, *items]

@@ -109,8 +109,8 @@ class Runner(Supervisor):
         self._resume_at = math.inf  # The end of a pause in which no command starts, if any.
         self._search = RetrySearch(args.batch or 1)
         self._probe: Command | None = None  # The command that is running a part of the search.
-        # Only one command is checked for having read its stdin. If that command fails, the next one
-        # to start is checked instead.
+        # The command that is watched in order to warn the user if it succeeds without reading
+        # stdin. Only the first command is watched or, if it fails, the next one to start.
         self._watched: Command | None = None
 
     def busy(self) -> Collection[Command]:
@@ -374,7 +374,8 @@ class Runner(Supervisor):
             return pipe_format.JOBS
         if form in ("raw", "text") and result.size <= select.PIPE_BUF:
             line = result.read(0, result.size).removesuffix(b"\n")
-            # A reader of lines cannot split a single line, such as a checksum, into several items.
+            # If the output is one line of text, such as a checksum, announce it as lines even
+            # though the input was binary. `put --lines` then accepts it, and stores it as one item.
             if line and b"\n" not in line:
                 form = _format_of(line) or form
         return pipe_format.JOB_FORMATS.get(form, pipe_format.BINARY)
