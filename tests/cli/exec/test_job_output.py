@@ -99,6 +99,7 @@ def test_a_long_delay_does_not_hide_a_deadlock(command: str) -> None:
     assert "--on-full block" not in errors
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("command", ["exec", "work"])
 def test_max_attempts_can_be_raised_during_the_last_attempt(command: str) -> None:
     Path("jobs.py").write_text(

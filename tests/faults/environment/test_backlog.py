@@ -26,6 +26,7 @@ with mpqueue.Queue(args[0]) as q, q.consumer() as c:
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("reboot", [False, True])
 def test_memory_used_by_open_does_not_grow_with_the_backlog(spool: Path, reboot: bool) -> None:
     with mpqueue.Queue(spool, durability="none", segment_size=4 << 20) as q:

@@ -134,6 +134,7 @@ def test_open_recreates_a_corrupt_preallocated_segment(
     mpqueue.destroy(path)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("fault", "durability"), [*((fault, "none") for fault in FAULTS), *FLUSHED]
 )

@@ -132,6 +132,7 @@ def test_forwarder_reconnects_to_a_stalled_server(
     assert bodies(broker, q) == numbers(0, 1000)
 
 
+@pytest.mark.exhaustive
 def test_timeout_applies_to_writes_larger_than_the_socket_buffers(
     broker: Broker, open_queue: OpenQueue
 ) -> None:
@@ -210,6 +211,7 @@ def test_items_lost_in_a_broker_rollback_are_resent_or_counted(
     assert "0 sent, 0 skipped, 0 resent, 0 lost" in forward_once(broker.url)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.each_value
 @pytest.mark.parametrize("more", [[], [b"3"]], ids=["idle", "busy"])
 def test_rollback_between_batches_is_detected(
@@ -391,6 +393,7 @@ def test_backup_forwarded_under_a_new_name_is_sent_in_full(
     assert "0 resent" in forward_once(broker.url)
 
 
+@pytest.mark.exhaustive
 def test_replica_at_another_address_receives_its_missing_items(
     broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:

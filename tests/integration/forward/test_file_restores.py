@@ -16,6 +16,8 @@ from mpqueue._sinks.checkpoint import SLOT, Checkpoint, CheckpointFile
 from mpqueue.cli import main
 from test_final_checks import after_the_first_batch
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["forward_once"]  # fixtures
 
 

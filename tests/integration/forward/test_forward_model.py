@@ -647,6 +647,7 @@ def test_a_power_cut_that_truncates_the_ledger_loses_nothing(kept: str, records:
         assert ([record.body for record in world.broker.stream], world.lost) == (world.accepted, 0)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("journal", [False, True], ids=["full queue", "full disk"])
 @pytest.mark.parametrize("kept", ["none", "header"])
 @pytest.mark.parametrize("records", [0, 1000])

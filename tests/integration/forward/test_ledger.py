@@ -29,6 +29,7 @@ def members(spans: Iterable[Span]) -> set[int]:
     return {each for span in spans for each in range(span.first, span.last + 1)}
 
 
+@pytest.mark.exhaustive
 @given(st.data())
 def test_each_confirmed_record_is_stored_missing_or_counted_once(data: st.DataObject) -> None:
     ledger = Ledger()

@@ -24,6 +24,8 @@ from mpqueue.forward import Forwarder, SinkChanged, SinkRefused, SinkUnavailable
 from test_forward_model import simulation
 from test_forwarder import MemorySink, PerQueueSink, run
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["broker", "forward_once"]  # fixtures
 
 

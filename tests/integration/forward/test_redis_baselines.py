@@ -19,6 +19,8 @@ from mpqueue._model.ledger import Change, Kind, Ledger, Sent, Span
 from mpqueue.forward import RecordRefused, open_sink
 from mpqueue.forward.redis.receipt import UNKNOWN, Receipt
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["forward", "forward_once"]  # fixtures
 
 DIE_BEFORE_CONFIRMING = """

@@ -168,6 +168,7 @@ STEPS = st.builds(
 )
 
 
+@pytest.mark.exhaustive
 @settings(max_examples=size(15, full=200))
 @given(steps=st.lists(STEPS, min_size=12, max_size=30))
 def test_reports_agree_with_the_oracle(server: Any, steps: list[str]) -> None:

@@ -133,6 +133,7 @@ def test_check_warns_if_redis_does_not_sync(
     assert "OK" not in text
 
 
+@pytest.mark.exhaustive
 def test_postgres_options_that_the_server_rejects_are_not_shown(
     postgres: Postgres, q: mpqueue.Queue, forward_once: ForwardOnce
 ) -> None:
@@ -397,6 +398,7 @@ def replace_message_table(client: Any) -> None:
     client.execute("ALTER TABLE new RENAME TO mpq_message")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("event", ["rollback and new address", "unconfirmed batch", "no ledger"])
 def test_a_second_event_does_not_hide_a_replaced_message_table(
     schema: Schema, forward_once: ForwardOnce, spool: Path, event: str
@@ -438,6 +440,7 @@ def test_file_on_tmpfs_is_refused(q: mpqueue.Queue, capfd: pytest.CaptureFixture
     assert main([*check, "--allow-weak"]) == 0
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("change", "why"),
     [
@@ -466,6 +469,7 @@ def test_table_that_is_changed_while_connected_receives_no_batch(
     assert (len(q), client.execute("SELECT seq FROM mpq_message").fetchall()) == (2, [(1,)])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("rows", ["kept", "lost", "consumed"])
 def test_rows_that_vanish_from_an_unlogged_table_are_not_assumed_to_be_consumed(
     schema: Schema, forward_once: ForwardOnce, rows: str
@@ -650,6 +654,7 @@ def test_documented_postgres_query_gives_concurrent_readers_distinct_rows(
     assert "0 resent, 0 lost" in forward_once(postgres.url)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("later", ["nothing", "confirmed batch", "unconfirmed batch"])
 def test_a_table_that_was_seen_drained_does_not_vouch_for_its_replacement(
     schema: Schema, forward_once: ForwardOnce, later: str
@@ -738,6 +743,7 @@ def test_a_skip_lasts_if_the_original_of_a_backup_has_sent_more_items(
     assert "0 resent, 0 lost" in forward_once(url, path=copy)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("emptied", [False, True])
 def test_a_switch_to_another_sink_and_back_does_not_hide_an_emptied_table(
     schema: Schema, forward_once: ForwardOnce, tmp_path: Path, emptied: bool
@@ -753,6 +759,7 @@ def test_a_switch_to_another_sink_and_back_does_not_hide_an_emptied_table(
     assert f"{emptied:d} resent, 0 lost" in forward_once(url, choice)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", ["redis", "postgres"])
 def test_another_writer_cannot_make_a_running_forwarder_skip_an_item(
     schema: Schema, redis: Redis, forward_once: ForwardOnce, kind: str

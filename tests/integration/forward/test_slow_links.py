@@ -19,7 +19,7 @@ from test_forwarder import MemorySink, no_backoff, run
 
 __all__ = ["broker", "forward_once", "no_backoff"]  # fixtures
 
-pytestmark = pytest.mark.usefixtures("no_backoff")
+pytestmark = [pytest.mark.exhaustive, pytest.mark.usefixtures("no_backoff")]
 
 
 class SlowSink(MemorySink):

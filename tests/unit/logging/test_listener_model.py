@@ -94,6 +94,7 @@ WORKING = ("plain", "direct", "all", ConnectionError)
 VALID: list[set[int]] = [set()] * 2
 
 
+@pytest.mark.exhaustive
 @pytest.mark.timeout(600)
 @settings(max_examples=size(40, full=300))
 @given(st.lists(HANDLERS, min_size=1, max_size=3), st.lists(PHASES, max_size=5))

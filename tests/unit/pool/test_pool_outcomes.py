@@ -119,6 +119,7 @@ def test_a_timeout_kills_a_job_inside_a_batch_and_its_subprocesses(rig: Rig) -> 
     assert rig.blocked().recv(1) == b""
 
 
+@pytest.mark.exhaustive
 def test_a_worker_that_never_started_its_job_does_not_charge_it(rig: Rig) -> None:
     rig.put("ok")
     process = rig.start("-j", 1, "--max-attempts", 1)
@@ -151,6 +152,7 @@ def test_workers_that_do_not_quit_are_killed(rig: Rig, monkeypatch: pytest.Monke
     assert not any(Path(f"/proc/{run['pid']}").exists() for run in rig.runs())
 
 
+@pytest.mark.exhaustive
 def test_replacing_workers_leaks_no_descriptors(rig: Rig) -> None:
     counts = []
     for _ in range(2):  # The first run opens the dead-letter queue.

@@ -135,6 +135,7 @@ def fail_at_exit() -> None:
     raise KeyError
 
 
+@pytest.mark.exhaustive
 @FORK
 @pytest.mark.parametrize(
     ("handler", "grace", "message"),
@@ -414,6 +415,7 @@ UNCLOSED: dict[str, Any] = {
 }
 
 
+@pytest.mark.exhaustive
 @FORK
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
 @pytest.mark.parametrize("kind", UNCLOSED)

@@ -82,6 +82,7 @@ def test_a_killed_supervisor_charges_only_the_running_job(rig: Rig) -> None:
     assert rig.charged() == {100: 1} | WAITING
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("headers", [None, {"a": "b"}])  # Headers bypass the fast path in C.
 def test_only_the_job_that_kills_the_supervisor_is_dead_lettered(
     rig: Rig, headers: dict[str, str] | None

@@ -25,6 +25,7 @@ def small_samples(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SegmentFile, "CHUNK", 2048)
 
 
+@pytest.mark.exhaustive
 def test_skipping_changes_no_result(tmp_path: Path, seed: int, rebooted: bool) -> None:
     rng, path = random.Random(seed), tmp_path / "queue"
     for held_share in (0, 0, 0.02, 0.2):

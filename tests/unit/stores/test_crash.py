@@ -66,6 +66,7 @@ class Program:
         self.in_doubt = set()
 
 
+@pytest.mark.exhaustive
 @given(
     steps=st.lists(st.tuples(st.sampled_from(STEPS), st.integers(0, 11)), max_size=40),
     dies_at=st.integers(0, 40),

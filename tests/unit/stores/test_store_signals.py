@@ -58,6 +58,7 @@ def interrupt(line: int, call: Any, *args: Any) -> bool:
     return False
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", CALLS)
 def test_a_handler_can_raise_at_every_line(name: str) -> None:
     for line in itertools.count(1):
