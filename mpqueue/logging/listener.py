@@ -161,7 +161,8 @@ class QueueListener(logging.handlers.QueueListener):
             self._limit = self._consumer.queue.stats().next_seq
         self._stopping.set()
         assert self._thread is not None
-        self._thread.join()
+        with watch.logging_unlocked():
+            self._thread.join()
         self._thread = None
         if self._opened is not None:
             self._opened.close()

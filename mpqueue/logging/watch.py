@@ -23,7 +23,7 @@ import threading
 import types
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, Literal
 
@@ -311,6 +311,20 @@ _wrapped: dict[int, _Wrapped] = {}
 # creates handlers.
 _lock = logging._lock  # type: ignore[attr-defined]
 os.register_at_fork(after_in_child=listeners.clear)
+
+
+@contextlib.contextmanager
+def logging_unlocked() -> Iterator[None]:
+    """Release logging's lock during the block, if this thread holds it.
+
+    dictConfig() and basicConfig() hold the lock while they close handlers. If a handler's close()
+    stops a listener, the listener's thread needs the lock in order to finish.
+    """
+    with contextlib.ExitStack() as stack:
+        while _lock._is_owned():
+            _lock.release()
+            stack.callback(_lock.acquire)
+        yield
 
 
 def _wrap(handler: logging.Handler) -> None:

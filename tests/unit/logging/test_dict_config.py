@@ -71,3 +71,30 @@ listener.stop()
     )
     assert (tmp_path / "app.log").read_text() == "this\n"
     mpqueue.destroy("spool")
+
+
+@pytest.mark.parametrize("call", ["basicConfig(force=True)", "config.dictConfig({'version': 1})"])
+def test_a_handler_can_stop_its_listener_while_logging_is_reconfigured(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, run_python: RunPython, call: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    run_python(
+        f"""
+        import logging.config, signal, mpqueue.logging
+        signal.alarm(30)
+
+        class Handler(mpqueue.logging.QueueHandler):
+            def close(self):
+                listener.stop()
+                super().close()
+
+        with mpqueue.Queue("spool") as q:
+            listener = mpqueue.logging.QueueListener(q, logging.FileHandler("app.log"))
+            listener.start()
+            logging.root.addHandler(Handler(q))
+            logging.warning("this")
+            logging.{call}
+        """
+    )
+    assert (tmp_path / "app.log").read_text() == "this\n"
+    mpqueue.destroy("spool")
