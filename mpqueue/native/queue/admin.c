@@ -340,6 +340,9 @@ mpq_status mpq_destroy_resume(struct mpq_queue *queue, const struct mpq_call *ca
             errno == EAGAIN || errno == EACCES
                 ? mpq_pause(queue, call, MPQ_MS, error)
                 : mpq_fail_errno(error, "%s: cannot lock the file `" DESTROYED "`", queue->path);
+    if (status == MPQ_TIMEOUT)
+        mpq_fail(error, status, "%s: another process is still destroying the queue; retry later",
+                 queue->path);
     if (status == MPQ_OK && io->stat(io, mpq_dir_fd(queue), DESTROYED, &now) == 0) {
         mpq_semaphore_name_from_meta(&slot, semaphore_name);
         status = remove_files(queue, error);

@@ -333,8 +333,17 @@ static mpq_status rejoin(struct mpq_queue *queue, const struct mpq_call *call,
         return mpq_fail_truncated(queue, error);
     struct join_attempt attempt = {.queue = queue, .call = call};
     if (!claim_join(&attempt)) {
+        /* A join takes about a millisecond, so even a non-blocking call waits briefly for it. */
+        struct mpq_call extended = *call;
+        extended.deadline_ns =
+            mpq_max64(call->deadline_ns, queue->io->monotonic_ns(queue->io) + MPQ_GRACE_NS);
         while (mpq_forked(queue) && mpq_load(queue->fork->joining) != 0) {
-            mpq_status status = mpq_pause(queue, call, MPQ_MS, error);
+            mpq_status status = mpq_pause(queue, &extended, MPQ_MS, error);
+            if (status == MPQ_TIMEOUT)
+                return mpq_fail(error, MPQ_TIMEOUT,
+                                "%s: timed out while another thread was reopening the queue after "
+                                "a fork; nothing was changed. Retry with a longer timeout",
+                                queue->path);
             if (status != MPQ_OK)
                 return status;
         }

@@ -322,3 +322,32 @@ def test_first_read_only_call_in_a_child_can_be_interrupted(run_script: Script, 
         """,
         call,
     )
+
+
+def test_put_nowait_waits_briefly_for_the_thread_that_joins_the_queue(run_script: Script) -> None:
+    """The open lock blocks whichever thread joins first, and the other one waits for it."""
+    run_script(
+        """
+        import fcntl, struct, threading, time, mpqueue
+        q = Queue(path)
+        meta = os.open(os.path.join(path, "meta"), os.O_RDWR)
+        open_lock = struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 1 << 61, 1, 0)
+        fcntl.fcntl(meta, fcntl.F_OFD_SETLK, open_lock)
+        if (child := os.fork()) == 0:
+            threading.Thread(target=q.put, args=(b"a",)).start()
+            message = ""
+            while "another thread" not in message:
+                start = time.monotonic()
+                try:
+                    q.put_nowait(b"b")
+                except mpqueue.LockTimeout as error:
+                    message = str(error)
+                if path not in message or time.monotonic() - start < 0.25:
+                    os._exit(1)
+                time.sleep(0.002)  # Poll, so that the other thread gets a turn.
+            os._exit(0)
+        assert os.waitpid(child, 0)[1] == 0
+        os.close(meta)
+        q.close()
+        """
+    )
