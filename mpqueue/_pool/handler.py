@@ -11,6 +11,7 @@ import os
 import pkgutil
 import signal
 import sys
+import threading
 import traceback
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
@@ -280,20 +281,8 @@ class _Loop:
 
 def _configure_process(end: WorkerEnd) -> None:
     keep_exit_statuses()
-    # Disregard termination signals: service managers send them to every process of a service, but
-    # only the supervisor may stop a job. Use a handler that does nothing instead of SIG_IGN, which
-    # the subprocesses of a job would inherit.
-    signal.set_wakeup_fd(-1)
-    for number in TERMINATING:
-        signal.signal(number, _ignore)
-
-    def detach_child() -> None:
-        end.permits.close()
-        for number in TERMINATING:
-            if signal.getsignal(number) is _ignore:
-                signal.signal(number, signal.SIG_DFL)
-
-    os.register_at_fork(after_in_child=detach_child)
+    _disregard_termination()
+    os.register_at_fork(after_in_child=end.permits.close)
     # A worker is not in the terminal's foreground process group, so the kernel would suspend the
     # worker when it uses the terminal. With these signals ignored, writes succeed and reads fail.
     signal.signal(signal.SIGTTOU, signal.SIG_IGN)
@@ -307,6 +296,33 @@ def _configure_process(end: WorkerEnd) -> None:
     if isinstance(sys.stdout, io.TextIOWrapper):
         # Flush every line, so that the output of a running or crashed job is visible.
         sys.stdout.reconfigure(line_buffering=True)
+
+
+def _disregard_termination() -> None:
+    """Disregard termination signals in this worker, but not in the subprocesses of its jobs.
+
+    Service managers signal every process of a service, but only the supervisor may stop a job.
+    """
+    signal.set_wakeup_fd(-1)
+    for number in TERMINATING:
+        signal.signal(number, _ignore)  # Unlike SIG_IGN, a handler does not survive exec().
+    fork = threading.local()
+
+    # Block the signals during a fork until the child has reset their handlers. Otherwise, the child
+    # would disregard a terminate() that directly follows start(), and the job would wait forever.
+    def block() -> None:
+        fork.ignored = {each for each in TERMINATING if signal.getsignal(each) is _ignore}
+        fork.mask = signal.pthread_sigmask(signal.SIG_BLOCK, fork.ignored)
+
+    def unblock() -> None:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, fork.ignored - fork.mask)
+
+    def reset() -> None:
+        for number in fork.ignored:
+            signal.signal(number, signal.SIG_DFL)
+        unblock()
+
+    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=reset)
 
 
 def _ignore(number: int, frame: object) -> None:

@@ -34,6 +34,7 @@ from mpqueue._util import linux
 from mpqueue.exceptions import Reject
 
 _BUFFERED = (io.BufferedWriter, io.BufferedRandom)
+_BINARY = (*_BUFFERED, io.FileIO)
 _WRAPPERS = (*_BUFFERED, io.TextIOWrapper)
 _FILE: Any = io.IOBase.__base__  # isinstance() with this base class runs no Python code.
 _COMPRESSORS = ("gzip", "bz2", "lzma", "compression")
@@ -146,8 +147,9 @@ class OpenFiles:
     def __init__(self, inherited: Files) -> None:
         self._files = inherited + output_files()
         self._new: Files = []
-        self._stdout = getattr(sys.stdout, "buffer", None) or object()
-        self._stdout_references = sys.getrefcount(self._stdout)
+        self._stdout = getattr(sys.stdout, "buffer", None)
+        # The highest reference count that each binary file has had at the end of a job.
+        self._references: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
         self._compressed: Files = []
         self._positions: weakref.WeakKeyDictionary[Any, float] = weakref.WeakKeyDictionary()
         # The thread that opened each buffered binary output file, by descriptor.
@@ -205,17 +207,14 @@ class OpenFiles:
         self._flushes += 1
         search = self._flushes <= 2
         linux.flush_c_stdout()
-        # A job can create TextIOWrapper(sys.stdout.buffer) without calling open(). Search for such
-        # a wrapper whenever the buffer's reference count grows.
-        if (references := sys.getrefcount(self._stdout)) > self._stdout_references:
-            self._stdout_references = references
-            self._files = list({id(each()): each for each in self._files + output_files()}.values())
         if self._new:
             self._files = [each for each in self._files if _needs_flush(each())]
             while self._new:
                 if _needs_flush((reference := self._new.pop())()):
                     self._files.append(reference)
                     search |= type(reference()) in _BUFFERED
+        if self._may_have_new_wrapper() or search:
+            self._files = list({id(each()): each for each in self._files + output_files()}.values())
         if search:
             self._compressed = _compressed_files()
         self.compressed_path = ""
@@ -248,6 +247,17 @@ class OpenFiles:
                     "would lose the data; write a separate file in each job and close it, or use "
                     f"an uncompressed file: {linux.descriptor_path(descriptor)}"
                 )
+
+    def _may_have_new_wrapper(self) -> bool:
+        """Return whether a binary file is new, or has more references than after any earlier job.
+
+        A job can create a TextIOWrapper without calling open(), but the wrapper refers to the file.
+        """
+        grown = False
+        for file in [self._stdout, *[reference() for reference in self._files]]:
+            if type(file) in _BINARY and sys.getrefcount(file) > self._references.get(file, 0):
+                self._references[file], grown = sys.getrefcount(file), True
+        return grown
 
     def lasting_error(self) -> OSError | None:
         """Flush after a failed job, and return any error that would also fail the next jobs."""

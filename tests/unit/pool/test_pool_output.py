@@ -660,3 +660,21 @@ def test_deleting_a_log_or_a_scratch_file_does_not_stop_the_pool(
         kept[1].write(value)
 
     assert work(open_queue(), handle, 3).done == 3
+
+
+@FORK
+@pytest.mark.parametrize("buffering", [0, -1])
+@pytest.mark.parametrize("opened_in", [b"0", b"2"])
+def test_a_text_wrapper_that_a_job_creates_is_flushed(
+    open_queue: OpenQueue, tmp_path: Path, buffering: int, opened_in: bytes
+) -> None:
+    def handle(value: bytes) -> None:
+        if value == opened_in:
+            kept.append(open(tmp_path / "out", "ab", buffering))
+        if value == b"2":
+            kept.append(io.TextIOWrapper(kept[-1]))
+            kept[-1].write("text")
+        if value == b"3" and (tmp_path / "out").read_text() != "text":
+            raise mpqueue.Reject("the previous job was acked before its output was written")
+
+    assert work(open_queue(), handle, 4).done == 4

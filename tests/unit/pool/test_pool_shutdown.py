@@ -351,3 +351,26 @@ def test_ctrl_c_does_not_leave_a_closed_wakeup_descriptor(
         pass
     signal.signal(signal.SIGINT, handler)
     assert (set_wakeup_fd(-1), shutdown.signal) == (-1, signal.SIGINT)
+
+
+def test_a_job_can_terminate_a_child_that_it_has_just_forked(
+    tmp_path: Path, run_python: RunPython
+) -> None:
+    script = """
+        import os, signal, sys, mpqueue
+        in_job = []
+        # This hook runs in the child before the worker's hook, which is registered later.
+        os.register_at_fork(after_in_child=lambda: in_job and os.kill(os.getpid(), signal.SIGTERM))
+
+        def handle(value):
+            in_job.append(True)
+            if (child := os.fork()) == 0:
+                os._exit(0)
+            print(os.waitpid(child, 0)[1], signal.pthread_sigmask(signal.SIG_BLOCK, ()))
+
+        with mpqueue.Queue(sys.argv[1]) as q:
+            q.put(b"job")
+            mpqueue.WorkerPool(q, handle, processes=1, start_method="fork").run(until_empty=True)
+        mpqueue.destroy(sys.argv[1])
+        """
+    assert run_python(script, tmp_path / "spool") == f"{signal.SIGTERM:d} set()\n"
