@@ -125,6 +125,11 @@ def compare_partitions(
     return int.from_bytes(packed), replaced
 
 
+def has_dropped(summary: int) -> bool:
+    """Return whether `summary` records the drop of a partition that may have had unread rows."""
+    return bool(_SUMMARY.unpack(summary.to_bytes(_SUMMARY.size))[1])
+
+
 def _hash(bounds: bytes) -> int:
     return _native.xxh64(bounds) % (_MODULUS - 1) + 1
 

@@ -65,8 +65,14 @@ from mpqueue.forward.postgres.hosts import (
     identify,
     read_timeline,
 )
-from mpqueue.forward.postgres.partitions import check_hash_partitions, find_incomplete
-from mpqueue.forward.postgres.receipt import ROWS_LIMIT, after_write, is_former_primary, renew
+from mpqueue.forward.postgres.partitions import check_hash_partitions, find_incomplete, has_dropped
+from mpqueue.forward.postgres.receipt import (
+    ROWS_LIMIT,
+    Receipt,
+    after_write,
+    is_former_primary,
+    renew,
+)
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (
     IN_DOUBT,
@@ -244,8 +250,12 @@ class PostgresTables:
     @property
     def unverified(self) -> list[str]:
         """The properties that the last check could not verify."""
-        triggers = ["whether a trigger changes or deletes earlier rows of mpq_message"]
-        return self._unverified + (triggers if self._has_triggers else []) + self._hosts.unverified
+        found = list(self._unverified)
+        if self._has_triggers:
+            found.append("whether a trigger changes or deletes earlier rows of mpq_message")
+        if has_dropped(Receipt.unpack(self.receipt).partitions):
+            found.append("whether the rows of a dropped partition of mpq_message were read")
+        return found + self._hosts.unverified
 
     def open(self, source: Source) -> None:
         """Implement `Sink.open`."""

@@ -1,19 +1,26 @@
-"""A model of the entries that a stream's consumer groups may have acked. It performs no I/O.
+"""A model of the entries that a stream's consumer groups have acked. It performs no I/O.
 
-A group's *position* is the sequence number of its last delivered entry. Redis does not report where
-the group started. The group is therefore assumed to have read every entry up to its position,
-unless a check has shown that it started later. The ranges that a group may have acked are called
-*credited*. A removed entry is lost if some group has missed it and it is in no credited range.
+A group's *position* is the sequence number of its last delivered entry. A group has read the
+entries that its position has passed, unless a check shows that a command moved it. Redis does not
+report where a group started, so a new group's previous position is taken to be 0.
+
+An entry is *acked* once a check finds that a group has read it and that it is not pending. That
+fact concerns the entry, so it remains true if the group is moved, destroyed or rolled back. An
+entry is *uncertain* if it may have been acked at a time when no check could observe that. A removed
+entry is lost if some group has missed it and it is neither acked nor uncertain.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 Range = tuple[int, int]
 """The sequence numbers that are above the first value and at most the second."""
+
+_ROLLED_BACK = -1  # The `term` of a history whose groups have not been listed since a rollback.
+_REMOVED_MAX = 16  # The number of ranges of removed entries that are kept in case of a rollback.
 
 
 class Group(NamedTuple):
@@ -35,60 +42,105 @@ class Missed(NamedTuple):
     entries: int
 
 
+class Progress(NamedTuple):
+    """What the checks so far have shown about one consumer group."""
+
+    position: int = 0
+    counted: bool = False
+    read: Sequence[Range] = ()
+    """The entries that the group has read. Each of them is either acked or still pending."""
+
+    @property
+    def start(self) -> int:
+        """The position from which the group has read without a gap."""
+        starts = (after for after, until in self.read if after < self.position <= until)
+        return next(starts, self.position)
+
+    def advance(self, group: Group, last: int, continuous: bool) -> Progress:
+        """Return the progress after another check of a stream that ends at `last`.
+
+        `continuous` is false if a restart, failover or rollback may have happened since the last
+        check. Any of them can change the group's count and erase its pending entries.
+        """
+        position, used, counted = group
+        if not used:
+            return Progress(position, counted)
+        # XGROUP CREATE and SETID erase the count. Reading the first or last entry sets it again.
+        returned = position == self.position == self.start and not self.counted
+        if counted and (returned or (continuous and position < self.position)):
+            read = merge([*self.read, (0, position)])  # The group has replayed the stream.
+        elif not continuous:
+            read = clip([*self.read, (self.position, position)], 0, position)
+        elif position == last and not counted:
+            read = merge(self.read)  # A command moved the group to the last entry.
+        else:
+            read = merge([*self.read, (self.position, position)])
+        return Progress(position, counted, read)
+
+
 class History(NamedTuple):
-    """The ranges that the groups may have read, as of one check."""
+    """What the checks so far have shown about one stream."""
 
     term: int = 0
     """A number that changes at every restart and failover, or 0 if it is unknown."""
-    current: Mapping[str, Range] = {}
-    """The start and the position of each group."""
-    former: Mapping[str, Sequence[Range]] = {}
-    """The ranges of the groups that have been destroyed or moved."""
+    groups: Mapping[str, Progress] = {}
+    acked: Sequence[Range] = ()
+    uncertain: Sequence[Range] = ()
+    original: bool = False
+    """Whether the stream is known not to have replaced another one that had the same items."""
+    postponed: int | None = None
+    """If the groups could not be listed, the sequence number after which removals are unchecked."""
 
-    def observe(self, groups: Mapping[str, Group], term: int, checked: int, last: int) -> History:
-        """Return the history after another check of a stream that ends at `last`.
+    @classmethod
+    def load(cls, term: int, groups: Mapping[str, Any], *rest: Any) -> History:
+        """Return the history whose fields were saved as JSON."""
+        if len(rest) == 1:  # The previous format has the groups' current and former ranges.
+            groups = {name: (each[1], False, [each]) for name, each in groups.items()}
+            rest = (), merge(each for ranges in rest[0].values() for each in ranges)
+        return cls(term, {name: Progress(*each) for name, each in groups.items()}, *rest)
 
-        Removed entries up to the sequence number `checked` have already been examined, so the
-        ranges in `former` that end at or before it are dropped.
-        """
-        current, former = {}, dict(self.former)
-        for name, (position, used, counted) in groups.items():
-            start, end = self.current.get(name, (0, 0))
-            # `placed` means that XGROUP CREATE or SETID put the group at its position, so it did
-            # not get there by reading. One sign is a group at the last entry whose count of read
-            # entries is unknown, because reading that entry always sets the count. This sign is
-            # ignored after a restart or failover, which can erase the count.
-            placed = not used or (position == last and not counted and 0 != term == self.term)
-            if position < end or (position > end and placed):
-                former[name] = merge([*former.get(name, ()), (start, end)])
-                start = position if placed else 0
-            elif position == start and used and counted:
-                start = 0  # The group was moved back, and has read up to its old position.
-            current[name] = start, position
-        # A destroyed group may have read more entries after the last check. Assume that it read up
-        # to the highest position at which a remaining group started.
-        handover = max((start for start, _ in current.values()), default=0)
-        for name in self.current.keys() - current.keys():
-            start, end = self.current[name]
-            former[name] = merge([*former.get(name, ()), (start, max(end, handover))])
-        kept = {name: [each for each in former[name] if each[1] > checked] for name in former}
-        return History(term, current, {name: ranges for name, ranges in kept.items() if ranges})
+    def roll_back(self, last: int) -> History:
+        """Return the history of the entries that have survived a rollback to `last`."""
+        groups = {
+            name: Progress(min(position, last), counted, clip(read, 0, last))
+            for name, (position, counted, read) in self.groups.items()
+        }
+        acked, uncertain = clip(self.acked, 0, last), clip(self.uncertain, 0, last)
+        return self._replace(term=_ROLLED_BACK, groups=groups, acked=acked, uncertain=uncertain)
 
-    def credited(
-        self, skipped: Mapping[str, Missed], pending: Mapping[str, Sequence[Missed]]
-    ) -> list[Range]:
-        """Return the ranges that may have been acked, given the ranges that each group missed."""
-        ranges: list[Range] = []
-        for name, read in self.current.items():
-            ranges += subtract(read, merge(each[:2] for each in (skipped[name], *pending[name])))
-        for name, former in self.former.items():
-            # If a group was moved, its pending (read but unacked) entries outside its current range
-            # were read before the move. Exclude them from its former ranges.
-            start, end = self.current.get(name, (0, 0))
-            old = merge(each[:2] for each in pending.get(name, ()) if not start < each.until <= end)
-            for read in former:
-                ranges += subtract(read, old)
-        return merge(ranges)
+    def observe(self, groups: Mapping[str, Group], term: int, last: int) -> History:
+        """Return the history with the current groups of a stream that ends at `last`."""
+        now = {
+            name: self.groups.get(name, Progress()).advance(group, last, 0 != term == self.term)
+            for name, group in groups.items()
+        }
+        if self.term == _ROLLED_BACK:  # The rollback explains why any groups are gone.
+            return self._replace(term=term, groups=now)
+        # Between two checks, a group can finish its work, be replaced and be destroyed. The entries
+        # from its start to the start of any remaining group are therefore uncertain.
+        handover = max((each.start for each in now.values()), default=0)
+        gone = [(self.groups[name].start, handover) for name in self.groups.keys() - now.keys()]
+        return self._replace(term=term, groups=now, uncertain=merge([*self.uncertain, *gone]))
+
+    def read_except(self, name: str, excluded: Iterable[Range]) -> list[Range]:
+        """Return the entries that a group has read and that are outside the `excluded` ranges."""
+        ranges = merge(excluded)
+        return [part for each in self.groups[name].read for part in subtract(each, ranges)]
+
+    def record(self, acked: Iterable[Range], uncertain: Iterable[Range], trimmed: int) -> History:
+        """Add the findings of a check, and limit the number of ranges up to `trimmed`."""
+
+        def compact(*ranges: Range) -> list[Range]:
+            merged = merge(ranges)
+            removed = bisect_right(merged, trimmed, key=lambda each: each[1])
+            return merged[max(0, removed - _REMOVED_MAX) :]
+
+        return self._replace(
+            groups={name: g._replace(read=compact(*g.read)) for name, g in self.groups.items()},
+            acked=compact(*self.acked, *acked),
+            uncertain=compact(*self.uncertain, *uncertain),
+            postponed=None,
+        )
 
 
 def count_lost(missed: Missed, credited: Sequence[Range], size: Callable[[int, int], int]) -> int:
@@ -110,6 +162,11 @@ def merge(ranges: Iterable[Range]) -> list[Range]:
         elif after < until:
             result.append((after, until))
     return result
+
+
+def clip(ranges: Iterable[Range], after: int, until: int) -> list[Range]:
+    """Return the union of the parts of `ranges` that are in (after, until]."""
+    return merge((max(start, after), min(end, until)) for start, end in ranges)
 
 
 def subtract(whole: Range, ranges: Sequence[Range]) -> Iterator[Range]:

@@ -28,7 +28,17 @@ from mpqueue._model.ledger import Sent, count_certain, offset_of
 from mpqueue._model.offset import Offset
 from mpqueue._util.plural import count
 from mpqueue.forward.record import Record, Source
-from mpqueue.forward.redis.groups import Group, History, Missed, count_lost, merge, subtract
+from mpqueue.forward.redis.groups import (
+    Group,
+    History,
+    Missed,
+    Progress,
+    Range,
+    clip,
+    count_lost,
+    merge,
+    subtract,
+)
 from mpqueue.forward.redis.primary import FAILURES, IS_CLUSTER, IS_SENTINEL, Primary, sink_error
 from mpqueue.forward.redis.receipt import MODULUS, Receipt
 from mpqueue.forward.sink import (
@@ -50,7 +60,10 @@ _NO_ID = b"0-0"
 # permission for no other commands. The braces put it in the same cluster slot as the queue's
 # stream. The prefix differs so that readers that scan for mpq:* do not find it.
 _OMITTED = "mpq-omitted:{%s}"
-_PENDING_MAX = 10_000  # The number of pending entries that are counted for each group.
+_PENDING_MAX = 10_000  # The number of pending entries in one response.
+# The number of pending entries that a routine check lists for each group. It limits the cost of the
+# check and the size of the history. Acks of later entries are not recorded until a later check.
+_OBSERVED_MAX = 1000
 _ACK_WAIT_S = 1.0  # The time that a reader may take between XTRIM and XACK.
 _STRING = b"$%d\r\n%b\r\n"  # A bulk string in the Redis protocol.
 _ENTRY = 3 * _STRING
@@ -102,7 +115,7 @@ class RedisStream:
         self._client: Any = None
         self._script = b""  # The SHA-1 digest of the Lua script that adds a batch.
         self.unverified: list[str] = []
-        self._warned = self._in_doubt = False
+        self._warned = self._warned_of_groups = self._in_doubt = False
         self._receipt = Receipt()
         self._acked: Callable[[], str | None]
         self._sent: Sent
@@ -138,7 +151,7 @@ class RedisStream:
         notes = json.loads(source.notes or "{}")
         saved = notes.get("redis", {})
         self._deficits = saved | self._deficits | {self._key: saved.get(self._key, (0, {}))}
-        loaded = {key: History(*each) for key, each in notes.get("redis_groups", {}).items()}
+        loaded = {key: History.load(*each) for key, each in notes.get("redis_groups", {}).items()}
         self._histories = loaded | self._histories | {self._key: loaded.get(self._key, History())}
         try:
             self._client = self._primary.connect(self._key)
@@ -163,11 +176,12 @@ class RedisStream:
             self._check_entries(found)
         except FAILURES as error:
             if "no such key" in str(error).lower():
+                original = not (self._receipt.seq or self._source.confirmed)
                 repaired = self._in_doubt or self._receipt.server
                 self._receipt = Receipt(server=self._server if repaired else 0)
                 self._last_id, self._in_doubt = _NO_ID, False
                 self._deficits[self._key] = self._term, {}
-                self._histories[self._key] = History(self._term)
+                self._histories[self._key] = History(self._term, original=original)
                 return None
             raise sink_error(error, self._primary.reached, self._key) from None
         self._last_id = _last_id(found)
@@ -330,10 +344,14 @@ class RedisStream:
                 f"{self._key} has been replaced by a copy or another stream, to which at least "
                 f"{count(omitted, 'acked item', 'were')} never added. {_RECOVERY}"
             )
-        # If the stream has moved backward, check all of its removals again. The rollback may have
-        # brought back a damaged stream that the operator had renamed to force a resend.
+        # If the receipt describes another stream, so does the history.
+        history = self._histories[self._key] if known == before else History()
+        checked = min(trimmed, known.trimmed if history.postponed is None else history.postponed)
         if now.seq < before.seq or trimmed < before.trimmed:
-            known = Receipt()
+            history, known = history.roll_back(now.seq), Receipt()
+            # The rollback may have brought back a damaged stream that the operator had renamed to
+            # force a resend. In that case, all of its removals must be checked again.
+            checked = checked if history.original else 0
         intact = stream.get("entries-added") == stream["length"]
         changed = (known.trimmed, known.deleted) != (trimmed, now.deleted)
         doubt = IN_DOUBT
@@ -347,8 +365,11 @@ class RedisStream:
         elif before.server:
             now = now._replace(server=self._server)
         changed |= (now.removed - known.removed) % MODULUS != 0
-        if changed and not (intact or self._options.allow_weak):
-            unread, groups = self._count_removed_unread(stream, known)
+        if history.postponed is not None:
+            changed, known = True, Receipt()
+        must_count = changed and not (intact or self._options.allow_weak)
+        if must_count:
+            unread, groups = self._count_removed_unread(stream, history, known, checked)
         else:
             unread, groups = 0, self._groups(stream)
         if (unread or (self._in_doubt and not intact)) and self._acked() != "skip":
@@ -359,13 +380,18 @@ class RedisStream:
             )
             raise SinkRefused(f"{problem if unread else doubt}. {_RECOVERY}")
         if groups is not None:
-            self._histories[self._key] = self._observe(stream, groups, known)
+            history = self._record_acks(stream, groups, history, checked)
+        elif must_count:
+            history = history._replace(postponed=checked)
+            self._report_postponed()
+        self._histories[self._key] = history
         self._receipt, self._in_doubt = now, False
         if groups is not None and (changed or self._deficits[self._key][0] != self._term):
             deficits = {g["name"].hex(): self._deficit(stream, g)[1] for g in groups}
             self._deficits[self._key] = self._term, deficits
         removed = not intact if counted else self._sent(0, trimmed)
-        if removed and not self._was_read(groups or (), max(trimmed, deleted)):
+        unacked = subtract((0, max(trimmed, deleted)), history.acked)
+        if removed and (not history.acked or any(self._sent(*each) for each in unacked)):
             self.unverified.append(
                 "whether removed entries were read and acknowledged, because no consumer group "
                 "shows that they were"
@@ -417,11 +443,17 @@ class RedisStream:
         except errors.NoPermissionError:
             return None
 
-    def _observe(self, stream: dict[str, Any], groups: Any, known: Receipt) -> History:
+    def _report_postponed(self) -> None:
+        subject = "whether removed entries were read, because XINFO GROUPS is not permitted"
+        self.unverified.append(subject)
+        if not self._warned_of_groups:
+            self._warned_of_groups = True
+            self._options.on_warning(
+                f"{self.name}: it is unknown {subject}; permit that command to have them checked"
+            )
+
+    def _observe(self, stream: dict[str, Any], groups: Any, history: History) -> History:
         """Return the stream's history, updated with a result of XINFO GROUPS."""
-        history = self._histories[self._key]
-        if known != self._receipt:  # The saved ranges may describe another stream.
-            history = History()
         states = {
             group["name"].hex(): Group(
                 position=_seq(group["last-delivered-id"]),
@@ -430,63 +462,93 @@ class RedisStream:
             )
             for group in groups
         }
-        return history.observe(states, self._term, known.trimmed, _seq(_last_id(stream)))
+        return history.observe(states, self._term, _seq(_last_id(stream)))
 
-    def _was_read(self, groups: Sequence[dict[str, Any]], seq: int) -> bool:
-        """Return whether the consumer groups that are in use have acked the entries up to `seq`."""
-        acked = []
-        for group in filter(_may_have_read, groups):
-            start, end = self._histories[self._key].current[group["name"].hex()]
-            with suppress(errors.ResponseError):  # XPENDING is denied, or the group is gone.
-                if group["pending"]:
-                    oldest = self._client.xpending(self._key, group["name"])["min"]
-                    end = _seq(oldest) - 1 if oldest else end
-            acked.append((start, end))
-        unacked = subtract((0, seq), merge(acked))
-        return bool(acked) and not any(self._sent(*each) for each in unacked)
+    def _record_acks(
+        self, stream: dict[str, Any], groups: Any, before: History, checked: int
+    ) -> History:
+        """Return the history with the acks that the groups show for the entries after `checked`."""
+        history, trimmed = self._observe(stream, groups, before), _removed_until(stream)[0]
+        acked, uncertain, last = list[Range](), list[Range](), _seq(_last_id(stream))
+        for group in groups:
+            name, listed = group["name"].hex(), last
+            skipped = self._skipped(stream, group)
+            if skipped.entries and skipped.until <= checked:
+                continue  # The group skipped entries that were removed after `stream` was read.
+            excluded = [(0, checked), skipped[:2]]
+            if group["pending"] and (new := history.read_except(name, [*excluded, *history.acked])):
+                try:
+                    pending = self._pending(group, new[0][0], new[-1][1], _OBSERVED_MAX)
+                except errors.ResponseError:  # XPENDING is denied, or the group is gone.
+                    continue
+                excluded += [(seq - 1, seq) for seq in pending]
+                listed = pending[-1] if len(pending) == _OBSERVED_MAX else last
+            # At a group's first read, Redis counts the entries that are already trimmed as read.
+            doubtful = 0 if before.groups.get(name, Progress()).read else trimmed
+            read = history.read_except(name, excluded)
+            acked += clip(read, doubtful, listed)
+            uncertain += clip(read, 0, min(doubtful, listed))
+        return history.record(acked, uncertain, trimmed)
 
-    def _count_removed_unread(self, stream: dict[str, Any], known: Receipt) -> tuple[int, Any]:
+    def _pending(self, group: dict[str, Any], after: int, until: int, limit: int) -> list[int]:
+        """Return the sequence numbers of a group's first pending entries in (after, until]."""
+        if not (spans := self._sent(after, until)):
+            return []
+        ids = (b"%d-%d" % offset_of(each + 1) for each in (spans[0].first, spans[-1].last))
+        found = self._client.xpending_range(self._key, group["name"], *ids, limit)
+        return [_seq(each["message_id"]) for each in found]
+
+    def _count_removed_unread(
+        self, stream: dict[str, Any], history: History, known: Receipt, checked: int
+    ) -> tuple[int, Any]:
         """Return a lower bound on the newly removed entries that no consumer group has processed.
 
         `stream` is the result of XINFO STREAM, and `known` has the counters of the last check. The
         groups are read after the stream, so a concurrent reader cannot cause a false alarm. A
         stream without groups gives no evidence, because readers that use XREAD leave no trace.
 
-        The second result is the list of groups on which the count is based.
+        Removals up to the sequence number `checked` are not counted. The second result is the list
+        of groups on which the count is based, or None if the user may not list them.
         """
         deadline = time.monotonic() + _ACK_WAIT_S
         while True:
             if (groups := self._groups(stream)) is None:
-                self.unverified.append(
-                    "whether removed entries were read, because XINFO GROUPS is not permitted"
-                )
                 return 0, None
-            pending = {g["name"].hex(): self._trimmed_pending(stream, g, known) for g in groups}
-            total = self._count_lost(stream, groups, pending, known)
+            pending = {g["name"].hex(): self._trimmed_pending(stream, g, checked) for g in groups}
+            total = self._count_lost(stream, groups, pending, history, known, checked)
             if not (total and any(pending.values())) or time.monotonic() >= deadline:
                 return total, groups
             time.sleep(_ACK_WAIT_S / 10)
 
     def _count_lost(
-        self, stream: dict[str, Any], groups: Any, pending: dict[str, list[Missed]], known: Receipt
+        self,
+        stream: dict[str, Any],
+        groups: Any,
+        pending: dict[str, list[Missed]],
+        history: History,
+        known: Receipt,
+        checked: int,
     ) -> int:
         """Return a lower bound on the removed entries that no consumer group has acked.
 
         For each group, count the removed entries that it missed and that no other group can have
         acked. Return the largest count and not the sum, because groups can miss the same entries.
         """
-        history = self._observe(stream, groups, known)
+        history = self._observe(stream, groups, history)
         skipped = {group["name"].hex(): self._skipped(stream, group) for group in groups}
-        credited = history.credited(skipped, pending)
+        credited = [(0, checked), *history.acked, *history.uncertain]
+        for name in history.groups:
+            credited += history.read_except(name, (m[:2] for m in (skipped[name], *pending[name])))
+        credited = merge(credited)
 
         def lost(missed: Missed) -> int:
             return count_lost(missed, credited, self._source.count_possible)
 
         total, end = 0, max(_removed_until(stream))
-        for name, (_, position) in history.current.items():
+        for name, (position, _, _) in history.groups.items():
             unread = [
                 Missed(after, end, self._count_removed_after(stream, after, known))
-                for after, _ in subtract((max(position, known.trimmed), end), credited)
+                for after, _ in subtract((position, end), credited)
             ]
             undelivered = max(map(lost, [skipped[name], *unread]))  # These ranges can overlap.
             unacked = sum(lost(each) for each in pending[name] if each.until <= position)
@@ -536,7 +598,7 @@ class RedisStream:
         return max(counted, absent, len(self._sent(deleted - 1, deleted)))
 
     def _trimmed_pending(
-        self, stream: dict[str, Any], group: dict[str, Any], known: Receipt
+        self, stream: dict[str, Any], group: dict[str, Any], checked: int
     ) -> list[Missed]:
         """Return a group's pending (read but unacked) entries trimmed since the last check.
 
@@ -546,18 +608,16 @@ class RedisStream:
         """
         if not (group["pending"] and "max-deleted-entry-id" in stream):
             return []
-
-        def pending(after: int, until: int) -> list[Missed]:
-            if not (spans := self._sent(after, until)):
-                return []
-            ids = (b"%d-%d" % offset_of(each + 1) for each in (spans[0].first, spans[-1].last))
-            found = self._client.xpending_range(self._key, group["name"], *ids, _PENDING_MAX)
-            return [Missed(seq - 1, seq, 1) for seq in (_seq(each["message_id"]) for each in found)]
-
         trimmed, deleted = _removed_until(stream)
         try:
-            deletes_first = deleted > known.trimmed and pending(deleted - 1, deleted)
-            return pending(deleted if deletes_first else known.trimmed, trimmed)
+            if deleted > checked and self._pending(group, deleted - 1, deleted, 1):
+                checked = deleted
+            found = page = self._pending(group, checked, trimmed, _PENDING_MAX)
+            while len(page) == _PENDING_MAX:
+                self._heartbeat()
+                page = self._pending(group, page[-1], trimmed, _PENDING_MAX)
+                found += page
+            return [Missed(seq - 1, seq, 1) for seq in found]
         except errors.NoPermissionError:
             self.unverified.append(
                 "whether removed entries were acknowledged, because XPENDING is not permitted"

@@ -382,3 +382,32 @@ def test_a_group_that_loses_its_count_in_a_failover_is_still_a_reader(
     promote(client)
     client.xtrim(key, 2, approximate=False)
     forward_once(server.url)
+
+
+@pytest.mark.parametrize(("processed", "code"), [(2, 7), (7, 0)])
+def test_a_denied_check_of_the_groups_is_reported_and_repeated(
+    server: Any, client: Any, forward_once: ForwardOnce, processed: int, code: int
+) -> None:
+    commands = "+info +script|load +evalsha +exists +xinfo|stream +xadd"
+    client.execute_command(f"ACL SETUSER minimal reset on >word ~mpq:* {commands}")
+    url = server.url.replace("//", "//minimal:word@")
+    forward_once(url)
+    key, _ = read(client, processed)
+    assert "XINFO GROUPS" not in forward_once(url, "--strict")
+    client.xtrim(key, 3, approximate=False)
+    for _ in range(2):
+        assert forward_once(url, "--strict").count("XINFO GROUPS is not permitted") == 1
+    client.execute_command("ACL SETUSER minimal +xinfo|groups")
+    assert ("at least 5 items" in forward_once(url, code=code)) == bool(code)
+    forward_once(url, "--acked=skip")
+    assert "XINFO GROUPS" not in forward_once(url)
+
+
+def test_items_that_may_remain_under_a_former_name_are_counted_as_an_upper_bound(
+    server: Any, client: Any, forward_once: ForwardOnce, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    forward_once(server.url)
+    monkeypatch.setenv("MPQ_BOOT_ID", str(uuid.uuid4()))
+    options = server.url, "--name=new", "--acked=resend"
+    assert "lacks at most 10 items" in forward_once(*options, "--strict", code=5)
+    assert "at most 10 lost" in forward_once(*options, code=5)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from contextlib import closing
+from copy import deepcopy
 from dataclasses import dataclass, field
 from typing import Any
 from unittest import mock
@@ -23,7 +24,7 @@ from mpqueue._model.ledger import Kind
 from mpqueue.forward import open_sink
 from mpqueue.forward.record import Source
 from mpqueue.forward.sink import SinkRefused
-from test_redis_baselines import ledger_of
+from test_redis_baselines import ledger_of, promote
 
 KEY = "mpq:q:uuid"
 
@@ -31,7 +32,7 @@ KEY = "mpq:q:uuid"
 @pytest.fixture(scope="module")
 def server() -> Iterator[Any]:
     for running in run_server("redis"):
-        with mock.patch("mpqueue.forward.redis.sink._ACK_WAIT_S", 0):
+        with mock.patch.multiple("mpqueue.forward.redis.sink", _ACK_WAIT_S=0, _PENDING_MAX=2):
             yield running
 
 
@@ -61,11 +62,13 @@ class Deployment:
         self.groups: dict[str, Reader] = {}
         self.positions: dict[str, int] = {}  # The positions at the last check.
         self.acked: set[int] = set()
-        self.uncertain: set[int] = set()  # A destroyed group may have acked these.
+        self.observed: set[int] = set()  # The entries that were acked before the last check.
+        self.uncertain: set[int] = set()  # Some group may have acked these.
         self.overtaken = False
         client.delete(KEY)
-        self.put(10)
         self.check()
+        self.put(10)
+        self.snapshot()
 
     def put(self, number: int) -> None:
         for _ in range(number):
@@ -81,8 +84,9 @@ class Deployment:
 
     def destroy(self, name: str) -> None:
         if group := self.groups.get(name):
-            if group.has_read and group.position != self.positions.get(name):
-                self.check()  # Destroying a group erases the evidence of its latest reads.
+            moved = group.has_read and group.position != self.positions.get(name)
+            if moved or self.acked != self.observed:
+                self.check()  # Destroying a group erases the evidence of its latest acks.
             self.uncertain |= up_to(group.position) - group.excluded
             self.client.xgroup_destroy(KEY, name)
             del self.groups[name]
@@ -120,6 +124,31 @@ class Deployment:
         self.server.process.wait()
         self.server.start()
 
+    def setid(self, name: str, distance: int) -> None:
+        """Move a group back. The checks record its position before and after the move."""
+        if group := self.groups.get(name):
+            self.check()
+            group.position = max(0, group.position - distance)
+            group.excluded &= up_to(group.position)
+            self.client.xgroup_setid(KEY, name, entry_id(group.position))
+            self.check()
+
+    def snapshot(self) -> None:
+        self.check()
+        self.saved = self.client.dump(KEY), self.last, self.trimmed, deepcopy(self.groups)
+
+    def rollback(self) -> None:
+        """Fail over to a replica that has the last snapshot."""
+        self.check()
+        dump, self.last, self.trimmed, self.groups = deepcopy(self.saved)
+        self.client.restore(KEY, 0, dump, replace=True)
+        promote(self.client)
+        self.acked &= up_to(self.last)
+        for name, group in self.groups.items():
+            if group.has_read:  # A group that reappears or moves forward seems to have read.
+                group.excluded &= up_to(self.positions.get(name, 0))
+        self.check()
+
     def run_sink(self, choice: str | None) -> str:
         source = Source("uuid", "q", "host", None, receipt=self.receipt, notes=self.notes)
         sink: Any = open_sink(self.server.url)
@@ -138,7 +167,7 @@ class Deployment:
         if self.positions.keys() - positions.keys():
             self.uncertain |= up_to(max(positions.values(), default=0))
         removed = up_to(self.trimmed) - up_to(self.checked)
-        awaited, possible = set[int](), set(self.uncertain)
+        awaited, possible = set[int](), self.uncertain | self.acked
         for group in self.groups.values():
             if not group.has_read:
                 group.excluded = up_to(group.position)
@@ -148,6 +177,7 @@ class Deployment:
         reported = int(alarm.split()[2]) if alarm else 0
         assert reported <= len(removed - self.acked), "The sink reported acked entries."
         assert alarm or awaited <= possible, "The sink overlooked a proven loss."
+        self.uncertain, self.observed = possible, set(self.acked)
         assert not (alarm and self.run_sink("skip"))
         self.positions, self.checked, self.overtaken = positions, self.trimmed, False
         return reported
@@ -161,7 +191,8 @@ class Deployment:
 COMMANDS = [
     *["create {0} {1}", "process {0} {1}", "check"] * 3,
     *["read {0} {1}", "ack {0} {1}", "trim {2}", "put {2}"] * 2,
-    *["destroy {0}", "restart"],
+    *["destroy {0}", "restart", "snapshot"],
+    *["setid {0} {2}", "rollback"] * 2,
 ]
 STEPS = st.builds(
     str.format, *map(st.sampled_from, (COMMANDS, "ABC", range(16))), st.integers(1, 5)
@@ -180,7 +211,20 @@ def test_reports_agree_with_the_oracle(server: Any, steps: list[str]) -> None:
 
 
 LATE = "create B 10, create C 10, check, put 10, process B 10, process C 10"
+TAIL = "create B 10, check, put 5, process B 3, snapshot"
 CASES = {
+    "late group, stream rolled back": (f"{TAIL}, put 1, rollback, trim 10", 8),
+    "late group rolled back": (f"{TAIL}, process B 1, rollback, trim 10", 8),
+    "late group moved back": (f"{TAIL}, setid B 1, trim 10", 8),
+    "late group moved before its start": (f"{TAIL}, setid B 5, trim 7", 5),
+    "pending before a rollback": ("snapshot, read A 5, rollback, trim 7", 5),
+    "acked before a rollback": ("snapshot, read A 5, ack A 4, put 1, rollback, trim 7", 2),
+    "acked after a move": ("read A 5, setid A 5, ack A 0, trim 7", 0),
+    "trim rolled back": ("snapshot, process A 5, trim 7, rollback, trim 7", 0),
+    "creation rolled back": (f"{TAIL}, create C 0, put 1, rollback, trim 10", 8),
+    "several pages": ("process A 3, create B 0, read B 10, trim 10", 5),
+    "old removal": ("trim 2, create A 0, snapshot, put 1, rollback", 0),
+    "accepted loss": ("trim 5, snapshot, put 1, rollback", 0),
     "two late groups": (f"{LATE}, trim 19", 8),
     "pending": (f"read A 3, process A 5, {LATE}, process A 10, trim 19", 3),
     "recreated": ("create B 0, check, create B 10, check, put 1, process B 1, trim 9", 7),
@@ -230,3 +274,35 @@ def test_moving_a_group_does_not_hide_its_pending_entries(server: Any, position:
         client.xgroup_setid(KEY, "A", position)
         deployment.trim(5)
         assert "at least 3 items" in deployment.run_sink(None)
+
+
+def test_entries_beyond_the_observed_pending_ones_are_not_credited(server: Any) -> None:
+    with server.client() as client, mock.patch("mpqueue.forward.redis.sink._OBSERVED_MAX", 2):
+        assert (
+            Deployment(server, client).run("create A 0, snapshot, read A 7, rollback, trim 7") == 7
+        )
+
+
+def test_entries_that_a_group_skips_during_a_check_are_not_credited(server: Any) -> None:
+    def overtake(sink: Any, stream: Any) -> Any:
+        deployment.trim(6)
+        deployment.process("A", 1)
+        return client.xinfo_groups(KEY)
+
+    with server.client() as client:
+        deployment = Deployment(server, client)
+        deployment.run("create A 0, process A 2")
+        with mock.patch("mpqueue.forward.redis.sink.RedisStream._groups", overtake):
+            assert not deployment.run_sink(None)
+        if client.xinfo_groups(KEY)[0]["entries-read"] == 7:
+            pytest.skip("this version of Redis counts skipped entries as read")
+        assert deployment.check() == 4
+
+
+def test_a_start_that_was_saved_in_the_previous_format_is_kept(server: Any) -> None:
+    with server.client() as client:
+        deployment = Deployment(server, client)
+        deployment.run("create A 0, create B 8, check, process B 2")
+        history = [0, {b"B".hex(): [8, 10]}, {b"C".hex(): [[0, 3]]}]
+        deployment.notes = json.dumps({"redis_groups": {KEY: history}})
+        assert deployment.run("trim 10") == 5

@@ -519,3 +519,21 @@ def test_the_session_that_finds_the_primary_is_used_for_writing(
         assert "1 sent" in forward_once(url.replace("host=", "host=/nowhere,"))
     (login,) = (call for call in connect.call_args_list if call.kwargs.get("host") != "/nowhere")
     assert login.kwargs["application_name"].startswith("mpqueue forward")
+
+
+@pytest.mark.parametrize("drained", [False, True])
+def test_check_lists_a_dropped_partition_as_unknown(
+    schema: Schema, forward_once: ForwardOnce, capfd: pytest.CaptureFixture[str], drained: bool
+) -> None:
+    q, url, client = schema
+    partition(client, "seq", add("a", 0, 5) + add("b", 5, 20))
+    q.put_many([b"x"] * 10)
+    forward_once(url)
+    if drained:
+        client.execute("DELETE FROM mpq_message")
+        forward_once(url)
+    client.execute("DROP TABLE a")
+    for _ in range(2):
+        assert main(["forward", q.path, url, "--check"]) == 0
+        assert ("unknown: whether the rows of a dropped" in capfd.readouterr().err) != drained
+        forward_once(url)

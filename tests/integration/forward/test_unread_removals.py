@@ -113,7 +113,7 @@ def test_acked_option_without_effect_is_reported(
 
 
 @pytest.mark.parametrize("broker", ["redis"], indirect=True)
-@pytest.mark.parametrize("group", ["none", "unused", "pending", "reader"])
+@pytest.mark.parametrize("group", ["none", "unused", "pending", "overtaken", "reader"])
 def test_check_lists_removals_without_evidence_of_a_reader_as_unknown(
     broker: Redis, open_queue: OpenQueue, capfd: pytest.CaptureFixture[str], group: str
 ) -> None:
@@ -131,9 +131,12 @@ def test_check_lists_removals_without_evidence_of_a_reader_as_unknown(
             client.xgroup_create(key, group, "$" if group == "unused" else "0")
         if group == "reader":
             client.xreadgroup(group, "reader", {key: ">"}, noack=True)
+            assert not is_unknown()  # Only this check shows that the read preceded the trim.
         if group == "pending":
             client.xreadgroup(group, "reader", {key: ">"})
             client.xdel(key, *(name for name, _ in client.xrange(key)))
         client.xtrim(key, 1, approximate=False)
+        if group == "overtaken":
+            client.xreadgroup(group, "reader", {key: ">"}, noack=True)
     assert is_unknown() == (group != "reader")
     assert is_unknown("--name=new", "--acked=skip") == (group != "reader")
