@@ -246,8 +246,9 @@ class Reconciler(Prober):
         self._resends_by_choice = self._sink_asked and self._acked() == "resend"
         self._sink_asked = False
         # After a change of name, the sink may still have the records under the former name.
+        renamed = self._renaming and self._acked() == "resend"
         for after, until in *found.overtaken, (found.position, ledger.confirmed):
-            if (self._resends_by_choice or (self._renaming and not found.bases)) and after < until:
+            if (self._resends_by_choice or renamed) and after < until:
                 self._mark_inexact(after, until)
         # Take the loss counts from the state file again, because logd's sink can increase them
         # during probe().

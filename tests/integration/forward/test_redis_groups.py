@@ -240,6 +240,9 @@ CASES = {
 @pytest.mark.parametrize(("script", "lost"), CASES.values(), ids=list(CASES))
 def test_groups_are_credited_with_their_own_ranges(server: Any, script: str, lost: int) -> None:
     with server.client() as client:
+        major = int(client.info()["redis_version"].split(".")[0])
+        if major >= 8 and script == CASES["skipped by both"][0]:
+            pytest.skip("this version of Redis counts skipped entries as read")
         assert Deployment(server, client).run(f"create A 0, process A 2, check, {script}") == lost
 
 
