@@ -3,7 +3,8 @@
 Records are published to the subject `mpq.NAME.UUID`. Each message names its predecessor, so that a
 gap can be found (`nats.chain`). The forwarder saves a description of the stream with each
 confirmation (`nats.receipt`). A later check compares the stream with that receipt, and classifies
-any messages that have disappeared (`nats.evidence`).
+any messages that have disappeared (`nats.evidence`). To do so, it asks whether consumers received
+them (`nats.deliveries`). If they may be lost, it searches for the first missing one (`nats.gaps`).
 
 Some stream settings make the server discard a message that it acknowledges. Settings can change at
 any time, so the sink checks them both before and after it sends messages (`nats.retention`).
@@ -29,11 +30,13 @@ from nats.js import errors as js_errors
 from mpqueue._model.ledger import NO_EVIDENCE, count_certain
 from mpqueue._model.offset import Offset
 from mpqueue.forward.nats import consumers, evidence, marker, retention
-from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, find_break, locate_removal
+from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT
 from mpqueue.forward.nats.consumers import Baseline
 from mpqueue.forward.nats.create import create_stream
+from mpqueue.forward.nats.deliveries import DeliveryCheck, Stream
 from mpqueue.forward.nats.errors import FORBIDDEN, NO_GREETING, RESTART, check_leader, sink_error
 from mpqueue.forward.nats.evidence import Evidence, Verdict, classify, describe_gap
+from mpqueue.forward.nats.gaps import AT_START, Gap, GapSearch
 from mpqueue.forward.nats.losses import Removals
 from mpqueue.forward.nats.messages import NO_OFFSET, Messages
 from mpqueue.forward.nats.optional import OptionalChecks
@@ -118,7 +121,7 @@ class NatsSubject:
         self.close()
         self._source = source
         self._uuid, self._confirmed = source.uuid, source.confirmed
-        self._heartbeat, self._sent, self._has_written = source.heartbeat, source.sent, False
+        self._heartbeat, self._has_written = source.heartbeat, False
         self.receipt, self._offset_read = source.receipt, False
         self._acked, self._offered, self._in_doubt = source.acked, source.offered, source.in_doubt
         saved = Receipt.unpack(source.receipt)
@@ -491,81 +494,40 @@ class NatsSubject:
 
     async def _examine_consumers(self, saved: Receipt, seen: Evidence, changed: bool) -> Baseline:
         """Record in `seen` whether the stream's consumers received the newly removed messages."""
-        state, before, (oldest, time) = self._state, self._baselines[self._subject], self._times
-        version, removed = self._running.version, state.last_seq - state.messages
-        # Find the limits that the stream may have reached since the previous check. Count each new
-        # message as twice the largest payload, to allow for its subject and metadata.
-        size = before.size + (state.last_seq - before.size_seq) * 2 * self._client.max_payload
-        peaks = time - before.oldest, state.last_seq - before.removed, size
-        settings = retention.without_unreached(self._settings, *peaks)
-        weak = retention.find_weakness(settings, self._subject, version, clustered=False)
-        same_leader = not self._clustered or saved.has_leader(self._running.ids[:1])
-        seen.elected = changed and not (same_leader or weak or seen.suspect)
-        first = await self._messages.next_link(1) if self._source.inherited else None
-        stored, later = await self._removals.count_stored(self._subject, state)
-        if first and before.last_item is not None:
-            # The original queue may have sent more messages after this queue's backup was made. Add
-            # them to the expected count, or they would hide an equal number of removals.
-            unlisted = stored - self._source.count_possible(first.offset[1] - 1, before.last_item)
-            before = before.after_send(max(0, min(unlisted, state.last_seq - before.last_seq)))
-        own_removed = before.stored - stored - later
-        # Find the newest removed message before listing the consumers. Otherwise a message that is
-        # read and removed between the two steps would appear to have been missed.
-        same_numbers = self.receipt > 0 and before.removed_end <= state.last_seq
-        removed_end = before.removed_end if same_numbers else 0
-        shared = settings["subjects"] != [self._subject]
-        if shared and removed != before.removed and (own_removed > 0 or first):
-            gaps = self._removals.gaps() or ()
-            removed_end = await locate_removal(self._messages.next_link, gaps, removed_end)
-            own_removed = max(own_removed, removed_end > before.removed_end)
-        listed = await self._optional.list_consumers(seen.elected) if self._has_consumers() else ()
-        if self._has_consumers() and not listed:
+        stream = Stream(
+            self._subject,
+            self._state,
+            self._settings,
+            self._running.version,
+            self._times,
+            self._client.max_payload,
+            new_leader=self._clustered and not saved.has_leader(self._running.ids[:1]),
+            valid_receipt=self.receipt > 0,
+        )
+        check = DeliveryCheck(
+            stream,
+            self._source,
+            self._messages,
+            self._removals,
+            self._list_consumers,
+            self._read_state,
+            self._warn_once,
+        )
+        before, first_check = self._baselines[self._subject], not self._offset_read
+        return await check.run(before, saved, seen, changed=changed, first_check=first_check)
+
+    async def _list_consumers(self, required: bool) -> Any:
+        """List the consumers, or return None if a later check should try again."""
+        if not self._has_consumers():
+            return ()
+        if not (listed := await self._optional.list_consumers(required)):
             self.unverified += (evidence.UNLISTED,)
-            if listed is None or before.consumers:
-                if changed:
-                    self._warn_once(f"cannot yet verify {evidence.UNLISTED}")
-                seen.removed = seen.elected  # Postpone the decision, unless the leader changed.
-                return before
-        end = (saved.offset == hash_offset(seen.confirmed) and saved.seq) or state.last_seq
-        if listed and end < state.last_seq and (last := await self._messages.last()):
-            end = max(end, last.seq)
-        after = (await self._stream_info())[0].state if listed else state
-        removals = self._removals.gaps(), after.last_seq - after.messages
-        stream = consumers.Snapshot(state, *removals, settings, version, self._subject, end)
-        if stream.removed_above(saved.seq - 1) > stream.removed_above(saved.seq):
-            removed_end = max(removed_end, saved.seq)
-        stream = stream._replace(removed_end=removed_end)
-        if listed and removed != before.removed:
-            filters = {f for each in listed for f in consumers.filters_for(each, self._subject)}
-            filters -= {">", *settings["subjects"]}
-            matching = await self._removals.matching(filters)
-            stream = stream._replace(matching=matching, own_removed=own_removed)
-        now = consumers.read_progress(listed, stream)
-        if seen.has_sent and not weak:
-            seen.removed = changed or removed != before.removed
-            seen.consumers = consumers.compare(before, now, stream)
-        if seen.removed and not self._offset_read and (last := await self._messages.last()):
-            # Compare again, now counting an interrupted batch as this queue's messages. After a
-            # reboot its size is unknown, so `batch` is 0 and the forwarder reads it back instead.
-            batch = count_certain(self._sent(seen.confirmed[1], self._messages.offset(last)[1]))
-            with_batch = stream._replace(own_removed=stream.own_removed + batch)
-            findings = consumers.compare(before.after_send(batch), now, with_batch)
-            unread = all(each.missed for each in findings if each.main)
-            seen.unconfirmed_unread = batch > 0 and unread
-        for each in (each for each in seen.consumers if each.missed and each.main):
-            seen.deferred = bool((before.removed - saved.removed) % REMOVED_MODULUS)
-            if not seen.removed:
-                if stream.removed_after != removed:
-                    return before  # The next check will classify the concurrent removal.
-                self._warn_once(
-                    f"the consumer {each.name} has skipped at least {each.missed} messages, unless "
-                    "it was reset; the stream may still have them, so read them before purging it"
-                )
-        if seen.consumers:
-            now = consumers.remember_skips(before, now, stream)
-        baseline = Baseline(now, state.last_seq, removed, oldest, "", state.bytes, state.last_seq)
-        baseline = baseline._replace(removed_end=stream.removed_end)
-        return baseline if stream.deleted is None else baseline._replace(stored=stored)
+            if self._baselines[self._subject].consumers:  # An earlier check was able to list them.
+                return None
+        return listed
+
+    async def _read_state(self) -> Any:
+        return (await self._stream_info())[0].state
 
     def _amend(self, **fields: Any) -> None:
         self._baselines[self._subject] = self._baselines[self._subject]._replace(**fields)
@@ -639,71 +601,54 @@ class NatsSubject:
         earlier = [seq for offset, seq in numbers.items() if offset < contiguous]
         return contiguous, self._receipt_after(earlier, numbers[contiguous], contiguous)
 
-    async def _find_older_gaps(
-        self, last: Any, saved: Receipt, seen: Evidence
-    ) -> list[tuple[Offset, int]]:
-        """Search the subject's older messages for gaps, for example after a server restart.
+    async def _find_older_gaps(self, last: Any, saved: Receipt, seen: Evidence) -> list[Gap]:
+        """Return the gaps before the subject's newest message, `last`, that a resend must fill.
 
-        Return the offset and sequence number of the last message before each possible gap, or
-        (NO_OFFSET, 0) for a gap at the start of the subject. Raise SinkRefused if acked items may
-        be missing and the operator has not passed --acked.
+        An unfinished repair and a gap among unconfirmed messages need no decision, because their
+        items are already due to be sent. An earlier gap concerns acked items, which readers may
+        have processed. It raises SinkRefused unless the operator has passed --acked.
         """
-        gaps, end = [], self._confirmed or NO_OFFSET
-        if saved.repairing:
-            message = saved.seq and await self._messages.get(seq=saved.seq)
-            if await self._confirmed_is_intact():
-                gaps.append((end, saved.seq))
-            elif message and message.subject == self._subject:
-                gaps.append((self._messages.offset(message), message.seq))
-            else:
-                gaps.append((NO_OFFSET, 0))
+        search = GapSearch(self._messages, self._source, last, saved, self.receipt, seen)
         # Assume a restart on each new connection to a cluster. The leader may have restarted even
         # though another replica has kept running.
         restarted = bool(seen.lowered) or not saved.has_survivor(seen.running)
         restarted |= self._clustered and not self._offset_read
-        unsure = restarted or seen.unconfirmed_suspect
-        if unsure and not gaps and end < self._messages.offset(last) <= self._offered:
-            # Look for a gap among the messages that were sent but not confirmed. Their items are
-            # still queued, so a missing one is simply resent, even if a reader removed it.
-            start = end, saved.seq if self._confirmed and not seen.displaced else 0
-            if gap := await find_break(self._messages.scan(seen.read), start):
-                gaps.append(gap)
-        # `undone` means that a rollback may have removed resent messages that had filled a gap.
-        repaired = saved.repaired or (self.receipt > 0 and self._messages.offset(last) >= end)
-        undone = bool(repaired) and last.seq < saved.seq
-        gap = (NO_OFFSET, 0) if seen.corrupt else None
-        if not gap and (seen.suspect or not self._readers_remove):
-            elected = restarted and self._baselines[self._subject].leader != self._leader
-            doubt = seen.suspect or (elected and saved.created and not seen.drained)
-            read_all = (
-                undone or self.receipt == NO_EVIDENCE or bool(seen.suspect and seen.displaced)
-            )
-            if read_all or (doubt and (seen.deferred or self._removed != saved.removed)):
-                # Resent messages are stored out of order, so all messages must be read.
-                read_all |= seen.suspect and bool(saved.repaired or self.receipt < 0)
-                until = end if saved.reordered and last.seq >= saved.seq else NO_OFFSET
-                deleted = None if read_all else (await self._removals.deleted(self._state))[1]
-                whole, reordered = seen.suspect or undone, read_all and not self._readers_remove
-                gap = await self._messages.find_gap(deleted, whole, reordered, until, self._sent)
-                # If acks remove messages, _follow_chain() accepts a subject that ends before the
-                # confirmed message. A loss is suspected here, so treat that as a gap.
-                if not gap and self._readers_remove and self._messages.offset(last) < end:
-                    gap = self._messages.offset(last), last.seq
-        if undone and not seen.displaced:
+
+        due = None
+        if saved.repairing:
+            due = await self._locate_repair(saved, seen.confirmed)
+        elif restarted or seen.unconfirmed_suspect:
+            due = await search.among_unconfirmed(self._confirmed)
+        gap = await search.among_all(
+            partial(self._removals.deleted, self._state),
+            readers_remove=self._readers_remove,
+            elected=restarted and self._baselines[self._subject].leader != self._leader,
+            changed=self._removed != saved.removed,
+        )
+
+        # Record the rollback only after the search, because it can change `seen.suspect`.
+        if search.repair_was_undone and not seen.displaced:
             seen.displaced = f"the subject ends at message {last.seq}, but had reached {saved.seq}"
         weak = self._options.allow_weak and not self._in_doubt
         seen.replicas_in_doubt = self._clustered and seen.distrusted and not weak
         if seen.replicas_in_doubt and not gap:  # The other replicas may still have a gap.
-            gap, seen.leader_is_intact = (NO_OFFSET, 0), True
-        if gap:
-            # If the items after the gap will be sent anyway, no decision is needed. Otherwise the
-            # operator must choose whether to resend them.
-            pending = gap[0] >= min([end, *(offset for offset, _ in gaps)])
-            if pending or self._must_resend(seen, gap):
-                gaps.append(gap)
-        return gaps
+            gap, seen.leader_is_intact = AT_START, True
 
-    def _must_resend(self, seen: Evidence, gap: tuple[Offset, int] | None) -> bool:
+        resume_after = min(seen.confirmed, due[0]) if due else seen.confirmed
+        if gap and gap[0] < resume_after and not self._must_resend(seen, gap):
+            gap = None  # The operator chose to skip the missing items.
+        return [each for each in (due, gap) if each]
+
+    async def _locate_repair(self, saved: Receipt, confirmed: Offset) -> Gap:
+        """Return the place at which an unfinished resend must continue."""
+        message = saved.seq and await self._messages.get(seq=saved.seq)
+        if await self._confirmed_is_intact():
+            return confirmed, saved.seq
+        if message and message.subject == self._subject:
+            return self._messages.offset(message), message.seq
+        return AT_START
+
+    def _must_resend(self, seen: Evidence, gap: Gap | None) -> bool:
         """Return whether the operator chose to resend the items whose messages have disappeared.
 
         Raise SinkRefused if the operator has not passed --acked.

@@ -1,0 +1,218 @@
+"""Find out whether a stream's consumers received the messages removed since the last check.
+
+NATS reports neither the subject of a removed message nor whether it was delivered, so both are
+inferred from counters. This module reads the counters, `nats.consumers` compares them and defines
+the terms, and `nats.evidence` gives the verdict.
+
+Readers can remove messages during a check, so the order of the requests matters:
+
+1. The removals are read before the consumers. Otherwise a message that is delivered and removed
+   between the two requests would appear to have been missed.
+2. The total of removals is read again after the consumers. This reveals a concurrent removal, which
+   may have advanced their counters.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from mpqueue._model.ledger import count_certain
+from mpqueue.forward.nats import consumers, retention
+from mpqueue.forward.nats.chain import locate_removal
+from mpqueue.forward.nats.consumers import Baseline, Consumers, Snapshot
+from mpqueue.forward.nats.evidence import UNLISTED, Evidence
+from mpqueue.forward.nats.losses import Removals
+from mpqueue.forward.nats.messages import Messages
+from mpqueue.forward.nats.receipt import REMOVED_MODULUS, Receipt, hash_offset
+from mpqueue.forward.record import Source
+
+
+class Stream(NamedTuple):
+    """What the sink knows about the stream before it examines the consumers."""
+
+    subject: str
+    state: Any
+    settings: Any
+    version: tuple[int, ...]
+    times: tuple[float, float]  # The result of `retention.message_times()`.
+    max_payload: int
+    new_leader: bool  # Whether the leader differs from the one in the receipt.
+    valid_receipt: bool  # Whether the receipt describes this stream and records no loss.
+
+    @property
+    def removed(self) -> int:
+        """The number of messages that the stream has ever removed."""
+        return int(self.state.last_seq - self.state.messages)
+
+
+class _SubjectCounts(NamedTuple):
+    stored: int  # The number of messages in the subject.
+    removed: int  # See `Snapshot.own_removed`.
+    removed_end: int  # See `Snapshot.removed_end`.
+
+
+@dataclass(frozen=True)
+class DeliveryCheck:
+    """One comparison of a stream's removals with the progress of its consumers."""
+
+    stream: Stream
+    source: Source
+    messages: Messages
+    removals: Removals
+    # This function returns None if the consumers cannot be listed now. Its argument is whether to
+    # wait for a consumer that does not respond.
+    list_consumers: Callable[[bool], Awaitable[Any]]
+    read_state: Callable[[], Awaitable[Any]]
+    warn: Callable[[str], None]
+
+    async def run(
+        self, before: Baseline, saved: Receipt, seen: Evidence, *, changed: bool, first_check: bool
+    ) -> Baseline:
+        """Add the findings to `seen`, and return the baseline for the next check.
+
+        If the decision must be postponed, the old baseline is returned, so that the next check sees
+        the same removals again.
+
+        Args:
+            before: The baseline of the last completed check.
+            saved: The last receipt.
+            seen: The evidence of the current check.
+            changed: Whether the total of removals differs from that in the receipt, and the queue
+                has sent messages to the stream.
+            first_check: Whether the subject can end with an interrupted batch, as it can on a new
+                connection.
+        """
+        stream, settings = self.stream, self._effective_settings(before)
+        # Removals are expected if the operator has accepted a setting that discards messages.
+        weak = retention.find_weakness(settings, stream.subject, stream.version, clustered=False)
+        seen.elected = changed and stream.new_leader and not (weak or seen.suspect)
+
+        before, counts = await self._count_subject(before)
+        if (listed := await self.list_consumers(seen.elected)) is None:
+            if changed:
+                self.warn(f"cannot yet verify {UNLISTED}")
+            seen.removed = seen.elected  # Postpone the decision, unless the leader changed.
+            return before
+        end = await self._subject_end(saved, seen, listed)
+        snapshot = await self._take_snapshot(before, saved, settings, counts, listed, end)
+        now = consumers.read_progress(listed, snapshot)
+
+        if seen.has_sent and not weak:
+            seen.removed = changed or stream.removed != before.removed
+            seen.consumers = consumers.compare(before, now, snapshot)
+        if seen.removed and first_check:
+            seen.unconfirmed_unread = await self._batch_was_missed(before, now, snapshot, seen)
+        if skipping := [each for each in seen.consumers if each.missed and each.main]:
+            # A check that postpones its decision updates the receipt, but not the baseline.
+            seen.deferred = bool((before.removed - saved.removed) % REMOVED_MODULUS)
+        if skipping and not seen.removed:
+            if snapshot.removed_after != stream.removed:
+                return before  # The next check will classify the concurrent removal.
+            for each in skipping:
+                self.warn(
+                    f"the consumer {each.name} has skipped at least {each.missed} messages, unless "
+                    "it was reset; the stream may still have them, so read them before purging it"
+                )
+
+        return Baseline(
+            consumers=consumers.remember_skips(before, now, snapshot) if seen.consumers else now,
+            last_seq=stream.state.last_seq,
+            removed=stream.removed,
+            oldest=stream.times[0],
+            size=stream.state.bytes,
+            size_seq=stream.state.last_seq,
+            stored=0 if snapshot.deleted is None else counts.stored,
+            removed_end=snapshot.removed_end,
+        )
+
+    def _effective_settings(self, before: Baseline) -> dict[str, Any]:
+        """Return the settings without the limits that cannot have been reached since `before`."""
+        stream, last_seq = self.stream, self.stream.state.last_seq
+        age_s = stream.times[1] - before.oldest
+        # Count each new message as twice the largest payload, to allow for its metadata.
+        size = before.size + (last_seq - before.size_seq) * 2 * stream.max_payload
+        return retention.without_unreached(stream.settings, age_s, last_seq - before.removed, size)
+
+    async def _count_subject(self, before: Baseline) -> tuple[Baseline, _SubjectCounts]:
+        """Count the subject's stored and removed messages, and locate its newest removed one.
+
+        Also return `before`, corrected for any messages that another copy of the queue has sent.
+        """
+        stream, state = self.stream, self.stream.state
+        inherited = await self.messages.next_link(1) if self.source.inherited else None
+        stored, removed_meanwhile = await self.removals.count_stored(stream.subject, state)
+        if inherited and before.last_item is not None:
+            # The original queue may have sent more messages after this queue's backup was made. Add
+            # them to the expected count, or they would hide an equal number of removals.
+            known = self.source.count_possible(inherited.offset[1] - 1, before.last_item)
+            unknown = min(stored - known, state.last_seq - before.last_seq)
+            before = before.after_send(max(0, unknown))
+        removed = before.stored - stored - removed_meanwhile
+
+        same_numbers = stream.valid_receipt and before.removed_end <= state.last_seq
+        removed_end = before.removed_end if same_numbers else 0
+        shared = stream.settings["subjects"] != [stream.subject]
+        if shared and stream.removed != before.removed and (removed > 0 or inherited):
+            # Only the chain of messages shows which of the removed numbers had this subject.
+            deleted = self.removals.gaps() or ()
+            removed_end = await locate_removal(self.messages.next_link, deleted, removed_end)
+            removed = max(removed, 1 if removed_end > before.removed_end else 0)
+        return before, _SubjectCounts(stored, removed, removed_end)
+
+    async def _subject_end(self, saved: Receipt, seen: Evidence, listed: Any) -> int:
+        """Return an upper bound for the sequence numbers of the subject's messages."""
+        last_seq: int = self.stream.state.last_seq
+        receipt_is_current = saved.offset == hash_offset(seen.confirmed)
+        end = saved.seq if receipt_is_current and saved.seq else last_seq
+        if listed and end < last_seq and (last := await self.messages.last()):
+            end = max(end, last.seq)  # Unconfirmed messages can follow the confirmed one.
+        return end
+
+    async def _take_snapshot(
+        self,
+        before: Baseline,
+        saved: Receipt,
+        settings: Any,
+        counts: _SubjectCounts,
+        listed: Any,
+        end: int,
+    ) -> Snapshot:
+        """Complete the observations of the stream after its consumers have been listed."""
+        stream = self.stream
+        after = await self.read_state() if listed else stream.state
+        snapshot = Snapshot(
+            state=stream.state,
+            deleted=self.removals.gaps(),
+            removed_after=after.last_seq - after.messages,
+            settings=settings,
+            version=stream.version,
+            subject=stream.subject,
+            end=end,
+            removed_end=counts.removed_end,
+        )
+        if snapshot.removed_above(saved.seq - 1) > snapshot.removed_above(saved.seq):
+            # The confirmed message was removed, and it is known to have had this subject.
+            snapshot = snapshot._replace(removed_end=max(counts.removed_end, saved.seq))
+        if listed and stream.removed != before.removed:
+            # A consumer also skips the messages that its filter excludes, so count those.
+            filters = {f for each in listed for f in consumers.filters_for(each, stream.subject)}
+            matching = await self.removals.matching(filters - {">", *settings["subjects"]})
+            snapshot = snapshot._replace(matching=matching, own_removed=counts.removed)
+        return snapshot
+
+    async def _batch_was_missed(
+        self, before: Baseline, now: Consumers, snapshot: Snapshot, seen: Evidence
+    ) -> bool:
+        """Return whether messages of an interrupted batch may have been removed before delivery.
+
+        The baseline does not count that batch, so the comparison is repeated with it. After a
+        reboot, its size is unknown and counts as 0. The forwarder then reads it back instead.
+        """
+        if not (last := await self.messages.last()):
+            return False
+        size = count_certain(self.source.sent(seen.confirmed[1], self.messages.offset(last)[1]))
+        with_batch = snapshot._replace(own_removed=snapshot.own_removed + size)
+        findings = consumers.compare(before.after_send(size), now, with_batch)
+        return size > 0 and all(each.missed for each in findings if each.main)

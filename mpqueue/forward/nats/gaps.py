@@ -1,0 +1,97 @@
+"""Search a subject for gaps that its newest messages do not reveal.
+
+Following the whole chain of messages (see `nats.chain`) is slow, and it also finds the gaps that
+readers leave when they remove messages. The evidence of the current check therefore determines
+whether the subject is searched, and how much of it is read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any
+
+from mpqueue._model.ledger import NO_EVIDENCE
+from mpqueue._model.offset import Offset
+from mpqueue.forward.nats.chain import find_break
+from mpqueue.forward.nats.evidence import Evidence
+from mpqueue.forward.nats.messages import NO_OFFSET, Messages
+from mpqueue.forward.nats.receipt import Receipt
+from mpqueue.forward.record import Source
+
+Gap = tuple[Offset, int]
+"""The offset and the stream sequence number of the last message before a gap."""
+
+AT_START: Gap = (NO_OFFSET, 0)
+"""A gap at the start of the subject, or at an unknown place."""
+
+
+@dataclass(frozen=True)
+class GapSearch:
+    """The search of one check. It does not change the evidence."""
+
+    messages: Messages
+    source: Source
+    last: Any  # The subject's newest message.
+    saved: Receipt  # The receipt at the start of the check.
+    receipt: int  # The current receipt. It is negative after a known loss.
+    seen: Evidence
+
+    @property
+    def repair_was_undone(self) -> bool:
+        """Whether a rollback may have removed resent messages that had filled a gap."""
+        reaches_end = self.receipt > 0 and self.messages.offset(self.last) >= self.seen.confirmed
+        return bool(self.saved.repaired or reaches_end) and self.last.seq < self.saved.seq
+
+    async def among_unconfirmed(self, confirmed: Offset | None) -> Gap | None:
+        """Return the first gap among the messages that this queue sent after `confirmed`."""
+        end = confirmed or NO_OFFSET
+        if not end < self.messages.offset(self.last) <= self.source.offered:
+            return None
+        seq = self.saved.seq if confirmed and not self.seen.displaced else 0
+        return await find_break(self.messages.scan(self.seen.read), (end, seq))
+
+    async def among_all(
+        self,
+        list_deleted: Callable[[], Awaitable[tuple[int, set[int] | None]]],
+        *,
+        readers_remove: bool,
+        elected: bool,
+        changed: bool,
+    ) -> Gap | None:
+        """Return the subject's first gap, or None if there is no gap or no reason to search.
+
+        Args:
+            list_deleted: Calls `Removals.deleted()`.
+            readers_remove: Whether the stream removes messages when they are acked.
+            elected: Whether the leader may have changed or restarted since the last check.
+            changed: Whether the total of removals differs from that in the receipt.
+        """
+        saved, seen, last, undone = self.saved, self.seen, self.last, self.repair_was_undone
+        if seen.corrupt:
+            return AT_START
+        if readers_remove and not seen.suspect:
+            return None  # Gaps are normal, because readers can ack in any order.
+
+        # A stream that was rolled back, copied or renumbered does not list its missing messages as
+        # removed. Any other stream can have a new gap only if it reports new removals.
+        unlisted = undone or self.receipt == NO_EVIDENCE or bool(seen.suspect and seen.displaced)
+        in_doubt = seen.suspect or (elected and saved.created and not seen.drained)
+        if not (unlisted or (in_doubt and (changed or seen.deferred))):
+            return None
+
+        # It is normally enough to read the neighbors of the removed messages. However, resent
+        # messages are stored out of order, so all messages must be read after a resend.
+        read_all = unlisted or (seen.suspect and bool(saved.repaired or self.receipt < 0))
+        gap = await self.messages.find_gap(
+            deleted=None if read_all else (await list_deleted())[1],
+            whole=seen.suspect or undone,
+            reordered=read_all and not readers_remove,
+            until=seen.confirmed if saved.reordered and last.seq >= saved.seq else NO_OFFSET,
+            sent=self.source.sent,
+        )
+        # If acks remove messages, the sink normally accepts a subject that ends before the
+        # confirmed message. A loss is suspected here, so treat that as a gap.
+        if not gap and readers_remove and self.messages.offset(last) < seen.confirmed:
+            return self.messages.offset(last), last.seq
+        return gap
