@@ -37,10 +37,8 @@ an older copy. P is then moved back, so that those entries can be written again:
 - If entries do not contain their positions, the loss is detected because F has the same first line
   as before but fewer lines. The caller computes P from the number of lost lines.
 
-If another program rotates F, the rotated file is checked for lost entries in the same way. That
-file is either still open, or is named like F with a number or date added, and may be compressed. It
-is recognized by its first line, and is complete if its 64 bytes before S (the "tail") match the
-checkpoint. If no rotated file is found, the outcome depends on the state of F:
+If another program rotates F, the rotated file is checked for lost entries in the same way (see
+`rotated_copies`). If no rotated file is found, the outcome depends on the state of F:
 
 - F was emptied, or was rotated or restored empty. If entries contain their positions, the caller
   decides whether to reset P. Otherwise P moves back, so that the lines of F are written again. A
@@ -59,15 +57,16 @@ import os
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import BinaryIO, Self
+from typing import Self
 
 from mpqueue import _native
-from mpqueue._sinks import line_files, rotated_names
+from mpqueue._sinks import line_files, rotated_copies, rotated_names
 from mpqueue._sinks.checkpoint import Checkpoint, CheckpointFile
 from mpqueue._sinks.line_audit import Audit, FileVanished, checksum
 from mpqueue._sinks.line_files import CHUNK, TAIL, Head, Position, bytes_before, head_of, read_head
+from mpqueue._sinks.rotated_copies import CopySearch, Fate
 from mpqueue._util import descriptors
-from mpqueue._util.linux import boot_id, descriptor_path, inode_generation
+from mpqueue._util.linux import boot_id, inode_generation
 from mpqueue._util.plural import count
 from mpqueue._util.queue_files import refuse_queue_file
 
@@ -221,11 +220,7 @@ class RotatingFile:
 
     def was_deleted(self) -> bool:
         """Return whether the open file was deleted without a rename, and `path` has no data."""
-        if self._file is None or self._file.closed or os.fstat(self._fd).st_nlink:
-            return False
-        deleted = descriptor_path(self._fd) == f"{self.path} (deleted)"
-        successor = descriptors.stat_first(self.path)  # _adopt() checks a file that has data.
-        return deleted and not (successor and successor.st_size)
+        return rotated_copies.was_deleted(self.path, self._file)
 
     def _require_checkpoint(self) -> None:
         if self.stale:
@@ -370,7 +365,7 @@ class RotatingFile:
 
     def _missed_rotation(self) -> bool:
         """Return whether another program has rotated the file during a batch. If so, warn."""
-        if rotated := not self._is_current_file():
+        if rotated := not rotated_copies.is_current(self.path, self._file):
             self._warn(
                 f"{self.path}: the file was rotated during a batch, so that batch may appear twice"
             )
@@ -459,7 +454,7 @@ class RotatingFile:
         """If the open file lost its last items and was then rotated, arrange to rewrite them."""
         if self._inode and bytes_before(self._fd, self._size) == self._tail:
             return
-        if not self._is_current_file():  # If the file was not rotated, _adopt() checks it.
+        if not rotated_copies.is_current(self.path, self._file):  # Otherwise _adopt() checks it.
             size, is_copy = os.fstat(self._fd).st_size, self._head.matches(read_head(self._fd))
             if self._rewind is not None and is_copy:
                 self._count_lines(self._fd, size, False, self._rewind)
@@ -472,54 +467,88 @@ class RotatingFile:
             self._decide(gap=True)
 
     def _check_rotated_copy(self) -> None:
-        """Look for a rotated copy of the file, and arrange to rewrite the items that it lacks.
+        """Find the lines that were written to the file, and arrange to rewrite any missing ones.
 
-        This covers rotation by copying, such as logrotate's copytruncate. If the file was emptied
-        and no copy is found, rewrite all its lines or ask for the operator's choice.
+        For example, logrotate's copytruncate copies the file and then empties it. The lines that
+        were written between those two steps are in neither file.
         """
         undecided, self._undecided = self._undecided, False
         if not self._head.start:
+            return  # The file had no lines.
+        match self._copy_search().find(self._file, detect_deletion=bool(self._on_missing)):
+            case Fate.IN_PLACE:
+                pass  # _adopt() or _check_previous_file() checks whether the last lines remain.
+            case Fate.ROTATED:
+                self._forget_lines()
+            case line_files.Contents() as incomplete_copy:
+                self._move_back_to_copy(incomplete_copy)
+                self._forget_lines()
+            case Fate.DELETED:
+                self._handle_missing_copy(known_loss=True)
+            case Fate.NOT_FOUND:
+                self._handle_missing_copy(known_loss=undecided)
+
+    def _copy_search(self) -> CopySearch:
+        def flush(copy: int) -> None:  # logrotate may have left the copy unflushed.
+            self._flush(copy)
+            self._flush_directory()
+
+        return CopySearch(self.path, self._head, *self._end, self._lines, self._position_of, flush)
+
+    def _forget_lines(self) -> None:
+        """Treat the file at `path` as a new one, even if it starts with the same line."""
+        self._lines, self._head = 0, Head()
+
+    def _move_back_to_copy(self, copy: line_files.Contents) -> None:
+        """Move the resume point back to the last entry of an incomplete rotated copy."""
+        if self._position_of is not None:
+            self._position = min(self._position, copy.last or self._start)
+        elif self._rewind is not None:
+            self._compare_lines(copy.lines, self._head, copy.ending, self._rewind)
+
+    def _handle_missing_copy(self, *, known_loss: bool) -> None:
+        """Decide whether lines that are in no file were erased or were rotated to another place.
+
+        The module's docstring lists the outcomes. `known_loss` is true if the file was deleted, or
+        if an earlier check found a loss that still awaits the operator's choice.
+        """
+        if (before := self.position) is None:
             return
-        original = self._file is not None and self._is_original(self._file)
-        intact = original and self._has_tail(bytes_before(self._fd, self._end[0]))
-        if intact and self._is_current_file():
-            return
-        if self._on_missing and self.was_deleted():  # No reader can open the original any more.
-            undecided, original, intact = True, False, False
-        for _ in range(2):  # A copy can be renamed or compressed during the first search.
-            if intact or self._has_complete_copy():
-                # The current file is a new one, even if it starts with the same line.
-                self._lines, self._head = 0, Head()
-                return
-            if original or any(map(self._check_copy, line_files.names_of(self.path))):
-                return
-        if self.position is None:
-            return
-        emptied = undecided or self._was_emptied()
-        found = line_files.read(self.path, lambda f: line_files.summarize(f, self._position_of))
-        before = self._position
-        if self._rewind is not None:
-            if emptied:
+        path, checkpoint_file = self.path, self._checkpoints.file
+        erased = known_loss or rotated_copies.was_emptied(path, self._file, checkpoint_file)
+        current = line_files.read(path, lambda file: line_files.summarize(file, self._position_of))
+        ending = current.ending if current else b""
+        has_entries = bool(current and current.last)
+
+        if self._rewind is not None:  # logd rewrites lines without asking the operator.
+            if erased:
                 self._rewind_emptied(self._rewind)
-            if found and found.size and self._locate is not None:
-                self._move_back(self._locate(self._position, found.ending))
-        elif emptied and not undecided and self._audit and self._audit.was_copied_empty():
+            if ending and self._locate is not None:  # The file may be an older log.
+                self._move_back(self._locate(self._position, ending))
+        elif erased and not known_loss and self._audit and self._audit.was_copied_empty():
+            # copytruncate copied the file before its first entry, so rewrite all its entries.
             self._position = min(self._position, self._start)
         elif self._on_missing and self._position_of:
-            unreadable = line_files.has_corrupt_successor(self.path)
-            if emptied or unreadable or (self._lines and found and found.size and not found.last):
-                self._decide(gap=bool(found and found.last))
+            corrupt_copy = line_files.has_corrupt_successor(path)
+            overwritten = self._lines and ending and not has_entries
+            if erased or corrupt_copy or overwritten:
+                self._decide(gap=has_entries)
                 return
+
         renamed = self._file and not self._file.closed and not self.was_deleted()
-        if self._lines and self._position == before and not (renamed or (found and found.last)):
-            if self._audit and self._audit.checking:
-                raise FileVanished(self._position)
-            step = "pass --acked resend" if self._audit else "move the remaining logs away"
-            self._warn(
-                f"{self.path}: the previous file and its {count(self._lines, 'line')} cannot be "
-                "found, so a rotation is assumed. If the lines were not saved, stop this command, "
-                f"delete the .mark file and {step} to write all retained items again"
-            )
+        if self._lines and self._position == before and not (renamed or has_entries):
+            self._assume_rotation()
+
+    def _assume_rotation(self) -> None:
+        """Report that the file has disappeared without any sign of a rotation or of a loss."""
+        if self._audit and self._audit.checking:
+            raise FileVanished(self._position)
+        step = "pass --acked resend" if self._audit else "move the remaining logs away"
+        self._warn(
+            f"{self.path}: the previous file and its {count(self._lines, 'line')} cannot be "
+            "found, so a rotation is assumed. If the lines were not saved, stop this command, "
+            f"delete the .mark file and {step} to write all retained items again"
+        )
 
     def _decide(self, *, gap: bool) -> None:
         if self._audit and self._saved is not None:
@@ -555,76 +584,6 @@ class RotatingFile:
     def _move_back(self, position: Position) -> None:
         if position < self._position:
             self._position, self._start = position, (0, 0)
-
-    def _was_emptied(self) -> bool:
-        """Return whether the data file, of which there is no copy, was emptied and not rotated."""
-        if self._file is not None and not self._file.closed:
-            # If the open file has another name and has data, it may only have reused the inode.
-            blank = os.pread(self._fd, 2, 0) in line_files.BLANK
-            if self._is_current_file() or (blank and os.fstat(self._fd).st_nlink > 0):
-                return True
-        written = os.fstat(self._checkpoints.file.fileno()).st_mtime_ns
-        return line_files.has_empty_successor(self.path, written)
-
-    def _is_current_file(self) -> bool:
-        """Return whether `path` still names the open file."""
-        with contextlib.suppress(FileNotFoundError):
-            if self._file is not None and not self._file.closed:
-                return os.path.samestat(os.fstat(self._fd), os.stat(self.path))
-        return False
-
-    def _has_tail(self, tail: bytes) -> bool:
-        """Return whether `tail` matches the saved hash of the last 64 bytes that were written."""
-        return _native.xxh64(tail) == self._end[1]
-
-    def _has_complete_copy(self) -> bool:
-        """Return whether a rotated file has the first line and the last 64 bytes written."""
-
-        def is_complete(file: BinaryIO) -> bool:
-            if not self._head.matches(head_of(file.readline())):
-                return False
-            start = file.seek(max(0, self._end[0] - TAIL))
-            return self._has_tail(file.read(min(TAIL, self._end[0] - start))) and self._keep(file)
-
-        rotated = line_files.names_of(self.path)[1:]
-        return any(line_files.read(name, is_complete) for name in rotated)
-
-    def _keep(self, copy: BinaryIO) -> bool:
-        """Flush a rotated copy, which logrotate may have left unflushed. Always return True."""
-        self._flush(copy.fileno())
-        self._flush_directory()
-        return True
-
-    def _check_copy(self, name: str) -> bool:
-        """Return whether the file `name` may be an incomplete copy of the data file.
-
-        If so, and if it is a rotated file, move `position` back to its last entry.
-        """
-
-        def summarize(file: BinaryIO) -> line_files.Contents | None:
-            if not self._head.matches(head_of(file.readline())):
-                return None
-            found = line_files.summarize(file, self._position_of)
-            self._keep(file)
-            return found
-
-        found = line_files.read(name, summarize)
-        if found is None or name == self.path:  # _adopt() checks the current file.
-            return found is not None
-        if self._position_of is not None:
-            self._position = min(self._position, found.last or self._start)
-        elif found.size >= self._end[0] and found.lines >= self._lines:
-            return False  # It ends differently, so it is another file with the same first line.
-        elif self._rewind is not None:
-            self._compare_lines(found.lines, self._head, found.ending, self._rewind)
-        self._lines, self._head = 0, Head()
-        return True
-
-    def _is_original(self, file: descriptors.Descriptor) -> bool:
-        """Return whether an open file has not been deleted and still starts with the same line."""
-        if file.closed or not os.fstat(file.fileno()).st_nlink:
-            return False
-        return self._head.matches(read_head(file.fileno()))
 
     def _adopt(self, size: int, same_inode: bool) -> None:
         """Continue after the first `size` bytes of a new or changed file, ending any partial line.
@@ -750,7 +709,7 @@ class RotatingFile:
         size = os.fstat(fd).st_size
         rebooted = saved.boot not in (self._boot, boot_id())
         if size < saved.size or _native.xxh64(self._tail) != saved.tail:
-            if not self._has_complete_copy():
+            if not self._copy_search().has_complete_copy():
                 self._warn(f"{path}: the file was changed by another program or by a power cut")
             self._inode = 0  # The saved line count does not describe this file.
         elif size > saved.size:

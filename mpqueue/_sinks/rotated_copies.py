@@ -1,0 +1,132 @@
+"""Find out what became of an output file that another program may have rotated.
+
+A file that was renamed is still open. A file that was copied, as by logrotate's copytruncate, must
+be searched for. The copy is named like the file with a number or date added, and may be compressed.
+It is recognized by its first line, and is complete if it also has the last 64 bytes that were
+written (the "tail") at the same offset.
+
+This module changes no file. `mpqueue._sinks.rotating_file` decides which entries to write again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable
+from enum import Enum, auto
+from typing import BinaryIO, NamedTuple
+
+from mpqueue import _native
+from mpqueue._sinks import line_files
+from mpqueue._sinks.line_files import TAIL, Contents, Head, Position, head_of, read_head
+from mpqueue._util.descriptors import Descriptor, stat_first
+from mpqueue._util.linux import descriptor_path
+
+
+class Fate(Enum):
+    """What became of the lines that were written to the output file."""
+
+    IN_PLACE = auto()  # The first line is still in the open file or in the file at the path.
+    ROTATED = auto()  # A rotated file has all the lines.
+    DELETED = auto()  # The file was deleted without a rename, and there is no copy.
+    NOT_FOUND = auto()  # No file has the first line.
+
+
+class CopySearch(NamedTuple):
+    """A search for the lines that were written to `path`, as the checkpoint describes them."""
+
+    path: str
+    head: Head
+    size: int
+    tail_hash: int
+    lines: int
+    position_of: Callable[[bytes], Position | None] | None
+    flush: Callable[[int], None]  # Makes a copy durable before the writer relies on it.
+
+    def find(self, file: Descriptor | None, *, detect_deletion: bool) -> Fate | Contents:
+        """Return what became of the lines, or the contents of an incomplete rotated copy.
+
+        `file` is the file to which they were written. The result can be DELETED only if
+        `detect_deletion` is true.
+        """
+        has_start, has_all = self._examine(file)
+        if has_all and is_current(self.path, file):
+            return Fate.IN_PLACE
+        if detect_deletion and was_deleted(self.path, file):
+            return self._search_directory() or Fate.DELETED
+        if has_start:
+            return Fate.ROTATED if has_all or self.has_complete_copy() else Fate.IN_PLACE
+        return self._search_directory() or Fate.NOT_FOUND
+
+    def has_complete_copy(self) -> bool:
+        """Return whether a rotated file has the first line and the tail."""
+        rotated = line_files.names_of(self.path)[1:]
+        return any(line_files.read(name, self._is_complete) for name in rotated)
+
+    def _examine(self, file: Descriptor | None) -> tuple[bool, bool]:
+        """Return whether `file` exists and has the first line, and whether it also has the tail."""
+        if file is None or file.closed or not os.fstat(file.fileno()).st_nlink:
+            return False, False
+        if not self.head.matches(read_head(file.fileno())):
+            return False, False
+        tail = line_files.bytes_before(file.fileno(), self.size)
+        return True, _native.xxh64(tail) == self.tail_hash
+
+    def _search_directory(self) -> Fate | Contents | None:
+        """Look for a complete copy, and otherwise for the newest file that has the first line."""
+        for _ in range(2):  # A copy can be renamed or compressed during the first search.
+            if self.has_complete_copy():
+                return Fate.ROTATED
+            for name in line_files.names_of(self.path):
+                if (found := line_files.read(name, self._summarize_copy)) is None:
+                    continue
+                if name == self.path:
+                    return Fate.IN_PLACE
+                # If entries do not contain their positions, unrelated files can have the same first
+                # line. A file without the tail then counts as a copy only if it is shorter.
+                if self.position_of or found.size < self.size or found.lines < self.lines:
+                    return found
+        return None
+
+    def _is_complete(self, file: BinaryIO) -> bool:
+        if not self.head.matches(head_of(file.readline())):
+            return False
+        start = file.seek(max(0, self.size - TAIL))
+        if _native.xxh64(file.read(min(TAIL, self.size - start))) != self.tail_hash:
+            return False
+        self.flush(file.fileno())
+        return True
+
+    def _summarize_copy(self, file: BinaryIO) -> Contents | None:
+        if not self.head.matches(head_of(file.readline())):
+            return None
+        found = line_files.summarize(file, self.position_of)
+        self.flush(file.fileno())
+        return found
+
+
+def is_current(path: str, file: Descriptor | None) -> bool:
+    """Return whether `path` still names the open file."""
+    with contextlib.suppress(FileNotFoundError):
+        if file is not None and not file.closed:
+            return os.path.samestat(os.fstat(file.fileno()), os.stat(path))
+    return False
+
+
+def was_deleted(path: str, file: Descriptor | None) -> bool:
+    """Return whether the open file was deleted without a rename, and `path` has no data."""
+    if file is None or file.closed or os.fstat(file.fileno()).st_nlink:
+        return False
+    deleted = descriptor_path(file.fileno()) == f"{path} (deleted)"
+    successor = stat_first(path)  # The writer checks a file that has data when it opens that file.
+    return deleted and not (successor and successor.st_size)
+
+
+def was_emptied(path: str, file: Descriptor | None, checkpoint_file: Descriptor) -> bool:
+    """Return whether the output file, of which there is no copy, was emptied and not rotated."""
+    if file is not None and not file.closed:
+        # If the open file has another name and has data, it may only have reused the inode.
+        blank = os.pread(file.fileno(), 2, 0) in line_files.BLANK
+        if is_current(path, file) or (blank and os.fstat(file.fileno()).st_nlink > 0):
+            return True
+    return line_files.has_empty_successor(path, os.fstat(checkpoint_file.fileno()).st_mtime_ns)
