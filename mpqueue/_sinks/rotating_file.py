@@ -280,7 +280,11 @@ class RotatingFile:
         be rewritten.
         """
         if self._position != last:
-            raise OSError(errno.ESTALE, "the file has lost its last entries", self.path)
+            text = (
+                "another program has rotated or changed the file, so the lines that it removed "
+                "will be written again if the queue still stores them"
+            )
+            raise OSError(errno.ESTALE, text, self.path)
 
     # ---- The data file
 
@@ -503,8 +507,12 @@ class RotatingFile:
         """Move the resume point back to the last entry of an incomplete rotated copy."""
         if self._position_of is not None:
             self._position = min(self._position, copy.last or self._start)
-        elif self._rewind is not None:
-            self._compare_lines(copy.lines, self._head, copy.ending, self._rewind)
+        elif self._rewind is not None and (missing := self._lines - copy.lines) > 0:
+            self._warn(
+                f"{self.path}: the rotated copy ends {count(missing, 'line')} early, which is "
+                "normal with logrotate's copytruncate; restoring the rest from the queue"
+            )
+            self._move_back(self._rewind(self._position, missing, copy.ending, (0, 0)))
 
     def _handle_missing_copy(self, *, known_loss: bool) -> None:
         """Decide whether lines that are in no file were erased or were rotated to another place.

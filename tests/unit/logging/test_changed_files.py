@@ -361,3 +361,24 @@ def test_logd_rewrites_a_log_that_was_emptied_with_echo_and_then_rotated(
     _write(spool, out, "01")
     empty_and_rotate()
     assert (_write(spool, out, "2"), _text(out)) == (exit_codes.OK, "012")
+
+
+def test_logd_explains_a_copytruncate_that_loses_nothing(
+    spool: Path, out: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def truncate_and_write(file: RotatingFile, entries: Any) -> None:
+        monkeypatch.setattr(RotatingFile, "write", write)
+        os.truncate(out, 0)
+        write(file, entries)
+
+    _write(spool, out, "0")
+    shutil.copy(out, copy := Path(f"{out}.1"))
+    _write(spool, out, "12")
+    write = RotatingFile.write
+    monkeypatch.setattr(RotatingFile, "write", truncate_and_write)
+    assert _write(spool, out, "3") == exit_codes.OK
+    assert (_text(copy), _text(out)) == ("0", "123")
+    stderr = capsys.readouterr().err
+    assert "has lost" not in stderr
+    assert "rotated copy ends 2 lines early" in stderr
+    assert "will be written again" in stderr

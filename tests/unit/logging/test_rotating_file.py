@@ -471,6 +471,6 @@ def test_rotation_does_not_hide_a_truncation_during_the_batch(tmp_path: Path) ->
     out, rewind = tmp_path / "out", mock.Mock(return_value=(0, 0))
     with RotatingFile(out, "queue", synced=False, max_bytes=4, rewind=rewind) as file:
         file.write([((1, 1), b"1\n")])
-        with pytest.raises(OSError, match="lost its last entries"):
+        with pytest.raises(OSError, match="has rotated or changed the file"):
             file.write(entries())
         assert file.position is None
