@@ -366,7 +366,10 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
     def qsize(self) -> int:
         """Return the number of ready items. `len(q)` also counts delayed and in-flight items."""
-        return int(self._stats()["ready_items"])
+        return self._ready_count.count(self)
+
+    def _consumer_is_other(self) -> bool:
+        return bool(self._stats()["consumer_is_other"])
 
     def shutdown(self, immediate: bool = False) -> None:
         """Shut down this handle, like `queue.Queue.shutdown` in Python 3.13.
@@ -480,7 +483,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
                 with self.consumer() as temporary:
                     temporary.checkpoint()
         except ConsumerBusy:
-            if self._stats()["consumer_is_other"] or not may_retry:
+            if self._consumer_is_other() or not may_retry:
                 raise
             return False
         except Closed:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Generic
 from typing_extensions import TypeVar
 
 from mpqueue._core import unwinding
+from mpqueue._core.ready_count import ReadyCount
 from mpqueue._core.stall import NO_PROGRESS_S
 from mpqueue._core.tasks import SLOW_WARN_SECONDS, STALL_WARN_SECONDS, TOO_MANY, Tasks
 from mpqueue._native import getpid
@@ -121,6 +122,7 @@ class StdlibMixin(Generic[T]):
 
     def _init_tasks(self, auto_ack: bool) -> None:
         self._auto_ack = auto_ack
+        self._ready_count = ReadyCount()
         # Keyed by pid: a forked child must not use its parent's items or locks.
         self._tasks: dict[int, Tasks] = {}
         self._role_locks: dict[int, threading.RLock] = {}
@@ -264,7 +266,8 @@ class StdlibMixin(Generic[T]):
         closed or dropped. The next consumer then receives the unacked items again.
 
         Args:
-            block: Whether to wait for an item.
+            block: Whether to wait for an item. If qsize() or empty() has counted an item whose put
+                is still in progress, even a non-blocking call waits up to one second for it.
             timeout: Maximum number of seconds to wait, or None for no limit.
 
         Returns:
@@ -402,7 +405,17 @@ class StdlibMixin(Generic[T]):
         if not self.closed:
             self._check_exists()
             self._retry_dead_letters()
+            if self._auto_ack and self._consumer_is_other():
+                log.warn_caller(
+                    f"{self.path}: join() may have returned before the consumer finished its last "
+                    "items, because with auto_ack=True it cannot see task_done() calls in another "
+                    "process or handle. Open the queue without auto_ack"
+                )
         return True
+
+    def _consumer_is_other(self) -> bool:
+        """Return whether another handle, in any process, holds the consumer role."""
+        return False
 
     def _own_progress(self) -> int | None:
         """Return a counter that grows as items finish, or None if this process has no consumer."""

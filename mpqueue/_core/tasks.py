@@ -403,6 +403,8 @@ class Tasks(FastTasks):
         if len(self._interrupted) >= UNACKED_MAX:
             self._retry_interrupted()
         item = None if self._at_limit() else self.consumer.reserve(0)
+        if item is None and timeout == 0 and not self._at_limit():
+            item = queue._ready_count.reserve(queue, self.consumer)
         return self._wait(queue, deadline) if item is None else item
 
     def _ack_in_get(self, item: Any) -> None:

@@ -42,7 +42,7 @@ add_library(mpqcore STATIC
   recovery/rebuild_held.c recovery/rebuild_map.c recovery/rebuild_scan.c recovery/recover.c
   recovery/segment_sweep.c recovery/upgrade.c recovery/version.c
   queue/admin.c queue/delay_index.c queue/encryption_keys.c queue/open.c queue/settings.c
-  queue/stats.c)
+  queue/abandoned.c queue/stats.c)
 set_target_properties(mpqcore PROPERTIES POSITION_INDEPENDENT_CODE ON)
 target_include_directories(mpqcore PUBLIC ${CMAKE_CURRENT_SOURCE_DIR})
 target_compile_definitions(mpqcore PUBLIC _GNU_SOURCE)

@@ -89,3 +89,11 @@ def test_jobs_that_fail_during_the_exit_after_ctrl_c_stay_queued(spool: Path, en
     assert code == (-signal.SIGINT if end == "signal" else 0)
     with mpqueue.Queue(spool) as q:
         assert (len(q), len(q.dead)) == (7 if end == "signal" else 0, 0)
+
+
+def test_join_warns_that_auto_ack_hides_the_work_of_another_handle(open_queue: OpenQueue) -> None:
+    producer, consumer = open_queue(auto_ack=True), open_queue(auto_ack=True)
+    producer.put(b"job")
+    consumer.get()
+    with pytest.warns(RuntimeWarning, match="without auto_ack"):
+        assert producer.join()

@@ -114,6 +114,18 @@ Py_ssize_t queue_length(PyObject *object)
     return control_is_valid(handle) ? (Py_ssize_t)depth : -1;
 }
 
+PyObject *queue_abandoned_items(PyObject *object, PyObject *argument)
+{
+    const uint64_t end = PyLong_AsUnsignedLongLong(argument);
+    if (PyErr_Occurred())
+        return NULL;
+    struct handle *handle = handle_of((struct queue_object *)object);
+    if (!handle || handle_join(handle) < 0)
+        return NULL;
+    const uint64_t count = handle->closing ? 0 : mpq_abandoned_items(handle->queue, end);
+    return PyLong_FromUnsignedLongLong(count);
+}
+
 PyObject *queue_members(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct handle *handle = handle_if_open((struct queue_object *)object);

@@ -1,0 +1,46 @@
+"""Keep qsize() and get_nowait() in agreement, so that `while not q.empty():` loops work.
+
+An item is counted as soon as its put begins, but it can be delivered only after it is written and,
+by default, flushed. It cannot simply be left out of the count, because it also blocks later items
+whose puts have already returned. A non-blocking get() therefore waits for counted items.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+_WAIT_SECONDS = 1.0  # This is far longer than a put takes, unless its producer has been stopped.
+_POLL_SECONDS = 0.02
+
+
+class ReadyCount:
+    """Remembers which items qsize() has reported on one handle."""
+
+    _end = 0  # The items below this sequence number were counted, or 0 if none need a wait.
+    _stuck_at = 0  # The sequence number at which the last wait timed out.
+
+    def count(self, queue: Any) -> int:
+        """Return the number of ready items, excluding the puts that dead producers abandoned."""
+        stats = queue._stats()
+        if not stats["ready_items"]:
+            return 0
+        self._end = end = stats["next_seq"]
+        return max(0, int(stats["ready_items"] - queue._abandoned_items(end)))
+
+    def reserve(self, queue: Any, consumer: Any) -> Any:
+        """Wait for a counted item whose put is unfinished. Return the item, or else None."""
+        if not (end := self._end):
+            return None
+        deadline = time.monotonic() + _WAIT_SECONDS
+        while True:
+            stats = queue._stats()
+            if not stats["ready_items"] or not self._stuck_at < stats["read_seq"] < end:
+                break
+            if (item := consumer.reserve(_POLL_SECONDS)) is not None:
+                return item
+            if time.monotonic() >= deadline:
+                self._stuck_at = stats["read_seq"]
+        if self._end == end:
+            self._end = 0
+        return None

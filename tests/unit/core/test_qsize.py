@@ -1,0 +1,74 @@
+"""The only consumer can get every item that qsize() or empty() has reported."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import mpqueue
+from conftest import OpenQueue
+from mpqueue._model import layout
+
+
+def set_state(spool: Path, record: Any, producer: int, code: int) -> None:
+    with open(spool / layout.segment_name(1), "r+b") as file:
+        os.pwrite(file.fileno(), (producer << 8 | code).to_bytes(8, "little"), record.offset)
+
+
+def records(spool: Path) -> list[Any]:
+    with mpqueue.inspect(spool) as view:
+        return list(view.items())
+
+
+@pytest.mark.parametrize("before", [0, 3, 100])
+@pytest.mark.parametrize("after", [0, 2])
+@pytest.mark.parametrize("size", [1, 100])
+def test_the_put_of_a_dead_producer_is_not_counted(
+    open_queue: OpenQueue, spool: Path, before: int, after: int, size: int
+) -> None:
+    q = open_queue()
+    q.put_many([b"kept"] * before)
+    with mpqueue.Queue(spool) as producer:
+        producer.put_many([b"unfinished"] * size)
+        dead = max(member.incarnation for member in q.members())
+    q.put_many([b"kept"] * after)
+    set_state(spool, records(spool)[before], dead, layout.CLAIMED)
+    for left in range(before + after, 0, -1):
+        assert q.qsize() == left or q.qsize() > left >= 64
+        assert q.get_nowait() == b"kept"
+        q.task_done()
+    assert q.empty()
+
+
+def test_get_nowait_waits_for_a_put_that_was_counted(
+    open_queue: OpenQueue, spool: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    q = open_queue()
+    q.put(b"slow")
+    (record,), producer = records(spool), q.members()[0].incarnation
+    set_state(spool, record, producer, layout.CLAIMED)
+    reserve = mpqueue.Consumer.reserve
+
+    def finish_put_if_waiting(consumer: Any, timeout: float) -> Any:
+        if timeout:
+            set_state(spool, record, producer, layout.READY)
+        return reserve(consumer, timeout)
+
+    monkeypatch.setattr(mpqueue.Consumer, "reserve", finish_put_if_waiting)
+    with pytest.raises(mpqueue.Empty):
+        q.get_nowait()
+    assert not q.empty()
+    assert q.get_nowait() == b"slow"
+    q.task_done()
+
+
+def test_get_nowait_gives_up_on_a_stopped_producer(open_queue: OpenQueue, spool: Path) -> None:
+    q = open_queue()
+    q.put(b"stopped")
+    set_state(spool, records(spool)[0], q.members()[0].incarnation, layout.CLAIMED)
+    assert not q.empty()
+    with pytest.raises(mpqueue.Empty):
+        q.get_nowait()
