@@ -189,7 +189,8 @@ def put(
             f"{queue.path}: cannot put an output of item {item.id} inside Inbox.once(), because a "
             "rollback would not undo the put, and the retry's output would be discarded as a "
             "duplicate. Use Outbox.add(). Alternatively, nest once() inside `with item:` and put "
-            "the output after once() ends, even if the item was already processed"
+            "the output after the once() block. Put it on every delivery, even if once() reports "
+            "that the item was already processed"
         )
     headers = _with_identity(key, stored, carried)
     _, ticket = queue._claim(stored, headers, math.inf if timeout is None else timeout)

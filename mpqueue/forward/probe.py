@@ -336,10 +336,10 @@ class Prober:
             _, _, gaps = self._check_bases(*self._skip_acked(state, sent))
             if lost := self.ledger.write_off_ranges(gaps).lost:
                 raise SinkRefused(
-                    f"{self._queue.path}: the name has changed, and the sink has lost up to "
-                    f"{count(lost, 'acked item')} under a former name. Pass --acked resend to send "
-                    "all acked items again, or --acked skip to omit those that the sink still has. "
-                    "Items that cannot be resent are counted as lost"
+                    f"{self._queue.path}: the forwarder's name has changed, and the sink has lost "
+                    f"up to {count(lost, 'acked item')} sent under a former name. Pass --acked "
+                    "resend to send all acked items again, or --acked skip to omit those that the "
+                    "sink still has. Items that cannot be resent are counted as lost"
                 )
         choice = self._require_choice(
             f"the {'name' if before.name != name else 'address'} has changed, and the sink has "

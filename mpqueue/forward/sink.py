@@ -11,14 +11,14 @@ For example, a sink with offset 10 loses records 1 to 5 and receives them again.
 to a replica that missed the resend. The offset is still 10, but the records are gone again. A sink
 that makes repairs must detect this case.
 
-A built-in sink can store a text that lists the items that it lacks below its offset. To do so, it
-defines `_save_omissions(text)`, and `_load_omissions()`, which returns the text or "". If a later
-write survives a crash or failover, the text must survive too. See
-`mpqueue._model.ledger.Omissions`.
+A built-in sink can store its *omissions*: the list of items below its offset that were lost or
+dead-lettered (see `mpqueue._model.ledger.Omissions`). `_save_omissions(text)` saves the list as a
+string. `_load_omissions()` returns that string, or "" if none was saved. If a later write survives
+a crash or failover, the saved list must survive too.
 
-A sink that cannot store the text omits these methods or returns None from `_load_omissions()`, and
-may define `_read_back(first)`. That method yields the offset of each remaining record from the
-offset `first` on.
+A sink that cannot store the list either defines neither method or returns None from
+`_load_omissions()`. It may instead define `_read_back(first)`, which yields the offsets of the
+records that the sink still has, starting at `first`.
 
 The `exec:` sink does not follow these rules. It cannot store an offset, and may receive a batch
 twice.

@@ -81,7 +81,7 @@ class Control(NamedTuple):
 
     @property
     def depth(self) -> int:
-        """The number of unresolved items. It is available only if the file is current."""
+        """The number of unresolved items. Use it only if `self.current` is true."""
         return max(0, self.tail["items"] - self.totals["resolved_items"])
 
 

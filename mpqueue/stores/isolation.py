@@ -114,8 +114,8 @@ class Isolation:
     def others_go_first(self, moved_back: bool) -> bool:
         """Return whether the next suspect should be moved behind the other ready items (I4).
 
-        The other items get a turn after suspects have been retried for _TURN_S. That turn ends
-        early if a suspect that was moved back is next again, because no other item is ready then.
+        After suspects have been retried for _TURN_S seconds, the other items get a turn. Their turn
+        ends early if a deferred suspect reaches the front again, because no other item is ready.
 
         Args:
             moved_back: Whether the suspect was moved behind the other items before.

@@ -421,8 +421,8 @@ class RedisStream:
         later = start - end + self._count_after(start, _last_id(stream))
         if is_short(later) and self._acked() != "skip":
             raise SinkRefused(
-                f"{self._key} may be an incomplete copy, because its count of added entries does "
-                f"not show that it received every item up to item {self._ledger_end}. {_RECOVERY}"
+                f"{self._key} may be an incomplete copy: Redis reports too few added entries to "
+                f"confirm that it received every item up to item {self._ledger_end}. {_RECOVERY}"
             )
 
     def _count_after(self, seq: int, last_id: bytes) -> int:
