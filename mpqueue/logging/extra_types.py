@@ -4,7 +4,8 @@ A description is None if there is nothing to restore, and a type name for a scal
 it is a list of the type name and the description of each element. The elements of a dict are its
 keys followed by its values. For a dataclass or namespace, it is a list of "object", a dict of
 attributes and the description of that dict. For example, `(1, Decimal(2))` has the description
-`["tuple", None, "decimal"]`.
+`["tuple", None, "decimal"]`. For an enum member, the description is a list of "enum", the name of
+its class and its own name.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import math
 import numbers
 from collections.abc import Callable
 from decimal import Decimal
+from enum import Enum
 from fractions import Fraction
 from pathlib import Path
 from types import SimpleNamespace
@@ -65,6 +67,20 @@ def _shown_attributes(value: Any) -> dict[str, Any]:
     return shown
 
 
+def _class_name(kind: type) -> list[str]:
+    # A child process that multiprocessing spawns imports the main module under another name.
+    return ["__main__" if kind.__module__ == "__mp_main__" else kind.__module__, kind.__qualname__]
+
+
+def _find_enum(module: str, name: str) -> type[Enum]:
+    """Return an existing enum class without importing it. Raise ValueError unless it is unique."""
+    kinds = [Enum]
+    for kind in kinds:
+        kinds += type.__subclasses__(kind)
+    [found] = {x for x in kinds if x.__qualname__ == name and _class_name(x) == [module, name]}
+    return found
+
+
 def describe(value: Any) -> Any:
     """Return the type names that `restore()` needs to rebuild `value` from JSON.
 
@@ -79,6 +95,8 @@ def describe(value: Any) -> Any:
 
 def _describe(value: Any) -> Any:
     kind = type(value)
+    if issubclass(kind, Enum):
+        return ["enum", _class_name(kind), value._name_]
     if value is None or issubclass(kind, (str, int)) or (kind is float and math.isfinite(value)):
         return None
     if issubclass(kind, dict):
@@ -100,6 +118,8 @@ def restore(value: Any, description: Any) -> Any:
     """
     try:
         match value, description:
+            case _, ["enum", [str(module), str(kind)], str(member)]:
+                return _find_enum(module, kind).__members__[member]
             case str(), str():
                 parsed = _SCALARS[description][1](value)
                 # A subclass may have more detail than the parser keeps, such as nanoseconds.

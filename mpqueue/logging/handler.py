@@ -14,7 +14,7 @@ import logging.handlers
 import math
 import threading
 import time
-from typing import Any
+from typing import Any, cast
 
 import mpqueue
 from mpqueue._core.queue import Path
@@ -123,7 +123,7 @@ class QueueHandler(logging.handlers.QueueHandler):
             if record.msg is PUT_WARNING and self.queue.path in (record.args or ()):
                 # This is mpqueue's warning that a put into this very queue is waiting for space.
                 # Print it, because the queue has no space for the warning either.
-                _print(record)
+                records.print_to_stderr(record)
                 return
             if watch.listeners and (cause := watch.cause(self.queue.uuid)):
                 # A handler of this queue's listener is logging into the same queue. Writing the new
@@ -158,16 +158,19 @@ class QueueHandler(logging.handlers.QueueHandler):
     def prepare(self, record: logging.LogRecord) -> bytes:
         """Encode a record with `mpqueue.logging.encode()`.
 
+        If the handler has a formatter or overrides `format()`, that output becomes the message.
+
         Args:
             record: The record, which is not modified.
 
         Returns:
             The record as JSON.
         """
-        if self.formatter is None:
+        is_standard = getattr(self.format, "__func__", None) is logging.Handler.format
+        if is_standard and self.formatter is None:
             return records.encode(record)
         with self.lock:  # A formatter need not be thread-safe.
-            return records.encode(record, self.formatter)
+            return records.encode(record, cast("logging.Formatter", self))
 
     def enqueue(self, record: Any) -> None:
         """Put an encoded record.
@@ -268,7 +271,7 @@ class QueueHandler(logging.handlers.QueueHandler):
                 with self.lock:
                     self._unreported_drops += drops
                 raise
-            _print(warning)
+            records.print_to_stderr(warning)
         self._dropping = self._too_large = False
         self._notice_at = time.monotonic() + _NOTICE_INTERVAL_S
 
@@ -307,11 +310,6 @@ class QueueHandler(logging.handlers.QueueHandler):
                 self.queue.close()
         finally:
             super().close()
-
-
-def _print(record: logging.LogRecord) -> None:
-    if logging.lastResort is not None:
-        logging.lastResort.handle(record)
 
 
 def _close_if_replaced(queue: mpqueue.Queue) -> bool:

@@ -189,13 +189,11 @@ class QueueListener(logging.handlers.QueueListener):
 
         A queue error ends the thread and is reported by `threading.excepthook`.
         """
-        with contextlib.closing(self._watch), self._consumer:
+        with self._watch, self._consumer:
             self._load_progress()
-            watch.listeners[threading.get_ident()] = self._watch
             try:
                 self._listen()
             finally:
-                del watch.listeners[threading.get_ident()]
                 self._release_all()
                 self._save_progress()
 
@@ -223,6 +221,7 @@ class QueueListener(logging.handlers.QueueListener):
                     self._retry(output, stopping)
             if not (busy or stopping):
                 self._report_full_backlog()
+                self._watch.prune()
             self._commit()
             if stopping and not len(self._unsettled) < BACKLOG_RECORDS <= count:
                 # Stop, unless reading was paused by too many unfinished records and the retries
@@ -233,6 +232,18 @@ class QueueListener(logging.handlers.QueueListener):
             read_until = now + (now - started)
             due = [each.retry_at - now for each in self._outputs() if each.backlog]
             wait = max(0, min([POLL_S, *due]))
+
+    def _report_outage(self, output: watch.Output, error: BaseException) -> None:
+        """Print that a handler keeps failing, because its `handleError()` may print nothing."""
+        output.reported = True
+        notice = records.notice(
+            logging.ERROR,
+            "%s: the handler %r keeps failing with %s, so its log records stay queued until it "
+            "recovers; repair or remove that handler. If its handleError() saves records "
+            "elsewhere, do that in emit() instead, because calling handleError() causes a retry",
+        )
+        notice.args = self._consumer.queue.path, output.handler, type(error).__name__
+        records.print_to_stderr(notice)
 
     def _report_full_backlog(self) -> None:
         """Tell the handlers, once per outage, if a failed handler is blocking new records."""
@@ -376,9 +387,11 @@ class QueueListener(logging.handlers.QueueListener):
                         continue
                     output.finish(output.backlog.popleft(), error)
                 elif not (exhausted and _resolve(output, error)):
+                    if exhausted and not output.reported:
+                        self._report_outage(output, error)
                     output.retry_at = time.monotonic() + _pause(output.failures)
                     return
-            output.failures = 0
+            output.failures, output.reported = 0, False
             if not stopping and time.monotonic() >= deadline:
                 return
 
@@ -407,8 +420,8 @@ class QueueListener(logging.handlers.QueueListener):
         if item is not None:
             self._progress[item.seq, item.enqueued_at] = watch.Write.load(write.dump())
             item._unreserve(delay)
-        elif logging.lastResort is not None:
-            logging.lastResort.handle(delivery.record)
+        else:
+            records.print_to_stderr(delivery.record)
 
     def _release_all(self) -> None:
         for delivery in reversed(list(self._unsettled)):
@@ -452,7 +465,7 @@ class QueueListener(logging.handlers.QueueListener):
             if isinstance(receiver, logging.Handler):
                 receiver.handle(record)
             else:
-                watch.watched_handle(receiver)(record)
+                watch.watched_handle(receiver, "handle", handler.handle, record)
 
 
 _STANDARD_METHODS = [QueueListener.handle, QueueListener.prepare]

@@ -221,6 +221,12 @@ def notice(level: int, message: str, created: float | None = None) -> logging.Lo
     return record
 
 
+def print_to_stderr(record: logging.LogRecord) -> None:
+    """Print a record that cannot be logged normally."""
+    if logging.lastResort is not None:
+        logging.lastResort.handle(record)
+
+
 def as_feedback(record: logging.LogRecord) -> logging.LogRecord:
     """Return a copy of a record, flagged as logged while the listener was writing another record.
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import copy
 import errno
 import logging
 import logging.handlers
+import weakref
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -192,3 +194,83 @@ def test_a_listener_does_not_wait_for_its_own_full_queue(
     with QueueListener(q, Client()):
         q.join()
     assert producer.dropped == 1
+
+
+@pytest.mark.parametrize("reached", [False, True])
+def test_a_removed_handler_is_freed(
+    open_queue: OpenQueue, logger: logging.Logger, tmp_path: Path, reached: bool
+) -> None:
+    q, references = open_queue(), []
+    with QueueListener(q, logger if reached else logging.NullHandler()):
+        for _ in range(3):
+            handler = logging.handlers.RotatingFileHandler(tmp_path / "log")
+            logger.handlers = [handler]
+            references.append(weakref.ref(handler))
+            q.put(b"text")
+            assert q.join(30)
+            handler.close()
+        assert references[0]() is None
+
+
+def test_an_unrelated_handler_is_not_inspected(open_queue: OpenQueue) -> None:
+    class Proxy(logging.Handler):
+        def __getattr__(self, name: str) -> None:
+            names.append(name)
+
+    names, _unrelated = [], Proxy()
+    assert listen(open_queue(), logging.NullHandler()) == (0, 0)
+    assert not names
+
+
+def test_a_copy_of_a_watched_handler_is_independent(open_queue: OpenQueue) -> None:
+    q, first, second = open_queue(), [], []
+    with QueueListener(q, handler := Calls(first.append)):
+        q.put(b"text")
+        assert q.join(30)
+        other = copy.copy(handler)
+        other.function = second.append
+        other.handle(logging.makeLogRecord({}))
+    assert (len(first), len(second)) == (1, 1)
+
+
+class Silent(logging.StreamHandler):
+    def handleError(self, record: logging.LogRecord) -> None:
+        pass
+
+
+@pytest.mark.parametrize("late", [False, True])
+@pytest.mark.parametrize("members", [{}, {"__getattribute__": object.__getattribute__}])
+def test_a_hidden_failure_of_a_direct_emit_is_detected(
+    open_queue: OpenQueue, members: dict[str, Any], late: bool
+) -> None:
+    def create() -> Any:
+        return type("Inner", (Silent,), members)(Stream())
+
+    inner = create()
+    router = Calls((lambda record: create().emit(record)) if late else inner.emit)
+    assert listen(open_queue(), router) == (3, 0)
+    assert type(inner).__getattribute__ is object.__getattribute__
+
+
+def test_each_outage_is_reported_once(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    class Recovers(Stream):
+        def write(self, text: str) -> None:
+            self.full = next(states)
+            super().write(text)
+
+    monkeypatch.setattr("mpqueue.logging.listener.PAUSE_S", 0.0)
+    q, states = open_queue(), iter(([True] * 9 + [False]) * 2)
+    q.put_many([b"one", b"two"])
+    with QueueListener(q, Silent(Recovers())):
+        assert q.join(30)
+    assert capsys.readouterr().err.count("keeps failing with OSError") == 2
+    assert listen(q, Silent(Stream())) == (3, 0)
+    assert capsys.readouterr().err.count("do that in emit() instead") == 1
+
+
+def test_a_plain_buffering_handler_keeps_its_records(open_queue: OpenQueue) -> None:
+    handler = logging.handlers.BufferingHandler(100)
+    assert listen(open_queue(), handler) == (0, 0)
+    assert len(handler.buffer) == 3

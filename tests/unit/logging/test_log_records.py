@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import datetime
+import enum
 import io
 import json
 import logging
@@ -18,7 +19,8 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from mpqueue.logging import decode, encode
+from conftest import OpenQueue
+from mpqueue.logging import QueueHandler, decode, encode
 
 
 def _record(message: object = "hello %s", *args: object, **options: object) -> logging.LogRecord:
@@ -266,3 +268,24 @@ def test_a_dataclass_keeps_the_attributes_that_it_shows() -> None:
     assert formatter.format(decode(body)) == f"ann 2.0 {user}"
     assert b"hunter2" not in body
     assert b"mpqueue" not in pickle.dumps(decode(body).user)
+
+
+def test_an_overridden_format_produces_the_message(open_queue: OpenQueue) -> None:
+    class Redacting(QueueHandler):
+        def format(self, record: logging.LogRecord) -> str:
+            return super().format(record).replace("secret", "***")
+
+    body = Redacting(open_queue()).prepare(_record("a %s", "secret", sinfo="secret"))
+    assert decode(body).msg == "a ***\n***" and b"secret" not in body
+
+
+@pytest.mark.parametrize("base", [enum.Enum, enum.IntEnum, enum.StrEnum, enum.Flag])
+def test_an_enum_member_is_restored_if_its_class_is_known(base: type) -> None:
+    kind = base(base.__name__, "AUDIT", module="this")
+    body = encode(_record("m", extra={"top": kind.AUDIT, "nested": [kind.AUDIT]}))
+    assert decode(body).top is decode(body).nested[0] is kind.AUDIT
+    stored = type(json.loads(body)["extra"]["top"])
+    assert type(decode(body.replace(b"this", b"absent")).top) is stored
+    _namesake = base(base.__name__, "AUDIT", module="this")
+    assert type(decode(body).top) is stored
+    assert "this" not in sys.modules
