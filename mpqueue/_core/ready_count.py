@@ -12,6 +12,7 @@ from typing import Any
 
 _WAIT_SECONDS = 1.0  # This is far longer than a put takes, unless its producer has been stopped.
 _POLL_SECONDS = 0.02
+_LAST_WAIT_SECONDS = 0.002
 
 
 class ReadyCount:
@@ -37,6 +38,10 @@ class ReadyCount:
             stats = queue._stats()
             if not stats["ready_items"] or not self._stuck_at < stats["read_seq"] < end:
                 break
+            unflushed = stats["unsynced_items"] and queue.options.durability in ("group", "sync")
+            if not (unflushed or stats["blocked_on_claim_pid"]):
+                # Either the put is just ending, or the items are withheld for another reason.
+                return consumer.reserve(_LAST_WAIT_SECONDS)
             if (item := consumer.reserve(_POLL_SECONDS)) is not None:
                 return item
             if time.monotonic() >= deadline:

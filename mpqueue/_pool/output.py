@@ -213,8 +213,7 @@ class OpenFiles:
                 if _needs_flush((reference := self._new.pop())()):
                     self._files.append(reference)
                     search |= type(reference()) in _BUFFERED
-        if self._may_have_new_wrapper() or search:
-            self._files = list({id(each()): each for each in self._files + output_files()}.values())
+        self._add_new_wrappers()
         if search:
             self._compressed = _compressed_files()
         self.compressed_path = ""
@@ -248,16 +247,23 @@ class OpenFiles:
                     f"an uncompressed file: {linux.descriptor_path(descriptor)}"
                 )
 
-    def _may_have_new_wrapper(self) -> bool:
-        """Return whether a binary file is new, or has more references than after any earlier job.
+    def _add_new_wrappers(self) -> None:
+        """Record the wrappers that a job has created without open(), such as a TextIOWrapper.
 
-        A job can create a TextIOWrapper without calling open(), but the wrapper refers to the file.
+        A wrapper refers to its binary file. Searching for it is slow, so search only if a binary
+        file is new or has more references than after any earlier job.
         """
-        grown = False
+        grown = []
         for file in [self._stdout, *[reference() for reference in self._files]]:
             if type(file) in _BINARY and sys.getrefcount(file) > self._references.get(file, 0):
-                self._references[file], grown = sys.getrefcount(file), True
-        return grown
+                self._references[file] = sys.getrefcount(file)
+                grown.append(file)
+        while grown:
+            known = {id(reference()) for reference in self._files}
+            found = [each for each in gc.get_referrers(*grown) if type(each) in _WRAPPERS]
+            new = [each for each in found if id(each) not in known and _needs_flush(each)]
+            self._files += map(weakref.ref, new)
+            grown = [each for each in new if type(each) in _BINARY]
 
     def lasting_error(self) -> OSError | None:
         """Flush after a failed job, and return any error that would also fail the next jobs."""

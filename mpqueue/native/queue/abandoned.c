@@ -51,8 +51,10 @@ static uint64_t search(struct mpq_queue *queue, uint64_t position, uint64_t end,
                     return MPQ_POSITION(generation, iter.offset);
                 continue;
             }
-            /* A batch is published from last to first, so its later frames may look complete. */
-            if ((header->flags & (MPQ_FLAG_BATCH | MPQ_FLAG_BATCH_LAST)) == MPQ_FLAG_BATCH)
+            /* A batch is published from last to first, so the frames after an unpublished one are
+             * abandoned even if they look complete. The frames after a gap may be intact. */
+            if (iter.frame.code != MPQ_GAP &&
+                (header->flags & (MPQ_FLAG_BATCH | MPQ_FLAG_BATCH_LAST)) == MPQ_FLAG_BATCH)
                 batch_next = header->seq + 1;
             /* The statistics may already count the published part of a batch as delayed. */
             const bool delayed = (header->flags & MPQ_FLAG_DELAYED) != 0 &&

@@ -72,3 +72,11 @@ def test_get_nowait_gives_up_on_a_stopped_producer(open_queue: OpenQueue, spool:
     assert not q.empty()
     with pytest.raises(mpqueue.Empty):
         q.get_nowait()
+
+
+def test_a_gap_does_not_hide_the_rest_of_its_batch(open_queue: OpenQueue, spool: Path) -> None:
+    """Recovery leaves this state if a power cut tears one item of a partly acked batch."""
+    q = open_queue()
+    q.put_many([b"kept", b"torn", b"kept", b"kept"])
+    set_state(spool, records(spool)[1], 0, layout.GAP)
+    assert q.qsize() == 3
