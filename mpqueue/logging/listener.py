@@ -189,11 +189,13 @@ class QueueListener(logging.handlers.QueueListener):
 
         A queue error ends the thread and is reported by `threading.excepthook`.
         """
-        with self._watch, self._consumer:
+        with contextlib.closing(self._watch), self._consumer:
             self._load_progress()
+            watch.listeners[threading.get_ident()] = self._watch
             try:
                 self._listen()
             finally:
+                del watch.listeners[threading.get_ident()]
                 self._release_all()
                 self._save_progress()
 
@@ -221,7 +223,6 @@ class QueueListener(logging.handlers.QueueListener):
                     self._retry(output, stopping)
             if not (busy or stopping):
                 self._report_full_backlog()
-                self._watch.prune()
             self._commit()
             if stopping and not len(self._unsettled) < BACKLOG_RECORDS <= count:
                 # Stop, unless reading was paused by too many unfinished records and the retries
@@ -465,7 +466,7 @@ class QueueListener(logging.handlers.QueueListener):
             if isinstance(receiver, logging.Handler):
                 receiver.handle(record)
             else:
-                watch.watched_handle(receiver, "handle", handler.handle, record)
+                watch.watched_handle(receiver)(record)
 
 
 _STANDARD_METHODS = [QueueListener.handle, QueueListener.prepare]

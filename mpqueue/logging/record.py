@@ -6,6 +6,7 @@ are stored as JSON values if possible, and as strings otherwise.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import json
 import logging
@@ -224,7 +225,8 @@ def notice(level: int, message: str, created: float | None = None) -> logging.Lo
 def print_to_stderr(record: logging.LogRecord) -> None:
     """Print a record that cannot be logged normally."""
     if logging.lastResort is not None:
-        logging.lastResort.handle(record)
+        with contextlib.suppress(ValueError):  # The application may have closed stderr.
+            logging.lastResort.handle(record)
 
 
 def as_feedback(record: logging.LogRecord) -> logging.LogRecord:

@@ -1,11 +1,10 @@
 """Track which logging handlers have written a record, including the failures that they hide.
 
-A handler can dispatch a record to any other handler. While a listener is writing a record, its
-thread therefore receives a wrapper whenever it looks up a writing method of a handler (see
-`_intercept`). Each call of `handle()` becomes a `Write` on that handler's `Output`. The call always
-succeeds for the caller: if the handler fails, the write waits in the output's backlog. A retry
-therefore normally involves only the handler that failed. `watched_handle()` describes the cases in
-which the calling handler is retried instead.
+A handler can dispatch a record to any logger, so the methods of every handler in the process are
+wrapped while a listener runs. In the listener's thread, each call of `handle()` becomes a `Write`
+on that handler's `Output`. The call always succeeds for the caller: if the handler fails, the write
+waits in the output's backlog. A retry therefore normally involves only the handler that failed.
+`watched_handle()` describes the cases in which the calling handler is retried instead.
 """
 
 from __future__ import annotations
@@ -14,6 +13,7 @@ import contextlib
 import copy
 import functools
 import hashlib
+import inspect
 import io
 import logging
 import logging.handlers
@@ -21,6 +21,7 @@ import os
 import sys
 import threading
 import types
+import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
@@ -44,6 +45,7 @@ _FLUSHING_EMITS = (
     logging.handlers.WatchedFileHandler.emit,
 )
 _IDENTITY = ("name", "baseFilename", "address", "host", "url")
+_REWRAPS_PER_REFRESH = 64  # Limits the average cost of looking for discarded handlers.
 _SHIFTING_ROLLOVER = logging.handlers.RotatingFileHandler.doRollover
 _CHEAP_FLUSHES = (
     None,
@@ -51,7 +53,6 @@ _CHEAP_FLUSHES = (
     logging.StreamHandler.flush,
     logging.handlers.MemoryHandler.flush,
 )
-_NEED_NO_WRAPPER = (logging.StreamHandler.flush, *_FLUSHING_EMITS)
 
 
 class AsynchronousMethod(TypeError):
@@ -128,6 +129,8 @@ class Output:
         # How records reach the handler, as (owner, attached handler) pairs. An owner is a listener,
         # a logger or another handler.
         self.route: list[tuple[Any, Any]] = []
+        # The replacement for `handler.handle` that created this object.
+        self.wrapper: object = None
         self.unflushed: list[Write] = []
         self.backlog = deque[Write]()
         self.errors: list[BaseException] = []  # The errors of the latest call of the handler.
@@ -137,20 +140,11 @@ class Output:
         self.failures, self.retry_at = 0, 0.0
         self.reported = False  # The listener has reported the current outage.
         self._buffered: list[object] = []  # What the unflushed writes added to `handler.buffer`.
-        self._is_file = isinstance(handler, logging.FileHandler)
-        self._shifts = getattr(type(handler), "doRollover", None) is _SHIFTING_ROLLOVER
-        self._shifted = False  # A failed rollover has already renumbered the backups.
-        self._may_have_fragment = isinstance(handler, logging.StreamHandler)
-        self.bind(handle)
-
-    def bind(self, handle: Callable[[Any], Any]) -> None:
-        """Set the handler's `handle()` method, which the application can replace at any time."""
-        self.handle = handle
         self._filters_first = getattr(handle, "__func__", None) is logging.Handler.handle
-
-    def is_attached(self) -> bool:
-        """Return whether the route by which records reached the handler still exists."""
-        return all(_owns(*pair) for pair in self.route)
+        self._is_file = isinstance(handler, logging.FileHandler)
+        shifts = getattr(type(handler), "doRollover", None) is _SHIFTING_ROLLOVER
+        self._handle = _resuming_rollover(weakref.proxy(self), handle) if shifts else handle
+        self._may_have_fragment = isinstance(handler, logging.StreamHandler)
 
     def add(self, write: Write) -> None:
         """Pass a new record to the handler, or queue it behind any records that await a retry."""
@@ -232,6 +226,8 @@ class Output:
         watch, outer = self.watch, self.watch.output
         watch.output, self.write, self.errors, self.running = self, write, [], True
         try:
+            if outer is None:
+                watch.refresh()
             step(write.record)
         except Exception as error:
             self.errors.append(error)
@@ -256,7 +252,7 @@ class Output:
         buffer = self.policy != "never" and getattr(handler, "buffer", None)
         size = len(buffer) if type(buffer) is list else None
         try:
-            result = self._handle_with_rollover(record) if self._shifts else self.handle(record)
+            result = self._handle(record)
         finally:
             if size is not None:
                 self._buffered += handler.buffer[size:]
@@ -267,35 +263,56 @@ class Output:
         if result and not (self._is_file and handler.stream) and _discards(handler):
             raise ConnectionError(f"{handler!r} is closed or has no destination")
 
-    def _handle_with_rollover(self, record: Any) -> Any:
-        """Call `handle()`, but first retry only the last step of a failed rollover.
-
-        A RotatingFileHandler renumbers its backups and then renames the current file. Repeating the
-        whole rollover would delete the oldest backup on each retry.
-        """
-        handler, path = self.handler, self.handler.baseFilename
-        backup = handler.rotation_filename(f"{path}.1")
-        with handler.lock:
-            if self._shifted and handler.stream is None and _inode_if_filled(path):
-                Path(backup).unlink(missing_ok=True)
-                handler.rotate(path, backup)
-            self._shifted, before = False, _inode_if_filled(backup)
-            emitted = self.handle(record)
-            if self.errors and handler.stream is None and _inode_if_filled(path):
-                self._shifted = _inode_if_filled(backup) != before
-        return emitted
-
     def _flush(self, record: Any) -> None:
         if hasattr(self.handler, "flush"):
             _check(self.handler, "flush", self.handler.flush())
 
 
+class _Wrapped:
+    """A handler whose methods are wrapped, and the number of listeners that watch it."""
+
+    def __init__(self, handler: logging.Handler) -> None:
+        self.watchers = 0
+        wrappers: dict[str, Any] = {"handleError": _handle_error, "filter": _filter_once}
+        for name, standard in (("emit", _FLUSHING_EMITS), ("flush", _CHEAP_FLUSHES)):
+            if getattr(getattr(handler, name), "__func__", ...) not in standard:
+                wrappers[name] = _call
+        if isinstance(handler, logging.handlers.HTTPHandler):
+            wrappers["getConnection"] = _checked_connection
+        if getattr(type(handler), "send", None) is logging.handlers.SocketHandler.send:
+            wrappers["send"] = _checked_send
+        if isinstance(handler, logging.handlers.SocketHandler | logging.handlers.SysLogHandler):
+            wrappers["emit"] = _checked_emit
+        self._wrappers: dict[str, Any] = {
+            name: functools.partial(wrapper, handler, name, getattr(handler, name))
+            for name, wrapper in wrappers.items()
+        }
+        self._wrappers["handle"] = watched_handle(handler)
+        # Avoid vars(handler), which would slow down every later method call on the handler.
+        self._handler = handler
+        self._previous: dict[str, Any] = {}  # The instance attributes that wrappers replace.
+        for name, wrapper in self._wrappers.items():
+            method, inherited = getattr(handler, name), getattr(type(handler), name, None)
+            if inspect.isdatadescriptor(inherited):
+                continue
+            if not callable(inherited) or method != types.MethodType(inherited, handler):
+                self._previous[name] = method
+            object.__setattr__(handler, name, wrapper)
+
+    def restore(self) -> None:
+        for name, wrapper in self._wrappers.items():
+            if getattr(self._handler, name) is wrapper:
+                object.__delattr__(self._handler, name)
+                if name in self._previous:
+                    object.__setattr__(self._handler, name, self._previous[name])
+
+
 listeners: dict[int, Watch] = {}  # The running listeners, by thread ID.
-# The classes that `_intercept()` has patched, each with its own `__getattribute__`, if it had one.
-_patched: dict[Any, Any] = {}
+_wrapped: dict[int, _Wrapped] = {}
 # Use logging's own lock. A separate lock could deadlock, because logging holds its lock while it
 # creates handlers.
 _lock = logging._lock  # type: ignore[attr-defined]
+os.register_at_fork(after_in_child=listeners.clear)
 
 
 @contextlib.contextmanager
@@ -312,52 +329,28 @@ def logging_unlocked() -> Iterator[None]:
         yield
 
 
-def _intercept(cls: Any) -> None:
-    """Patch a handler class, so that a listener's thread receives wrappers for its methods.
-
-    Unlike wrappers that are stored in each handler, this keeps no handler alive and never inspects
-    one that no record reaches. A subclass needs its own patch only if it overrides
-    `__getattribute__`, possibly through another base class such as `list`.
-    """
-    originals = (_patched.get(base, vars(base).get("__getattribute__")) for base in cls.__mro__)
-    original = next(filter(None, originals))
-
-    def lookup(handler: Any, name: str) -> Any:
-        if name in _WRAPPERS and current():
-            return _wrap(handler, name, original(handler, name))
-        return original(handler, name)
-
-    if getattr(cls.__getattribute__, "original", None) is not original:
-        vars(lookup)["original"] = original
-        _patched[cls], cls.__getattribute__ = vars(cls).get("__getattribute__"), lookup
-    for subclass in cls.__subclasses__():
-        _intercept(subclass)
+def _wrap(handler: logging.Handler) -> None:
+    if id(handler) not in _wrapped:
+        _wrapped[id(handler)] = _Wrapped(handler)
+    _wrapped[id(handler)].watchers += 1
 
 
-def _unregister(*threads: int) -> None:
-    """Forget the listeners of these threads, and undo `_intercept()` if no listener remains."""
-    with _lock:
-        for thread in threads:
-            del listeners[thread]
-        while _patched and not listeners:
-            cls, own = _patched.popitem()
-            if own:
-                cls.__getattribute__ = own
-            else:
-                del cls.__getattribute__
-
-
-os.register_at_fork(after_in_child=lambda: _unregister(*listeners))
+def _unwrap(key: int) -> None:
+    _wrapped[key].watchers -= 1
+    if not _wrapped[key].watchers:
+        _wrapped.pop(key).restore()
 
 
 def _adopt(register: Callable[[logging.Handler], None], handler: logging.Handler) -> None:
-    """Register a new handler with logging and the listeners. It is not fully initialized yet."""
+    """Register a new handler with logging, and wrap its methods to detect failures.
+
+    The methods are wrapped only if a listener is writing a record, and only until that write ends.
+    """
     with _lock:
         register(handler)
         for watch in listeners.copy().values():
-            _intercept(type(handler))
-            watch.has_new_handlers = True
             if watch.output:
+                _wrap(handler)
                 watch.adopted.append(id(handler))
 
 
@@ -383,47 +376,48 @@ class Watch:
 
     def __init__(self, listener: Any, uuid: str) -> None:
         _install_hooks()
-        self.uuid = uuid
+        self._listener, self.uuid = listener, uuid
         # Track the listener itself like a handler, because its handle() and prepare() can fail too.
         self.root = Output(self, listener, listener.handle, "never")
         self.outputs: dict[int, Output] = {}  # The state of each handler, by the handler's id().
         self.output: Output | None = None  # The state of the handler that is running, if any.
         self.finished: list[Delivery] = []
         self.adopted: list[int] = []  # The handlers that were created during the current write.
-        self.has_new_handlers = False  # A handler was created since the last call of `prune()`.
+        self._watched: set[int] = set()
+        self._refreshes = 0  # The refreshes since the unattached handlers were last unwrapped.
+        self._newest: list[weakref.ref[logging.Handler]] | None = None
+        self._handlers: object = None
 
-    def __enter__(self) -> None:
-        with _lock:
-            listeners[threading.get_ident()] = self
-            _intercept(logging.Handler)
-
-    def __exit__(self, *_: object) -> None:
-        _unregister(threading.get_ident())
-        self.outputs.clear()
-
-    def prune(self) -> None:
-        """Forget the idle handlers that may have been removed, so that they can be freed.
-
-        Removal from a private container is undetectable, so a new handler may replace any other.
-        """
-        replaced, self.has_new_handlers = self.has_new_handlers, False
-        self.outputs = {
-            key: each
-            for key, each in self.outputs.items()
-            if each.backlog or each.unflushed or (not replaced and each.is_attached())
-        }
+    def refresh(self) -> None:
+        """Wrap the methods of all current handlers of the process, and unwrap removed ones."""
+        registered = logging._handlerList  # type: ignore[attr-defined]
+        if registered[-1:] == self._newest and self._listener.handlers is self._handlers:
+            return
+        self._newest, self._handlers = registered[-1:], self._listener.handlers
+        self.outputs = {key: x for key, x in self.outputs.items() if x.backlog or x.unflushed}
+        handlers = [*self._listener.handlers, *(each.handler for each in self.outputs.values())]
+        # dictConfig() empties the registry, but leaves the handlers of other loggers attached.
+        attached = [each for logger in _loggers() for each in getattr(logger, "handlers", ())]
+        # A wrapper keeps its handler alive. Unwrap the unattached handlers first, so that Python
+        # frees those that the application has discarded. Then wrap the ones that remain.
+        self._refreshes += 1
+        if self._refreshes * _REWRAPS_PER_REFRESH >= len(self._watched):
+            self._refreshes = 0
+            self._update(with_targets([*handlers, *attached]))
+        self._update(with_targets([*handlers, *attached, *(each() for each in registered[:])]))
 
     def fan_out(self, write: Write, handlers: Iterable[Any], respect_level: bool) -> None:
         """Pass a record to each handler directly, which is faster than the listener's `handle()`.
 
         Use this only if the listener overrides neither `handle()` nor `prepare()`.
         """
+        self.refresh()
         outputs = []
         for handler in handlers:
             if respect_level and write.record.levelno < getattr(handler, "level", 0):
                 continue
             output = self.outputs.get(id(handler))
-            if output is None or output.handle != handler.handle:
+            if output is None or output.wrapper is not handler.handle:
                 self.root.add(write)
                 return
             outputs.append(output)
@@ -439,15 +433,18 @@ class Watch:
         self.root.finish(write)
 
     def end_call(self) -> None:
-        """Record that no handler is running."""
+        """Record that no handler is running, and stop watching those created during the call."""
         self.output = None
-        self.adopted.clear()
-        if self.has_new_handlers:
-            self.prune()
+        while self.adopted:
+            with _lock:
+                _unwrap(self.adopted.pop())
 
     def is_rerouted(self) -> bool:
         """Return whether the application has removed a handler that still has records to retry."""
-        return any(each.backlog and not each.is_attached() for each in self.outputs.values())
+        for output in self.outputs.values():
+            if output.backlog and not all(_owns(*pair) for pair in output.route):
+                return True
+        return False
 
     def reset(self) -> None:
         """Forget the records that await a retry, and forget that any handler was detached."""
@@ -455,6 +452,19 @@ class Watch:
             output.backlog.clear()
             output.failures = 0
             output.route = [pair for pair in output.route if _owns(*pair)]
+
+    def _update(self, handlers: list[logging.Handler]) -> None:
+        current = {id(handler): handler for handler in handlers}
+        with _lock:
+            for key in current.keys() - self._watched:
+                _wrap(current[key])
+            for key in self._watched - current.keys():
+                _unwrap(key)
+        self._watched = set(current)
+
+    def close(self) -> None:
+        """Restore the methods of the handlers that no other listener watches."""
+        self._update([])
 
 
 def _loggers() -> list[Any]:
@@ -479,14 +489,21 @@ def with_targets(handlers: Iterable[object]) -> list[logging.Handler]:
         handler = pending.pop()
         if isinstance(handler, logging.Handler) and id(handler) not in found:
             found[id(handler)] = handler
-            pending.append(getattr(handler, "target", None))
+            # Another thread may still be constructing the handler, so its __getattr__() can fail.
+            with contextlib.suppress(Exception):
+                pending.append(getattr(handler, "target", None))
     return list(found.values())
 
 
 def _flush_policy(handler: object) -> _Flush:
-    """Return whether to flush a handler "never", after each "record" or after each "batch"."""
-    methods = (_unwrap(getattr(handler, name, None)) for name in WRITING_METHODS)
-    handle, emit, flush = (getattr(method, "__func__", method) for method in methods)
+    """Return whether to flush a handler "never", after each "record" or after each "batch".
+
+    The handler's methods must not be wrapped yet.
+    """
+    handle, emit, flush = (
+        getattr(method := getattr(handler, name, None), "__func__", method)
+        for name in WRITING_METHODS
+    )
     if flush is logging.handlers.BufferingHandler.flush:  # This method only discards the records.
         return "never"
     if handle is logging.Handler.handle and emit in _FLUSHING_EMITS:
@@ -497,82 +514,68 @@ def _flush_policy(handler: object) -> _Flush:
 # ---- Wrappers
 
 
-class _Wrapper(functools.partial[Any]):
-    """A wrapper function, bound to a handler, the name of a method and that method."""
+def watched_handle(handler: Any) -> Callable[[Any], Any]:
+    """Wrap `handler.handle`, so that a listener can detect and retry the calls that fail."""
+    policy, method, key = _flush_policy(handler), handler.handle, id(handler)
 
-
-def _wrap(handler: Any, name: str, method: Any) -> Any:
-    """Return a wrapper for a handler's attribute, or the attribute itself if it needs none."""
-    if type(method) is types.MethodType and method.__func__ in _NEED_NO_WRAPPER:
-        return method
-    if callable(method) and not (type(method) is _Wrapper and method.args[:2] == (handler, name)):
-        for base, wrapper in _WRAPPERS[name]:
-            if issubclass(type(handler), base):
-                return _Wrapper(wrapper, handler, name, method)
-    return method
-
-
-def _unwrap(method: Any) -> Any:
-    return method.args[2] if type(method) is _Wrapper else method
-
-
-def watched_handle(handler: Any, name: str, method: Callable[[Any], Any], record: Any) -> Any:
-    """Call a handler's `handle()`, so that a listener can detect and retry a call that fails."""
-    if (caller := current()) is None:
-        return method(record)
-    watch, parent, created = caller.watch, caller.write, getattr(record, "created", None)
-    output = watch.outputs.get(key := id(handler))
-    # Compare the records by creation time, because the calling handler may pass on a copy.
-    same = created == getattr(parent.record, "created", None)
-    if output and output.running:  # The handler has called itself.
-        return _handle_nested(caller, method, record)
-    if caller.nested:
-        if output:
-            # Flush first, because if this call fails, the handler may discard the records in
-            # its buffer unnoticed.
-            output.flush()
-        return _handle_nested(caller, method, record)
-    # Normally, a handler that fails is retried on its own. If the record may be a summary of
-    # several buffered records, it belongs to no single item, so the calling handler is retried
-    # instead. The same applies if the handler was created during this call, because it could be
-    # closed before the retry.
-    summary = len(caller.unflushed) > 1 or (caller.policy == "batch" and not same)
-    inline = parent.inline or summary or key in watch.adopted
-    if inline:
-        if output:
-            output.flush()
-        output = Output(watch, handler, method, _flush_policy(handler))
-        sources = (x for x in caller.unflushed if getattr(x.record, "created", 0) == created)
-        parent = next(sources, parent)
+    def handle(record: Any) -> Any:
+        if (caller := current()) is None:
+            return method(record)
+        watch, parent, created = caller.watch, caller.write, getattr(record, "created", None)
+        output = watch.outputs.get(key)
+        # Compare the records by creation time, because the calling handler may pass on a copy.
         same = created == getattr(parent.record, "created", None)
-    # The listener is testing whether the calling handler works again. Do not pass its test
-    # message on.
-    elif not parent.tracked:
-        return True
-    elif output is None:
-        output = watch.outputs[key] = Output(watch, handler, method, _flush_policy(handler))
-        owners = (each for each in (caller.handler, *_loggers()) if _owns(each, handler))
-        output.route = caller.route + [(each, handler) for each in owners]
-    else:
-        output.bind(method)
-    write = Write(output.name if same else f"{output.name}+", parent.delivery, record)
-    for earlier in parent.earlier:
-        if earlier.name == write.name:
-            parent.earlier.remove(earlier)
-            if earlier.tracked and same and not inline:
-                parent.calls.append(earlier)
-                return True
-            write.accepted = write.repeated = earlier.accepted
-            write.earlier = earlier.earlier[:]
-            break
-    parent.calls.append(write)
-    if inline:
-        write.inline = True
-        output.attempt(write, alone=True)
-        caller.errors += output.errors
-    else:
-        output.add(write)
-    return write.accepted or not write.done
+        if output and output.running:  # The handler has called itself.
+            return _handle_nested(caller, method, record)
+        if caller.nested:
+            if output:
+                # Flush first, because if this call fails, the handler may discard the records in
+                # its buffer unnoticed.
+                output.flush()
+            return _handle_nested(caller, method, record)
+        # Normally, a handler that fails is retried on its own. If the record may be a summary of
+        # several buffered records, it belongs to no single item, so the calling handler is retried
+        # instead. The same applies if the handler was created during this call, because it could be
+        # closed before the retry.
+        summary = len(caller.unflushed) > 1 or (caller.policy == "batch" and not same)
+        inline = parent.inline or summary or key in watch.adopted
+        if inline:
+            if output:
+                output.flush()
+            output = Output(watch, handler, method, policy)
+            sources = (x for x in caller.unflushed if getattr(x.record, "created", 0) == created)
+            parent = next(sources, parent)
+            same = created == getattr(parent.record, "created", None)
+        # The listener is testing whether the calling handler works again. Do not pass its test
+        # message on.
+        elif not parent.tracked:
+            return True
+        elif output is None:
+            output = watch.outputs[key] = Output(watch, handler, method, policy)
+            output.wrapper = itself()
+            owners = (each for each in (caller.handler, *_loggers()) if _owns(each, handler))
+            output.route = caller.route + [(each, handler) for each in owners]
+        write = Write(output.name if same else f"{output.name}+", parent.delivery, record)
+        for earlier in parent.earlier:
+            if earlier.name == write.name:
+                parent.earlier.remove(earlier)
+                if earlier.tracked and same and not inline:
+                    parent.calls.append(earlier)
+                    return True
+                write.accepted = write.repeated = earlier.accepted
+                write.earlier = earlier.earlier[:]
+                break
+        parent.calls.append(write)
+        if inline:
+            write.inline = True
+            output.attempt(write, alone=True)
+            caller.errors += output.errors
+        else:
+            output.add(write)
+        return write.accepted or not write.done
+
+    itself = weakref.ref(handle)  # A reference cycle would keep a discarded handler's file open.
+    return handle
 
 
 def _filter_once(handler: Any, name: str, method: Callable[[Any], Any], record: Any) -> Any:
@@ -596,6 +599,31 @@ def _filter_once(handler: Any, name: str, method: Callable[[Any], Any], record: 
         if write.filtered and isinstance(result, logging.LogRecord):
             write.record = result
     return result
+
+
+def _resuming_rollover(output: Output, handle: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    """Return a function like `handle` that retries only the last step of a failed rollover.
+
+    A RotatingFileHandler renumbers its backups and then renames the current file. Repeating the
+    whole rollover would delete the oldest backup on each retry.
+    """
+    handler, shifted = output.handler, False
+
+    def write(record: Any) -> Any:
+        nonlocal shifted
+        path, errors = handler.baseFilename, output.errors
+        backup = handler.rotation_filename(f"{path}.1")
+        with handler.lock:
+            if shifted and handler.stream is None and _inode_if_filled(path):
+                Path(backup).unlink(missing_ok=True)
+                handler.rotate(path, backup)
+            shifted, before = False, _inode_if_filled(backup)
+            emitted = handle(record)
+            if errors and handler.stream is None and _inode_if_filled(path):
+                shifted = _inode_if_filled(backup) != before
+        return emitted
+
+    return write
 
 
 def _inode_if_filled(path: str) -> int:
@@ -665,14 +693,11 @@ def _checked_connection(
     return connection
 
 
-def _checked_send(
-    handler: Any, name: str, send: Callable[..., Any], *args: Any, **kwargs: Any
-) -> Any:
-    """Raise if the standard `SocketHandler.send()` has dropped data during a listener's write."""
-    result = send(*args, **kwargs)
-    if type(handler).send is logging.handlers.SocketHandler.send and not handler.sock and current():
+def _checked_send(handler: Any, name: str, send: Callable[[bytes], None], data: bytes) -> None:
+    """Raise if a SocketHandler has dropped `data` during a listener's write."""
+    send(data)
+    if not handler.sock and current():
         raise ConnectionError(f"{handler!r} is not connected to {handler.address}")
-    return result
 
 
 def _checked_emit(handler: Any, name: str, emit: Callable[..., Any], record: Any) -> Any:
@@ -686,21 +711,6 @@ def _checked_emit(handler: Any, name: str, emit: Callable[..., Any], record: Any
     except OSError:
         handler.handleError(record)
     return None
-
-
-# The wrappers for each method, by handler class. The first matching class applies.
-_WRAPPERS: dict[str, list[Any]] = {
-    "handle": [(object, watched_handle)],
-    "filter": [(object, _filter_once)],
-    "emit": [
-        ((logging.handlers.SocketHandler, logging.handlers.SysLogHandler), _checked_emit),
-        (object, _call),
-    ],
-    "flush": [(object, _call)],
-    "handleError": [(object, _handle_error)],
-    "send": [(logging.handlers.SocketHandler, _checked_send)],
-    "getConnection": [(logging.handlers.HTTPHandler, _checked_connection)],
-}
 
 
 def _start_line(handler: Any) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import errno
 import logging
 import logging.handlers
@@ -212,25 +211,16 @@ def test_a_removed_handler_is_freed(
         assert references[0]() is None
 
 
-def test_an_unrelated_handler_is_not_inspected(open_queue: OpenQueue) -> None:
+def test_an_incomplete_handler_does_not_stop_the_listener(open_queue: OpenQueue) -> None:
     class Proxy(logging.Handler):
-        def __getattr__(self, name: str) -> None:
-            names.append(name)
+        def __getattr__(self, name: str) -> Any:
+            return getattr(self.inner, name)
 
-    names, _unrelated = [], Proxy()
-    assert listen(open_queue(), logging.NullHandler()) == (0, 0)
-    assert not names
-
-
-def test_a_copy_of_a_watched_handler_is_independent(open_queue: OpenQueue) -> None:
-    q, first, second = open_queue(), [], []
-    with QueueListener(q, handler := Calls(first.append)):
-        q.put(b"text")
-        assert q.join(30)
-        other = copy.copy(handler)
-        other.function = second.append
-        other.handle(logging.makeLogRecord({}))
-    assert (len(first), len(second)) == (1, 1)
+    unrelated = Proxy()
+    try:
+        assert listen(open_queue(), logging.NullHandler()) == (0, 0)
+    finally:
+        unrelated.inner = logging.NullHandler()
 
 
 class Silent(logging.StreamHandler):
@@ -239,17 +229,13 @@ class Silent(logging.StreamHandler):
 
 
 @pytest.mark.parametrize("late", [False, True])
-@pytest.mark.parametrize("members", [{}, {"__getattribute__": object.__getattribute__}])
-def test_a_hidden_failure_of_a_direct_emit_is_detected(
-    open_queue: OpenQueue, members: dict[str, Any], late: bool
-) -> None:
+def test_a_hidden_failure_of_a_direct_emit_is_detected(open_queue: OpenQueue, late: bool) -> None:
     def create() -> Any:
-        return type("Inner", (Silent,), members)(Stream())
+        return Silent(Stream())
 
     inner = create()
     router = Calls((lambda record: create().emit(record)) if late else inner.emit)
     assert listen(open_queue(), router) == (3, 0)
-    assert type(inner).__getattribute__ is object.__getattribute__
 
 
 def test_each_outage_is_reported_once(
