@@ -4,16 +4,18 @@ A group's *position* is the sequence number of its last delivered entry. A group
 entries that its position has passed, unless a check shows that a command moved it. Redis does not
 report where a group started, so a new group's previous position is taken to be 0.
 
-An entry is *acked* once a check finds that a group has read it and that it is not pending. That
-fact concerns the entry, so it remains true if the group is moved, destroyed or rolled back. An
-entry is *uncertain* if it may have been acked at a time when no check could observe that. A removed
-entry is lost if some group has missed it and it is neither acked nor uncertain.
+An entry is *acked* once a check finds that a group has read it and that it is not pending. The ack
+remains valid if the group is moved, destroyed or rolled back. However, commands such as XGROUP
+DELCONSUMER look like acks, so a group's ack is withdrawn if the entry is pending in that group
+again. An entry is *uncertain* if it may have been acked at a time when no check could observe that.
+A removed entry is lost if some group has missed it and it is neither acked nor uncertain.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import chain
 from typing import Any, NamedTuple
 
 Range = tuple[int, int]
@@ -49,6 +51,7 @@ class Progress(NamedTuple):
     counted: bool = False
     read: Sequence[Range] = ()
     """The entries that the group has read. Each of them is either acked or still pending."""
+    acked: Sequence[Range] = ()
 
     @property
     def start(self) -> int:
@@ -64,7 +67,7 @@ class Progress(NamedTuple):
         """
         position, used, counted = group
         if not used:
-            return Progress(position, counted)
+            return Progress(position, counted, (), self.acked)
         # XGROUP CREATE and SETID erase the count. Reading the first or last entry sets it again.
         returned = position == self.position == self.start and not self.counted
         if counted and (returned or (continuous and position < self.position)):
@@ -75,7 +78,7 @@ class Progress(NamedTuple):
             read = merge(self.read)  # A command moved the group to the last entry.
         else:
             read = merge([*self.read, (self.position, position)])
-        return Progress(position, counted, read)
+        return Progress(position, counted, read, self.acked)
 
 
 class History(NamedTuple):
@@ -84,29 +87,40 @@ class History(NamedTuple):
     term: int = 0
     """A number that changes at every restart and failover, or 0 if it is unknown."""
     groups: Mapping[str, Progress] = {}
-    acked: Sequence[Range] = ()
+    former: Sequence[Range] = ()
+    """The entries that were acked by groups that no longer exist."""
     uncertain: Sequence[Range] = ()
     original: bool = False
     """Whether the stream is known not to have replaced another one that had the same items."""
     postponed: int | None = None
     """If the groups could not be listed, the sequence number after which removals are unchecked."""
 
+    @property
+    def acked(self) -> list[Range]:
+        """The entries that any group has acked."""
+        return merge(chain(self.former, *(each.acked for each in self.groups.values())))
+
     @classmethod
     def load(cls, term: int, groups: Mapping[str, Any], *rest: Any) -> History:
         """Return the history whose fields were saved as JSON."""
         if len(rest) == 1:  # The previous format has the groups' current and former ranges.
-            groups = {name: (each[1], False, [each]) for name, each in groups.items()}
-            rest = (), merge(each for ranges in rest[0].values() for each in ranges)
+            # They count as acked until a check finds that their entries are pending.
+            former = dict(rest[0])
+            groups = {
+                name: (each[1], False, merge([each]), merge([each, *former.pop(name, ())]))
+                for name, each in groups.items()
+            }
+            rest = (), merge(chain(*former.values()))
         return cls(term, {name: Progress(*each) for name, each in groups.items()}, *rest)
 
     def roll_back(self, last: int) -> History:
         """Return the history of the entries that have survived a rollback to `last`."""
         groups = {
-            name: Progress(min(position, last), counted, clip(read, 0, last))
-            for name, (position, counted, read) in self.groups.items()
+            name: Progress(min(position, last), counted, clip(read, 0, last), clip(acked, 0, last))
+            for name, (position, counted, read, acked) in self.groups.items()
         }
-        acked, uncertain = clip(self.acked, 0, last), clip(self.uncertain, 0, last)
-        return self._replace(term=_ROLLED_BACK, groups=groups, acked=acked, uncertain=uncertain)
+        former, uncertain = clip(self.former, 0, last), clip(self.uncertain, 0, last)
+        return self._replace(term=_ROLLED_BACK, groups=groups, former=former, uncertain=uncertain)
 
     def observe(self, groups: Mapping[str, Group], term: int, last: int) -> History:
         """Return the history with the current groups of a stream that ends at `last`."""
@@ -114,21 +128,34 @@ class History(NamedTuple):
             name: self.groups.get(name, Progress()).advance(group, last, 0 != term == self.term)
             for name, group in groups.items()
         }
+        gone = [each for name, each in self.groups.items() if name not in now]
+        former = merge(chain(self.former, *(each.acked for each in gone)))
+        history = self._replace(term=term, groups=now, former=former)
         if self.term == _ROLLED_BACK:  # The rollback explains why any groups are gone.
-            return self._replace(term=term, groups=now)
+            return history
         # Between two checks, a group can finish its work, be replaced and be destroyed. The entries
         # from its start to the start of any remaining group are therefore uncertain.
         handover = max((each.start for each in now.values()), default=0)
-        gone = [(self.groups[name].start, handover) for name in self.groups.keys() - now.keys()]
-        return self._replace(term=term, groups=now, uncertain=merge([*self.uncertain, *gone]))
+        uncertain = merge([*self.uncertain, *((each.start, handover) for each in gone)])
+        return history._replace(uncertain=uncertain)
 
-    def read_except(self, name: str, excluded: Iterable[Range]) -> list[Range]:
-        """Return the entries that a group has read and that are outside the `excluded` ranges."""
-        ranges = merge(excluded)
-        return [part for each in self.groups[name].read for part in subtract(each, ranges)]
+    def credited(
+        self, skipped: Mapping[str, Missed], pending: Mapping[str, Sequence[Missed]]
+    ) -> list[Range]:
+        """Return the entries that may have been acked, given those that each group has missed."""
+        ranges = [*self.former, *self.uncertain]
+        for name, group in self.groups.items():
+            read = exclude(group.read, [skipped[name][:2]])
+            ranges += exclude([*group.acked, *read], (each[:2] for each in pending[name]))
+        return merge(ranges)
 
-    def record(self, acked: Iterable[Range], uncertain: Iterable[Range], trimmed: int) -> History:
-        """Add the findings of a check, and limit the number of ranges up to `trimmed`."""
+    def record(
+        self, acked: Mapping[str, Sequence[Range]], uncertain: Iterable[Range], trimmed: int
+    ) -> History:
+        """Store the findings of a check, and limit the number of ranges up to `trimmed`.
+
+        `acked` replaces the acks of the groups that it lists.
+        """
 
         def compact(*ranges: Range) -> list[Range]:
             merged = merge(ranges)
@@ -136,8 +163,11 @@ class History(NamedTuple):
             return merged[max(0, removed - _REMOVED_MAX) :]
 
         return self._replace(
-            groups={name: g._replace(read=compact(*g.read)) for name, g in self.groups.items()},
-            acked=compact(*self.acked, *acked),
+            groups={
+                name: g._replace(read=compact(*g.read), acked=compact(*acked.get(name, g.acked)))
+                for name, g in self.groups.items()
+            },
+            former=compact(*self.former),
             uncertain=compact(*self.uncertain, *uncertain),
             postponed=None,
         )
@@ -167,6 +197,12 @@ def merge(ranges: Iterable[Range]) -> list[Range]:
 def clip(ranges: Iterable[Range], after: int, until: int) -> list[Range]:
     """Return the union of the parts of `ranges` that are in (after, until]."""
     return merge((max(start, after), min(end, until)) for start, end in ranges)
+
+
+def exclude(ranges: Iterable[Range], excluded: Iterable[Range]) -> list[Range]:
+    """Return the union of the parts of `ranges` that are outside the `excluded` ranges."""
+    merged = merge(excluded)
+    return [part for each in merge(ranges) for part in subtract(each, merged)]
 
 
 def subtract(whole: Range, ranges: Sequence[Range]) -> Iterator[Range]:

@@ -36,6 +36,7 @@ from mpqueue.forward.redis.groups import (
     Range,
     clip,
     count_lost,
+    exclude,
     merge,
     subtract,
 )
@@ -469,25 +470,25 @@ class RedisStream:
     ) -> History:
         """Return the history with the acks that the groups show for the entries after `checked`."""
         history, trimmed = self._observe(stream, groups, before), _removed_until(stream)[0]
-        acked, uncertain, last = list[Range](), list[Range](), _seq(_last_id(stream))
+        acked, uncertain, last = dict[str, list[Range]](), list[Range](), _seq(_last_id(stream))
         for group in groups:
             name, listed = group["name"].hex(), last
             skipped = self._skipped(stream, group)
             if skipped.entries and skipped.until <= checked:
                 continue  # The group skipped entries that were removed after `stream` was read.
-            excluded = [(0, checked), skipped[:2]]
-            if group["pending"] and (new := history.read_except(name, [*excluded, *history.acked])):
+            progress, pending = history.groups[name], list[Range]()
+            if group["pending"]:
                 try:
-                    pending = self._pending(group, new[0][0], new[-1][1], _OBSERVED_MAX)
+                    found = self._pending(group, checked, last, _OBSERVED_MAX)
                 except errors.ResponseError:  # XPENDING is denied, or the group is gone.
                     continue
-                excluded += [(seq - 1, seq) for seq in pending]
-                listed = pending[-1] if len(pending) == _OBSERVED_MAX else last
+                pending = [(seq - 1, seq) for seq in found]
+                listed = found[-1] if len(found) == _OBSERVED_MAX else last
             # At a group's first read, Redis counts the entries that are already trimmed as read.
             doubtful = 0 if before.groups.get(name, Progress()).read else trimmed
-            read = history.read_except(name, excluded)
-            acked += clip(read, doubtful, listed)
-            uncertain += clip(read, 0, min(doubtful, listed))
+            read = exclude(clip(progress.read, checked, listed), [skipped[:2], *pending])
+            acked[name] = exclude(progress.acked, pending) + clip(read, doubtful, last)
+            uncertain += clip(read, 0, doubtful)
         return history.record(acked, uncertain, trimmed)
 
     def _pending(self, group: dict[str, Any], after: int, until: int, limit: int) -> list[int]:
@@ -536,16 +537,13 @@ class RedisStream:
         """
         history = self._observe(stream, groups, history)
         skipped = {group["name"].hex(): self._skipped(stream, group) for group in groups}
-        credited = [(0, checked), *history.acked, *history.uncertain]
-        for name in history.groups:
-            credited += history.read_except(name, (m[:2] for m in (skipped[name], *pending[name])))
-        credited = merge(credited)
+        credited = merge([(0, checked), *history.credited(skipped, pending)])
 
         def lost(missed: Missed) -> int:
             return count_lost(missed, credited, self._source.count_possible)
 
         total, end = 0, max(_removed_until(stream))
-        for name, (position, _, _) in history.groups.items():
+        for name, (position, *_) in history.groups.items():
             unread = [
                 Missed(after, end, self._count_removed_after(stream, after, known))
                 for after, _ in subtract((position, end), credited)

@@ -62,6 +62,7 @@ class Deployment:
         self.groups: dict[str, Reader] = {}
         self.positions: dict[str, int] = {}  # The positions at the last check.
         self.acked: set[int] = set()
+        self.acks: dict[str, set[int]] = {}  # The acks of each group that are not withdrawn.
         self.observed: set[int] = set()  # The entries that were acked before the last check.
         self.uncertain: set[int] = set()  # Some group may have acked these.
         self.overtaken = False
@@ -106,6 +107,8 @@ class Deployment:
                 self.client.xack(KEY, name, entry_id(seq))
                 group.pending.remove(seq)
                 self.acked.add(seq)
+                self.acks.setdefault(name, set()).add(seq)
+                self.observed.discard(seq)
 
     def process(self, name: str, number: int) -> None:
         if group := self.groups.get(name):
@@ -144,6 +147,7 @@ class Deployment:
         self.client.restore(KEY, 0, dump, replace=True)
         promote(self.client)
         self.acked &= up_to(self.last)
+        self.acks = {name: acks & self.acked for name, acks in self.acks.items()}
         for name, group in self.groups.items():
             if group.has_read:  # A group that reappears or moves forward seems to have read.
                 group.excluded &= up_to(self.positions.get(name, 0))
@@ -166,6 +170,11 @@ class Deployment:
         positions = {name: group.position for name, group in self.groups.items()}
         if self.positions.keys() - positions.keys():
             self.uncertain |= up_to(max(positions.values(), default=0))
+        for name in self.acks.keys() - {"former", *positions}:
+            self.acks.setdefault("former", set()).update(self.acks.pop(name))
+        for name, group in self.groups.items():  # An entry that is pending again needs a new ack.
+            self.acks[name] = self.acks.get(name, set()) - group.pending
+        self.acked = set[int]().union(*self.acks.values())
         removed = up_to(self.trimmed) - up_to(self.checked)
         awaited, possible = set[int](), self.uncertain | self.acked
         for group in self.groups.values():
@@ -213,6 +222,11 @@ def test_reports_agree_with_the_oracle(server: Any, steps: list[str]) -> None:
 LATE = "create B 10, create C 10, check, put 10, process B 10, process C 10"
 TAIL = "create B 10, check, put 5, process B 3, snapshot"
 CASES = {
+    "pending again, but acked by a former group": (
+        "create B 0, process B 2, destroy B, setid A 2, read A 2, check, trim 2",
+        0,
+    ),
+    "acked again": ("setid A 2, read A 2, check, ack A 0, trim 2", 0),
     "late group, stream rolled back": (f"{TAIL}, put 1, rollback, trim 10", 8),
     "late group rolled back": (f"{TAIL}, process B 1, rollback, trim 10", 8),
     "late group moved back": (f"{TAIL}, setid B 1, trim 10", 8),
@@ -309,3 +323,24 @@ def test_a_start_that_was_saved_in_the_previous_format_is_kept(server: Any) -> N
         history = [0, {b"B".hex(): [8, 10]}, {b"C".hex(): [[0, 3]]}]
         deployment.notes = json.dumps({"redis_groups": {KEY: history}})
         assert deployment.run("trim 10") == 5
+
+
+@pytest.mark.parametrize("steps", ["", "check,", "check, destroy A, create B 0,"])
+def test_an_entry_that_is_pending_again_is_not_credited(server: Any, steps: str) -> None:
+    with server.client() as client:
+        deployment = Deployment(server, client)
+        deployment.run("create A 0, read A 5")
+        client.xgroup_delconsumer(KEY, "A", "reader")
+        assert deployment.run(f"setid A 5, read A 5, {steps} trim 5") == 5
+
+
+@pytest.mark.parametrize(
+    ("steps", "lost"),
+    [("", 2), ("check,", 2), ("destroy A, create B 0,", 0), ("create A 0,", 0)],
+)
+def test_credit_in_the_previous_format_is_kept(server: Any, steps: str, lost: int) -> None:
+    with server.client() as client:
+        deployment = Deployment(server, client)
+        deployment.run(f"create A 0, read A 5, ack A {lost}")
+        deployment.notes = json.dumps({"redis_groups": {KEY: [0, {b"A".hex(): [0, 5]}, {}]}})
+        assert deployment.run(f"{steps} trim 5") == lost
