@@ -94,6 +94,8 @@ class History(NamedTuple):
     """Whether the stream is known not to have replaced another one that had the same items."""
     postponed: int | None = None
     """If the groups could not be listed, the sequence number after which removals are unchecked."""
+    unlisted: int | None = None
+    """If XPENDING was denied, the sequence number after which pending entries are unchecked."""
 
     @property
     def acked(self) -> list[Range]:
@@ -112,6 +114,10 @@ class History(NamedTuple):
             }
             rest = (), merge(chain(*former.values()))
         return cls(term, {name: Progress(*each) for name, each in groups.items()}, *rest)
+
+    def pending_checked(self, checked: int) -> int:
+        """Return how far pending entries are checked, if other removals are up to `checked`."""
+        return checked if self.unlisted is None else min(checked, self.unlisted)
 
     def roll_back(self, last: int) -> History:
         """Return the history of the entries that have survived a rollback to `last`."""

@@ -368,11 +368,11 @@ class RedisStream:
         changed |= (now.removed - known.removed) % MODULUS != 0
         if history.postponed is not None:
             changed, known = True, Receipt()
-        must_count = changed and not (intact or self._options.allow_weak)
-        if must_count:
-            unread, groups = self._count_removed_unread(stream, history, known, checked)
+        unchecked = changed or history.unlisted is not None
+        if unchecked and not (intact or self._options.allow_weak):
+            unread, groups, denied = self._count_removed_unread(stream, history, known, checked)
         else:
-            unread, groups = 0, self._groups(stream)
+            unread, groups, denied = 0, self._groups(stream), ""
         if (unread or (self._in_doubt and not intact)) and self._acked() != "skip":
             problem = (
                 f"at least {count(unread, 'item', 'were')} removed from {self._key} without being "
@@ -381,14 +381,20 @@ class RedisStream:
             )
             raise SinkRefused(f"{problem if unread else doubt}. {_RECOVERY}")
         if groups is not None:
+            unlisted = history.pending_checked(checked) if denied else None
             history = self._record_acks(stream, groups, history, checked)
-        elif must_count:
+            history = history._replace(unlisted=unlisted)
+        elif denied:
             history = history._replace(postponed=checked)
-            self._report_postponed()
+        if denied:
+            self._report_postponed(denied)
         self._histories[self._key] = history
         self._receipt, self._in_doubt = now, False
-        if groups is not None and (changed or self._deficits[self._key][0] != self._term):
+        if groups is not None:
+            term, earlier = self._deficits[self._key]
             deficits = {g["name"].hex(): self._deficit(stream, g)[1] for g in groups}
+            if not changed and term == self._term:  # Any growth has yet to be examined.
+                deficits = {name: min(n, earlier.get(name, 0)) for name, n in deficits.items()}
             self._deficits[self._key] = self._term, deficits
         removed = not intact if counted else self._sent(0, trimmed)
         unacked = subtract((0, max(trimmed, deleted)), history.acked)
@@ -444,8 +450,9 @@ class RedisStream:
         except errors.NoPermissionError:
             return None
 
-    def _report_postponed(self) -> None:
-        subject = "whether removed entries were read, because XINFO GROUPS is not permitted"
+    def _report_postponed(self, command: str) -> None:
+        verb = "acknowledged" if command == "XPENDING" else "read"
+        subject = f"whether removed entries were {verb}, because {command} is not permitted"
         self.unverified.append(subject)
         if not self._warned_of_groups:
             self._warned_of_groups = True
@@ -484,11 +491,14 @@ class RedisStream:
                     continue
                 pending = [(seq - 1, seq) for seq in found]
                 listed = found[-1] if len(found) == _OBSERVED_MAX else last
-            # At a group's first read, Redis counts the entries that are already trimmed as read.
-            doubtful = 0 if before.groups.get(name, Progress()).read else trimmed
+            # Redis counts trimmed entries as read whenever it recomputes a group's count. That
+            # happens at the group's first read, and can happen after a restart or failover.
+            earlier = before.groups.get(name, Progress())
+            trusted = trimmed if before.term == self._term else earlier.position
+            doubtful = trusted if earlier.read else 0, trimmed
             read = exclude(clip(progress.read, checked, listed), [skipped[:2], *pending])
-            acked[name] = exclude(progress.acked, pending) + clip(read, doubtful, last)
-            uncertain += clip(read, 0, doubtful)
+            acked[name] = exclude(progress.acked, pending) + exclude(read, [doubtful])
+            uncertain += clip(read, *doubtful)
         return history.record(acked, uncertain, trimmed)
 
     def _pending(self, group: dict[str, Any], after: int, until: int, limit: int) -> list[int]:
@@ -501,7 +511,7 @@ class RedisStream:
 
     def _count_removed_unread(
         self, stream: dict[str, Any], history: History, known: Receipt, checked: int
-    ) -> tuple[int, Any]:
+    ) -> tuple[int, Any, str]:
         """Return a lower bound on the newly removed entries that no consumer group has processed.
 
         `stream` is the result of XINFO STREAM, and `known` has the counters of the last check. The
@@ -509,16 +519,21 @@ class RedisStream:
         stream without groups gives no evidence, because readers that use XREAD leave no trace.
 
         Removals up to the sequence number `checked` are not counted. The second result is the list
-        of groups on which the count is based, or None if the user may not list them.
+        of groups on which the count is based, or None if the user may not list them. The third
+        is the name of a command that was denied, or "".
         """
-        deadline = time.monotonic() + _ACK_WAIT_S
+        deadline, after = time.monotonic() + _ACK_WAIT_S, history.pending_checked(checked)
         while True:
             if (groups := self._groups(stream)) is None:
-                return 0, None
-            pending = {g["name"].hex(): self._trimmed_pending(stream, g, checked) for g in groups}
+                return 0, None, "XINFO GROUPS"
+            denied = ""
+            try:
+                pending = {g["name"].hex(): self._trimmed_pending(stream, g, after) for g in groups}
+            except errors.NoPermissionError:
+                pending, denied = {g["name"].hex(): [] for g in groups}, "XPENDING"
             total = self._count_lost(stream, groups, pending, history, known, checked)
             if not (total and any(pending.values())) or time.monotonic() >= deadline:
-                return total, groups
+                return total, groups, denied
             time.sleep(_ACK_WAIT_S / 10)
 
     def _count_lost(
@@ -537,10 +552,11 @@ class RedisStream:
         """
         history = self._observe(stream, groups, history)
         skipped = {group["name"].hex(): self._skipped(stream, group) for group in groups}
-        credited = merge([(0, checked), *history.credited(skipped, pending)])
+        acked = history.credited(skipped, pending)
+        credited = merge([(0, checked), *acked])
 
-        def lost(missed: Missed) -> int:
-            return count_lost(missed, credited, self._source.count_possible)
+        def lost(missed: Missed, ranges: Sequence[Range] = credited) -> int:
+            return count_lost(missed, ranges, self._source.count_possible)
 
         total, end = 0, max(_removed_until(stream))
         for name, (position, *_) in history.groups.items():
@@ -549,7 +565,7 @@ class RedisStream:
                 for after, _ in subtract((position, end), credited)
             ]
             undelivered = max(map(lost, [skipped[name], *unread]))  # These ranges can overlap.
-            unacked = sum(lost(each) for each in pending[name] if each.until <= position)
+            unacked = sum(lost(each, acked) for each in pending[name] if each.until <= position)
             total = max(total, undelivered + unacked)
         return total
 
@@ -616,10 +632,6 @@ class RedisStream:
                 page = self._pending(group, page[-1], trimmed, _PENDING_MAX)
                 found += page
             return [Missed(seq - 1, seq, 1) for seq in found]
-        except errors.NoPermissionError:
-            self.unverified.append(
-                "whether removed entries were acknowledged, because XPENDING is not permitted"
-            )
         except errors.ResponseError as error:
             if "NOGROUP" not in str(error):  # The group may just have been destroyed.
                 raise

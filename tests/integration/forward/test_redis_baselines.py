@@ -411,3 +411,29 @@ def test_items_that_may_remain_under_a_former_name_are_counted_as_an_upper_bound
     options = server.url, "--name=new", "--acked=resend"
     assert "lacks at most 10 items" in forward_once(*options, "--strict", code=5)
     assert "at most 10 lost" in forward_once(*options, code=5)
+
+
+@pytest.mark.parametrize(("processed", "code"), [(2, 7), (7, 0)])
+def test_a_denied_check_of_pending_entries_is_reported_and_repeated(
+    server: Any, client: Any, forward_once: ForwardOnce, processed: int, code: int
+) -> None:
+    client.execute_command("ACL SETUSER minimal reset on >word ~* +@all -xpending")
+    url = server.url.replace("//", "//minimal:word@")
+    forward_once(url)
+    key, _ = read(client, processed)
+    client.xreadgroup("g", "reader", {key: ">"}, 8 - processed)
+    client.xtrim(key, 3, approximate=False)
+    for _ in range(2):
+        assert forward_once(url, "--strict").count("XPENDING is not permitted") == 1
+    client.execute_command("ACL SETUSER minimal +xpending")
+    with mock.patch("mpqueue.forward.redis.sink._ACK_WAIT_S", 0):
+        assert ("at least 5 items" in forward_once(url, code=code)) == bool(code)
+        forward_once(url, "--acked=skip")
+    assert "XPENDING" not in forward_once(url)
+
+    # Entries that were never delivered are reported even without the command.
+    client.execute_command("ACL SETUSER minimal -xpending")
+    client.xtrim(key, 0, approximate=False)
+    assert "at least 2 items" in forward_once(url, code=7)
+    forward_once(url, "--acked=skip")
+    forward_once(url)

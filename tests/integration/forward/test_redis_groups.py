@@ -163,6 +163,7 @@ class Deployment:
             except SinkRefused as error:
                 return str(error)
         self.receipt, self.notes = sink.receipt, sink._notes
+        self.unknown = any("removed entries" in each for each in sink.unverified)
         return ""
 
     def check(self) -> int:
@@ -344,3 +345,24 @@ def test_credit_in_the_previous_format_is_kept(server: Any, steps: str, lost: in
         deployment.run(f"create A 0, read A 5, ack A {lost}")
         deployment.notes = json.dumps({"redis_groups": {KEY: [0, {b"A".hex(): [0, 5]}, {}]}})
         assert deployment.run(f"{steps} trim 5") == lost
+
+
+def test_a_deficit_that_has_disappeared_does_not_hide_a_later_skip(server: Any) -> None:
+    with server.client() as client:
+        if int(client.info()["redis_version"].split(".")[0]) >= 8:
+            pytest.skip("this version of Redis counts skipped entries as read")
+        deployment = Deployment(server, client)
+        deployment.run("create A 0, process A 6")
+        client.xgroup_setid(KEY, "A", entry_id(6), entries_read=1)  # A failover lowers the count.
+        promote(client)
+        assert deployment.run("setid A 6, process A 10, check, put 10, trim 13, process A 7") == 3
+
+
+@pytest.mark.parametrize("trimmed", [2, 5])
+def test_a_possible_skip_across_a_failover_is_unknown(server: Any, trimmed: int) -> None:
+    with server.client() as client:
+        deployment = Deployment(server, client)
+        deployment.run("create A 0, read A 2")
+        promote(client)
+        assert deployment.run(f"ack A 0, trim {trimmed}, process A 10") == 0
+        assert deployment.unknown == (trimmed > 2)
