@@ -29,6 +29,7 @@ def destroy(path: Path) -> None:
     Raises:
         QueueInUse: This process or another one has the queue open. Nothing was deleted.
         NotAQueue: There is no queue at `path`.
+        LockTimeout: Another process is still destroying the queue.
         OSError: A file could not be deleted.
     """
     if name := _native.destroy(absolute_path(path)):

@@ -351,18 +351,19 @@ mpq_status mpq_destroy_resume(struct mpq_queue *queue, const struct mpq_call *ca
     return status;
 }
 
+/* Completes an interrupted destroy. If there is none, returns MPQ_NOT_A_QUEUE and leaves *error
+ * unchanged. */
 static mpq_status finish_destroy(const struct mpq_open_args *args, const struct mpq_call *call,
                                  char semaphore_name[48], struct mpq_error *error)
 {
     struct mpq_queue *queue;
-    mpq_status status = mpq_handle_open(args, true, &queue, error);
-    if (status != MPQ_OK)
-        return status;
-    status = mpq_destroy_resume(queue, call, semaphore_name, error);
+    if (mpq_handle_open(args, true, &queue, NULL) != MPQ_OK)
+        return MPQ_NOT_A_QUEUE;
+    const mpq_status status = mpq_destroy_resume(queue, call, semaphore_name, error);
     if (status == MPQ_OK)
         (void)queue->io->rmdir(queue->io, AT_FDCWD, args->path);
     mpq_free(queue);
-    return status;
+    return status == MPQ_EMPTY ? MPQ_NOT_A_QUEUE : status;
 }
 
 static mpq_status destroy(const struct mpq_open_args *args, const struct mpq_call *confirm,
@@ -371,8 +372,8 @@ static mpq_status destroy(const struct mpq_open_args *args, const struct mpq_cal
     struct exclusive exclusive = {.queue = NULL};
     const struct mpq_call call = {mpq_monotonic_ns() + 1000 * MPQ_MS, NULL, NULL};
     mpq_status status = acquire_exclusive(&exclusive, args, &call, "destroy", error);
-    if (status == MPQ_NOT_A_QUEUE && finish_destroy(args, &call, semaphore_name, NULL) == MPQ_OK)
-        status = MPQ_OK;
+    if (status == MPQ_NOT_A_QUEUE)
+        status = finish_destroy(args, &call, semaphore_name, error);
     else if (status == MPQ_OK) {
         struct mpq_queue *queue = exclusive.queue;
         memcpy(semaphore_name, queue->semaphore_name, sizeof queue->semaphore_name);

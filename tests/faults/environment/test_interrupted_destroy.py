@@ -88,3 +88,14 @@ send("done")
                 mpqueue.destroy(path)
         assert child.receive() == "done"
         child.expect_exit()
+
+
+def test_destroy_reports_why_it_cannot_complete_an_earlier_destroy(tmp_path: Path) -> None:
+    path = tmp_path / "spool"
+    _half_destroyed(path, 1)
+    with (path / "destroyed").open("r+b") as lock_file:
+        fcntl.lockf(lock_file, fcntl.LOCK_EX, 1, layout.BYTE_OPEN)
+        with pytest.raises(mpqueue.LockTimeout, match="another process is still destroying"):
+            mpqueue.destroy(path)
+    mpqueue.destroy(path)
+    assert [file.name for file in path.iterdir()] == [".foreign"]

@@ -12,8 +12,9 @@ import signal
 import struct
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -279,3 +280,36 @@ def test_stopped_flush_leader_does_not_block_other_producers(
             child.send()
             child.expect_exit()
     assert drain(path) == [b"first", b"second", b"third"]
+
+
+def test_get_nowait_waits_for_the_flush_of_a_counted_item(
+    tmp_path: Path, shim: tuple[Path, dict[str, str]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings, environment = shim
+    path = tmp_path / "spool"
+    reserve, waits = mpqueue.Consumer.reserve, 0
+
+    def finish_flush_during_second_wait(consumer: Any, timeout: float) -> Any:
+        nonlocal waits
+        waits += timeout > 0
+        if waits < 2:
+            return None
+        producer.signal(signal.SIGCONT)
+        assert producer.receive() == "put"
+        return reserve(consumer, timeout)
+
+    monkeypatch.setattr("mpqueue._core.ready_count._WAIT_SECONDS", 600)
+    with Child(PUT, path, settings, "group", env=environment) as producer, ExitStack() as stack:
+        assert producer.receive() == "open"
+        q = stack.enter_context(mpqueue.Queue(path))
+        producer.send("first")
+        assert producer.receive() == "put"
+        q.task_done(q.get())
+        with settings.open("r+b") as file:
+            file.write(struct.pack("<qq", 0, 0))
+        producer.send("second")
+        assert os.WIFSTOPPED(os.waitpid(producer.pid, os.WUNTRACED)[1])
+        monkeypatch.setattr(mpqueue.Consumer, "reserve", finish_flush_during_second_wait)
+        assert not q.empty()
+        assert q.get_nowait() == b"second"
+        q.task_done()

@@ -80,3 +80,19 @@ def test_a_gap_does_not_hide_the_rest_of_its_batch(open_queue: OpenQueue, spool:
     q.put_many([b"kept", b"torn", b"kept", b"kept"])
     set_state(spool, records(spool)[1], 0, layout.GAP)
     assert q.qsize() == 3
+
+
+def test_an_abandoned_put_behind_a_flushed_backlog_is_not_counted(
+    open_queue: OpenQueue, spool: Path
+) -> None:
+    q = open_queue()
+    q.put_many([b"kept"] * 100)
+    field = layout.CONTROL.offset("durable_position")
+    with open(spool / "control", "r+b") as control:
+        watermark = os.pread(control.fileno(), 8, field)
+        with mpqueue.Queue(spool) as producer:
+            producer.put(b"unfinished")
+            dead = max(member.incarnation for member in q.members())
+        set_state(spool, records(spool)[-1], dead, layout.CLAIMED)
+        os.pwrite(control.fileno(), watermark, field)  # An unfinished put is never flushed.
+    assert q.qsize() == 100
