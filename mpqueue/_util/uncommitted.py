@@ -25,6 +25,7 @@ from typing import Any, TypeVar, cast
 from mpqueue._native import count_put, is_shutdown
 from mpqueue._native import puts_started as puts_started
 from mpqueue._util import call_stack, task_groups
+from mpqueue._util.watched_coroutine import WatchedCoroutine
 from mpqueue.exceptions import UnsettledItem
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -154,21 +155,9 @@ def _record(key: int, is_unfinished: Callable[[], object], advice: tuple[str, st
     _share_with_parent(puts, key)
 
 
-class _Call:
-    """Warns if asyncio.run() cancels an async put at exit before the put has started.
-
-    A task that is canceled before its first step runs none of its coroutine's code. This object is
-    therefore passed to the coroutine as an argument, and warns when it is freed.
-    """
-
-    started = False
-
-    def __init__(self) -> None:
-        self.caller = id(call_stack.calling_task())
-
-    def __del__(self) -> None:
-        if not self.started:
-            _warn_if_exiting()
+def _cancel_unstarted(puts: _Puts, number: int) -> None:
+    del puts[-number]
+    _warn_if_exiting()
 
 
 def _warn_if_exiting() -> None:
@@ -199,9 +188,8 @@ def recorded(function: F) -> F:
         return task if code is cast(Any, run).__code__ else None
 
     @functools.wraps(function)
-    async def run(call: _Call, puts: _Puts, number: int, args: Any, options: Any) -> Any:
-        call.started = True
-        put_caller.set(call.caller)
+    async def run(caller: int, puts: _Puts, number: int, args: Any, options: Any) -> Any:
+        put_caller.set(caller)
         try:
             return await function(*args, **options)
         except asyncio.CancelledError:
@@ -230,7 +218,8 @@ def recorded(function: F) -> F:
         # Negate the key, so that it cannot collide with the id() of a batch or a connection.
         puts[-number] = number, object, _NOT_AWAITED
         _share_with_parent(puts, -number)
-        return run(_Call(), puts, number, args, options)
+        put = run(id(call_stack.calling_task()), puts, number, args, options)
+        return WatchedCoroutine(put, lambda: _cancel_unstarted(puts, number))
 
     # Mark the wrapper as a coroutine function, because libraries such as unittest.mock check that.
     if sys.version_info >= (3, 12):

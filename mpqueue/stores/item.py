@@ -322,8 +322,8 @@ class StoreItem(Generic[T]):
                 return
             try:
                 uncommitted.refuse_uncommitted(self._puts_started)
-            except UnsettledItem:
-                self._unreserve()
+            except UnsettledItem as refusal:
+                self.__exit__(UnsettledItem, refusal, None)
                 raise
             self.ack()
         elif kind is None:

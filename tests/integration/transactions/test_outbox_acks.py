@@ -31,7 +31,7 @@ def test_a_block_requires_the_commit(backend: Backend, consumer: Any) -> None:
         with pytest.raises(mpqueue.UnsettledItem, match="Outbox"), consumer.reserve(0):
             box.add(b"result")
     connection.rollback()
-    with consumer.reserve(0):
+    with consumer.reserve():  # The second failure has delayed the item.
         box.add(b"result")
         connection.commit()
         connection.close()
@@ -110,7 +110,7 @@ def test_pipeline_mode_is_checked(postgres: Backend, consumer: Any, autocommit: 
             for _ in range(2):
                 with pytest.raises(mpqueue.UnsettledItem, match="Outbox"), consumer.reserve(0):
                     box.add(b"result")
-        with consumer.reserve(0):
+        with consumer.reserve():  # The second failure has delayed the item.
             with connection.transaction():
                 box.add(b"result")
             connection.execute("INSERT INTO effects VALUES (1)")

@@ -96,7 +96,7 @@ def test_leaving_a_loop_over_an_array_acks_nothing(c: mpqueue.Consumer, stop: in
     with pytest.raises(mpqueue.UnsettledItem), c.reserve_array(2, [("x", "u1")]) as batch:
         for _ in batch.array["x"]:
             break
-    assert c.queue.qsize() == 2
+    assert len(c.queue) == 2
 
 
 @pytest.mark.parametrize(("stop", "processed"), [(0, 0), (0, 1), (1, 1), (1, 2)])
@@ -119,3 +119,11 @@ def test_numpy_code_receives_plain_arrays(c: mpqueue.Consumer) -> None:
         for _ in return_from_zip(batch.array):
             pass
     assert len(c.queue) == 0
+
+
+def test_leaving_a_loop_counts_as_a_failure(open_queue: OpenQueue) -> None:
+    q = open_queue(max_attempts=1)
+    q.put(b"job")
+    with q.consumer() as c, pytest.raises(mpqueue.UnsettledItem), c.reserve_buffer(1) as batch:
+        break_in_the_second_loop(batch)
+    assert (len(q), len(q.dead)) == (0, 1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import sqlite3
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -338,3 +339,37 @@ def test_forward_requires_the_commit(spool: Path, out: mpqueue.Queue, store: boo
         batch.commit()
         pipeline.forward(first, out, first.body)
         assert len(queue) == 0
+
+
+@pytest.mark.parametrize("kind", ["item", "batch", "store"])
+def test_a_refused_ack_counts_as_a_failure(spool: Path, out: mpqueue.Queue, kind: str) -> None:
+    """Otherwise, a loop that catches the exception would receive the same item forever."""
+    queue: Any = StoreQueue(MemoryStore()) if kind == "store" else mpqueue.Queue(spool)
+    with queue, queue.consumer() as consumer:
+        queue.put(b"job")
+        reserved = consumer.reserve_buffer(1) if kind == "batch" else consumer.reserve()
+        with pytest.raises(mpqueue.UnsettledItem), out.batch() as batch, reserved:
+            batch.append(b"result")
+        with consumer.reserve() as item:
+            assert item.attempts == 2
+
+
+@pytest.mark.parametrize("how", ["timeout", "close"])
+def test_a_put_that_ends_before_it_starts_does_not_prevent_the_ack(
+    source: Any, out: mpqueue.Queue, how: str
+) -> None:
+    queue, reserved = source
+
+    async def main() -> None:
+        async with AsyncQueue(out) as target:
+            with reserved:
+                put = target.put(b"abandoned")
+                assert inspect.iscoroutine(put)
+                if how == "close":
+                    put.close()
+                else:
+                    with pytest.raises(TimeoutError):
+                        await asyncio.wait_for(put, 0)
+
+    asyncio.run(main())
+    assert (len(queue), len(out)) == (0, 0)

@@ -80,6 +80,19 @@ PyObject *block_exit(PyObject *object, PyObject *args, size_t on_entry, PyCFunct
     return result;
 }
 
+PyObject *block_fail(PyObject *object, PyCFunction settle)
+{
+    PyObject *kind, *value, *traceback;
+    PyErr_Fetch(&kind, &value, &traceback);
+    PyErr_NormalizeException(&kind, &value, &traceback);
+    PyObject *args = PyTuple_Pack(2, kind, value);
+    Py_XDECREF(args ? settle(object, args) : NULL);
+    Py_XDECREF(args);
+    error_ignore();
+    PyErr_Restore(kind, value, traceback);
+    return NULL;
+}
+
 struct block_events block_events(struct state *state)
 {
     interrupts_watch();

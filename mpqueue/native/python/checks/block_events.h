@@ -15,6 +15,10 @@ struct block_events block_events(struct state *state);
  * `settle` receives the propagating exception, so that it does not ack. `on_entry` is the id() of
  * the exception that was already active when the block began, which is ignored. */
 PyObject *block_exit(PyObject *object, PyObject *args, size_t on_entry, PyCFunction settle);
+/* Calls `settle` as if the block had raised the current exception, and returns NULL with that
+ * exception still set. A refused ack thus counts as a failure. Otherwise, a loop that catches the
+ * exception would receive the same item again immediately, forever. */
+PyObject *block_fail(PyObject *object, PyCFunction settle);
 enum { BLOCK_INTERRUPTED = 1, BLOCK_CANCELED };
 /* Checks whether a `with` block that ended without an exception may ack its items, and returns 0 if
  * so. Returns BLOCK_INTERRUPTED if code in the block caught a request to shut down, such as Ctrl-C.

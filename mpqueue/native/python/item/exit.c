@@ -51,12 +51,14 @@ static PyObject *settle_on_exit(PyObject *object, PyObject *args)
     if (UNLIKELY(self->blocks != 0))
         Py_RETURN_FALSE;
     const int unfinished = block_is_unfinished(self->role->state, self->entered, self->signals);
+    if (UNLIKELY(unfinished < 0))
+        return block_fail(object, settle_on_exit);
     if (UNLIKELY(unfinished)) {
         (void)item_abandon(self, unfinished == BLOCK_CANCELED ? MPQ_CAUSE_UNKNOWN : MPQ_CAUSE_NONE);
         self->settled = 1;
-    }
-    if ((unfinished ? unfinished : item_ack(self, false)) < 0)
+    } else if (item_ack(self, false) < 0) {
         return NULL;
+    }
     Py_RETURN_FALSE;
 }
 

@@ -472,9 +472,8 @@ static bool has_unread_item(const struct reserved_object *self)
     return false;
 }
 
-static PyObject *refuse_unread(struct reserved_object *self)
+static void raise_unread(const struct reserved_object *self)
 {
-    nack_remaining(self, OUTCOME_RELEASE);
     PyObject *module = PyImport_ImportModule("mpqueue.exceptions");
     PyObject *kind = module ? PyObject_GetAttrString(module, "UnsettledItem") : NULL;
     if (kind)
@@ -487,7 +486,6 @@ static PyObject *refuse_unread(struct reserved_object *self)
                      self->left_at ? self->left_at - 1 : self->reached, self->count);
     Py_XDECREF(module);
     Py_XDECREF(kind);
-    return NULL;
 }
 
 static PyObject *settle_on_exit(PyObject *object, PyObject *args)
@@ -511,12 +509,16 @@ static PyObject *settle_on_exit(PyObject *object, PyObject *args)
     }
     const int unfinished =
         self->settled ? 0 : block_is_unfinished(self->role->state, self->entered, self->signals);
+    if (unfinished < 0)
+        return block_fail(object, settle_on_exit);
     if (unfinished) {
         nack_remaining(self, unfinished == BLOCK_CANCELED ? OUTCOME_ABANDON : OUTCOME_RELEASE);
-        return unfinished < 0 ? NULL : Py_NewRef(Py_False);
+        Py_RETURN_FALSE;
     }
-    if (!self->settled && !self->rejected && has_unread_item(self))
-        return refuse_unread(self);
+    if (!self->settled && !self->rejected && has_unread_item(self)) {
+        raise_unread(self);
+        return block_fail(object, settle_on_exit);
+    }
     if (!self->settled &&
         settle(self, NULL, self->rejected ? OUTCOME_NACK : OUTCOME_ACK, false) < 0)
         return NULL;
