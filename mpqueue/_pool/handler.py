@@ -11,14 +11,13 @@ import os
 import pkgutil
 import signal
 import sys
-import threading
 import traceback
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from mpqueue._core import retries, stdlib_compat
-from mpqueue._pool import completion, job, output, stray_errors
+from mpqueue._pool import completion, fork_signals, job, output, stray_errors
 from mpqueue._pool.channel import Kind, Report, WorkerEnd
 from mpqueue._pool.shutdown import TERMINATING
 from mpqueue._util import uncommitted
@@ -305,24 +304,8 @@ def _disregard_termination() -> None:
     """
     signal.set_wakeup_fd(-1)
     for number in TERMINATING:
-        signal.signal(number, _ignore)  # Unlike SIG_IGN, a handler does not survive exec().
-    fork = threading.local()
-
-    # Block the signals during a fork until the child has reset their handlers. Otherwise, the child
-    # would disregard a terminate() that directly follows start(), and the job would wait forever.
-    def block() -> None:
-        fork.ignored = {each for each in TERMINATING if signal.getsignal(each) is _ignore}
-        fork.mask = signal.pthread_sigmask(signal.SIG_BLOCK, fork.ignored)
-
-    def unblock() -> None:
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, fork.ignored - fork.mask)
-
-    def reset() -> None:
-        for number in fork.ignored:
-            signal.signal(number, signal.SIG_DFL)
-        unblock()
-
-    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=reset)
+        # Unlike SIG_IGN, a handler does not survive exec().
+        fork_signals.install(number, _ignore, in_child=signal.SIG_DFL)
 
 
 def _ignore(number: int, frame: object) -> None:

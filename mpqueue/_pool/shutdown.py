@@ -15,6 +15,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from socket import socket, socketpair
 from types import FrameType
 
+from mpqueue._pool import fork_signals
 from mpqueue._util.signals import DUPLICATE_WINDOW_S, not_ignored
 
 TERMINATING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -45,7 +46,8 @@ class Shutdown:
             self._writer.setblocking(False)
             if threading.current_thread() is threading.main_thread():
                 for number in (*self._wake_on, *not_ignored(*TERMINATING)):
-                    stack.callback(signal.signal, number, signal.signal(number, self._handle))
+                    in_child = signal.getsignal(number)
+                    stack.callback(fork_signals.install(number, self._handle, in_child))
                 # Change the wakeup descriptor only while these handlers are installed. The previous
                 # handlers may raise, which could leave the descriptor set to a closed socket.
                 previous = signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)

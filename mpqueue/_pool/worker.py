@@ -15,7 +15,7 @@ from typing import Any
 
 from mpqueue._core.consumer import Item
 from mpqueue._native import pidfd_open
-from mpqueue._pool import handler, output
+from mpqueue._pool import fork_signals, handler, output
 from mpqueue._pool.capture import Capture, JobOutput
 from mpqueue._pool.channel import END, JOB, QUIT, Channel
 from mpqueue._pool.supervisor import Child
@@ -61,7 +61,8 @@ class Worker(Child):
             arguments = (application, end, method, inherited, shared)
             self._process = context.Process(target=handler.main, args=arguments)
             _processes.add(self._process)
-            self._process.start()
+            with fork_signals.inherited():  # A signal must not end a worker that is starting.
+                self._process.start()
         except BaseException:
             self.channel.close()
             if self.stdout is not None:

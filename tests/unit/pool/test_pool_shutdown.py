@@ -374,3 +374,49 @@ def test_a_job_can_terminate_a_child_that_it_has_just_forked(
         mpqueue.destroy(sys.argv[1])
         """
     assert run_python(script, tmp_path / "spool") == f"{signal.SIGTERM:d} set()\n"
+
+
+@pytest.mark.parametrize("moment", ["during the fork", "later"])
+def test_a_forked_child_of_the_supervisor_has_the_handlers_of_the_application(
+    tmp_path: Path, run_python: RunPython, moment: str
+) -> None:
+    script = """
+        import os, signal, sys, threading, warnings
+        early = []
+        os.register_at_fork(after_in_child=lambda: early and signal.raise_signal(signal.SIGTERM))
+        import mpqueue
+
+        def fork():
+            q.join()
+            if sys.argv[2] == "during the fork":
+                early.append(True)
+            if (child := os.fork()) == 0:
+                if signal.getsignal(signal.SIGHUP) is print and signal.set_wakeup_fd(-1) == -1:
+                    early or signal.raise_signal(signal.SIGTERM)
+                os._exit(0)
+            print(os.waitpid(child, 0)[1], signal.pthread_sigmask(signal.SIG_BLOCK, ()))
+            pool.stop()
+
+        warnings.filterwarnings("ignore", ".*fork", DeprecationWarning)
+        signal.signal(signal.SIGHUP, print)
+        with mpqueue.Queue(sys.argv[1]) as q:
+            q.put(b"job")
+            pool = mpqueue.WorkerPool(q, len, processes=1)
+            threading.Thread(target=fork).start()
+            pool.run()
+        """
+    assert run_python(script, tmp_path / "spool", moment) == f"{signal.SIGTERM:d} set()\n"
+
+
+def test_a_forked_worker_disregards_sigterm_while_it_starts(
+    tmp_path: Path, run_python: RunPython
+) -> None:
+    script = """
+        import os, signal, sys, mpqueue
+        os.register_at_fork(after_in_child=lambda: signal.raise_signal(signal.SIGTERM))
+        with mpqueue.Queue(sys.argv[1]) as q:
+            q.put(b"job")
+            pool = mpqueue.WorkerPool(q, len, processes=1, start_method="fork")
+            print(pool.run(until_empty=True).done)
+        """
+    assert run_python(script, tmp_path / "spool") == "1\n"
