@@ -368,6 +368,12 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         """Return the number of ready items. `len(q)` also counts delayed and in-flight items."""
         return self._ready_count.count(self)
 
+    def _depth_and_unfinished(self) -> tuple[int, int]:
+        stats = self._stats()
+        # A closed handle keeps statistics from before its own consumer was closed.
+        stale = self.closed and not stats["consumer_is_other"]
+        return stats["depth"], 0 if stale else stats["unfinished_items"]
+
     def _consumer_is_other(self) -> bool:
         return bool(self._stats()["consumer_is_other"])
 

@@ -353,18 +353,22 @@ class StdlibMixin(Generic[T]):
 
     def _pending(self) -> int:
         """Return the number of items that join() has to wait for."""
+        if self._auto_ack and not self._immediate_shutdown:
+            return sum(self._depth_and_unfinished())
         queued = 0 if self._immediate_shutdown else len(self)
         tasks = self._tasks.get(getpid())
         if tasks is None:
             return queued
-        if self._auto_ack or self._immediate_shutdown:
-            return queued + tasks.unfinished
+        if self._immediate_shutdown:
+            return tasks.unfinished
         return max(0, queued - tasks.interrupted)
 
     def join(self, timeout: float | None = None) -> bool:
         """Wait until every item in the queue is acked, by this process or another one.
 
-        With `auto_ack=True`, this also waits for a task_done() call for each get() on this handle.
+        With `auto_ack=True`, this also waits until the consumer, in any process, has called
+        task_done() for each get(), or has closed its handle or exited.
+
         It does not wait for items that task_done() on this handle left unacked because their work
         was interrupted. After `shutdown(immediate=True)`, it waits only for the items that get()
         has already returned.
@@ -395,7 +399,7 @@ class StdlibMixin(Generic[T]):
                 raise Closed(f"{self.path}: the queue was closed while join() waited")
             self._check_exists()
             if deadline is None and (now := time.monotonic()) - checked_at >= STALL_WARN_SECONDS:
-                checked_at, before, progress = now, progress, self._own_progress()
+                checked_at, before, progress = now, progress, self._join_progress()
                 if progress is None or progress != before:
                     progress_at = now
                 else:
@@ -405,34 +409,35 @@ class StdlibMixin(Generic[T]):
         if not self.closed:
             self._check_exists()
             self._retry_dead_letters()
-            if self._auto_ack and self._consumer_is_other():
-                log.warn_caller(
-                    f"{self.path}: join() may have returned before the consumer finished its last "
-                    "items, because with auto_ack=True it cannot see task_done() calls in another "
-                    "process or handle. Open the queue without auto_ack"
-                )
         return True
 
-    def _consumer_is_other(self) -> bool:
-        """Return whether another handle, in any process, holds the consumer role."""
-        return False
+    def _depth_and_unfinished(self) -> tuple[int, int]:
+        """Return the depth, and the number of items that get() acked and that lack task_done()."""
+        depth, tasks = len(self), self._tasks.get(getpid())
+        return depth, tasks.unfinished if tasks else 0
 
-    def _own_progress(self) -> int | None:
-        """Return a counter that grows as items finish, or None if this process has no consumer."""
-        if not self._process_consumes():
+    def _awaited_calls(self) -> int:
+        """Return the number of task_done() calls that join() is known to be waiting for."""
+        if tasks := self._tasks.get(getpid()):
+            return tasks.unfinished
+        return self._depth_and_unfinished()[1] if self._auto_ack else 0
+
+    def _join_progress(self) -> tuple[int, int] | None:
+        """Return counters that change as items finish, or None if no stall can be detected."""
+        if not ((awaited := self._awaited_calls()) or self._process_consumes()):
             return None
         tasks = self._tasks.get(getpid())
-        return self.stats().items_resolved + (tasks.finished if tasks else 0)
+        return self.stats().items_resolved, tasks.finished if tasks else awaited
 
     def _join_stalled(self, seconds: float) -> None:
-        """Warn or raise because the consumer in this process has finished no item for `seconds`."""
+        """Warn or raise because the consumer has finished no item for `seconds`."""
         # Check for other threads before counting the items. In the opposite order, the last worker
         # thread could finish its item and exit in between, which would look like a deadlock.
         alone = _sleeps_alone()
-        if not (self._process_consumes() and (pending := self._pending())):
+        consumes, unfinished = self._process_consumes(), self._awaited_calls()
+        if not ((consumes or unfinished) and (pending := self._pending())):
             return
-        tasks = self._tasks.get(getpid())
-        if unfinished := tasks.unfinished if tasks else 0:
+        if unfinished:
             awaited = f"task_done() on {count(unfinished, 'item')} from get()"
             remedy = "Call task_done() once for every get(), including that of a sentinel"
             remedy += ", even with auto_ack=True" if self._auto_ack else ""
@@ -440,7 +445,7 @@ class StdlibMixin(Generic[T]):
             awaited = f"the consumer in this process to ack {count(pending, 'item')}"
             remedy = "Keep the workers running until join() returns"
         problem = f"{self.path}: join() is waiting for {awaited}"
-        if alone:
+        if alone and consumes:
             raise UnfinishedTasks(f"{problem}, but the process has no other thread. {remedy}")
         overdue = seconds >= SLOW_WARN_SECONDS and not self._warned_in_join
         if overdue and pending > self.stats().delayed_items:

@@ -411,16 +411,23 @@ class Tasks(FastTasks):
         with self._lock:  # Count the delivery before the ack, so that join() cannot miss the item.
             self.delivered += 1
         try:
+            self._share_unfinished()
             ack_on_read(item)
         except BaseException:
             with self._lock:
                 self.delivered -= 1
+            self._share_unfinished()
             raise
 
     def count_done(self) -> None:
         """Count a task_done() call for an item that get() has already acked."""
         with self._lock:
             self.finished = min(self.finished + 1, self.delivered)
+        self._share_unfinished()
+
+    def _share_unfinished(self) -> None:
+        with self._lock, suppress(MpqueueError):  # The next ack or reserve reports the error.
+            self.consumer._set_unfinished(max(0, self.delivered - self.finished))
 
     def done(self, value: object) -> None:
         """Handle task_done(): record that an item is finished, and ack it once that is safe.

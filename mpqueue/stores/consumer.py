@@ -77,6 +77,9 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             return None, first, False, isolating
         return self._deliver_one(item), max(first, item.seq + 1), False, False
 
+    def _set_unfinished(self, count: int) -> None:
+        """Do nothing, because a store has no other handle that could read the count."""
+
     @defer_signals()
     def _end_seq(self) -> int:
         with self._lock:

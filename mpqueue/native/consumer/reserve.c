@@ -499,6 +499,16 @@ mpq_status mpq_end_seq(struct mpq_consumer *consumer, uint64_t *seq, struct mpq_
     return status;
 }
 
+mpq_status mpq_set_unfinished(struct mpq_consumer *consumer, uint64_t count,
+                              struct mpq_error *error)
+{
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
+    /* Memory ordering (unfinished items): this release pairs with the acquire in queue/stats.c. */
+    atomic_store_explicit(&consumer->queue->control->unfinished_items, count, memory_order_release);
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
+    return status;
+}
+
 mpq_status mpq_consumer_at_end(struct mpq_consumer *consumer, bool *at_end, struct mpq_error *error)
 {
     *at_end = false;

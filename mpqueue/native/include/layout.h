@@ -655,6 +655,7 @@ struct mpq_control {
      * here, so that it can be restored if the consumer dies before it commits the change. The
      * encoding is that of the attempts table. */
     _Atomic uint64_t held_attempts;
+    _Atomic uint64_t unfinished_items; /* gauge: acked items that are still being processed */
     _Alignas(MPQ_LINE) struct mpq_consumer_record consumer_record[2];
     _Alignas(MPQ_LINE) _Atomic uint64_t delivered_items; /* written only by the consumer */
     _Atomic uint64_t redelivered_items;

@@ -450,6 +450,9 @@ MPQ_CHECKED mpq_status mpq_reserve_into(struct mpq_consumer *consumer, struct mp
 /* Sets *seq to the sequence number that the next put will get. */
 MPQ_CHECKED mpq_status mpq_end_seq(struct mpq_consumer *consumer, uint64_t *seq,
                                    struct mpq_error *error);
+/* Sets the statistic unfinished_items. Include an item in `count` before acking it. */
+MPQ_CHECKED mpq_status mpq_set_unfinished(struct mpq_consumer *consumer, uint64_t count,
+                                          struct mpq_error *error);
 /* Reserves up to `count` items whose bodies total at most max_bytes (0 means no limit), and sets
  * *taken to their number. The first item may exceed max_bytes. Returns MPQ_OK if at least one item
  * was reserved. */
@@ -720,6 +723,7 @@ struct mpq_stats { /* the fields are not read atomically as a group */
     uint64_t members, members_alive;
     uint64_t consumer_pid; /* 0 if there is no consumer or it is not in the member table */
     uint64_t blocked_on_claim_pid; /* the process whose unpublished frame the consumer waits for */
+    uint64_t unfinished_items; /* acked items that the live consumer is still processing */
     uint64_t recoveries, recovered_at_most;
     uint32_t sealed, poison_errno, poison_stage, weak, fault, durability;
     uint32_t consumer_attached; /* set even if the consumer is not in the member table */

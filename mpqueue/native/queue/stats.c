@@ -173,6 +173,11 @@ static void fill(struct mpq_queue *queue, struct mpq_stats *stats)
     struct mpq_control *control = queue->control;
     /* Read the consumer record first, so that a race can only overestimate the depth. */
     const struct mpq_consumer_snapshot consumer = mpq_consumer_record_read(control);
+    /* Memory ordering (unfinished items): this acquire pairs with the release in
+     * mpq_set_unfinished. Read the gauge after the acks and before the tail. If a job puts an item
+     * and then finishes, either the job or the new item is therefore counted. */
+    const uint64_t unfinished =
+        atomic_load_explicit(&control->unfinished_items, memory_order_acquire);
     const struct mpq_tail_snapshot tail = mpq_tail_read(control);
     const struct mpq_totals *totals = &consumer.totals;
     stats->enqueued_items = tail.items;
@@ -195,6 +200,7 @@ static void fill(struct mpq_queue *queue, struct mpq_stats *stats)
     stats->depth = difference(tail.items, totals->resolved_items);
     stats->backlog_bytes = difference(tail.bytes, totals->resolved_bytes);
     const uint64_t holder = add_consumer(queue, &consumer, stats);
+    stats->unfinished_items = holder != 0 ? unfinished : 0;
     if (stats->depth != 0) {
         const struct mpq_delay_summary delays = mpq_delays_summarize(queue, &consumer, holder);
         stats->delayed_items = mpq_min64(stats->depth, delays.delayed);

@@ -12,9 +12,10 @@ from pathlib import Path
 
 import pytest
 
+import forked
 import mpqueue
 from conftest import OpenQueue
-from mpqueue._core import tasks
+from mpqueue._core import stdlib_compat, tasks
 
 
 def test_deferred_acks_leave_space_for_the_puts_of_workers(
@@ -91,9 +92,42 @@ def test_jobs_that_fail_during_the_exit_after_ctrl_c_stay_queued(spool: Path, en
         assert (len(q), len(q.dead)) == (7 if end == "signal" else 0, 0)
 
 
-def test_join_warns_that_auto_ack_hides_the_work_of_another_handle(open_queue: OpenQueue) -> None:
+def test_join_with_auto_ack_waits_for_the_work_of_another_handle(open_queue: OpenQueue) -> None:
     producer, consumer = open_queue(auto_ack=True), open_queue(auto_ack=True)
-    producer.put(b"job")
+    producer.put_many([b"first", b"second"])
+    consumer.get(), consumer.get()
+    assert open_queue().join(0)  # A handle without auto_ack waits only for the acks.
+    for unfinished in (2, 1):
+        assert (producer.join(0), producer.unfinished_tasks) == (False, unfinished)
+        consumer.task_done()
+    assert producer.join(0)
+    producer.put(b"sentinel")
     consumer.get()
-    with pytest.warns(RuntimeWarning, match="without auto_ack"):
-        assert producer.join()
+    consumer.close()
+    assert producer.join(0) and consumer.join(0)
+
+
+def test_join_with_auto_ack_waits_for_another_process_until_it_dies(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    q = open_queue(auto_ack=True)
+    q.put(b"job")
+    code = f"import mpqueue; q = mpqueue.Queue({q.path!r}, auto_ack=True); "
+    code += "print(q.get(), flush=True); input()"
+    warnings = []
+
+    def warn(message: str, *arguments: object) -> None:
+        warnings.append(message % arguments)
+        child.kill()
+
+    monkeypatch.setattr(stdlib_compat, "STALL_WARN_SECONDS", 0)
+    monkeypatch.setattr(stdlib_compat, "SLOW_WARN_SECONDS", 0)
+    monkeypatch.setattr(stdlib_compat, "_sleeps_alone", lambda: True)
+    monkeypatch.setattr(stdlib_compat.log, "warn", warn)
+    pipe = subprocess.PIPE
+    with forked.Popen([sys.executable, "-c", code], stdin=pipe, stdout=pipe) as child:
+        child.stdout.readline()
+        assert q.join()
+    assert len(warnings) == 1 and "task_done() on 1 item" in warnings[0]
+    with q.consumer():  # The next consumer does not inherit the count.
+        assert q.join(0)

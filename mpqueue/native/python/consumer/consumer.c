@@ -39,6 +39,17 @@ static PyObject *consumer_end_seq(PyObject *object, PyObject *Py_UNUSED(ignored)
                             : error_raise(role->state, status, &error);
 }
 
+static PyObject *consumer_set_unfinished(PyObject *object, PyObject *argument)
+{
+    const uint64_t count = PyLong_AsUnsignedLongLong(argument);
+    struct role *role = PyErr_Occurred() ? NULL : role_of((struct consumer_object *)object);
+    if (!role)
+        return NULL;
+    struct mpq_error error;
+    const mpq_status status = mpq_set_unfinished(role->consumer, count, &error);
+    return status == MPQ_OK ? Py_NewRef(Py_None) : error_raise(role->state, status, &error);
+}
+
 static PyObject *consumer_at_end(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct role *role = role_of((struct consumer_object *)object);
@@ -418,6 +429,9 @@ static PyMethodDef consumer_methods[] = {
      "`isolating` says whether deliveries are paused while an item is retried alone."},
     {"_end_seq", consumer_end_seq, METH_NOARGS,
      "_end_seq($self, /)\n--\n\nReturn the seq that the next put will get."},
+    {"_set_unfinished", consumer_set_unfinished, METH_O,
+     "_set_unfinished($self, count, /)\n--\n\n"
+     "Tell all handles how many acked items are still being processed."},
     {"_at_end", consumer_at_end, METH_NOARGS,
      "_at_end($self, /)\n--\n\n"
      "Return whether the queue is sealed or shut down and every remaining item is in flight."},

@@ -75,6 +75,7 @@ static const struct field stats_fields[] = {
     STAT(consumer_is_other),
     STAT(consumer_pid),
     STAT(blocked_on_claim_pid),
+    STAT(unfinished_items),
     STAT(recoveries),
     STAT(recovered_at_most),
     STAT(sealed),
