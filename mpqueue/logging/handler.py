@@ -23,7 +23,11 @@ from mpqueue._native import getpid
 from mpqueue._util.plural import count
 from mpqueue.codecs.registry import decode_body
 from mpqueue.logging import record as records
-from mpqueue.logging import watch
+from mpqueue.logging.output import (
+    current,
+    current_record,
+    listeners,
+)
 
 _NOTICE_INTERVAL_S = 60.0
 _NOTICE_BYTES = 4096  # Ample space for a warning about dropped records.
@@ -125,7 +129,7 @@ class QueueHandler(logging.handlers.QueueHandler):
                 # Print it, because the queue has no space for the warning either.
                 records.print_to_stderr(record)
                 return
-            if watch.listeners and (cause := watch.cause(self.queue.uuid)):
+            if listeners and (cause := current_record(self.queue.uuid)):
                 # A handler of this queue's listener is logging into the same queue. Writing the new
                 # record could log another one, and so on forever. To end that loop, mark the new
                 # record as "feedback". Drop it if `cause`, the record being written, is feedback.
@@ -141,12 +145,12 @@ class QueueHandler(logging.handlers.QueueHandler):
                 self._count_drop(report=False)
             # If another queue's listener is calling this handler, the record is not dropped: that
             # listener sees the error and retries.
-            elif watch.current() or self._count_drop(report=True):
+            elif current() or self._count_drop(report=True):
                 self.handleError(record)
         except (mpqueue.TooLarge, mpqueue.NoSpace) as error:
             # Do not count a drop if a listener is calling this handler, because the listener will
             # retry or dead-letter the record.
-            if not watch.current():
+            if not current():
                 self._too_large |= isinstance(error, mpqueue.TooLarge)
                 self._count_drop(report=True)
                 with contextlib.suppress(mpqueue.MpqueueError):
@@ -213,7 +217,7 @@ class QueueHandler(logging.handlers.QueueHandler):
                     self.queue = copy.copy(queue)
 
     def _is_listener_thread(self) -> bool:
-        found = watch.listeners.get(threading.get_ident())
+        found = listeners.get(threading.get_ident())
         return found is not None and found.uuid == self.queue.uuid
 
     def _count_drop(self, *, report: bool) -> bool:

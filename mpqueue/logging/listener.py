@@ -1,7 +1,7 @@
 """A listener thread that passes queued records to handlers and acks them once they are written.
 
 Each record is dispatched once, and stays in flight until every handler that accepted it has flushed
-it. A handler that fails collects its records in its own backlog (see `watch`), which this module
+it. A handler that fails collects its records in its own backlog (see `output`), which this module
 retries. An outage therefore does not count toward the queue's `max_attempts`. A listener that stops
 saves the progress of its unacked records, so that the next one skips the finished handlers.
 """
@@ -31,7 +31,15 @@ from mpqueue._util.descriptors import inherit_access
 from mpqueue._util.queue_files import read_file
 from mpqueue.codecs.registry import require_key
 from mpqueue.logging import record as records
-from mpqueue.logging import watch
+from mpqueue.logging import watch, wrappers
+from mpqueue.logging.output import (
+    AsynchronousMethod,
+    Delivery,
+    Output,
+    Write,
+    current,
+    listeners,
+)
 
 POLL_S = 0.1  # How often an idle listener checks for a stop request.
 PAUSE_S = 0.1  # The first retry delay, which doubles up to PAUSE_MAX_S.
@@ -113,9 +121,9 @@ class QueueListener(logging.handlers.QueueListener):
         if not self.handlers and type(self) is QueueListener:
             raise ValueError("the listener would discard every record; pass at least one handler")
         for owner in (self, *self.handlers, *watch.with_targets(self.handlers)):
-            for name in watch.WRITING_METHODS:
+            for name in wrappers.WRITING_METHODS:
                 if inspect.iscoroutinefunction(getattr(owner, name, None)):
-                    raise watch.AsynchronousMethod(owner, name)
+                    raise AsynchronousMethod(owner, name)
         self._opened: mpqueue.Queue | None = None
         queue: Any = self.queue
         if not isinstance(queue, mpqueue.Queue):
@@ -132,11 +140,11 @@ class QueueListener(logging.handlers.QueueListener):
         self._stopping = threading.Event()
         self._limit = 0  # Sequence numbers below this are handled before stopping.
         self._watch = watch.Watch(self, queue.uuid)
-        self._unsettled: dict[watch.Delivery, watch.Write] = {}
+        self._unsettled: dict[Delivery, Write] = {}
         self._progress_path = pathlib.Path(queue.path, "listener").absolute()
         # Which handlers have already written each record that was returned to the queue. The key is
         # the item's sequence number and put time.
-        self._progress: dict[tuple[int, float], watch.Write] = {}
+        self._progress: dict[tuple[int, float], Write] = {}
         self._renew_at = 0.0
         self._reported_backlog = False
         methods = [getattr(each, "__func__", None) for each in (self.handle, self.prepare)]
@@ -161,7 +169,7 @@ class QueueListener(logging.handlers.QueueListener):
             self._limit = self._consumer.queue.stats().next_seq
         self._stopping.set()
         assert self._thread is not None
-        with watch.logging_unlocked():
+        with wrappers.logging_unlocked():
             self._thread.join()
         self._thread = None
         if self._opened is not None:
@@ -191,11 +199,11 @@ class QueueListener(logging.handlers.QueueListener):
         """
         with contextlib.closing(self._watch), self._consumer:
             self._load_progress()
-            watch.listeners[threading.get_ident()] = self._watch
+            listeners[threading.get_ident()] = self._watch
             try:
                 self._listen()
             finally:
-                del watch.listeners[threading.get_ident()]
+                del listeners[threading.get_ident()]
                 self._release_all()
                 self._save_progress()
 
@@ -234,7 +242,7 @@ class QueueListener(logging.handlers.QueueListener):
             due = [each.retry_at - now for each in self._outputs() if each.backlog]
             wait = max(0, min([POLL_S, *due]))
 
-    def _report_outage(self, output: watch.Output, error: BaseException) -> None:
+    def _report_outage(self, output: Output, error: BaseException) -> None:
         """Print that a handler keeps failing, because its `handleError()` may print nothing."""
         output.reported = True
         notice = records.notice(
@@ -262,7 +270,7 @@ class QueueListener(logging.handlers.QueueListener):
                 "queue of its own"
             )
 
-    def _outputs(self) -> list[watch.Output]:
+    def _outputs(self) -> list[Output]:
         return [self._watch.root, *self._watch.outputs.values()]
 
     def _read_batch(self, wait: float) -> bool:
@@ -302,8 +310,8 @@ class QueueListener(logging.handlers.QueueListener):
         return bool(deadline)
 
     def _dispatch(self, item: mpqueue.Item) -> None:
-        delivery = watch.Delivery(item, None)
-        write = self._unsettled[delivery] = watch.Write("", delivery)
+        delivery = Delivery(item, None)
+        write = self._unsettled[delivery] = Write("", delivery)
         if self._progress and (saved := self._progress.pop((item.seq, item.enqueued_at), None)):
             write.earlier = saved.earlier
         try:
@@ -322,8 +330,8 @@ class QueueListener(logging.handlers.QueueListener):
 
     def _report(self, text: str) -> None:
         """Pass an error message to the handlers."""
-        delivery = watch.Delivery(None, records.notice(logging.ERROR, text))
-        write = self._unsettled[delivery] = watch.Write("", delivery, delivery.record)
+        delivery = Delivery(None, records.notice(logging.ERROR, text))
+        write = self._unsettled[delivery] = Write("", delivery, delivery.record)
         self._watch.root.add(write)
 
     def _commit(self) -> None:
@@ -356,7 +364,7 @@ class QueueListener(logging.handlers.QueueListener):
         except mpqueue.StaleItem:
             return
 
-    def _retry(self, output: watch.Output, stopping: bool) -> None:
+    def _retry(self, output: Output, stopping: bool) -> None:
         """Retry the records that one handler has not written yet, oldest first.
 
         A record that is itself unwritable is eventually given up. If the handler may be having an
@@ -375,7 +383,7 @@ class QueueListener(logging.handlers.QueueListener):
             if not output.attempt(output.backlog.popleft(), alone):
                 if not alone:
                     continue
-                if isinstance(error := output.errors[0], watch.AsynchronousMethod):
+                if isinstance(error := output.errors[0], AsynchronousMethod):
                     raise error
                 output.failures += 1
                 exhausted = stopping or output.failures + 1 >= self._max_attempts
@@ -396,7 +404,7 @@ class QueueListener(logging.handlers.QueueListener):
             if not stopping and time.monotonic() >= deadline:
                 return
 
-    def _dead_letter(self, delivery: watch.Delivery, error: BaseException) -> None:
+    def _dead_letter(self, delivery: Delivery, error: BaseException) -> None:
         """Dead-letter a record and report that, or return it to the queue if the move fails."""
         # The error text is omitted because it may quote the record.
         reason = f"cannot be logged: {type(error).__name__}"
@@ -412,14 +420,14 @@ class QueueListener(logging.handlers.QueueListener):
             f"see `mpqueue dead show {self._consumer.queue.path}`"
         )
 
-    def _release(self, delivery: watch.Delivery, delay: float = 0) -> None:
+    def _release(self, delivery: Delivery, delay: float = 0) -> None:
         """Return a record to the queue, and remember which handlers have already written it.
 
         The listener's own error messages are not queued, so they are printed to stderr instead.
         """
         write, item = self._unsettled.pop(delivery), delivery.item
         if item is not None:
-            self._progress[item.seq, item.enqueued_at] = watch.Write.load(write.dump())
+            self._progress[item.seq, item.enqueued_at] = Write.load(write.dump())
             item._unreserve(delay)
         else:
             records.print_to_stderr(delivery.record)
@@ -436,7 +444,7 @@ class QueueListener(logging.handlers.QueueListener):
         """
         with contextlib.suppress(mpqueue.MpqueueError, OSError, ValueError, zlib.error):
             rows = json.loads(zlib.decompress(read_file(self._progress_path)))
-            self._progress = {(seq, at): watch.Write.load(saved) for seq, at, saved in rows}
+            self._progress = {(seq, at): Write.load(saved) for seq, at, saved in rows}
 
     def _save_progress(self) -> None:
         with contextlib.suppress(mpqueue.MpqueueError, OSError):
@@ -456,7 +464,7 @@ class QueueListener(logging.handlers.QueueListener):
             record: A record that was read from the queue.
         """
         prepared = self.prepare(record)
-        if prepared is not record and (output := watch.current()) and output.handler is self:
+        if prepared is not record and (output := current()) and output.handler is self:
             output.write.record = prepared
         record = prepared
         for handler in self.handlers:
@@ -466,7 +474,7 @@ class QueueListener(logging.handlers.QueueListener):
             if isinstance(receiver, logging.Handler):
                 receiver.handle(record)
             else:
-                watch.watched_handle(receiver)(record)
+                wrappers.watched_handle(receiver)(record)
 
 
 _STANDARD_METHODS = [QueueListener.handle, QueueListener.prepare]
@@ -476,7 +484,7 @@ def _pause(failures: int) -> float:
     return random.uniform(0, min(PAUSE_S * 2 ** min(failures, 30), PAUSE_MAX_S))
 
 
-def _is_caused_by_record(error: BaseException, output: watch.Output, record: Any) -> bool:
+def _is_caused_by_record(error: BaseException, output: Output, record: Any) -> bool:
     """Return whether the record cannot be formatted or encoded, or is too long."""
     # These errors point to this record only if the handler is not flushed in batches. Otherwise, an
     # earlier record in the handler's buffer may have caused them.
@@ -499,7 +507,7 @@ def _is_connection_error(error: BaseException) -> bool:
     )
 
 
-def _resolve(output: watch.Output, error: BaseException) -> bool:
+def _resolve(output: Output, error: BaseException) -> bool:
     """Write or give up on the record that a handler keeps failing on. Return False in an outage.
 
     The record is given up if the handler accepts another message but still fails on this one. An
@@ -516,7 +524,7 @@ def _resolve(output: watch.Output, error: BaseException) -> bool:
     return True
 
 
-def _is_available(output: watch.Output, error: BaseException) -> bool:
+def _is_available(output: Output, error: BaseException) -> bool:
     """Return whether a handler that keeps failing on one record can write a different one.
 
     Try a test message with the same attributes. A working handler may reject that message too, for
@@ -530,7 +538,7 @@ def _is_available(output: watch.Output, error: BaseException) -> bool:
     if isinstance(probe := copy.copy(first.record), logging.LogRecord):
         probe.msg = probe.message = f"mpqueue is retrying log record {first.delivery.item.id}"
         probe.args = probe.exc_text = probe.stack_info = None
-        write = watch.Write("", first.delivery, probe)
+        write = Write("", first.delivery, probe)
         write.accepted, write.filtered, write.repeated = first.accepted, first.filtered, True
         if output.attempt(write, alone=True):
             return True

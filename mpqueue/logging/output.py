@@ -1,0 +1,280 @@
+"""The records that each logging handler has yet to write or flush for a listener.
+
+A `Delivery` is one queued record. Each call of a handler's `handle()` for that record is a `Write`,
+which belongs to that handler's `Output`. The record is acked when all its writes have succeeded.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import hashlib
+import logging
+import logging.handlers
+import os
+import threading
+import types
+import weakref
+from collections import deque
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Literal
+
+from mpqueue.logging import files
+from mpqueue.logging.record import is_feedback
+
+if TYPE_CHECKING:
+    from mpqueue.logging.watch import Watch
+
+# The listener flushes a handler after each record, after each batch, or never if the handler's
+# emit() already flushes. A handler that is flushed per batch receives the whole batch again after a
+# failure. To avoid those duplicates, a handler whose flush() is cheap is flushed after each record.
+FlushPolicy = Literal["never", "record", "batch"]
+_IDENTITY = ("name", "baseFilename", "address", "host", "url")
+_SHIFTING_ROLLOVER = logging.handlers.RotatingFileHandler.doRollover
+
+listeners: dict[int, Watch] = {}  # The running listeners, by thread ID.
+os.register_at_fork(after_in_child=listeners.clear)
+
+
+class AsynchronousMethod(TypeError):
+    """A method returns a coroutine, so it would never write the record."""
+
+    def __init__(self, owner: object, name: str) -> None:
+        super().__init__(
+            f"{type(owner).__name__}.{name}() is asynchronous, but logging never awaits it; the "
+            "records stay queued. Define it with `def`, and wait for the coroutine there, for "
+            "example with asyncio.run()"
+        )
+
+
+class Delivery:
+    """A log record and its unacked queue item, which is None for the listener's own messages."""
+
+    def __init__(self, item: Any, record: Any) -> None:
+        self.item, self.record = item, record
+        self.pending = 0  # The number of handler calls that have yet to write this record.
+        self.error: BaseException | None = None  # Why a handler can never write the record.
+
+
+class Write:
+    """One call of a handler's `handle()`, which is repeated until it succeeds or is given up."""
+
+    def __init__(self, name: str, delivery: Any = None, record: Any = None) -> None:
+        self.name, self.delivery, self.record = name, delivery, record
+        self.calls: list[Write] = []  # The calls that this handler made to other handlers.
+        # The calls to other handlers that were made before a failure, and that the retry has not
+        # made again yet. They are kept so that those handlers do not write the record twice.
+        self.earlier: list[Write] = []
+        self.accepted = False  # The handler's filters have accepted the record.
+        self.filtered = False  # `record` is the result of the filters, which need not run again.
+        self.repeated = False  # This call is a retry, possibly of a previous listener's call.
+        self.tracked = False  # This call has succeeded, or will be retried on its own if it fails.
+        self.inline = False  # If this call fails, the handler that made it is retried instead.
+        self.done = False
+
+    def dump(self) -> list[Any]:
+        """Return JSON data that says which handlers have written the record. `load()` reads it."""
+        calls = [x.dump() for x in self.calls + self.earlier if x.tracked or not self.done]
+        done = self.done and all(each[2] for each in calls)
+        return [self.name, self.accepted, done, calls]
+
+    @classmethod
+    def load(cls, saved: list[Any], repeat: bool = False) -> Write:
+        """Rebuild the state that `dump()` saved.
+
+        If `repeat` is true, treat the record as unwritten by this handler and all that it called.
+        """
+        name, accepted, done, calls = saved
+        write = cls(name)
+        write.accepted = accepted
+        write.done = write.tracked = done and not repeat
+        for call in calls:
+            # Handlers with the same name cannot be told apart after a restart. If any of them has
+            # not written the record, pass it to all of them again.
+            unsure = any(x is not call and x[0] == call[0] and not x[2] for x in calls)
+            write.earlier.append(cls.load(call, repeat or unsure))
+        return write
+
+
+class Output:
+    """A logging handler and the records that it has yet to write or flush."""
+
+    def __init__(
+        self, watch: Watch, handler: Any, handle: Callable[[Any], Any], policy: FlushPolicy
+    ) -> None:
+        self.watch, self.handler, self.policy = watch, handler, policy
+        known = (getattr(handler, name, None) for name in _IDENTITY)
+        identity = type(handler).__name__, [each for each in known if isinstance(each, str | tuple)]
+        # Identifies the handler in saved state, so it must be the same after a restart.
+        self.name = hashlib.sha256(ascii(identity).encode()).hexdigest()[:12]
+        # How records reach the handler, as (owner, attached handler) pairs. An owner is a listener,
+        # a logger or another handler.
+        self.route: list[tuple[Any, Any]] = []
+        # The replacement for `handler.handle` that created this object.
+        self.wrapper: object = None
+        self.unflushed: list[Write] = []
+        self.backlog = deque[Write]()
+        self.errors: list[BaseException] = []  # The errors of the latest call of the handler.
+        self.running = False
+        self.nested = False  # True while this handler is calling one that was already running.
+        # How often the oldest unwritten record has failed on retry, and when to try it next.
+        self.failures, self.retry_at = 0, 0.0
+        self.reported = False  # The listener has reported the current outage.
+        self._buffered: list[object] = []  # What the unflushed writes added to `handler.buffer`.
+        self._filters_first = getattr(handle, "__func__", None) is logging.Handler.handle
+        self._is_file = isinstance(handler, logging.FileHandler)
+        shifts = getattr(type(handler), "doRollover", None) is _SHIFTING_ROLLOVER
+        self._handle = files.resuming_rollover(weakref.proxy(self), handle) if shifts else handle
+        self._may_have_fragment = isinstance(handler, logging.StreamHandler)
+
+    def add(self, write: Write) -> None:
+        """Pass a new record to the handler, or queue it behind any records that await a retry."""
+        write.tracked = True
+        write.delivery.pending += 1
+        if not self.backlog:
+            self.attempt(write)
+        # Run the filters now, because their result may depend on the time.
+        elif self._filters_first and self._run(self._filter, write) and not write.accepted:
+            self.finish(write)
+        else:
+            write.record = copy.copy(write.record)  # Later handlers may modify the record.
+            self.backlog.append(write)
+
+    def attempt(self, write: Write, alone: bool = False) -> bool:
+        """Pass a record to the handler, and return whether that succeeded.
+
+        A handler that is normally flushed once per batch is flushed now only if `alone` is true.
+        After a failure, the unflushed records are queued for a retry, ahead of any others.
+        """
+        self.unflushed.append(write)
+        if self._run(self._write, write):
+            if self.policy == "never" or (self._filters_first and not write.accepted):
+                self.finish(self.unflushed.pop())
+                return True
+            return (self.policy == "batch" and not alone) or self.flush()
+        # A failed handler may have discarded its buffer, so all unflushed writes are retried. A
+        # QueueHandler has no buffer, so only its last write is retried.
+        if isinstance(self.handler, logging.handlers.QueueHandler) and self.unflushed[:-1]:
+            self._fail([self.unflushed.pop()])
+            self.flush()
+        return self._fail(self.unflushed)
+
+    def flush(self) -> bool:
+        """Flush the handler. If that fails, queue its records for a retry and return False."""
+        writes = self.unflushed
+        if writes:
+            # The flush may itself log a message. To prevent loops, QueueHandler drops that message
+            # if the record being written was also logged by a handler. A flush covers several
+            # records, so attribute it to one that the application logged, if there is one. The
+            # message is then kept.
+            cause = min(writes, key=lambda write: is_feedback(write.delivery.record))
+            if not self._run(self._flush, cause):
+                return self._fail(writes)
+        for write in writes:
+            self.finish(write)
+        self.unflushed, self._buffered = [], []
+        return True
+
+    def finish(self, write: Write, error: BaseException | None = None) -> None:
+        """Mark a log record as written by the handler or, if `error` is given, as failed."""
+        if write.tracked:
+            write.done, delivery = error is None, write.delivery
+            if error is not None:
+                delivery.error = error
+            delivery.pending -= 1
+            if not delivery.pending:
+                self.watch.finished.append(delivery)
+
+    def _fail(self, writes: list[Write]) -> bool:
+        if self._buffered:  # Remove these writes from the buffer, because a retry adds them again.
+            ours = set(map(id, self._buffered))
+            with getattr(self.handler, "lock", None) or contextlib.nullcontext():
+                self.handler.buffer[:] = [x for x in self.handler.buffer if id(x) not in ours]
+            self._buffered = []
+        self._may_have_fragment = isinstance(self.handler, logging.StreamHandler)
+        while writes:
+            write = writes.pop()
+            write.record, write.repeated = copy.copy(write.record), True
+            write.earlier, write.calls = write.calls + write.earlier, []
+            self.backlog.appendleft(write)
+        return False
+
+    def _run(self, step: Callable[[Any], None], write: Write) -> bool:
+        """Run `step`, which filters, writes or flushes a record, and return whether it succeeded.
+
+        Errors are saved in `self.errors`, including those that the handler passes to handleError().
+        """
+        watch, outer = self.watch, self.watch.output
+        watch.output, self.write, self.errors, self.running = self, write, [], True
+        try:
+            if outer is None:
+                watch.refresh()
+            step(write.record)
+        except Exception as error:
+            self.errors.append(error)
+            with contextlib.suppress(Exception):  # The method may be missing or raise the error.
+                self.handler.handleError(write.record)
+        finally:
+            watch.output, self.running = outer, False
+            if outer is None:
+                watch.end_call()
+        return not self.errors
+
+    def _filter(self, record: Any) -> None:
+        self.write.accepted = bool(self.handler.filter(record))
+
+    def _write(self, record: Any) -> None:
+        handler = self.handler
+        if self._is_file and files.is_deleted(handler):
+            files.reopen(handler)
+        if self._may_have_fragment:
+            files.start_line(handler)
+            self._may_have_fragment = False
+        buffer = self.policy != "never" and getattr(handler, "buffer", None)
+        size = len(buffer) if type(buffer) is list else None
+        try:
+            result = self._handle(record)
+        finally:
+            if size is not None:
+                self._buffered += handler.buffer[size:]
+        if self._filters_first:
+            self.write.accepted = bool(result)
+        elif result:
+            check_result(handler, "handle", result)
+        if result and not (self._is_file and handler.stream) and _discards(handler):
+            raise ConnectionError(f"{handler!r} is closed or has no destination")
+
+    def _flush(self, record: Any) -> None:
+        if hasattr(self.handler, "flush"):
+            check_result(self.handler, "flush", self.handler.flush())
+
+
+def current() -> Output | None:
+    """Return the state of the handler that a listener is calling in this thread, or None."""
+    return watch.output if (watch := listeners.get(threading.get_ident())) else None
+
+
+def current_record(uuid: str) -> logging.LogRecord | None:
+    """Return the record that this thread is writing as the listener of the queue `uuid`."""
+    output = current()
+    return output.write.delivery.record if output and output.watch.uuid == uuid else None
+
+
+def check_result(handler: Any, name: str, result: Any) -> Any:
+    """Return the result of a method. If it is a coroutine, close it and record an error."""
+    if isinstance(result, types.CoroutineType) and (output := current()):
+        result.close()
+        output.errors.append(AsynchronousMethod(handler, name))
+    return result
+
+
+def _discards(handler: Any) -> bool:
+    """Return whether a standard handler is in a state where it drops records without an error.
+
+    `logging.shutdown()` and `dictConfig()` close all handlers, even if a listener still uses them.
+    """
+    # A closed FileHandler drops records only in mode "w". In other modes it reopens the file.
+    if isinstance(handler, logging.FileHandler):
+        return handler.stream is None and handler.mode == "w" and getattr(handler, "_closed", False)
+    is_memory = getattr(type(handler), "flush", None) is logging.handlers.MemoryHandler.flush
+    return is_memory and handler.target is None

@@ -1,0 +1,321 @@
+"""Wrap the methods of logging handlers to detect their writes and the failures that they hide.
+
+A handler can dispatch a record to any logger, so the methods of every handler in the process are
+wrapped while a listener runs. In the listener's thread, each call of `handle()` becomes a `Write`
+on that handler's `Output`. The call always succeeds for the caller: if the handler fails, the write
+waits in the output's backlog. A retry therefore normally involves only the handler that failed.
+`watched_handle()` describes the cases in which the calling handler is retried instead.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import logging
+import logging.handlers
+import sys
+import types
+import weakref
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from mpqueue.logging import tcp
+from mpqueue.logging.output import (
+    FlushPolicy,
+    Output,
+    Write,
+    check_result,
+    current,
+    listeners,
+)
+
+WRITING_METHODS = ("handle", "emit", "flush")
+
+_FLUSHING_EMITS = (
+    logging.StreamHandler.emit,
+    logging.FileHandler.emit,
+    logging.handlers.BaseRotatingHandler.emit,
+    logging.handlers.WatchedFileHandler.emit,
+)
+_CHEAP_FLUSHES = (
+    None,
+    logging.Handler.flush,
+    logging.StreamHandler.flush,
+    logging.handlers.MemoryHandler.flush,
+)
+
+
+class Wrapped:
+    """A handler whose methods are wrapped, and the number of listeners that watch it."""
+
+    def __init__(self, handler: logging.Handler) -> None:
+        self.watchers = 0
+        wrappers: dict[str, Any] = {"handleError": _handle_error, "filter": _filter_once}
+        for name, standard in (("emit", _FLUSHING_EMITS), ("flush", _CHEAP_FLUSHES)):
+            if getattr(getattr(handler, name), "__func__", ...) not in standard:
+                wrappers[name] = _call
+        if isinstance(handler, logging.handlers.HTTPHandler):
+            wrappers["getConnection"] = _checked_connection
+        if getattr(type(handler), "send", None) is logging.handlers.SocketHandler.send:
+            wrappers["send"] = _checked_send
+        if isinstance(handler, logging.handlers.SocketHandler | logging.handlers.SysLogHandler):
+            wrappers["emit"] = _checked_emit
+        self._wrappers: dict[str, Any] = {
+            name: functools.partial(wrapper, handler, name, getattr(handler, name))
+            for name, wrapper in wrappers.items()
+        }
+        self._wrappers["handle"] = watched_handle(handler)
+        # Avoid vars(handler), which would slow down every later method call on the handler.
+        self._handler = handler
+        self._previous: dict[str, Any] = {}  # The instance attributes that wrappers replace.
+        for name, wrapper in self._wrappers.items():
+            method, inherited = getattr(handler, name), getattr(type(handler), name, None)
+            if inspect.isdatadescriptor(inherited):
+                continue
+            if not callable(inherited) or method != types.MethodType(inherited, handler):
+                self._previous[name] = method
+            object.__setattr__(handler, name, wrapper)
+
+    def restore(self) -> None:
+        for name, wrapper in self._wrappers.items():
+            if getattr(self._handler, name) is wrapper:
+                object.__delattr__(self._handler, name)
+                if name in self._previous:
+                    object.__setattr__(self._handler, name, self._previous[name])
+
+
+_wrapped: dict[int, Wrapped] = {}
+# Use logging's own lock. A separate lock could deadlock, because logging holds its lock while it
+# creates handlers.
+lock = logging._lock  # type: ignore[attr-defined]
+
+
+@contextlib.contextmanager
+def logging_unlocked() -> Iterator[None]:
+    """Release logging's lock during the block, if this thread holds it.
+
+    dictConfig() and basicConfig() hold the lock while they close handlers. If a handler's close()
+    stops a listener, the listener's thread needs the lock in order to finish.
+    """
+    with contextlib.ExitStack() as stack:
+        while lock._is_owned():
+            lock.release()
+            stack.callback(lock.acquire)
+        yield
+
+
+def wrap(handler: logging.Handler) -> None:
+    if id(handler) not in _wrapped:
+        _wrapped[id(handler)] = Wrapped(handler)
+    _wrapped[id(handler)].watchers += 1
+
+
+def unwrap(key: int) -> None:
+    _wrapped[key].watchers -= 1
+    if not _wrapped[key].watchers:
+        _wrapped.pop(key).restore()
+
+
+def _adopt(register: Callable[[logging.Handler], None], handler: logging.Handler) -> None:
+    """Register a new handler with logging, and wrap its methods to detect failures.
+
+    The methods are wrapped only if a listener is writing a record, and only until that write ends.
+    """
+    with lock:
+        register(handler)
+        for watch in listeners.copy().values():
+            if watch.output:
+                wrap(handler)
+                watch.adopted.append(id(handler))
+
+
+@functools.cache
+def install_hooks() -> None:
+    """Patch `logging` to notice new handlers and every call of `Handler.handleError()`.
+
+    Wrapping each handler's own method would miss a call of `super().handleError()`.
+    """
+    module: Any = logging
+    module._addHandlerRef = functools.partial(_adopt, module._addHandlerRef)
+    standard = logging.Handler.handleError
+
+    @functools.wraps(standard)
+    def handle_error(self: logging.Handler, record: logging.LogRecord) -> None:
+        _handle_error(self, "handleError", functools.partial(standard, self), record)
+
+    module.Handler.handleError = handle_error
+
+
+def loggers() -> list[Any]:
+    return [logging.root, *logging.root.manager.loggerDict.copy().values()]
+
+
+def owns(owner: object, handler: object) -> bool:
+    """Return whether `handler` is attached to `owner`, which is a listener, logger or handler."""
+    handlers = getattr(owner, "handlers", None)
+    attached = isinstance(handlers, list | tuple) and handler in handlers
+    return attached or getattr(owner, "target", None) is handler
+
+
+def _flush_policy(handler: object) -> FlushPolicy:
+    """Return whether to flush a handler "never", after each "record" or after each "batch".
+
+    The handler's methods must not be wrapped yet.
+    """
+    handle, emit, flush = (
+        getattr(method := getattr(handler, name, None), "__func__", method)
+        for name in WRITING_METHODS
+    )
+    if flush is logging.handlers.BufferingHandler.flush:  # This method only discards the records.
+        return "never"
+    if handle is logging.Handler.handle and emit in _FLUSHING_EMITS:
+        return "never"
+    return "record" if flush in _CHEAP_FLUSHES else "batch"
+
+
+def watched_handle(handler: Any) -> Callable[[Any], Any]:
+    """Wrap `handler.handle`, so that a listener can detect and retry the calls that fail."""
+    policy, method, key = _flush_policy(handler), handler.handle, id(handler)
+
+    def handle(record: Any) -> Any:
+        if (caller := current()) is None:
+            return method(record)
+        watch, parent, created = caller.watch, caller.write, getattr(record, "created", None)
+        output = watch.outputs.get(key)
+        # Compare the records by creation time, because the calling handler may pass on a copy.
+        same = created == getattr(parent.record, "created", None)
+        if output and output.running:  # The handler has called itself.
+            return _handle_nested(caller, method, record)
+        if caller.nested:
+            if output:
+                # Flush first, because if this call fails, the handler may discard the records in
+                # its buffer unnoticed.
+                output.flush()
+            return _handle_nested(caller, method, record)
+        # Normally, a handler that fails is retried on its own. If the record may be a summary of
+        # several buffered records, it belongs to no single item, so the calling handler is retried
+        # instead. The same applies if the handler was created during this call, because it could be
+        # closed before the retry.
+        summary = len(caller.unflushed) > 1 or (caller.policy == "batch" and not same)
+        inline = parent.inline or summary or key in watch.adopted
+        if inline:
+            if output:
+                output.flush()
+            output = Output(watch, handler, method, policy)
+            sources = (x for x in caller.unflushed if getattr(x.record, "created", 0) == created)
+            parent = next(sources, parent)
+            same = created == getattr(parent.record, "created", None)
+        # The listener is testing whether the calling handler works again. Do not pass its test
+        # message on.
+        elif not parent.tracked:
+            return True
+        elif output is None:
+            output = watch.outputs[key] = Output(watch, handler, method, policy)
+            output.wrapper = itself()
+            owners = (each for each in (caller.handler, *loggers()) if owns(each, handler))
+            output.route = caller.route + [(each, handler) for each in owners]
+        write = Write(output.name if same else f"{output.name}+", parent.delivery, record)
+        for earlier in parent.earlier:
+            if earlier.name == write.name:
+                parent.earlier.remove(earlier)
+                if earlier.tracked and same and not inline:
+                    parent.calls.append(earlier)
+                    return True
+                write.accepted = write.repeated = earlier.accepted
+                write.earlier = earlier.earlier[:]
+                break
+        parent.calls.append(write)
+        if inline:
+            write.inline = True
+            output.attempt(write, alone=True)
+            caller.errors += output.errors
+        else:
+            output.add(write)
+        return write.accepted or not write.done
+
+    itself = weakref.ref(handle)  # A reference cycle would keep a discarded handler's file open.
+    return handle
+
+
+def _filter_once(handler: Any, name: str, method: Callable[[Any], Any], record: Any) -> Any:
+    """Apply a handler's filters, but never reject a record that they have accepted before."""
+    if (output := current()) is None or output.handler is not handler or output.nested:
+        return method(record)
+    write = output.write
+    if write.filtered and record is write.record:
+        return True
+    if not (write.repeated and write.accepted):
+        result = method(record)
+    elif getattr(method, "__func__", None) is not logging.Filterer.filter:
+        result = method(record) or True
+    else:  # The record was rebuilt, so every filter must modify it again, for example to redact it.
+        result, single = record, logging.Filterer()
+        for single.filters in ([each] for each in handler.filters):
+            changed: object = single.filter(result)
+            result = changed if isinstance(changed, logging.LogRecord) else result
+    if result:
+        write.accepted, write.filtered = True, record is write.record
+        if write.filtered and isinstance(result, logging.LogRecord):
+            write.record = result
+    return result
+
+
+def _handle_nested(caller: Output, method: Callable[..., Any], record: Any) -> Any:
+    """Call a handler without tracking it separately. If it fails, `caller` is retried instead."""
+    outer, caller.nested = caller.nested, True
+    try:
+        return method(record)
+    finally:
+        caller.nested = outer
+
+
+def _call(handler: Any, name: str, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    return check_result(handler, name, method(*args, **kwargs))
+
+
+def _handle_error(handler: Any, name: str, method: Callable[..., Any], record: Any) -> None:
+    if output := current():
+        output.errors.append(sys.exc_info()[1] or RuntimeError("a handler failed"))
+    method(record)
+
+
+def _checked_connection(
+    handler: Any, name: str, connect: Callable[..., Any], *args: Any, **kwargs: Any
+) -> Any:
+    """Return a connection that raises for an error status, which HTTPHandler would ignore.
+
+    Outside a listener's write, the connection is returned unmodified.
+    """
+    connection = connect(*args, **kwargs)
+
+    class Response(connection.response_class):  # type: ignore[misc, name-defined]
+        def begin(self) -> None:
+            super().begin()
+            # HTTPHandler does not follow redirects. Only 303 means that the request was processed.
+            if self.status >= 300 and self.status != 303:
+                raise ConnectionError(f"the server answered {self.status} {self.reason}")
+
+    if current():
+        connection.response_class = Response
+    return connection
+
+
+def _checked_send(handler: Any, name: str, send: Callable[[bytes], None], data: bytes) -> None:
+    """Raise if a SocketHandler has dropped `data` during a listener's write."""
+    send(data)
+    if not handler.sock and current():
+        raise ConnectionError(f"{handler!r} is not connected to {handler.address}")
+
+
+def _checked_emit(handler: Any, name: str, emit: Callable[..., Any], record: Any) -> Any:
+    """Check a handler's TCP connection before and after a listener's write."""
+    if not current():
+        return emit(record)
+    try:
+        tcp.reconnect_if_closed(handler)
+        _call(handler, name, emit, record)
+        tcp.confirm(handler)
+    except OSError:
+        handler.handleError(record)
+    return None
