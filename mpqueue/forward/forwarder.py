@@ -589,7 +589,10 @@ class Forwarder:
                 reconciler.report_loss(file.state.unreported - unreported)
             self.lost_is_exact &= reconciler.exact
             if self.resent > resent:
-                reconciler.report_resent(self.resent - resent)
+                self._report_resent(reconciler, self.resent - resent)
+
+    def _report_resent(self, reconciler: Reconciler, resent: int) -> None:
+        reconciler.report_resent(resent)
 
     def _missing(self, reconciler: Reconciler) -> Iterable[Record]:
         return reconciler.missing_records()

@@ -417,6 +417,10 @@ class LogWriter(Forwarder):
             self.lost_is_exact = False
             self._warn(f"{self._file.name}: the log lost at most {count(lost, 'record')} {why}")
 
+    def _report_resent(self, reconciler: Reconciler, resent: int) -> None:
+        # These records are now in the log. Any that could not be rewritten are reported separately.
+        self._warn(f"{self._file.name}: {count(resent, 'record', 'were')} written again")
+
     def _missing(self, reconciler: Reconciler) -> Iterable[Record]:
         return self._format(super()._missing(reconciler))
 

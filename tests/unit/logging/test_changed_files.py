@@ -382,3 +382,4 @@ def test_logd_explains_a_copytruncate_that_loses_nothing(
     assert "has lost" not in stderr
     assert "rotated copy ends 2 lines early" in stderr
     assert "will be written again" in stderr
+    assert "2 records were written again" in stderr and "possibly lost" not in stderr
