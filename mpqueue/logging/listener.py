@@ -22,6 +22,7 @@ import sys
 import threading
 import time
 import zlib
+from itertools import islice
 from queue import Full
 from typing import Any, Self
 
@@ -55,6 +56,10 @@ _DISK_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 _OUTAGE_NAMES = ("OperationalError", "InterfaceError", "ConnectionError", "TimeoutError")
 
 
+class HandlerOutage(Exception):
+    """A failed handler has not written the record, and its backlog was blocking other handlers."""
+
+
 class QueueListener(logging.handlers.QueueListener):
     """Consume a queue and pass its log records to handlers, in order.
 
@@ -65,7 +70,7 @@ class QueueListener(logging.handlers.QueueListener):
     handlers, including `MemoryHandler`, are flushed after each record.
 
     During an outage, the failed handler is retried indefinitely while the others continue.
-    If its backlog fills the queue, the others receive an ERROR record and have to wait too.
+    If its backlog would block the others, its records are dead-lettered until it recovers.
     A record that is itself unwritable, for example because it is too long or lacks a field of the
     format, is dead-lettered after `max_attempts` attempts and reported to the handlers. If an
     item is not a log record, the handlers instead receive an ERROR record from the logger
@@ -147,6 +152,8 @@ class QueueListener(logging.handlers.QueueListener):
         self._progress: dict[tuple[int, float], Write] = {}
         self._renew_at = 0.0
         self._reported_backlog = False
+        self._overflowing = False  # The backlogs of failed handlers are being dead-lettered.
+        self._dropped = queue.stats().items_dropped  # The drops before the start or last overflow.
         methods = [getattr(each, "__func__", None) for each in (self.handle, self.prepare)]
         self._is_customized = methods != _STANDARD_METHODS
         self._acks_wait = queue.options.durability == "sync"
@@ -226,11 +233,12 @@ class QueueListener(logging.handlers.QueueListener):
             started, wait, count = time.monotonic(), 0.0, len(self._unsettled)
             if busy and (stopping or started < read_until):
                 continue
-            for output in self._outputs():
-                if output.backlog and (self._limit if stopping else started >= output.retry_at):
+            self._watch.prune()
+            for output in [each for each in self._outputs() if each.backlog]:
+                if self._limit if stopping else started >= output.retry_at:
                     self._retry(output, stopping)
-            if not (busy or stopping):
-                self._report_full_backlog()
+            if not stopping:
+                self._limit_backlogs(busy)
             self._commit()
             if stopping and not len(self._unsettled) < BACKLOG_RECORDS <= count:
                 # Stop, unless reading was paused by too many unfinished records and the retries
@@ -240,7 +248,7 @@ class QueueListener(logging.handlers.QueueListener):
             now = time.monotonic()
             read_until = now + (now - started)
             due = [each.retry_at - now for each in self._outputs() if each.backlog]
-            wait = max(0, min([POLL_S, *due]))
+            wait = 0 if len(self._unsettled) < count else max(0, min([POLL_S, *due]))
 
     def _report_outage(self, output: Output, error: BaseException) -> None:
         """Print that a handler keeps failing, because its `handleError()` may print nothing."""
@@ -254,21 +262,34 @@ class QueueListener(logging.handlers.QueueListener):
         notice.args = self._consumer.queue.path, output.handler, type(error).__name__
         records.print_to_stderr(notice)
 
-    def _report_full_backlog(self) -> None:
-        """Tell the handlers, once per outage, if a failed handler is blocking new records."""
+    def _limit_backlogs(self, busy: bool) -> None:
+        """Report a full backlog once per outage, and dead-letter it if it blocks other handlers.
+
+        `busy` is true if the listener is still receiving new records.
+        """
         failed = [x for x in self._outputs() if x.backlog and x.failures >= self._max_attempts]
-        queue, waiting = self._consumer.queue, len(self._unsettled)
+        queue, paused = self._consumer.queue, len(self._unsettled) >= BACKLOG_RECORDS
         if not failed:
-            self._reported_backlog = False
-        elif not self._reported_backlog and (
-            waiting >= BACKLOG_RECORDS or queue.full() or queue._producer_blocked()
-        ):
-            self._reported_backlog = True
-            self._report(
-                f"{queue.path}: the backlog of the failed handler {failed[0].handler!r} is full, "
-                "so no handler receives new records; repair or remove that handler, or give it a "
-                "queue of its own"
-            )
+            if self._overflowing:
+                self._dropped = queue.stats().items_dropped
+            self._reported_backlog = self._overflowing = False
+        elif self._overflowing and not self._watch.root.backlog:
+            for output in failed:
+                # Keep the oldest record, because retrying it shows when the handler has recovered.
+                for write in list(islice(output.backlog, 1, BATCH_RECORDS + 1)):
+                    output.backlog.remove(write)
+                    output.finish(write, HandlerOutage())
+        elif not busy and (paused or queue.full() or queue._producer_blocked()):
+            if not self._reported_backlog:
+                self._reported_backlog = True
+                self._report(
+                    f"{queue.path}: the backlog of the failed handler {failed[0].handler!r} is "
+                    "full. If it blocks other handlers, its log records are dead-lettered until "
+                    f"it recovers; repair that handler, then see `mpqueue dead show {queue.path}`"
+                )
+            if paused or queue._producer_blocked() or queue.stats().items_dropped > self._dropped:
+                newest = islice(reversed(self._unsettled.values()), BATCH_RECORDS)
+                self._overflowing = any(write.reached_destination() for write in newest)
 
     def _outputs(self) -> list[Output]:
         return [self._watch.root, *self._watch.outputs.values()]
@@ -415,6 +436,8 @@ class QueueListener(logging.handlers.QueueListener):
             return
         del self._unsettled[delivery]
         self.dead_lettered += 1
+        if isinstance(error, HandlerOutage):  # The full backlog was already reported.
+            return
         self._report(
             f"log record {delivery.item.id} {reason}: {str(error)[:200]}; it was dead-lettered, "
             f"see `mpqueue dead show {self._consumer.queue.path}`"

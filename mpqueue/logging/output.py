@@ -72,6 +72,11 @@ class Write:
         self.inline = False  # If this call fails, the handler that made it is retried instead.
         self.done = False
 
+    def reached_destination(self) -> bool:
+        """Return whether a handler has finished with the record without passing it on."""
+        calls = self.calls + self.earlier
+        return self.done and (not calls or any(call.reached_destination() for call in calls))
+
     def dump(self) -> list[Any]:
         """Return JSON data that says which handlers have written the record. `load()` reads it."""
         calls = [x.dump() for x in self.calls + self.earlier if x.tracked or not self.done]

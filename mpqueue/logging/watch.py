@@ -14,7 +14,7 @@ from mpqueue.logging.output import (
     Output,
     Write,
 )
-from mpqueue.logging.wrappers import install_hooks, lock, loggers, owns, unwrap, wrap
+from mpqueue.logging.wrappers import Wrapped, copies, install_hooks, lock, loggers, owns, wrap
 
 _REWRAPS_PER_REFRESH = 64  # Limits the average cost of looking for discarded handlers.
 
@@ -30,29 +30,35 @@ class Watch:
         self.outputs: dict[int, Output] = {}  # The state of each handler, by the handler's id().
         self.output: Output | None = None  # The state of the handler that is running, if any.
         self.finished: list[Delivery] = []
-        self.adopted: list[int] = []  # The handlers that were created during the current write.
-        self._watched: set[int] = set()
+        self.adopted: dict[int, Wrapped] = {}  # The handlers created during the current write.
+        self._watched = weakref.WeakValueDictionary[int, Wrapped]()
         self._refreshes = 0  # The refreshes since the unattached handlers were last unwrapped.
-        self._newest: list[weakref.ref[logging.Handler]] | None = None
+        self._newest: object = None
         self._handlers: object = None
+
+    def prune(self) -> bool:
+        """Return whether the handlers have changed. If so, forget the outputs without records."""
+        if _newest() == self._newest and self._listener.handlers is self._handlers:
+            return False
+        self.outputs = {key: x for key, x in self.outputs.items() if x.backlog or x.unflushed}
+        return True
 
     def refresh(self) -> None:
         """Wrap the methods of all current handlers of the process, and unwrap removed ones."""
-        registered = logging._handlerList  # type: ignore[attr-defined]
-        if registered[-1:] == self._newest and self._listener.handlers is self._handlers:
+        if not self.prune():
             return
-        self._newest, self._handlers = registered[-1:], self._listener.handlers
-        self.outputs = {key: x for key, x in self.outputs.items() if x.backlog or x.unflushed}
+        registered = logging._handlerList  # type: ignore[attr-defined]
+        self._newest, self._handlers = _newest(), self._listener.handlers
         handlers = [*self._listener.handlers, *(each.handler for each in self.outputs.values())]
         # dictConfig() empties the registry, but leaves the handlers of other loggers attached.
         attached = [each for logger in loggers() for each in getattr(logger, "handlers", ())]
-        # A wrapper keeps its handler alive. Unwrap the unattached handlers first, so that Python
-        # frees those that the application has discarded. Then wrap the ones that remain.
+        # A wrapped handler is in a reference cycle. Unwrap the unattached handlers first, so that
+        # discarded ones need not wait for the garbage collector. Then wrap the ones that remain.
         self._refreshes += 1
         if self._refreshes * _REWRAPS_PER_REFRESH >= len(self._watched):
             self._refreshes = 0
             self._update(with_targets([*handlers, *attached]))
-        self._update(with_targets([*handlers, *attached, *(each() for each in registered[:])]))
+        self._update(with_targets([*handlers, *attached, *(x() for x in registered + copies)]))
 
     def fan_out(self, write: Write, handlers: Iterable[Any], respect_level: bool) -> None:
         """Pass a record to each handler directly, which is faster than the listener's `handle()`.
@@ -85,7 +91,7 @@ class Watch:
         self.output = None
         while self.adopted:
             with lock:
-                unwrap(self.adopted.pop())
+                self.adopted.popitem()[1].release()
 
     def is_rerouted(self) -> bool:
         """Return whether the application has removed a handler that still has records to retry."""
@@ -104,15 +110,20 @@ class Watch:
     def _update(self, handlers: list[logging.Handler]) -> None:
         current = {id(handler): handler for handler in handlers}
         with lock:
-            for key in current.keys() - self._watched:
-                wrap(current[key])
-            for key in self._watched - current.keys():
-                unwrap(key)
-        self._watched = set(current)
+            watched = dict(self._watched.items())
+            for key in current.keys() - watched.keys():
+                self._watched[key] = wrap(current[key])
+            for key in watched.keys() - current.keys():
+                self._watched.pop(key).release()
 
     def close(self) -> None:
         """Restore the methods of the handlers that no other listener watches."""
         self._update([])
+
+
+def _newest() -> object:
+    """Return a value that changes whenever a handler is created or copied."""
+    return logging._handlerList[-1:] + copies[-1:]  # type: ignore[attr-defined]
 
 
 def with_targets(handlers: Iterable[object]) -> list[logging.Handler]:

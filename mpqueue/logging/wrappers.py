@@ -32,6 +32,7 @@ from mpqueue.logging.output import (
 
 WRITING_METHODS = ("handle", "emit", "flush")
 
+_ATTRIBUTE = "mpqueue_wrapped"  # The attribute in which a handler stores its `Wrapped`.
 _FLUSHING_EMITS = (
     logging.StreamHandler.emit,
     logging.FileHandler.emit,
@@ -47,7 +48,11 @@ _CHEAP_FLUSHES = (
 
 
 class Wrapped:
-    """A handler whose methods are wrapped, and the number of listeners that watch it."""
+    """A handler whose methods are wrapped, and the number of listeners that watch it.
+
+    The handler owns this object. Listeners refer to it weakly between writes, so that the garbage
+    collector can free a handler that the application has discarded.
+    """
 
     def __init__(self, handler: logging.Handler) -> None:
         self.watchers = 0
@@ -69,6 +74,7 @@ class Wrapped:
         # Avoid vars(handler), which would slow down every later method call on the handler.
         self._handler = handler
         self._previous: dict[str, Any] = {}  # The instance attributes that wrappers replace.
+        object.__setattr__(handler, _ATTRIBUTE, self)
         for name, wrapper in self._wrappers.items():
             method, inherited = getattr(handler, name), getattr(type(handler), name, None)
             if inspect.isdatadescriptor(inherited):
@@ -77,15 +83,32 @@ class Wrapped:
                 self._previous[name] = method
             object.__setattr__(handler, name, wrapper)
 
-    def restore(self) -> None:
+    def release(self) -> None:
+        """Undo one call of `wrap()`, and restore the handler's methods if it was the last one."""
+        self.watchers -= 1
+        if self.watchers:
+            return
+        del _wrapped[id(self._handler)]
         for name, wrapper in self._wrappers.items():
             if getattr(self._handler, name) is wrapper:
                 object.__delattr__(self._handler, name)
                 if name in self._previous:
                     object.__setattr__(self._handler, name, self._previous[name])
+        with contextlib.suppress(AttributeError):  # The handler may have replaced its __dict__.
+            object.__delattr__(self._handler, _ATTRIBUTE)
+
+    def remove_from(self, attributes: dict[str, Any]) -> None:
+        """Restore the original methods in a copy of the handler's attributes."""
+        for name, wrapper in self._wrappers.items():
+            if attributes.get(name) is wrapper:
+                del attributes[name]
+                if name in self._previous:
+                    attributes[name] = self._previous[name]
 
 
-_wrapped: dict[int, Wrapped] = {}
+_wrapped = weakref.WeakValueDictionary[int, Wrapped]()
+# The copies of wrapped handlers. logging does not register them, because copying skips __init__().
+copies: list[weakref.ref[logging.Handler]] = []
 # Use logging's own lock. A separate lock could deadlock, because logging holds its lock while it
 # creates handlers.
 lock = logging._lock  # type: ignore[attr-defined]
@@ -105,39 +128,58 @@ def logging_unlocked() -> Iterator[None]:
         yield
 
 
-def wrap(handler: logging.Handler) -> None:
-    if id(handler) not in _wrapped:
-        _wrapped[id(handler)] = Wrapped(handler)
-    _wrapped[id(handler)].watchers += 1
-
-
-def unwrap(key: int) -> None:
-    _wrapped[key].watchers -= 1
-    if not _wrapped[key].watchers:
-        _wrapped.pop(key).restore()
+def wrap(handler: logging.Handler) -> Wrapped:
+    """Wrap a handler's methods until `release()` is called. Both calls require `lock`."""
+    wrapped = _wrapped[id(handler)] = _wrapped.get(id(handler)) or Wrapped(handler)
+    wrapped.watchers += 1
+    return wrapped
 
 
 def _adopt(register: Callable[[logging.Handler], None], handler: logging.Handler) -> None:
-    """Register a new handler with logging, and wrap its methods to detect failures.
+    """Register a new handler, and wrap its methods to detect failures.
 
     The methods are wrapped only if a listener is writing a record, and only until that write ends.
     """
     with lock:
         register(handler)
         for watch in listeners.copy().values():
-            if watch.output:
-                wrap(handler)
-                watch.adopted.append(id(handler))
+            if watch.output and id(handler) not in watch.adopted:
+                watch.adopted[id(handler)] = wrap(handler)
+
+
+def _reduce(handler: logging.Handler, protocol: int) -> Any:
+    """Implement `Handler.__reduce_ex__()`, omitting the wrappers because they call the original."""
+    reduced = super(logging.Handler, handler).__reduce_ex__(protocol)
+    state: Any
+    match reduced:
+        case (create, args, dict(state), *rest):
+            attributes = state = state.copy()
+        case (create, args, (dict(state), slots), *rest):
+            attributes = state.copy()
+            state = attributes, slots
+        case _:
+            return reduced
+    if (wrapped := attributes.pop(_ATTRIBUTE, None)) is None:
+        return reduced
+    wrapped.remove_from(attributes)
+    return _create_copy, (create, *args), state, *rest
+
+
+def _create_copy(create: Callable[..., logging.Handler], *args: Any) -> logging.Handler:
+    handler = create(*args)
+    _adopt(lambda new: copies.append(weakref.ref(new, copies.remove)), handler)
+    return handler
 
 
 @functools.cache
 def install_hooks() -> None:
-    """Patch `logging` to notice new handlers and every call of `Handler.handleError()`.
+    """Patch `logging` to notice new and copied handlers, and every call of `Handler.handleError()`.
 
     Wrapping each handler's own method would miss a call of `super().handleError()`.
     """
     module: Any = logging
     module._addHandlerRef = functools.partial(_adopt, module._addHandlerRef)
+    module.Handler.__reduce_ex__ = _reduce
     standard = logging.Handler.handleError
 
     @functools.wraps(standard)

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import copy
 import errno
+import gc
 import logging
 import logging.handlers
+import pickle
+import threading
 import weakref
 from collections.abc import Iterator
 from pathlib import Path
@@ -209,6 +213,88 @@ def test_a_removed_handler_is_freed(
             assert q.join(30)
             handler.close()
         assert references[0]() is None
+
+
+def test_two_listeners_do_not_keep_a_discarded_handler_alive(
+    open_queue: OpenQueue, tmp_path: Path
+) -> None:
+    first, output, discarded = open_queue(), logging.NullHandler(), logging.StreamHandler()
+    reference = weakref.ref(discarded)
+    with (
+        Queue(tmp_path / "second") as second,
+        QueueListener(first, output),
+        QueueListener(second, output),
+    ):
+        for _ in range(2):
+            for q in first, second:
+                q.put(b"text")
+                assert q.join(30)
+            discarded = logging.StreamHandler()
+        gc.collect()
+        assert reference() is None
+
+
+def test_an_idle_listener_does_not_keep_a_replaced_handler_alive(
+    open_queue: OpenQueue, logger: logging.Logger
+) -> None:
+    q, freed = open_queue(), threading.Event()
+    logger.handlers = [logging.NullHandler()]
+    weakref.finalize(logger.handlers[0], freed.set)
+    with QueueListener(q, logger):
+        q.put(b"text")
+        assert q.join(30)
+        logger.handlers = [logging.NullHandler()]
+        for _ in range(100):
+            gc.collect()
+            if freed.wait(0.1):
+                break
+        assert freed.is_set()
+
+
+class Counting(logging.Handler):
+    emitted = flushed = 0
+
+    def createLock(self) -> None:
+        self.lock = Unlocked()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.emitted += 1
+
+    def flush(self) -> None:
+        self.flushed = self.emitted
+
+
+class Unlocked:
+    """A substitute for a handler's lock, which cannot be pickled."""
+
+    acquire = release = __enter__ = __exit__ = lambda *_: None
+
+
+class Slotted(Counting):
+    __slots__ = ("level",)
+
+
+def unpickled(handler: logging.Handler) -> Any:
+    return pickle.loads(pickle.dumps(handler))
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("kind", [Counting, Slotted])
+@pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy, unpickled])
+def test_a_copy_of_a_handler_is_independent_and_watched(
+    open_queue: OpenQueue, kind: Any, duplicate: Any
+) -> None:
+    q, original = open_queue(), kind()
+    original.handleError = print
+    router, attributes = PassOn(original), {*vars(original), "emitted", "flushed"}
+    with QueueListener(q, router):
+        q.put(b"one")
+        assert q.join(30)
+        router.destination = other = duplicate(original)
+        other.handle(logging.makeLogRecord({}))
+        q.put(b"three")
+    assert (original.emitted, other.emitted, other.flushed) == (1, 3, 3)
+    assert (set(vars(other)), other.handleError) == (attributes, print)
 
 
 def test_an_incomplete_handler_does_not_stop_the_listener(open_queue: OpenQueue) -> None:

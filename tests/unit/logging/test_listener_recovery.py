@@ -22,7 +22,7 @@ import pytest
 
 from conftest import OpenQueue
 from mpqueue import Queue, destroy, inspect
-from mpqueue.logging import QueueListener, encode
+from mpqueue.logging import QueueListener, decode, encode
 from mpqueue.logging import listener as module
 from mpqueue.reader.stats import read_stats
 
@@ -259,6 +259,47 @@ def test_a_backlog_that_fills_the_queue_is_reported(
         failed.down = False
         assert q.join(30)
     assert failed.messages == ["1", "2"]
+
+
+@pytest.mark.parametrize("limit", ["waiting put", "dropped put", "backlog"])
+def test_a_full_backlog_does_not_block_a_working_handler(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    monkeypatch.setattr(module, "PAUSE_MAX_S", 0.001)
+    if limit == "backlog":
+        monkeypatch.setattr(module, "BACKLOG_RECORDS", 3)
+    q = open_queue(capacity=None if limit == "backlog" else 3)
+    failed, working, messages = Destination(down=True), Destination(), list("3456789")
+    put(q, "345")
+    with QueueListener(q, failed, working) as listener:
+        if limit == "dropped put":
+            # Hide the waiting puts below, so that only the drop can make the listener free space.
+            monkeypatch.setattr(Queue, "_producer_blocked", lambda self: False)
+            assert q.put(b"dropped", timeout=0, on_full="drop") is None
+        for message in "6789":
+            record = logging.makeLogRecord({"name": "a", "levelno": 40, "msg": message})
+            q.put(encode(record), timeout=10)
+        assert working.complete.wait(10)
+        failed.down = False
+        assert q.join(30)
+    dead = [decode(each.body).msg for each in q.dead]
+    assert working.messages == sorted(failed.messages + dead) == messages
+    assert listener.dead_lettered == len(dead)
+
+
+def test_a_full_backlog_stays_queued_if_no_handler_works(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def pause(failures: int) -> float:
+        failed.down = failures < 10
+        return 0
+
+    monkeypatch.setattr(module, "_pause", pause)
+    monkeypatch.setattr(module, "BACKLOG_RECORDS", 3)
+    q, failed = open_queue(), Destination(down=True)
+    put(q, "1234")
+    deliver(q, MemoryHandler(9, target=failed), "5")
+    assert (failed.messages, len(q.dead)) == (list("12345"), 0)
 
 
 def test_a_handler_that_rejects_the_test_message_continues(open_queue: OpenQueue) -> None:
