@@ -275,10 +275,7 @@ class QueueListener(logging.handlers.QueueListener):
             self._reported_backlog = self._overflowing = False
         elif self._overflowing and not self._watch.root.backlog:
             for output in failed:
-                # Keep the oldest record, because retrying it shows when the handler has recovered.
-                for write in list(islice(output.backlog, 1, BATCH_RECORDS + 1)):
-                    output.backlog.remove(write)
-                    output.finish(write, HandlerOutage())
+                self._dead_letter_backlog(output)
         elif not busy and (paused or queue.full() or queue._producer_blocked()):
             if not self._reported_backlog:
                 self._reported_backlog = True
@@ -290,6 +287,16 @@ class QueueListener(logging.handlers.QueueListener):
             if paused or queue._producer_blocked() or queue.stats().items_dropped > self._dropped:
                 newest = islice(reversed(self._unsettled.values()), BATCH_RECORDS)
                 self._overflowing = any(write.reached_destination() for write in newest)
+
+    def _dead_letter_backlog(self, output: Output) -> None:
+        """Dead-letter a batch of a handler's backlog, unless the dead-letter queue is full."""
+        # Keep the oldest record, because retrying it shows when the handler has recovered.
+        for write in list(islice(output.backlog, 1, BATCH_RECORDS + 1)):
+            if write.delivery.item is None or write.delivery.pending > 1:
+                output.finish(write, HandlerOutage())  # _settle() waits for the other handlers.
+            elif not self._dead_letter(write.delivery, HandlerOutage()):
+                return
+            output.backlog.remove(write)
 
     def _outputs(self) -> list[Output]:
         return [self._watch.root, *self._watch.outputs.values()]
@@ -342,7 +349,8 @@ class QueueListener(logging.handlers.QueueListener):
             self._release(delivery)
         except mpqueue.CodecError as error:
             require_key(self._consumer.queue, item.body)
-            self._dead_letter(delivery, error)
+            if not self._dead_letter(delivery, error):
+                self._release(delivery, _NO_SPACE_RETRY_S)
         else:
             if self._is_customized or write.earlier or self._watch.root.backlog:
                 self._watch.root.add(write)
@@ -378,8 +386,8 @@ class QueueListener(logging.handlers.QueueListener):
                     items.append(delivery.item)
             elif delivery.item is None:
                 self._release(delivery)
-            else:
-                self._dead_letter(delivery, delivery.error)
+            elif not self._dead_letter(delivery, delivery.error):
+                self._release(delivery, _NO_SPACE_RETRY_S)  # Later acks may free some space.
         try:
             self._consumer.ack_many(items)
         except mpqueue.StaleItem:
@@ -425,23 +433,23 @@ class QueueListener(logging.handlers.QueueListener):
             if not stopping and time.monotonic() >= deadline:
                 return
 
-    def _dead_letter(self, delivery: Delivery, error: BaseException) -> None:
-        """Dead-letter a record and report that, or return it to the queue if the move fails."""
+    def _dead_letter(self, delivery: Delivery, error: BaseException) -> bool:
+        """Dead-letter a record and report that. Return False if the move fails."""
         # The error text is omitted because it may quote the record.
         reason = f"cannot be logged: {type(error).__name__}"
         try:
             delivery.item.dead_letter(reason)
-        except (mpqueue.MpqueueError, OSError):  # Acking later records may free some space.
-            self._release(delivery, _NO_SPACE_RETRY_S)
-            return
+        except (mpqueue.MpqueueError, OSError):
+            return False
         del self._unsettled[delivery]
         self.dead_lettered += 1
         if isinstance(error, HandlerOutage):  # The full backlog was already reported.
-            return
+            return True
         self._report(
             f"log record {delivery.item.id} {reason}: {str(error)[:200]}; it was dead-lettered, "
             f"see `mpqueue dead show {self._consumer.queue.path}`"
         )
+        return True
 
     def _release(self, delivery: Delivery, delay: float = 0) -> None:
         """Return a record to the queue, and remember which handlers have already written it.

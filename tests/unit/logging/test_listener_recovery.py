@@ -287,19 +287,29 @@ def test_a_full_backlog_does_not_block_a_working_handler(
     assert listener.dead_lettered == len(dead)
 
 
-def test_a_full_backlog_stays_queued_if_no_handler_works(
-    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("why", ["no handler works", "the dead-letter queue is full"])
+def test_a_full_backlog_stays_queued(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, why: str
 ) -> None:
     def pause(failures: int) -> float:
         failed.down = failures < 10
         return 0
 
+    monkeypatch.setattr(module, "_NO_SPACE_RETRY_S", 3600)
     monkeypatch.setattr(module, "_pause", pause)
     monkeypatch.setattr(module, "BACKLOG_RECORDS", 3)
     q, failed = open_queue(), Destination(down=True)
-    put(q, "1234")
-    deliver(q, MemoryHandler(9, target=failed), "5")
-    assert (failed.messages, len(q.dead)) == (list("12345"), 0)
+    working = [] if why == "no handler works" else [Destination()]
+    put(q, "012345")
+    with q.consumer() as consumer:
+        consumer.reserve().dead_letter("first")
+    if working:
+        q.dead.queue.set_options(capacity=1)
+    with QueueListener(q, MemoryHandler(9, target=failed), *working):
+        assert q.join(30)
+    for handler in failed, *working:
+        assert handler.messages == list("12345")
+    assert len(q.dead) == 1
 
 
 def test_a_handler_that_rejects_the_test_message_continues(open_queue: OpenQueue) -> None:
