@@ -28,7 +28,7 @@ import signal
 import socket
 import sys
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from multiprocessing.connection import Connection, Pipe
 from typing import Literal, NamedTuple
@@ -52,6 +52,7 @@ Kind = Literal[
     "ready",
     "start_failed",
     "finished",
+    "succeeded",  # Success is reported only together with `last`.
     "failed",
     "still_running",  # The job failed only because it left an asyncio task running.
     "skipped",  # The job did not run, because it must not overtake a failed job.
@@ -79,6 +80,7 @@ class Report(NamedTuple):
     details: str = ""  # The complete traceback.
     delay: float | None = None
     errno: int | None = None
+    last: bool = False  # Whether the worker now exits to stop work that the job has abandoned.
 
 
 def _exit_if_closed(descriptor: int) -> None:
@@ -159,13 +161,16 @@ class WorkerEnd:
         for end in (self.permits, self.batch, self.lifeline):
             os.set_inheritable(end.fileno(), False)
 
-    def jobs(self) -> Iterator[tuple[int, JobTuple]]:
+    def jobs(self, idle: Callable[[int], None]) -> Iterator[tuple[int, JobTuple]]:
         """Yield each job with its position in its batch, until the supervisor sends QUIT.
 
         If the supervisor sent a batch as `ordered` and one of its jobs fails, the later jobs are
         reported as "skipped" instead of being yielded. Each batch ends with a "finished" report.
+
+        Before each batch, `idle` is called with a descriptor, and may run until that is readable.
         """
         receive = self.permits.recv
+        idle(self.permits.fileno())
         while (permit := receive(1)) in (JOB, END):
             with open(self.batch.fileno(), "rb", closefd=False) as file:
                 file.seek(0)
@@ -181,6 +186,7 @@ class WorkerEnd:
                 permit = receive(1)
             del batch
             self.send(Report("finished"))
+            idle(self.permits.fileno())
 
     def is_deadlocked(self, progress: int) -> bool:
         """Return whether the supervisor has refused this worker's put, which is waiting for space.

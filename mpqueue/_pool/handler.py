@@ -86,7 +86,7 @@ def _serve(
             # The initializer runs first, because importing the handler may depend on it.
             if application.initializer is not None:
                 result = _resolve(application.initializer)(*application.initargs)
-                completion.finish(result, loop.run, tasks=False)
+                completion.finish(result, loop.run, None)
             step = "load the handler"
             handler = _resolve(application.handler)
             _check_handler(handler)
@@ -134,7 +134,7 @@ def _run_jobs(
     files: output.OpenFiles,
 ) -> None:
     pid, reported, codec = os.getpid(), "", queue._bound_codec
-    for position, fields in end.jobs():
+    for position, fields in end.jobs(loop.run_until_readable):
         value = fields[0]
         if codec is not None:
             try:
@@ -151,13 +151,13 @@ def _run_jobs(
                 else:
                     end.send(Report("undecodable", position, cause, cause))
                 continue
-        job.running, report = fields, None
+        job.running, report, work = fields, None, None
         stray_errors.errors.clear()
         earlier_failures = len(stray_errors.thread_failures)
         before = uncommitted.puts_started()
         try:
             if (result := handler(value)) is not None:
-                completion.finish(result, loop.run)
+                completion.finish(result, loop.run, work := completion.JobWork())
             # Drop the result now. If it is the last reference to an unclosed file, Python closes
             # the file here, and a write error fails this job.
             result = None
@@ -178,6 +178,10 @@ def _run_jobs(
             report = _report(position, error)
             stream_error = error if output.is_stream_error(error) else None
             error.__traceback__ = None  # A future or a log record may keep the exception alive.
+        ended = True
+        if work is not None:
+            ended = work.wait_for_abandoned(failed=report is not None)
+            work.close()
         if report is not None:
             # The exceptions must be freed first, because their tracebacks keep files open.
             stray_errors.errors.clear()
@@ -185,6 +189,10 @@ def _run_jobs(
                 cause = f"{lasting.strerror}: {lasting.filename or 'an output file'}"
                 report = Report("unwritable", position, cause, errno=lasting.errno)
         end.end_output()
+        if not ended:
+            # Exiting cancels the job's tasks, and discards any client that depends on them.
+            end.send((report or Report("succeeded", position))._replace(last=True))
+            return
         if report is not None:
             end.send(report)
         job.running = None
@@ -271,6 +279,23 @@ class _Loop:
             self._runner = asyncio.Runner()
             self._runner.get_loop().set_exception_handler(stray_errors.on_loop_error)
         return self._runner.run(coroutine)
+
+    def run_until_readable(self, descriptor: int) -> None:
+        """Run background tasks until `descriptor` is readable. Do nothing if there is no loop."""
+        if self._runner is None:
+            return
+        loop = self._runner.get_loop()
+        if loop.is_closed() or loop.is_running():  # The application has taken over the loop.
+            return
+        readable = loop.create_future()
+
+        def wake() -> None:
+            loop.remove_reader(descriptor)
+            readable.set_result(None)
+
+        loop.add_reader(descriptor, wake)
+        loop.run_until_complete(readable)
+        os.set_blocking(descriptor, True)  # uvloop has made it non-blocking.
 
     def close(self) -> None:
         """Close the event loop."""

@@ -199,7 +199,7 @@ class WorkerPool(Generic[T]):
 
         Args:
             immediate: Kill the running jobs instead of giving them the grace period. They stay
-                queued, and the attempt is not counted.
+                queued, and the attempt is not counted. Idle workers get 5 seconds to exit.
         """
         self._shutdown.request(immediate)
 

@@ -40,6 +40,10 @@ LINGER_POLL_SECONDS = 0.05
 # The pool stops after KILLED_STARTS * processes workers in a row are killed during startup.
 KILLED_STARTS = 10
 
+_ABANDONED = (
+    "its job abandoned an asyncio task or an executor call; use a TaskGroup, and create shared "
+    "clients in an async initializer"
+)
 _SLOW_EXIT = (
     "it was killed because it did not exit in time; check its threads and atexit functions, or "
     "increase the grace period"
@@ -150,7 +154,7 @@ class Scheduler(Supervisor):
         self._ack(worker, started if ended else started - 1)
         self.deliveries.begin(worker.items)
         self._batch_size = max(1, min(self._batch_size, started // 2))
-        if self.policy.timeout is not None:
+        if self.policy.timeout is not None and not worker.quitting:
             since = worker.sent_at if started == 1 else time.monotonic()
             worker.deadline = since + self.policy.timeout
 
@@ -159,10 +163,10 @@ class Scheduler(Supervisor):
     def collect(self) -> None:
         active, self._active = self._active, {}
         for worker in active:
-            if worker.has_exited() and not worker.quitting:
+            exited = worker.has_exited()
+            self._receive(worker)
+            if exited and not worker.quitting:
                 self._remove(worker)
-            else:
-                self._receive(worker)
         self._check_exits()
         now = time.monotonic()
         for worker in self._workers:
@@ -207,11 +211,12 @@ class Scheduler(Supervisor):
                     worker.channel.refuse_put(report.position)
             elif report.kind == "finished":
                 self._finish_batch(worker)
+            elif report.last:
+                self.monitor.report(f"replacing worker {worker.pid}: {_ABANDONED}")
+                worker.last_report, worker.deadline = report, math.inf
+                self._quit(worker, self.policy.timeout or math.inf)
             else:
-                self._ack(worker, report.position)
-                (item,) = worker.take(report.position + 1)
-                self.monitor.show_failed(worker.outputs(1))
-                self._settle(worker, item, report)
+                self._settle(worker, report)
 
     def _ack(self, worker: Worker, end: int) -> None:
         if items := worker.take(end):
@@ -221,7 +226,13 @@ class Scheduler(Supervisor):
             for part in [[item] for item in items] if retried else [items]:
                 self.deliveries.ack(part, worker.outputs(len(part)))
 
-    def _settle(self, worker: Worker, item: Any, report: Report) -> None:
+    def _settle(self, worker: Worker, report: Report) -> None:
+        if report.kind == "succeeded":
+            self._ack(worker, report.position + 1)
+            return
+        self._ack(worker, report.position)
+        (item,) = worker.take(report.position + 1)
+        self.monitor.show_failed(worker.outputs(1))
         if report.kind == "still_running" and worker.free_retry:
             worker.free_retry = False
             self.deliveries.postpone([item], 0, report.cause)
@@ -289,7 +300,9 @@ class Scheduler(Supervisor):
                 self.monitor.report(f"worker {worker.pid} may have lost output: {failure}")
             if worker.working:
                 self._recall(worker)
-                if worker.canceled:
+                if worker.last_report:
+                    self._settle(worker, worker.last_report)
+                elif worker.canceled:
                     self.deliveries.release(worker.items)
                 elif worker.items:
                     cause = cause if worker.timed_out else f"the worker process died ({cause})"
@@ -306,14 +319,14 @@ class Scheduler(Supervisor):
             else:
                 self.monitor.show_failed(rest)
 
-    def _quit(self, worker: Worker) -> None:
-        """Tell an idle worker to exit within the rest of the grace period.
+    def _quit(self, worker: Worker, limit: float = math.inf) -> None:
+        """Tell a worker to exit within the rest of the grace period, and within `limit` seconds.
 
         The worker and its subprocesses get at least QUIT_SECONDS.
         """
         grace = math.inf if self.policy.grace is None else self.policy.grace
         used = max(0.0, time.monotonic() - self.stopped_at)
-        worker.quit(max(grace - used, QUIT_SECONDS))
+        worker.quit(max(min(grace - used, limit), QUIT_SECONDS))
 
     def _next_exit_check(self) -> float:
         soon = time.monotonic() + LINGER_POLL_SECONDS
@@ -326,6 +339,8 @@ class Scheduler(Supervisor):
         If `kill` is true, kill the unfinished ones without waiting for their deadline.
         """
         for worker in [each for each in self._workers if each.quitting]:
+            if self.shutdown.immediate:
+                worker.quit_by = min(worker.quit_by, time.monotonic() + QUIT_SECONDS)
             worker.lingering = worker.has_exited()
             if worker.lingering and not worker.has_subprocesses():
                 self._remove(worker)
@@ -353,7 +368,8 @@ class Scheduler(Supervisor):
         try:
             for worker in [each for each in self._workers if not each.quitting]:
                 self._remove(worker)
-            while self._workers and not self.shutdown.immediate:
+            self._check_exits()
+            while self._workers:
                 self.sleep(self._next_exit_check())
                 for worker in self._workers:
                     self._receive(worker)

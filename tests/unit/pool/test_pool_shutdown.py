@@ -172,6 +172,17 @@ def test_another_thread_can_stop_the_pool(rig: Rig, immediate: bool) -> None:
     assert rig.charged() == ({0: 0, 1: 0} if immediate else {1: 0})
 
 
+def test_an_immediate_stop_lets_idle_workers_exit(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("mpqueue._pool.scheduler.QUIT_SECONDS", 60)
+    pool = mpqueue.WorkerPool(rig.q, len, processes=1)
+    monkeypatch.setattr(
+        "mpqueue._pool.monitor.Monitor.started", lambda _: pool.stop(immediate=True)
+    )
+    assert pool.run() == mpqueue.Summary()
+
+
 def test_the_pool_ends_when_a_sealed_queue_is_drained(rig: Rig) -> None:
     rig.put("ok", "retry")
     rig.q.seal()
