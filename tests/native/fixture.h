@@ -6,6 +6,7 @@
 #include <unistd.h>
 
 #include "include/mpq.h"
+#include "../support/core_calls.h"
 
 #include "check.h"
 

@@ -357,12 +357,6 @@ mpq_status mpq_reserve_into(struct mpq_consumer *consumer, struct mpq_range *ran
     return reserve_guarded(consumer, range, buffer, item, error != NULL ? error : &local);
 }
 
-mpq_status mpq_reserve_try(struct mpq_consumer *consumer, struct mpq_item *item,
-                           struct mpq_error *error)
-{
-    return mpq_reserve_into(consumer, NULL, NULL, item, error);
-}
-
 static mpq_status reserve_many_guarded(struct mpq_consumer *consumer, struct mpq_buffer *buffer,
                                        struct mpq_item *items, uint32_t count, uint64_t max_bytes,
                                        bool continued, uint32_t *taken, struct mpq_error *error)
@@ -420,13 +414,6 @@ mpq_status mpq_reserve_many_into(struct mpq_consumer *consumer, struct mpq_buffe
         reserve_many_guarded(consumer, buffer, items, count, max_bytes, continued, taken,
                              error != NULL ? error : &local);
     return *taken != 0 ? MPQ_OK : status; /* Return the reserved items even after a SIGBUS. */
-}
-
-mpq_status mpq_reserve_many_try(struct mpq_consumer *consumer, struct mpq_item *items,
-                                uint32_t count, uint64_t max_bytes, uint32_t *taken,
-                                struct mpq_error *error)
-{
-    return mpq_reserve_many_into(consumer, NULL, items, count, max_bytes, false, taken, error);
 }
 
 /* Reserves the next item and adds it to the run (a series of adjacent items of equal size), then

@@ -217,9 +217,9 @@ struct mpq_meta_info { /* metadata that can be read without opening the queue */
     uint8_t dedup_mask[MPQ_DEDUP_MASK];
 };
 /* Reads the meta file without joining, recovering or modifying the queue. Fails with the same
- * statuses as mpq_open. `io` may be NULL. */
-MPQ_CHECKED mpq_status mpq_meta_info_read(const char *path, const struct mpq_io *io,
-                                          struct mpq_meta_info *info, struct mpq_error *error);
+ * statuses as mpq_open. */
+MPQ_CHECKED mpq_status mpq_meta_info_read(const char *path, struct mpq_meta_info *info,
+                                          struct mpq_error *error);
 /* Rereads the meta file of an open queue. */
 MPQ_CHECKED mpq_status mpq_meta_info_get(struct mpq_queue *queue, struct mpq_meta_info *info,
                                          const struct mpq_call *call, struct mpq_error *error);
@@ -283,16 +283,11 @@ struct mpq_item_in {
  *   MPQ_FLUSH  The item is published, but a flush is needed or the next segment should be prepared.
  *              Call mpq_put_flush before reporting success.
  *   MPQ_AGAIN  The put needs a step that can block, such as waiting for the header lock or
- *              preparing a segment. Call mpq_put.
+ *              preparing a segment. Call mpq_put_batch.
  *   MPQ_FULL   The queue is full.
  * Any other status is an error, such as MPQ_SEALED or MPQ_TOO_LARGE. */
 MPQ_CHECKED mpq_status mpq_put_try(struct mpq_queue *queue, const struct mpq_item_in *item,
                                    uint64_t *seq, uint64_t *ticket, struct mpq_error *error);
-/* The blocking form of mpq_put_try. At the deadline it returns MPQ_FULL, or MPQ_LOCK_TIMEOUT if
- * it was waiting for the header lock. The caller must still handle MPQ_FLUSH. */
-MPQ_CHECKED mpq_status mpq_put(struct mpq_queue *queue, const struct mpq_item_in *item,
-                               const struct mpq_call *call, uint64_t *seq, uint64_t *ticket,
-                               struct mpq_error *error);
 /* Atomically puts `count` items with consecutive seqs. The consumer sees all of them or none,
  * because it reads in order and the first item is published last. Returns MPQ_TOO_LARGE if an item
  * exceeds max_item, or if the batch exceeds 4,096 items, capacity or max_bytes. A batch of two or
@@ -300,6 +295,8 @@ MPQ_CHECKED mpq_status mpq_put(struct mpq_queue *queue, const struct mpq_item_in
 MPQ_CHECKED mpq_status mpq_put_batch_try(struct mpq_queue *queue, const struct mpq_item_in *items,
                                          uint32_t count, uint64_t *first_seq, uint64_t *ticket,
                                          struct mpq_error *error);
+/* The blocking form of mpq_put_batch_try. At the deadline it returns MPQ_FULL, or MPQ_LOCK_TIMEOUT
+ * if it was waiting for the header lock. The caller must still handle MPQ_FLUSH. */
 MPQ_CHECKED mpq_status mpq_put_batch(struct mpq_queue *queue, const struct mpq_item_in *items,
                                      uint32_t count, const struct mpq_call *call,
                                      uint64_t *first_seq, uint64_t *ticket,
@@ -374,9 +371,9 @@ MPQ_CHECKED mpq_status mpq_flush(struct mpq_queue *queue, const struct mpq_call 
 void mpq_put_set_repeat(bool repeat, bool yields);
 /* Increments the `full` statistic. */
 void mpq_count_full(struct mpq_queue *queue);
-/* Adds `items` to the dropped_items statistic. Call this after discarding items because the queue
+/* Increments the dropped_items statistic. Call this after discarding an item because the queue
  * was full (on_full="drop"). */
-void mpq_count_dropped(struct mpq_queue *queue, uint64_t items);
+void mpq_count_dropped(struct mpq_queue *queue);
 
 /* ---- consuming ------------------------------------------------------------------------------- */
 
@@ -420,16 +417,6 @@ void mpq_consumer_free(struct mpq_consumer *consumer);
 bool mpq_take_pending_loss(struct mpq_consumer *consumer, struct mpq_error *error);
 bool mpq_consumer_is_closed(const struct mpq_consumer *consumer);
 
-/* Reserves the next ready item (see ack/fairness.c) and verifies its checksums. If the queue has a
- * lease_timeout, the item becomes ready again when its lease expires.
- *   MPQ_OK       *item is filled.
- *   MPQ_EMPTY    No item is ready.
- *   MPQ_AGAIN    Blocking work is needed first. Call mpq_reserve_wait and retry.
- *   MPQ_SEALED   Every item is resolved, and the queue is sealed or this handle was shut down.
- *                After a shutdown with `at_once`, unresolved items may remain.
- *   MPQ_CORRUPT  Corrupt data was skipped and counted as lost. Retry to continue. */
-MPQ_CHECKED mpq_status mpq_reserve_try(struct mpq_consumer *consumer, struct mpq_item *item,
-                                       struct mpq_error *error);
 /* Restricts a reserve to the seqs from `first` up to, but not including, `end`. If compaction has
  * moved an item to the tail, the item's original seq decides whether it is in the range. */
 struct mpq_range {
@@ -441,9 +428,16 @@ struct mpq_range {
     /* Delivery is paused while one item is retried alone (see retry/isolation.c). */
     bool isolating;
 };
-/* Like mpq_reserve_try, but reserves only items in `range`, and copies the item into `buffer` if it
- * fits. range->first must be 0 or the `next` of an earlier call. A NULL range allows
- * any item. */
+/* Reserves the next ready item (see ack/fairness.c) and verifies its checksums. If the queue has a
+ * lease_timeout, the item becomes ready again when its lease expires.
+ *   MPQ_OK       *item is filled.
+ *   MPQ_EMPTY    No item is ready.
+ *   MPQ_AGAIN    Blocking work is needed first. Call mpq_reserve_wait and retry.
+ *   MPQ_SEALED   Every item is resolved, and the queue is sealed or this handle was shut down.
+ *                After a shutdown with `at_once`, unresolved items may remain.
+ *   MPQ_CORRUPT  Corrupt data was skipped and counted as lost. Retry to continue.
+ * If `range` is not NULL, only items in it are reserved, and range->first must be 0 or the `next`
+ * of an earlier call. If `buffer` is not NULL and the item fits, the item is copied into it. */
 MPQ_CHECKED mpq_status mpq_reserve_into(struct mpq_consumer *consumer, struct mpq_range *range,
                                         struct mpq_buffer *buffer, struct mpq_item *item,
                                         struct mpq_error *error);
@@ -454,14 +448,9 @@ MPQ_CHECKED mpq_status mpq_end_seq(struct mpq_consumer *consumer, uint64_t *seq,
 MPQ_CHECKED mpq_status mpq_set_unfinished(struct mpq_consumer *consumer, uint64_t count,
                                           struct mpq_error *error);
 /* Reserves up to `count` items whose bodies total at most max_bytes (0 means no limit), and sets
- * *taken to their number. The first item may exceed max_bytes. Returns MPQ_OK if at least one item
- * was reserved. */
-MPQ_CHECKED mpq_status mpq_reserve_many_try(struct mpq_consumer *consumer, struct mpq_item *items,
-                                            uint32_t count, uint64_t max_bytes, uint32_t *taken,
-                                            struct mpq_error *error);
-/* Like mpq_reserve_many_try, but copies the items into `buffer` if they fit. If `continued` is
- * true, max_bytes also applies to the first item. A larger first item then stays unreserved, and
- * the result is MPQ_TOO_LARGE. */
+ * *taken to their number. Copies the items into `buffer` if they fit. Returns MPQ_OK if at least
+ * one item was reserved. The first item may exceed max_bytes unless `continued` is true. In that
+ * case a larger first item stays unreserved, and the result is MPQ_TOO_LARGE. */
 MPQ_CHECKED mpq_status mpq_reserve_many_into(struct mpq_consumer *consumer,
                                              struct mpq_buffer *buffer, struct mpq_item *items,
                                              uint32_t count, uint64_t max_bytes, bool continued,
@@ -522,7 +511,7 @@ MPQ_CHECKED mpq_status mpq_count_attempt(struct mpq_consumer *consumer, uint64_t
  * and every remaining item is in flight. */
 MPQ_CHECKED mpq_status mpq_consumer_at_end(struct mpq_consumer *consumer, bool *at_end,
                                            struct mpq_error *error);
-/* Performs work that mpq_reserve_try could not do without blocking, such as moving dead letters or
+/* Performs work that mpq_reserve_into could not do without blocking, such as moving dead letters or
  * compaction. If there is no such work, sleeps until an item may be ready. The sleep lasts at most
  * 100 ms, or 500 ms if another thread is already waiting. Returns MPQ_OK if the caller should
  * retry, or MPQ_TIMEOUT after the deadline. */
@@ -678,7 +667,7 @@ MPQ_CHECKED mpq_status mpq_redrive_skip(struct mpq_consumer *consumer, uint64_t 
  * extent. Their tokens become stale. */
 MPQ_CHECKED mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *bytes,
                                   struct mpq_error *error);
-/* Discards the next ready item and counts it as skipped. The statuses match mpq_reserve_try. */
+/* Discards the next ready item and counts it as skipped. The statuses match mpq_reserve_into. */
 MPQ_CHECKED mpq_status mpq_skip(struct mpq_consumer *consumer, uint64_t *seq,
                                 struct mpq_error *error);
 /* Discards all ready and delayed items below `seq`. An error does not undo earlier discards. */

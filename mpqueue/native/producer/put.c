@@ -458,13 +458,6 @@ mpq_status mpq_put_roll(struct mpq_queue *queue, struct mpq_error *error)
     return status == MPQ_EMPTY ? mpq_flush_now(queue, error) : status;
 }
 
-mpq_status mpq_put(struct mpq_queue *queue, const struct mpq_item_in *item,
-                   const struct mpq_call *call, uint64_t *seq, uint64_t *ticket,
-                   struct mpq_error *error)
-{
-    return mpq_put_batch(queue, item, 1, call, seq, ticket, error);
-}
-
 uint32_t mpq_batch_fit(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count)
 {
     struct mpq_control *control = queue->control;
@@ -493,10 +486,10 @@ void mpq_count_full(struct mpq_queue *queue)
         atomic_fetch_add_explicit(&queue->member->full, 1, memory_order_relaxed);
 }
 
-void mpq_count_dropped(struct mpq_queue *queue, uint64_t items)
+void mpq_count_dropped(struct mpq_queue *queue)
 {
     if (queue->member != NULL)
-        atomic_fetch_add_explicit(&queue->member->dropped_items, items, memory_order_relaxed);
+        atomic_fetch_add_explicit(&queue->member->dropped_items, 1, memory_order_relaxed);
 }
 
 bool mpq_producer_blocked(const struct mpq_queue *queue)

@@ -21,10 +21,9 @@ static void copy(struct mpq_meta_info *info, const struct mpq_meta_slot *meta)
     memcpy(info->dedup_mask, meta->dedup_mask, sizeof info->dedup_mask);
 }
 
-mpq_status mpq_meta_info_read(const char *path, const struct mpq_io *io, struct mpq_meta_info *info,
-                              struct mpq_error *error)
+mpq_status mpq_meta_info_read(const char *path, struct mpq_meta_info *info, struct mpq_error *error)
 {
-    const struct mpq_open_args args = {.path = path, .io = io};
+    const struct mpq_open_args args = {.path = path};
     struct mpq_queue *queue;
     struct mpq_meta_slot meta;
     mpq_status status = mpq_handle_open(&args, false, &queue, error);

@@ -3,6 +3,7 @@
 #define BITROT_H
 
 #include "shm/handle.h"
+#include "../../support/core_calls.h"
 
 #include "memory.h"
 

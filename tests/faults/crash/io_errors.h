@@ -3,6 +3,7 @@
 #define IO_ERRORS_H
 
 #include "shm/handle.h"
+#include "../../support/core_calls.h"
 
 #include "faulty.h"
 

@@ -3,6 +3,7 @@
 #define ORDER_H
 
 #include "include/mpq.h"
+#include "../../support/core_calls.h"
 
 /* Returns whether `item` may follow the earlier deliveries, whose state is in *last (at first 0).
  * Items are delivered in seq order, but a compacted item may take the place of its original. An

@@ -4,6 +4,7 @@
 #define POWER_H
 
 #include "shm/handle.h"
+#include "../../support/core_calls.h"
 
 #include "shadow.h"
 

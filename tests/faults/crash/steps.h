@@ -3,6 +3,7 @@
 #define STEPS_H
 
 #include "shm/handle.h"
+#include "../../support/core_calls.h"
 
 #define IDS 65536
 #define WATCHDOG_NS 5000000000ULL /* generous, because a busy machine can stall */

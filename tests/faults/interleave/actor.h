@@ -4,6 +4,7 @@
 #define ACTOR_H
 
 #include "shm/handle.h"
+#include "../../support/core_calls.h"
 
 #define ACTORS 3
 #define IDS 4096

@@ -9,6 +9,7 @@
 #include <stdatomic.h>
 
 #include "include/mpq.h"
+#include "../../support/core_calls.h"
 
 #include "store.h"
 

@@ -21,7 +21,7 @@ static mpq_status add(struct mpq_queue *queue, const struct mpq_encryption_key *
 static void read_info_ok(const struct fixture *fixture, struct mpq_meta_info *info)
 {
     struct mpq_error error;
-    CHECK_STATUS(mpq_meta_info_read(fixture->path, NULL, info, &error), MPQ_OK, error);
+    CHECK_STATUS(mpq_meta_info_read(fixture->path, info, &error), MPQ_OK, error);
 }
 
 static void reading_meta_does_not_create_a_queue(void)
@@ -30,7 +30,7 @@ static void reading_meta_does_not_create_a_queue(void)
     struct mpq_meta_info info;
     struct mpq_error error;
     fixture_make(&fixture);
-    CHECK_STATUS(mpq_meta_info_read(fixture.path, NULL, &info, &error), MPQ_NOT_A_QUEUE, error);
+    CHECK_STATUS(mpq_meta_info_read(fixture.path, &info, &error), MPQ_NOT_A_QUEUE, error);
     CHECK(access(fixture.path, F_OK) != 0);
     struct mpq_open_args args = fixture_args(&fixture, MPQ_DURABILITY_NONE);
     strcpy(args.options.codec, "json+aes");

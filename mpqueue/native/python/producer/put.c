@@ -148,7 +148,7 @@ static PyObject *one_put(struct queue_object *self, const struct mpq_item_in *in
         return PyLong_FromUnsignedLongLong(seq);
     if (status == MPQ_FULL && drop) {
         if (!self->handle->closing)
-            mpq_count_dropped(self->handle->queue, 1);
+            mpq_count_dropped(self->handle->queue);
         Py_RETURN_NONE;
     }
     return error_raise(self->state, status, &error);
@@ -331,7 +331,7 @@ PyObject *queue_count_dropped(PyObject *object, PyObject *Py_UNUSED(ignored))
     struct queue_object *self = (struct queue_object *)object;
     if (!handle_if_open(self))
         return NULL;
-    mpq_count_dropped(self->handle->queue, 1);
+    mpq_count_dropped(self->handle->queue);
     Py_RETURN_NONE;
 }
 

@@ -46,7 +46,7 @@ PyObject *module_read_meta(PyObject *module, PyObject *path)
     struct mpq_error error;
     if (!name)
         return NULL;
-    mpq_status status = mpq_meta_info_read(name, NULL, &info, &error);
+    mpq_status status = mpq_meta_info_read(name, &info, &error);
     if (status != MPQ_OK)
         return error_raise(PyModule_GetState(module), status, &error);
     return meta_info_tuple(&info);
