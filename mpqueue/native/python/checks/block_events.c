@@ -66,11 +66,8 @@ PyObject *block_exit(PyObject *object, PyObject *args, size_t on_entry, PyCFunct
     if (LIKELY(active_exception_id() == on_entry) ||
         (PyTuple_Size(args) > 0 && PyTuple_GetItem(args, 0) != Py_None))
         return settle(object, args);
-    PyObject *module = PyImport_ImportModule("mpqueue._core.unwinding");
-    PyObject *error =
-        module ? PyObject_CallMethod(module, "hidden_by_close", "K", (unsigned long long)on_entry)
-               : NULL;
-    Py_XDECREF(module);
+    PyObject *error = function_call("mpqueue._core.unwinding", "hidden_by_close", "(K)",
+                                    (unsigned long long)on_entry);
     if (!error)
         return NULL;
     args = error == Py_None ? Py_NewRef(args) : PyTuple_Pack(2, Py_TYPE(error), error);
@@ -123,10 +120,8 @@ int block_is_unfinished(struct state *state, struct block_events before, unsigne
 
 int refuse_uncommitted(unsigned long long before)
 {
-    PyObject *module = PyImport_ImportModule("mpqueue._util.uncommitted");
     PyObject *result =
-        module ? PyObject_CallMethod(module, "refuse_uncommitted", "K", before) : NULL;
-    Py_XDECREF(module);
+        function_call("mpqueue._util.uncommitted", "refuse_uncommitted", "(K)", before);
     Py_XDECREF(result);
     return result ? 0 : -1;
 }

@@ -177,10 +177,8 @@ int retry_headers_refuse(PyObject *queue, PyObject *body, PyObject *headers)
 {
     if (!PyDict_Check(headers) || !PyDict_GetItemString(headers, "once-id"))
         return 0;
-    PyObject *module = PyImport_ImportModule("mpqueue._core.retries");
     PyObject *result =
-        module ? PyObject_CallMethod(module, "check_put", "OOO", queue, body, headers) : NULL;
-    Py_XDECREF(module);
+        function_call("mpqueue._core.retries", "check_put", "(OOO)", queue, body, headers);
     Py_XDECREF(result);
     return result ? 0 : -1;
 }

@@ -101,12 +101,10 @@ bool is_shutdown(PyObject *error)
 
 bool is_shared_failure(PyObject *error)
 {
-    PyObject *module = PyImport_ImportModule("mpqueue._util.blame");
-    PyObject *result = module ? PyObject_CallMethod(module, "is_shared", "(O)", error) : NULL;
+    PyObject *result = function_call("mpqueue._util.blame", "is_shared", "(O)", error);
     const bool shared = result == Py_True;
     error_ignore();
     Py_XDECREF(result);
-    Py_XDECREF(module);
     return shared;
 }
 

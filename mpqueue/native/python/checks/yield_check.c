@@ -43,9 +43,7 @@ int yield_refuse(struct state *state)
     Py_DECREF(code);
     if (check < 0)
         return -1;
-    PyObject *module = PyImport_ImportModule("mpqueue._util.yield_check");
-    PyObject *result = module ? PyObject_CallMethod(module, "refuse_yield", NULL) : NULL;
-    Py_XDECREF(module);
+    PyObject *result = function_call("mpqueue._util.yield_check", "refuse_yield", "()");
     Py_XDECREF(result);
     return result ? 0 : -1;
 }

@@ -224,11 +224,7 @@ static int check_on_loss(PyObject *on_loss)
 {
     if (!PyCallable_Check(on_loss))
         return FAIL(PyExc_TypeError, "on_loss must be callable or None, not %R", on_loss);
-    PyObject *inspect = PyImport_ImportModule("inspect");
-    if (!inspect)
-        return -1;
-    PyObject *answer = PyObject_CallMethod(inspect, "iscoroutinefunction", "(O)", on_loss);
-    Py_DECREF(inspect);
+    PyObject *answer = function_call("inspect", "iscoroutinefunction", "(O)", on_loss);
     if (!answer)
         return -1;
     const bool is_async = answer == Py_True;

@@ -65,8 +65,7 @@ int loss_raise(struct consumer_object *self)
     if (LIKELY(!exception))
         return 0;
     self->pending = NULL;
-    PyErr_SetObject((PyObject *)Py_TYPE(exception), exception);
-    Py_DECREF(exception);
+    raise_instance(exception);
     return -1;
 }
 

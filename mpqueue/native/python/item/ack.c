@@ -20,9 +20,7 @@ static long acks_refused;
 int item_refuse_ack(const struct item_object *item)
 {
     const unsigned long long seq = item->seq;
-    PyObject *module = PyImport_ImportModule("mpqueue._util.uncommitted");
-    Py_XDECREF(module ? PyObject_CallMethod(module, "refuse_ack", "K", seq) : NULL);
-    Py_XDECREF(module);
+    Py_XDECREF(function_call("mpqueue._util.uncommitted", "refuse_ack", "(K)", seq));
     return -1;
 }
 

@@ -295,10 +295,7 @@ static PyObject *item_array(PyObject *object, PyObject *args, PyObject *kwargs)
     PyObject *dtype = Py_None;
     if (!PyArg_ParseTupleAndKeywords(args, kwargs, "|O:array", names, &dtype))
         return NULL;
-    PyObject *arrays = PyImport_ImportModule("mpqueue._core.arrays");
-    PyObject *array = arrays ? PyObject_CallMethod(arrays, "of_item", "OO", object, dtype) : NULL;
-    Py_XDECREF(arrays);
-    return array;
+    return function_call("mpqueue._core.arrays", "of_item", "(OO)", object, dtype);
 }
 
 static PyObject *item_reduce(PyObject *Py_UNUSED(object), PyObject *Py_UNUSED(ignored))

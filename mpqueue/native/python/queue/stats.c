@@ -132,21 +132,11 @@ PyObject *queue_members(PyObject *object, PyObject *Py_UNUSED(ignored))
     struct handle *handle = handle_if_open((struct queue_object *)object);
     if (!handle || handle_join(handle) < 0 || !handle_if_open((struct queue_object *)object))
         return NULL;
-    uint32_t capacity = 64, count;
-    struct mpq_member_info *infos = NULL;
-    /* Retry with a larger array until all members fit, since more can join at any time. */
-    for (;;) {
-        struct mpq_member_info *larger = PyMem_Realloc(infos, capacity * sizeof *infos);
-        if (!larger) {
-            PyMem_Free(infos);
-            return PyErr_NoMemory();
-        }
-        infos = larger;
-        count = mpq_members(handle->queue, infos, capacity);
-        if (count <= capacity)
-            break;
-        capacity = count + 16;
-    }
+    const uint32_t capacity = handle_options(handle).max_members;
+    struct mpq_member_info *infos = PyMem_Malloc(capacity * sizeof *infos);
+    if (!infos)
+        return PyErr_NoMemory();
+    const uint32_t count = mpq_members(handle->queue, infos, capacity);
     PyObject *members = control_is_valid(handle) ? PyList_New(0) : NULL;
     for (uint32_t i = 0; members && i < count; i++) {
         const struct mpq_member_info *info = &infos[i];

@@ -65,7 +65,7 @@ PyObject *error_create(struct state *state, mpq_status status, const struct mpq_
     return error_named(state, name ? name : "InternalError", status, error);
 }
 
-static PyObject *raise(PyObject *exception)
+PyObject *raise_instance(PyObject *exception)
 {
     if (exception) {
         PyErr_SetObject((PyObject *)Py_TYPE(exception), exception);
@@ -78,20 +78,19 @@ PyObject *error_raise(struct state *state, mpq_status status, const struct mpq_e
 {
     if (status == MPQ_INTERRUPTED && PyErr_Occurred())
         return NULL;
-    return raise(error_create(state, status, error));
+    return raise_instance(error_create(state, status, error));
 }
 
 PyObject *error_raise_item(struct state *state, mpq_status status, const struct mpq_error *error)
 {
     if (status == MPQ_CLOSED || status == MPQ_FORKED)
-        return raise(error_named(state, "ConsumerGone", status, error));
+        return raise_instance(error_named(state, "ConsumerGone", status, error));
     return error_raise(state, status, error);
 }
 
 static int raise_deferred(void *error)
 {
-    PyErr_SetObject((PyObject *)Py_TYPE((PyObject *)error), error);
-    Py_DECREF((PyObject *)error);
+    raise_instance(error);
     return -1;
 }
 

@@ -11,6 +11,8 @@
 
 /* Returns a new exception object for a status without raising it. */
 PyObject *error_create(struct state *state, mpq_status status, const struct mpq_error *error);
+/* Raises `exception` unless it is NULL, steals the reference to it, and returns NULL. */
+PyObject *raise_instance(PyObject *exception);
 /* Raises the exception for a status and returns NULL. For MPQ_INTERRUPTED, the exception that
  * the signal handler raised is kept. */
 PyObject *error_raise(struct state *state, mpq_status status, const struct mpq_error *error);

@@ -5,6 +5,8 @@
  * I1. `state_definition` is set before any of the extension's types is created. */
 #include "python/support/state.h"
 
+#include <stdarg.h>
+
 const PyModuleDef *state_definition;
 
 struct state *state_of(PyTypeObject *type)
@@ -32,4 +34,18 @@ PyObject *function_import(PyObject **cache, const char *module_name, const char 
         field_replace(cache, function);
     }
     return *cache;
+}
+
+PyObject *function_call(const char *module_name, const char *name, const char *format, ...)
+{
+    PyObject *function = NULL;
+    va_list values;
+    va_start(values, format);
+    PyObject *args =
+        function_import(&function, module_name, name) ? Py_VaBuildValue(format, values) : NULL;
+    va_end(values);
+    PyObject *result = args ? PyObject_CallObject(function, args) : NULL;
+    Py_XDECREF(args);
+    Py_XDECREF(function);
+    return result;
 }

@@ -56,6 +56,9 @@ struct state {
 struct state *state_of(PyTypeObject *type);
 /* Returns a borrowed reference to a Python function, which is kept in *cache, or NULL on error. */
 PyObject *function_import(PyObject **cache, const char *module_name, const char *name);
+/* Imports a module and calls one of its functions. `format` is a Py_BuildValue() format for the
+ * tuple of arguments, such as "(O)". Returns a new reference, or NULL with an exception set. */
+PyObject *function_call(const char *module_name, const char *name, const char *format, ...);
 /* The definition by which state_of() recognizes this module. PyInit__native() sets it. */
 extern const PyModuleDef *state_definition;
 
