@@ -93,7 +93,7 @@ static uint64_t count_unissued(const struct mpq_queue *queue, uint64_t first, ui
 {
     const uint64_t from = mpq_max64(first, mpq_load(queue->control->epoch_previous_seq));
     const uint64_t to = mpq_min64(upto, mpq_load(queue->control->epoch_first_seq));
-    return to > from ? to - from : 0;
+    return mpq_excess(to, from);
 }
 
 /* Returns the sequence number that follows the last item of segment `generation`. That segment may
@@ -292,12 +292,12 @@ void mpq_recount(struct mpq_consumer *consumer)
         return;
     struct mpq_totals *totals = &consumer->record.totals;
     const struct backlog found = count_backlog(consumer, &tail);
-    const uint64_t resolved = tail.items - mpq_min64(found.items, tail.items);
+    const uint64_t resolved = mpq_excess(tail.items, found.items);
     /* A lost range of unknown size was counted as only one unresolved item. If there is one,
      * `resolved` may be too high, so use it only to lower the total. */
     if (!found.incomplete && (!found.has_long_range || resolved < totals->resolved_items))
         totals->resolved_items = resolved;
-    totals->resolved_bytes = tail.bytes - mpq_min64(found.bytes, tail.bytes);
+    totals->resolved_bytes = mpq_excess(tail.bytes, found.bytes);
     consumer->record_changed = true;
     mpq_resolve_commit(consumer);
 }

@@ -119,7 +119,7 @@ uint64_t mpq_cursor_missing_bytes(struct mpq_queue *queue)
     struct stat now;
     if (queue->io->stat(queue->io, mpq_dir_fd(queue), "cursor", &now) != 0)
         return errno == ENOENT ? bytes : 0;
-    return bytes - mpq_min64(bytes, (uint64_t)now.st_size & ~(uint64_t)(MPQ_PAGE - 1));
+    return mpq_excess(bytes, (uint64_t)now.st_size & ~(uint64_t)(MPQ_PAGE - 1));
 }
 
 mpq_status mpq_cursor_open(struct mpq_queue *queue, int *out, struct mpq_error *error)

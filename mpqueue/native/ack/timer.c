@@ -30,7 +30,7 @@ uint64_t mpq_timers_next_timeout(const struct mpq_consumer *consumer)
     const uint64_t deadline = mpq_next_deadline(consumer);
     if (deadline == UINT64_MAX)
         return UINT64_MAX;
-    return deadline - mpq_min64(deadline, mpq_now(consumer));
+    return mpq_excess(deadline, mpq_now(consumer));
 }
 
 /* ---- the wall clock */
@@ -86,8 +86,7 @@ static uint64_t deadline_of(const struct mpq_consumer *consumer, uint64_t due, u
      * The stored due time is not changed to 09:05. The clock may be only briefly wrong, as during a
      * boot, and correcting it would then end the delay at once. */
     const uint64_t from = stored_at > wall + 2 * MPQ_MS ? stored_at : wall;
-    return due > from ? now + mpq_min64(due - from, DELAY_MAX_NS)
-                      : now - mpq_min64(from - due, now);
+    return due > from ? now + mpq_min64(due - from, DELAY_MAX_NS) : mpq_excess(now, from - due);
 }
 
 /* Reads the frame header of a marked entry. Returns its segment, or NULL if the entry has no mark

@@ -50,6 +50,12 @@ static inline uint64_t mpq_max64(uint64_t a, uint64_t b)
     return a > b ? a : b;
 }
 
+/* Returns a - b, or 0 if b is larger. */
+static inline uint64_t mpq_excess(uint64_t a, uint64_t b)
+{
+    return a > b ? a - b : 0;
+}
+
 #define MPQ_NAME_MAX 48
 
 #endif

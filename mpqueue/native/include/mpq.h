@@ -751,7 +751,7 @@ struct mpq_member_info {
     uint32_t role, alive, weak;
     char command[16];
 };
-/* Fills up to `max` entries and returns the total number of members, which may be larger. The list
+/* Fills up to `max` entries and returns their number, which never exceeds max_members. The list
  * includes members that died without closing. It omits closed handles and handles that do not fit
  * in the member table. */
 uint32_t mpq_members(struct mpq_queue *queue, struct mpq_member_info *infos, uint32_t max);

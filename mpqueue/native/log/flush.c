@@ -203,8 +203,8 @@ static mpq_status take_snapshot(struct mpq_queue *queue, struct snapshot *snap,
                      &unpublished_bytes);
         mpq_segment_release(segment);
     }
-    snap->items = tail.items - mpq_min64(unpublished, tail.items);
-    snap->bytes = tail.bytes - mpq_min64(unpublished_bytes, tail.bytes);
+    snap->items = mpq_excess(tail.items, unpublished);
+    snap->bytes = mpq_excess(tail.bytes, unpublished_bytes);
     return MPQ_OK;
 }
 

@@ -32,13 +32,13 @@ static uint64_t time_left_ns(struct mpq_queue *queue)
 {
     const uint64_t interval = mpq_load(queue->control->interval_ns);
     const uint64_t flushed_at = mpq_load(queue->control->flushed_at_ns);
-    return interval - mpq_min64(interval, queue->io->monotonic_ns(queue->io) - flushed_at);
+    return mpq_excess(interval, queue->io->monotonic_ns(queue->io) - flushed_at);
 }
 
 static bool flush_due(struct mpq_queue *queue, uint64_t items)
 {
     struct mpq_control *control = queue->control;
-    const uint64_t unsynced = items - mpq_min64(items, mpq_load(control->durable_items));
+    const uint64_t unsynced = mpq_excess(items, mpq_load(control->durable_items));
     return unsynced > mpq_load(control->interval_items) || time_left_ns(queue) == 0;
 }
 

@@ -138,7 +138,7 @@ uint64_t mpq_frame_search(const struct mpq_queue *queue, const struct mpq_segmen
                           uint64_t offset, uint64_t limit, uint64_t min_seq, bool live,
                           struct mpq_frame_info *info)
 {
-    const uint64_t before = limit - mpq_min64(limit, MPQ_FRAME_HEADER - 1);
+    const uint64_t before = mpq_excess(limit, MPQ_FRAME_HEADER - 1);
     while ((offset = mpq_frame_next_candidate(segment, offset, before, min_seq)) != 0 &&
            !mpq_frame_check_candidate(queue, segment, offset, limit, min_seq, live, info))
         offset += MPQ_FRAME_ALIGN;

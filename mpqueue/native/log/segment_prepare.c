@@ -110,7 +110,7 @@ static uint64_t space_for_redrive(const struct mpq_queue *queue, uint64_t bytes)
 {
     const uint64_t resolved = mpq_consumer_record_read(queue->control).totals.resolved_bytes;
     const uint64_t total = mpq_tail_read(queue->control).bytes;
-    const uint64_t backlog = total - mpq_min64(total, resolved);
+    const uint64_t backlog = mpq_excess(total, resolved);
     return mpq_max64(bytes, mpq_min64(MPQ_SEGMENT_FIRST + backlog, queue->segment_size));
 }
 

@@ -118,12 +118,8 @@ static MPQ_INLINE mpq_status check_capacity(struct mpq_queue *queue,
     if (MPQ_LIKELY(capacity == 0 && max_bytes == 0))
         return MPQ_OK;
     struct mpq_consumer_snapshot consumer = mpq_consumer_record_read(control);
-    uint64_t items = tail->items > consumer.totals.resolved_items
-                         ? tail->items - consumer.totals.resolved_items
-                         : 0;
-    uint64_t used = tail->bytes > consumer.totals.resolved_bytes
-                        ? tail->bytes - consumer.totals.resolved_bytes
-                        : 0;
+    uint64_t items = mpq_excess(tail->items, consumer.totals.resolved_items);
+    uint64_t used = mpq_excess(tail->bytes, consumer.totals.resolved_bytes);
     const uint64_t limited_bytes = max_bytes != 0 ? bytes : 0;
     const bool too_many = capacity != 0 && items + count > capacity;
     if (too_many || (max_bytes != 0 && used + bytes > max_bytes &&

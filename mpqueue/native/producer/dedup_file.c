@@ -119,7 +119,7 @@ static int poison_on_failure(struct mpq_queue *queue, int rc)
 mpq_status mpq_dedup_write_file(struct mpq_queue *queue, uint64_t end, struct mpq_error *error)
 {
     const uint64_t count = atomic_load(&queue->dedup->count);
-    const uint64_t first = count - mpq_min64(count, lookback_of(queue)) + 1;
+    const uint64_t first = mpq_excess(count, lookback_of(queue)) + 1;
     mpq_io *io = queue->io;
     if (io->unlink(io, mpq_dir_fd(queue), "keys-new") != 0 && errno != ENOENT)
         return mpq_fail_errno(error, "%s: cannot remove the temporary file keys-new", queue->path);
@@ -236,7 +236,7 @@ mpq_status mpq_dedup_save_lost(struct mpq_queue *queue, struct mpq_error *error)
     if (keys == NULL || atomic_load(&keys->lost) == mpq_load(keys->lost_saved))
         return MPQ_OK;
     const uint64_t lost = atomic_load(&keys->lost), count = atomic_load(&keys->count);
-    const uint64_t first = count - mpq_min64(count, lookback_of(queue)) + 1;
+    const uint64_t first = mpq_excess(count, lookback_of(queue)) + 1;
     const mpq_status status =
         update_file(queue, first, count + 1, mpq_load(keys->saved) + 1, error);
     if (status == MPQ_OK)
@@ -260,7 +260,7 @@ mpq_status mpq_dedup_save(struct mpq_queue *queue, struct mpq_error *error)
     uint64_t count, first, end;
     do { /* Retry if producers may have overwritten slots during the search. */
         count = atomic_load(&keys->count);
-        first = mpq_max64(saved, count > lookback ? count - lookback : 0) + 1;
+        first = mpq_max64(saved, mpq_excess(count, lookback)) + 1;
         end = mpq_dedup_end_below(queue, first, window_start);
     } while (atomic_load(&keys->count) - count >= MPQ_BATCH_MAX / 2);
     if (end <= first)

@@ -464,11 +464,11 @@ uint32_t mpq_batch_fit(struct mpq_queue *queue, const struct mpq_item_in *items,
     uint64_t capacity = mpq_load(control->capacity), max_bytes = mpq_load(control->max_bytes);
     const struct mpq_tail_snapshot tail = mpq_tail_read(control);
     const struct mpq_consumer_snapshot consumer = mpq_consumer_record_read(control);
-    const uint64_t depth = tail.items - mpq_min64(tail.items, consumer.totals.resolved_items);
-    const uint64_t used = tail.bytes - mpq_min64(tail.bytes, consumer.totals.resolved_bytes);
+    const uint64_t depth = mpq_excess(tail.items, consumer.totals.resolved_items);
+    const uint64_t used = mpq_excess(tail.bytes, consumer.totals.resolved_bytes);
     uint64_t limit = queue->segment_size / 2;
     if (max_bytes != 0)
-        limit = mpq_min64(limit, max_bytes - mpq_min64(max_bytes, used));
+        limit = mpq_min64(limit, mpq_excess(max_bytes, used));
     uint64_t bytes = 0;
     uint32_t fit = 0;
     while (fit < count && fit < MPQ_BATCH_MAX && (capacity == 0 || depth + fit < capacity)) {

@@ -29,11 +29,6 @@ static void add_member(struct mpq_stats *stats, const struct mpq_member *member)
         stats->flush_histogram[i] += mpq_load(member->flush_histogram[i]);
 }
 
-static uint64_t difference(uint64_t a, uint64_t b)
-{
-    return a > b ? a - b : 0;
-}
-
 static void add_members(struct mpq_queue *queue, struct mpq_stats *stats)
 {
     struct mpq_control *control = queue->control;
@@ -93,7 +88,7 @@ static uint64_t free_in_segments(struct mpq_queue *queue, uint64_t window_positi
     uint64_t bytes = 0;
     if (offset >= MPQ_SEGMENT_FIRST && mpq_ring_ready(queue, generation))
         bytes =
-            difference(mpq_load(mpq_ring_at(queue, generation)->bytes) & ~MPQ_RING_CORRUPT, offset);
+            mpq_excess(mpq_load(mpq_ring_at(queue, generation)->bytes) & ~MPQ_RING_CORRUPT, offset);
     if (!mpq_ring_has_space(queue, generation + 1))
         return bytes;
     /* Resolved segments count as free, because the consumer reclaims them before they are
@@ -101,8 +96,8 @@ static uint64_t free_in_segments(struct mpq_queue *queue, uint64_t window_positi
     const uint64_t oldest =
         mpq_max64(mpq_load(queue->control->oldest_generation), MPQ_POSITION_GEN(window_position));
     const uint64_t unused =
-        difference(mpq_load(queue->control->max_segments) - 1,
-                   difference(generation + 1, oldest) + mpq_load(queue->control->held_segments));
+        mpq_excess(mpq_load(queue->control->max_segments) - 1,
+                   mpq_excess(generation + 1, oldest) + mpq_load(queue->control->held_segments));
     /* An item that is larger than a segment gets a file of its own size. */
     return bytes + unused * mpq_max64(queue->segment_size - MPQ_SEGMENT_FIRST, average);
 }
@@ -114,7 +109,7 @@ static uint64_t allocated_free_bytes(struct mpq_queue *queue, uint64_t tail)
     for (uint64_t generation = last; generation <= last + 1; generation++) {
         const uint64_t used = generation == last ? offset : MPQ_SEGMENT_FIRST;
         if (used >= MPQ_SEGMENT_FIRST && mpq_ring_ready(queue, generation))
-            bytes += difference(mpq_load(mpq_ring_at(queue, generation)->bytes) & ~MPQ_RING_CORRUPT,
+            bytes += mpq_excess(mpq_load(mpq_ring_at(queue, generation)->bytes) & ~MPQ_RING_CORRUPT,
                                 used);
     }
     return bytes;
@@ -138,9 +133,9 @@ static void add_limits(struct mpq_queue *queue, struct mpq_stats *stats, uint64_
     if (max_bytes != 0) {
         stats->capacity_bytes = mpq_min64(stats->capacity_bytes, max_bytes);
         stats->free_bytes =
-            mpq_min64(stats->free_bytes, difference(max_bytes, stats->backlog_bytes));
+            mpq_min64(stats->free_bytes, mpq_excess(max_bytes, stats->backlog_bytes));
     }
-    const uint64_t items = difference(capacity, stats->depth);
+    const uint64_t items = mpq_excess(capacity, stats->depth);
     if (capacity != 0 && items <= stats->free_bytes / average)
         stats->free_bytes = items * average;
 }
@@ -197,27 +192,27 @@ static void fill(struct mpq_queue *queue, struct mpq_stats *stats)
     stats->torn_items = mpq_load(control->torn_items);
     stats->resolved_items = totals->resolved_items;
     stats->resolved_bytes = totals->resolved_bytes;
-    stats->depth = difference(tail.items, totals->resolved_items);
-    stats->backlog_bytes = difference(tail.bytes, totals->resolved_bytes);
+    stats->depth = mpq_excess(tail.items, totals->resolved_items);
+    stats->backlog_bytes = mpq_excess(tail.bytes, totals->resolved_bytes);
     const uint64_t holder = add_consumer(queue, &consumer, stats);
     stats->unfinished_items = holder != 0 ? unfinished : 0;
     if (stats->depth != 0) {
         const struct mpq_delay_summary delays = mpq_delays_summarize(queue, &consumer, holder);
         stats->delayed_items = mpq_min64(stats->depth, delays.delayed);
         if (delays.ready_since != 0)
-            stats->oldest_age_ns = difference(queue->io->wall_ns(queue->io), delays.ready_since);
+            stats->oldest_age_ns = mpq_excess(queue->io->wall_ns(queue->io), delays.ready_since);
     }
-    stats->ready_items = difference(stats->depth, stats->reserved_items + stats->delayed_items);
+    stats->ready_items = mpq_excess(stats->depth, stats->reserved_items + stats->delayed_items);
     /* Resolved items should not count as unsynced, so limit the count to the depth. The result is
      * exact if items are resolved in order, and may be too high otherwise. */
     stats->unsynced_items =
-        mpq_min64(stats->depth, difference(tail.items, mpq_load(control->durable_items)));
+        mpq_min64(stats->depth, mpq_excess(tail.items, mpq_load(control->durable_items)));
     stats->unsynced_bytes =
-        mpq_min64(stats->backlog_bytes, difference(tail.bytes, mpq_load(control->durable_bytes)));
+        mpq_min64(stats->backlog_bytes, mpq_excess(tail.bytes, mpq_load(control->durable_bytes)));
     stats->floor = consumer.first_held != 0 ? consumer.first_held : consumer.window_start;
     stats->next_seq = tail.next_seq;
     stats->epoch = control->epoch;
-    stats->floor_lag_items = difference(tail.next_seq, stats->floor);
+    stats->floor_lag_items = mpq_excess(tail.next_seq, stats->floor);
     add_segments(queue, stats, MPQ_POSITION_GEN(tail.position));
     add_limits(queue, stats, consumer.window_position, tail.position);
     stats->segments_made = mpq_load(control->segments_made);
@@ -286,7 +281,7 @@ uint64_t mpq_depth(struct mpq_queue *queue)
     const struct mpq_consumer_snapshot consumer = mpq_consumer_record_read(queue->control);
     const struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
     mpq_exit(queue);
-    return difference(tail.items, consumer.totals.resolved_items);
+    return mpq_excess(tail.items, consumer.totals.resolved_items);
 }
 
 uint32_t mpq_members(struct mpq_queue *queue, struct mpq_member_info *infos, uint32_t max)
@@ -294,35 +289,31 @@ uint32_t mpq_members(struct mpq_queue *queue, struct mpq_member_info *infos, uin
     if (unusable(queue))
         return 0;
     uint32_t count = 0;
-    for (uint32_t i = 0; i < queue->initial_options.max_members; i++) {
+    for (uint32_t i = 0; i < queue->initial_options.max_members && count < max; i++) {
         const struct mpq_member *member = &queue->members[i];
         uint64_t incarnation = mpq_load(member->incarnation);
         if (incarnation == 0 || mpq_load(member->role) == 0)
             continue;
-        if (count < max) {
-            struct mpq_member_info *info = &infos[count];
-            info->incarnation = incarnation;
-            info->pid = mpq_load(member->pid);
-            info->pid_namespace = mpq_load(member->pid_namespace);
-            info->start_time = mpq_load(member->start_time);
-            info->joined_at = mpq_load(member->joined_at);
-            info->enqueued_items = mpq_load(member->enqueued_items);
-            info->enqueued_bytes = mpq_load(member->enqueued_bytes);
-            info->unsynced_bytes =
-                difference(info->enqueued_bytes, mpq_load(member->flushed_bytes));
-            info->full = mpq_load(member->full);
-            info->dropped_items = mpq_load(member->dropped_items);
-            info->waits = mpq_load(member->waits);
-            info->lock_waits = mpq_load(member->lock_waits);
-            info->lock_wait_max_ns = mpq_load(member->lock_wait_max_ns);
-            info->flushes = mpq_load(member->flushes);
-            info->flush_ns = mpq_load(member->flush_ns);
-            info->role = mpq_load(member->role);
-            info->weak = mpq_load(member->weak);
-            info->alive = !mpq_member_is_dead(queue, incarnation);
-            memcpy(info->command, member->command, sizeof info->command);
-        }
-        count++;
+        struct mpq_member_info *info = &infos[count++];
+        info->incarnation = incarnation;
+        info->pid = mpq_load(member->pid);
+        info->pid_namespace = mpq_load(member->pid_namespace);
+        info->start_time = mpq_load(member->start_time);
+        info->joined_at = mpq_load(member->joined_at);
+        info->enqueued_items = mpq_load(member->enqueued_items);
+        info->enqueued_bytes = mpq_load(member->enqueued_bytes);
+        info->unsynced_bytes = mpq_excess(info->enqueued_bytes, mpq_load(member->flushed_bytes));
+        info->full = mpq_load(member->full);
+        info->dropped_items = mpq_load(member->dropped_items);
+        info->waits = mpq_load(member->waits);
+        info->lock_waits = mpq_load(member->lock_waits);
+        info->lock_wait_max_ns = mpq_load(member->lock_wait_max_ns);
+        info->flushes = mpq_load(member->flushes);
+        info->flush_ns = mpq_load(member->flush_ns);
+        info->role = mpq_load(member->role);
+        info->weak = mpq_load(member->weak);
+        info->alive = !mpq_member_is_dead(queue, incarnation);
+        memcpy(info->command, member->command, sizeof info->command);
     }
     mpq_exit(queue);
     return count;

@@ -19,11 +19,6 @@
 #include "log/segment_check.h"
 #include "log/generations.h"
 
-static uint64_t excess(uint64_t a, uint64_t b)
-{
-    return a - mpq_min64(a, b);
-}
-
 static bool tail_is_valid(const struct mpq_tail *half)
 {
     uint64_t words[sizeof *half / 8];
@@ -62,7 +57,7 @@ static void read_records(const struct mpq_control *head, bool same_boot,
             bounds->accepted = mpq_max64(bounds->accepted, items);
             const uint64_t unflushed = mpq_load(tail->items) - items;
             bounds->end_seq =
-                mpq_max64(bounds->end_seq, excess(mpq_load(tail->next_seq), unflushed));
+                mpq_max64(bounds->end_seq, mpq_excess(mpq_load(tail->next_seq), unflushed));
         }
         if (consumer_record_is_valid(record)) {
             bounds->resolved = mpq_max64(bounds->resolved, mpq_load(record->totals[0]));
@@ -78,10 +73,10 @@ uint64_t mpq_loss_bounds_items_from(const struct mpq_loss_bounds *bounds, uint64
                                     uint64_t window)
 {
     next = mpq_max64(next, bounds->first_seq);
-    const uint64_t earlier = excess(mpq_min64(bounds->skipped_from, bounds->end_seq), next);
-    const uint64_t current = excess(bounds->end_seq, mpq_max64(next, bounds->skipped_to));
+    const uint64_t earlier = mpq_excess(mpq_min64(bounds->skipped_from, bounds->end_seq), next);
+    const uint64_t current = mpq_excess(bounds->end_seq, mpq_max64(next, bounds->skipped_to));
     return mpq_min64((earlier > window ? 1 : earlier) + current,
-                     excess(bounds->accepted, bounds->resolved));
+                     mpq_excess(bounds->accepted, bounds->resolved));
 }
 
 /* Opens the previous control file, stores its descriptor in *out and reads its header. Returns

@@ -104,7 +104,7 @@ mpq_status mpq_rebuild_held(struct mpq_rebuild_state *r, const struct mpq_genera
             status = scan_segment(r, segment, error);
         mpq_segment_release(segment);
     }
-    const uint64_t missing = expected - mpq_min64(expected, r->held_items);
+    const uint64_t missing = mpq_excess(expected, r->held_items);
     r->report->items += r->held_items;
     r->accounted += r->held_items + missing;
     if (r->options->repair && missing != 0) {

@@ -583,7 +583,7 @@ static void count_missing_end(struct mpq_rebuild_state *r, const struct mpq_meta
     if (count == 0 && (all_segments_missing(r, meta) ||
                        (!r->bounds.resolved_known && newest_segment_missing(r, meta))))
         count = 1;
-    count = mpq_min64(count, MPQ_SEQ_MAX - mpq_min64(r->next, MPQ_SEQ_MAX));
+    count = mpq_min64(count, mpq_excess(MPQ_SEQ_MAX, r->next));
     r->accounted += count;
     if (count != 0)
         quarantine_end(r);

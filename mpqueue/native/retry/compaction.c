@@ -131,19 +131,11 @@ static mpq_status build_copy(struct mpq_consumer *consumer, uint64_t seq, uint64
 {
     const struct mpq_copy_args args = {
         .target = MPQ_COPY_TO_TAIL, .not_before = due, .max_attempts = limit};
-    /* The failure history is read but left out of the copy, because it could be far larger than the
-     * item. */
-    struct mpq_failure failure;
     struct mpq_error error;
-    struct mpq_item item;
-    bool failed;
-    mpq_status status = mpq_move_read_item(consumer, seq, &item, &failure, &failed, &error);
+    /* Leave out the failure history, because it could be far larger than the item. */
+    const mpq_status status = mpq_move_copy(consumer, seq, args, false, copy, &error);
     if (status == MPQ_CORRUPT)
         mpq_defer_error(consumer, &error);
-    if (status != MPQ_OK)
-        return status;
-    status = mpq_item_copy_create(consumer->queue, &item, &args, copy, &error);
-    mpq_segment_release(item.segment);
     return status;
 }
 

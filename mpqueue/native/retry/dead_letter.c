@@ -261,18 +261,10 @@ static mpq_status move(struct mpq_consumer *consumer, uint64_t seq, const char *
 {
     MPQ_ASSERT_PTHREAD_LOCKED(&consumer->dead_letters->mutex);
     mpq_io *io = consumer->queue->io;
-    struct mpq_failure failure;
     struct mpq_copy_args copy_args = {
         .target = MPQ_COPY_TO_DEAD_LETTERS, .reason = reason, .length = reason_length};
-    struct mpq_item item;
     struct mpq_item_copy *copy;
-    bool failed = false;
-    mpq_status status = mpq_move_read_item(consumer, seq, &item, &failure, &failed, error);
-    if (status != MPQ_OK)
-        return status;
-    copy_args.failure = failed ? &failure : NULL;
-    status = mpq_item_copy_create(consumer->queue, &item, &copy_args, &copy, error);
-    mpq_segment_release(item.segment);
+    mpq_status status = mpq_move_copy(consumer, seq, copy_args, true, &copy, error);
     if (status != MPQ_OK)
         return status;
     status = store(consumer, seq, copy, error);

@@ -10,6 +10,7 @@
 
 void mpq_lease_set(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t ns)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     mpq_heap_set(&consumer->leases, entry, mpq_deadline_after(consumer, ns));
     mpq_cursor_writer_notify(consumer);
 }

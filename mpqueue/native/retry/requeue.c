@@ -106,8 +106,8 @@ void mpq_move_abort(struct mpq_consumer *consumer, uint64_t seq)
     mpq_mutex_unlock(&consumer->mutex);
 }
 
-mpq_status mpq_move_read_item(struct mpq_consumer *consumer, uint64_t seq, struct mpq_item *item,
-                              struct mpq_failure *failure, bool *failed, struct mpq_error *error)
+static mpq_status read_item(struct mpq_consumer *consumer, uint64_t seq, struct mpq_item *item,
+                            struct mpq_failure *failure, bool *failed, struct mpq_error *error)
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
@@ -116,6 +116,21 @@ mpq_status mpq_move_read_item(struct mpq_consumer *consumer, uint64_t seq, struc
         status = mpq_entry_record_loss(consumer, entry, error);
     *failed = mpq_failure_find(consumer, seq, failure);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
+    return status;
+}
+
+mpq_status mpq_move_copy(struct mpq_consumer *consumer, uint64_t seq, struct mpq_copy_args args,
+                         bool with_history, struct mpq_item_copy **copy, struct mpq_error *error)
+{
+    struct mpq_failure failure;
+    struct mpq_item item;
+    bool failed = false;
+    mpq_status status = read_item(consumer, seq, &item, &failure, &failed, error);
+    if (status != MPQ_OK)
+        return status;
+    args.failure = with_history && failed ? &failure : NULL;
+    status = mpq_item_copy_create(consumer->queue, &item, &args, copy, error);
+    mpq_segment_release(item.segment);
     return status;
 }
 
@@ -145,16 +160,8 @@ static mpq_status copy_to_tail(struct mpq_consumer *consumer, uint64_t seq, stru
     /* An explicit requeue always allows at least one more attempt. */
     struct mpq_copy_args args = {.target = MPQ_COPY_TO_TAIL,
                                  .max_attempts = mpq_load(queue->control->max_attempts)};
-    struct mpq_failure failure;
-    struct mpq_item item;
     struct mpq_item_copy *item_copy;
-    bool failed = false;
-    mpq_status status = mpq_move_read_item(consumer, seq, &item, &failure, &failed, error);
-    if (status != MPQ_OK)
-        return status;
-    args.failure = failed ? &failure : NULL;
-    status = mpq_item_copy_create(queue, &item, &args, &item_copy, error);
-    mpq_segment_release(item.segment);
+    mpq_status status = mpq_move_copy(consumer, seq, args, true, &item_copy, error);
     if (status != MPQ_OK)
         return status;
     status = mpq_put_copies(queue, &item_copy->in, 1, error);

@@ -4,7 +4,7 @@
 #define MPQ_RETRY_REQUEUE_H
 
 #include "include/mpq.h"
-#include "ack/failure_history.h"
+#include "retry/item_copy.h"
 
 /* Keeps the consumer open until mpq_move_end(). Returns false if it is already closing. */
 bool mpq_move_begin(struct mpq_consumer *consumer);
@@ -23,10 +23,10 @@ mpq_status mpq_move_detach(struct mpq_consumer *consumer, uint64_t seq, uint64_t
  * nothing if the consumer is closed. */
 void mpq_move_abort(struct mpq_consumer *consumer, uint64_t seq);
 
-/* Reads an item that the caller is moving. If the item has a failure history, copies the history to
- * *failure and sets *failed. If the frame is corrupt, records the loss and returns MPQ_CORRUPT. */
-mpq_status mpq_move_read_item(struct mpq_consumer *consumer, uint64_t seq, struct mpq_item *item,
-                              struct mpq_failure *failure, bool *failed, struct mpq_error *error);
+/* Builds an in-memory copy of an item that the caller is moving, and adds its failure history if
+ * `with_history` is true. If the frame is corrupt, records the loss and returns MPQ_CORRUPT. */
+mpq_status mpq_move_copy(struct mpq_consumer *consumer, uint64_t seq, struct mpq_copy_args args,
+                         bool with_history, struct mpq_item_copy **copy, struct mpq_error *error);
 
 /* Completes the move of the items `seqs` by acking them. Their copies must already be at the
  * tail. */
