@@ -401,8 +401,7 @@ class RotatingFile:
 
     def _flush_directory(self) -> None:
         if self._synced:
-            fd = os.open(os.path.dirname(self.path), os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-            with descriptors.closing(fd):
+            with descriptors.directory(os.path.dirname(self.path)) as fd:
                 os.fsync(fd)
 
     def _rotate(self) -> None:

@@ -27,7 +27,9 @@ def closing(fd: int) -> Iterator[int]:
         os.close(fd)
 
 
-def directory(path: os.PathLike[str], flags: int = 0) -> contextlib.AbstractContextManager[int]:
+def directory(
+    path: str | os.PathLike[str], flags: int = 0
+) -> contextlib.AbstractContextManager[int]:
     """Open a directory for the duration of a `with` block."""
     return closing(os.open(path, os.O_RDONLY | os.O_DIRECTORY | flags))
 

@@ -21,11 +21,19 @@ class Bytes(Base):
     name = "bytes"
 
     def encode(self, value: Buffer, /) -> Buffer:
-        """Return the bytes of `value`. See `Codec.encode`."""
+        """Return the bytes of `value`.
+
+        Args:
+            value: A bytes-like object.
+        """
         return body_of(value)
 
     def decode(self, body: bytes, /) -> bytes:
-        """Return `body` unchanged. See `Codec.decode`."""
+        """Return `body` unchanged.
+
+        Args:
+            body: The stored bytes of one item.
+        """
         return body
 
 

@@ -21,6 +21,7 @@ from django.tasks.signals import task_enqueued
 from django.utils import timezone
 
 from mpqueue._core.queue import Queue
+from mpqueue._util import descriptors
 from mpqueue.django import discovery, validation
 
 # The open queues of this process. They are not kept in Backend objects, because Django creates one
@@ -194,11 +195,8 @@ def _create_directory(path: str) -> None:
     # without flushing yet. The parent of a mount point can be unreadable, or be on a read-only
     # filesystem that rejects fsync(), so those errors are ignored.
     try:
-        descriptor = os.open(parent, os.O_RDONLY | os.O_DIRECTORY)
-        try:
+        with descriptors.directory(parent) as descriptor:
             os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
     except OSError as error:
         if error.errno not in (errno.EACCES, errno.EINVAL, errno.EROFS):
             raise

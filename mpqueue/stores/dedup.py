@@ -10,7 +10,7 @@ I2  A key is indexed as soon as its put has a sequence number. A concurrent put 
     waits for that commit, and retries if the commit wrote nothing.
 I3  If a commit writes nothing, the committed keys that it evicted return to the index.
 I4  The commit that stores a dead letter deletes its key. The key leaves the index before that
-    commit, so whoever reads the dead letter can put it again.
+    commit, so code that reads the dead letter can put it again.
 """
 
 from __future__ import annotations

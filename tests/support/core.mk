@@ -7,7 +7,7 @@ NATIVE := $(abspath $(dir $(lastword $(MAKEFILE_LIST)))../../mpqueue/native)
 WERROR ?= -Werror
 CORE := $(filter-out $(NATIVE)/python/%,$(wildcard $(NATIVE)/*/*.c))
 $(if $(CORE),,$(error no C sources found in $(NATIVE)))
-CORE_HEADERS := $(wildcard $(NATIVE)/*/*.h)
+CORE_HEADERS := $(wildcard $(NATIVE)/*/*.h) $(dir $(lastword $(MAKEFILE_LIST)))core_calls.h
 FLAGS := -std=c11 -D_GNU_SOURCE -Wall -Wextra -Wconversion -Wshadow -Wstrict-prototypes \
          -Wcast-qual -Wvla $(WERROR) -I$(NATIVE) -pthread -DMPQ_BODY_PIECE_BYTES=65536u
 # CI sets -g1, which compiles faster and keeps only what a backtrace needs.

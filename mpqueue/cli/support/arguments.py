@@ -266,7 +266,7 @@ def add_wait(
 def add_stall_timeout(parser: argparse.ArgumentParser) -> None:
     """Add --stall-timeout to a subcommand that waits for space in a full queue."""
     text = (
-        "give up if the consumer makes no more room in the full queue for this long (default: 5m, "
+        "give up if the consumer frees no more space in the full queue for this long (default: 5m, "
         "or 10s if no consumer can free space)"
     )
     add_time(parser, "--stall-timeout", text)

@@ -10,7 +10,7 @@
  * I4. Moves to the dead-letter queue run only in calls that may sleep: mpq_reserve_wait(),
  *     mpq_checkpoint(), mpq_peek_many(), mpq_dead_letter() and mpq_dead_letter_if_exhausted(). A
  *     move holds dead->mutex, which is acquired before any other lock.
- * I5. The item's deduplication key is durably released before the dead letter exists, so whoever
+ * I5. The item's deduplication key is durably released before the dead letter exists, so code that
  *     reads the dead letter can put it again. If the move then fails, the key stays released, which
  *     can cause a duplicate but not a loss. */
 #include "retry/dead_letter.h"
