@@ -288,6 +288,19 @@ def remember_skips(before: Baseline, now: Consumers, stream: Snapshot) -> Consum
     return result
 
 
+def locate_skips(before: Baseline, now: Consumers, stream: Snapshot) -> range:
+    """Return a range that covers the newly skipped messages that removals cannot explain."""
+    bounds: list[int] = []
+    for key, new in now.items():
+        old = _find_earlier(before, key, new)
+        after, known = (old.position, old.ahead) if old else (0, before.removed)
+        removed = max(0, stream.removed_above(after) - known)
+        advanced = new.durable and new.deliveries and after < new.position
+        if advanced and _count_missed(before, old, new, stream) > removed:
+            bounds += after, new.position
+    return range(min(bounds) + 1, min(max(bounds), stream.end) + 1) if bounds else range(0)
+
+
 def without_resent(now: Consumers, seq: int) -> Consumers:
     """Forget the skipped messages after `seq`, because their items will be sent again."""
     return {

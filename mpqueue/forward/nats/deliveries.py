@@ -102,6 +102,7 @@ class DeliveryCheck:
         if seen.has_sent and not weak:
             seen.removed = changed or stream.removed != before.removed
             seen.consumers = consumers.compare(before, now, snapshot)
+            seen.skipped = consumers.locate_skips(before, now, snapshot)
         if seen.removed and first_check:
             seen.unconfirmed_unread = await self._batch_was_missed(before, now, snapshot, seen)
         if skipping := [each for each in seen.consumers if each.missed and each.main]:

@@ -83,6 +83,7 @@ class Evidence:
     removed: bool = False
     elected: bool = False  # Whether the leader has changed since the previous check.
     consumers: Sequence[Finding] = ()
+    skipped: range = range(0)  # Consumers have newly skipped stored messages in this range.
     # Whether messages that were sent but not confirmed may have been removed before a consumer
     # received them.
     unconfirmed_unread: bool = False

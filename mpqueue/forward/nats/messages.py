@@ -217,14 +217,25 @@ class Messages:
         last: int,
         stop_at: Callable[[int], object],
         note: Callable[[range], object],
+        recent: bool = True,
     ) -> None:
-        """Read the messages that a power cut can have corrupted, and report the missing ones.
+        """Read the stream's messages from `first` to `last`, and report the missing ones.
 
-        These are the stream's messages from `first` to `last` that were stored shortly before
-        `last`. The server verifies a message's checksum only when that message is requested, so a
-        sample would not be enough. Each missing range is passed to `note` at once, because the
-        next request may fail. Reading ends early if `stop_at` returns true for the next number.
+        If `recent` is true, read only those that were stored shortly before `last`. The server
+        verifies a message's checksum only when that message is requested, so a sample would not be
+        enough. Each missing range is passed to `note` at once, because the next request may fail.
+        Reading ends early if `stop_at` returns true for the next number.
         """
+        seq = await self._first_unsynced(first, last) if recent else first
+        reader = self._reader(">")
+        while seq <= last and not stop_at(seq):
+            found = await reader.next(seq)
+            if seq < (end := found["seq"] if found else seq + 1):
+                note(range(seq, end))
+            seq = end + bool(found)
+
+    async def _first_unsynced(self, first: int, last: int) -> int:
+        """Return the first number from `first` on that a power cut after `last` can affect."""
 
         async def time_of(seq: int) -> datetime | None:
             found = await self._reader(">").next(seq)
@@ -248,12 +259,7 @@ class Messages:
                 seq = middle + 1
             else:
                 high = middle
-        reader = self._reader(">")
-        while seq <= last and not stop_at(seq):
-            found = await reader.next(seq)
-            if seq < (end := found["seq"] if found else seq + 1):
-                note(range(seq, end))
-            seq = end + bool(found)
+        return seq
 
     async def await_replication(self, timeout_s: float) -> None:
         """Wait until the leader has stored or rejected every message that it has received.

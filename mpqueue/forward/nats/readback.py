@@ -1,6 +1,6 @@
-"""Read a stream's recent messages after a restart, in steps that need not be repeated.
+"""Read a stream's messages after a restart or a skip, in steps that need not be repeated.
 
-A restarted server discovers lost messages only when they are read, which can take minutes. The
+A NATS server discovers corrupt messages only when they are read, which can take minutes. The
 messages are therefore read in steps. A step is *verified* if the same server led the stream before
 and after it. A verified step is not repeated until that server restarts again, so an election or a
 lost connection wastes at most one step.
@@ -24,12 +24,15 @@ _REPORT_AFTER_S, _REPORT_INTERVAL_S = 5.0, 60.0
 class ReadBack:
     """The progress of reading the messages just before each sequence number in the sorted `ends`.
 
-    `owner` identifies the server process and the stream to which the progress applies.
+    `owner` identifies the server process and the stream to which the progress applies. If `start`
+    is not 0, every message from that number on is read, whatever its age.
     """
 
-    def __init__(self, owner: object, ends: list[int], warn: Callable[[str], object]) -> None:
-        self.owner, self.ends, self._warn = owner, ends, warn
-        self.next_seq = 0  # The caller advances this when it has verified a step.
+    def __init__(
+        self, owner: object, start: int, ends: list[int], warn: Callable[[str], object]
+    ) -> None:
+        self.owner, self.start, self.ends, self._warn = owner, start, ends, warn
+        self.next_seq = start  # The caller advances this when it has verified a step.
         self._report_at = monotonic() + _REPORT_AFTER_S
 
     @property
@@ -54,5 +57,6 @@ class ReadBack:
                 resume = seq
             return resume == seq
 
-        await messages.find_unreadable(max(first, self.next_seq), end, stop_at, note)
+        first, recent = max(first, self.next_seq), not self.start
+        await messages.find_unreadable(first, end, stop_at, note, recent)
         return resume

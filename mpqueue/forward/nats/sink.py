@@ -90,8 +90,9 @@ class NatsSubject:
         self._warned: set[str] = set()
         self._in_doubt = False
         self._scanning = False  # Whether the recent messages are being read, which can take long.
-        self._read_backs: dict[tuple[str, str], ReadBack] = {}  # By subject and server name.
-        self._furthest: dict[tuple[str, str], int] = {}  # How far each read-back has ever come.
+        # Each key has the subject, the server's name, and whether a skip caused the read-back.
+        self._read_backs: dict[tuple[str, str, bool], ReadBack] = {}
+        self._furthest: dict[tuple[str, str, bool], int] = {}  # How far each one has ever come.
         self._stream = ""
         self._created = 0  # A hash of the stream's creation time at the last check.
         self._leader = ""  # The id of the stream's leader on this connection.
@@ -420,6 +421,9 @@ class NatsSubject:
             await self._find_corruption(ends, seen.suspect)
         seen.corrupt = self._baselines[self._subject].corrupt
         baseline = await self._examine_removals(saved, seen)
+        if seen.skipped and not seen.corrupt:
+            await self._read_skipped(seen.skipped)
+            seen.corrupt = self._baselines[self._subject].corrupt
         end, last = seen.confirmed, await self._messages.last()
         # Check that the confirmed message has kept its sequence number. Skip this on a single
         # server if the subject ends before that message, because it is then resent anyway.
@@ -447,7 +451,8 @@ class NatsSubject:
                 f"cannot verify that the messages removed from the stream {self._stream} were "
                 f"processed, because {reason}; they will not be resent"
             )
-        self._read_backs.pop((self._subject, self._running.leader), None)
+        for after_skip in False, True:
+            self._read_backs.pop((self._subject, self._running.leader, after_skip), None)
         leader = "" if gaps or self._leader.endswith(" None") else self._leader
         item = max(end, found or end, self._messages.own_offset(last) or end, self._repair_until)[1]
         baseline = baseline._replace(leader=leader, reason="", replicas=replicas, last_item=item)
@@ -538,12 +543,25 @@ class NatsSubject:
         if not (last := await self._messages.last()):
             await self._check_settings()
             return
-        ends = sorted({min(end, last.seq) for end in ends + [last.seq] * suspect})
-        key = self._subject, self._running.leader
+        await self._scan(0, sorted({min(end, last.seq) for end in ends + [last.seq] * suspect}))
+
+    async def _read_skipped(self, numbers: range) -> None:
+        """Read back a range of messages, because consumers silently skip corrupt ones."""
+        self._scanning, created = True, self._created
+        await self._scan(numbers[0], [numbers[-1]])
+        if created != self._created:
+            raise SinkChanged(f"the stream {self._stream} was recreated during a check")
+        # Reading a corrupt message can make the server remove it and list it as lost.
+        if await self._removals.read_lost(self._state) and self._removals.has_lost(numbers[0]):
+            self._amend(corrupt=True)
+
+    async def _scan(self, start: int, ends: list[int]) -> None:
+        """Run or resume a `ReadBack`, and record any corruption in the baseline."""
+        key = self._subject, self._running.leader, bool(start)
         owner = self._running.leader_id or object(), self._created  # An unknown id never matches.
         scan = self._read_backs.get(key)
-        if not scan or (scan.owner, scan.ends) != (owner, ends):
-            scan = self._read_backs[key] = ReadBack(owner, ends, self._warn_once)
+        if not scan or (scan.owner, scan.start, scan.ends) != (owner, start, ends):
+            scan = self._read_backs[key] = ReadBack(owner, start, ends, self._warn_once)
         while not scan.finished:
             resume = await scan.step(self._messages, self._state.first_seq, self._note_unreadable)
             # Raise if the leader has changed. Also refresh the count of removed messages.

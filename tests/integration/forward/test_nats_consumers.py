@@ -319,7 +319,7 @@ def test_a_restarted_follower_is_read_back_when_it_becomes_the_leader(
         servers._replies = {each.lower(): (each, "") for each in running}
 
     running = "abc"  # The leader is first, and a capital letter is a restarted server.
-    read = mock.AsyncMock(side_effect=lambda first, last, stop_at, note: note(range(5, 6)))
+    read = mock.AsyncMock(side_effect=lambda first, last, stop_at, note, recent: note(range(5, 6)))
     monkeypatch.setattr("mpqueue.forward.nats.servers.Servers.refresh", refresh)
     monkeypatch.setattr("mpqueue.forward.nats.messages.Messages.find_unreadable", read)
     stream = Stream(nats, open_queue(), "limits")
@@ -330,7 +330,7 @@ def test_a_restarted_follower_is_read_back_when_it_becomes_the_leader(
     running = "Cab"
     stream.check("cannot read some messages")
     # The follower went down after message 10.
-    read.assert_called_once_with(1, 10, mock.ANY, mock.ANY)
+    read.assert_called_once_with(1, 10, mock.ANY, mock.ANY, True)
     stream.check("cannot read some messages")
     stream.check(acked="skip")
     stream.check()

@@ -6,6 +6,7 @@ import asyncio
 import os
 import signal
 from collections.abc import Callable
+from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -193,3 +194,43 @@ def test_the_removal_of_a_skipped_message_is_a_loss_unless_it_was_received_later
         forward_once(nats.url, "--acked", "skip")
     nats.call(lambda js: js.purge_stream("mpq", seq=21))
     forward_once(nats.url)
+
+
+@pytest.mark.parametrize("choice", ["skip", "resend"])
+def test_a_skipped_message_that_is_unreadable_is_a_loss_whatever_its_age(
+    nats: Nats,
+    replicas: Replicas,
+    forward_once: ForwardOnce,
+    monkeypatch: pytest.MonkeyPatch,
+    choice: str,
+) -> None:
+    forward_once(nats.url)
+    monkeypatch.setattr("mpqueue.forward.nats.messages._UNSYNCED", timedelta(days=-1))
+    consume(nats, 20)
+    replicas.skipped, replicas.unreadable = 1, 1
+    for _ in range(2):
+        assert "cannot read some" in forward_once(nats.url, code=7)
+    assert " 0 lost" in forward_once(nats.url, "--acked", choice)
+    forward_once(nats.url)
+
+
+def test_only_a_range_with_a_skipped_message_is_read_back_and_only_once(
+    nats: Nats, replicas: Replicas, forward_once: ForwardOnce
+) -> None:
+    forward_once(nats.url)
+    replicas.read.clear()
+    for replicas.skipped in 0, 1, 1:
+        consume(nats, 5)
+        forward_once(nats.url)
+    assert replicas.read == [6, 7, 8, 9, 10]
+
+
+def test_a_skipped_message_that_the_server_lists_as_lost_on_reading_is_reported(
+    nats: Nats, replicas: Replicas, forward_once: ForwardOnce, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    forward_once(nats.url)
+    consume(nats, 10)
+    replicas.skipped, replicas.unreadable, lost = 1, 9, list[int]()
+    monkeypatch.setattr("mpqueue.forward.nats.losses._lost", lambda _: lost)
+    replicas.hooks[9] = lambda: lost.append(9)
+    assert "cannot read some" in forward_once(nats.url, code=7)
