@@ -28,6 +28,7 @@ from mpqueue._model.ledger import Sent, count_certain, offset_of
 from mpqueue._model.offset import Offset
 from mpqueue._util.plural import count
 from mpqueue.forward.record import Record, Source
+from mpqueue.forward.redis import replicas
 from mpqueue.forward.redis.groups import (
     Group,
     History,
@@ -242,11 +243,11 @@ class RedisStream:
         try:
             info = self._client.info("replication")
             target, connected = info.get("master_repl_offset", 0), info.get("connected_slaves", 0)
-            expected = max(connected, self._primary.replicas, info.get("repl_backlog_active", 0))
+            expected = max(replicas.count(self._client, info), self._primary.replicas)
             with _if_permitted():  # Otherwise replicas report their offsets only once a second.
                 self._client.wait(connected, 20)
             while True:
-                links = filter(_is_link, self._client.info("replication").values())
+                links = replicas.links(self._client.info("replication"))
                 current = sum(link["offset"] >= target for link in links)
                 if current >= connected or time.monotonic() >= deadline:
                     break
@@ -677,11 +678,11 @@ class RedisStream:
         self._check_role(info)
         self._version = str(info.get("redis_version", ""))
         self._server = _native.xxh64(str(info.get("run_id")).encode()) >> 48 or 1
-        term = f"{info.get('run_id')} {info.get('master_replid')}"
+        # A promotion sets master_replid2. Unlike master_replid, it is not changed by a backup.
+        term = f"{info.get('run_id')} {info.get('master_replid2')}"
         self._term = _native.xxh64(term.encode()) if "run_id" in info else 0
         self._rollback_risk = ""
-        replicated = info.get("connected_slaves") or info.get("repl_backlog_active")
-        if replicated or self._primary.topology in ("sentinel", "cluster"):
+        if self._primary.topology in ("sentinel", "cluster") or replicas.count(self._client, info):
             self._rollback_risk = "a failover, because replication is asynchronous"
         elif settings.get("appendonly") == "no":
             self._rollback_risk = "a crash, because it has no append-only file"
@@ -743,11 +744,6 @@ def _timeout(connection: Any, seconds: float) -> Iterator[None]:
     finally:
         with suppress(OSError):  # The client closes the socket after an error.
             sock.settimeout(connection.socket_timeout)
-
-
-def _is_link(value: object) -> bool:
-    """Return whether a value in the result of INFO describes the link to a replica."""
-    return isinstance(value, dict) and "offset" in value
 
 
 def _may_have_read(group: dict[str, Any]) -> bool:

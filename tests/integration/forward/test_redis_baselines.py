@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 import uuid
 from collections.abc import Iterator
 from functools import partial
@@ -437,3 +438,25 @@ def test_a_denied_check_of_pending_entries_is_reported_and_repeated(
     assert "at least 2 items" in forward_once(url, code=7)
     forward_once(url, "--acked=skip")
     forward_once(url)
+
+
+@pytest.mark.parametrize(("kept", "code"), [(8, 0), (5, 7)])
+def test_a_redis_backup_is_neither_a_failover_nor_a_replica(
+    open_queue: OpenQueue, forward_once: ForwardOnce, kept: int, code: int
+) -> None:
+    open_queue().put_many([b"x"] * 10)
+    for server in run_server("redis"):  # The server must never have been promoted.
+        with server.client() as client:
+            forward_once(server.url)
+            key, _ = read(client, 2)
+            forward_once(server.url)
+            client.xtrim(key, kept, approximate=False)
+            client.xreadgroup("g", "reader", {key: ">"}, 2, noack=True)
+            if client.xinfo_groups(key)[0]["entries-read"] == 7:
+                pytest.skip("this version of Redis counts skipped entries as read")
+            client.config_set("repl-diskless-sync", "no")
+            backup = ["redis-cli", "-s", "socket", "--rdb", "backup"]
+            subprocess.run(backup, cwd=server.directory, check=True)
+        text = forward_once(server.url, code=code)
+        assert ("at least 3 items were removed" in text) == bool(code)
+        assert "failover" not in text

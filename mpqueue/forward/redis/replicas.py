@@ -1,0 +1,29 @@
+"""Find a primary's replicas in the result of its INFO command."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+from redis.exceptions import ResponseError
+
+
+def links(info: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return the state of each replication connection."""
+    return [value for value in info.values() if isinstance(value, dict) and "offset" in value]
+
+
+def count(client: Any, info: dict[str, Any]) -> int:
+    """Return the number of connected replicas, or 1 if there may only be disconnected ones.
+
+    The replication backlog remains after a replica disconnects. A backup with `redis-cli --rdb`
+    also creates a backlog, but it uses the command SYNC, whereas replicas use PSYNC.
+    """
+    found: int = info.get("connected_slaves") or info.get("repl_backlog_active", 0)
+    promoted = info.get("second_repl_offset") != -1  # The former primary is then a missing replica.
+    if found and not promoted and not any(link["offset"] for link in links(info)):
+        with suppress(ResponseError):
+            commands = client.info("commandstats")
+            if "cmdstat_sync" in commands and "cmdstat_psync" not in commands:
+                return 0
+    return found
