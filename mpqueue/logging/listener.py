@@ -152,7 +152,7 @@ class QueueListener(logging.handlers.QueueListener):
         self._progress: dict[tuple[int, float], Write] = {}
         self._renew_at = 0.0
         self._reported_backlog = False
-        self._overflowing = False  # The backlogs of failed handlers are being dead-lettered.
+        self._overflowing: list[Output] = []  # The failed handlers that blocked a working one.
         self._dropped = queue.stats().items_dropped  # The drops before the start or last overflow.
         methods = [getattr(each, "__func__", None) for each in (self.handle, self.prepare)]
         self._is_customized = methods != _STANDARD_METHODS
@@ -272,8 +272,8 @@ class QueueListener(logging.handlers.QueueListener):
         if not failed:
             if self._overflowing:
                 self._dropped = queue.stats().items_dropped
-            self._reported_backlog = self._overflowing = False
-        elif self._overflowing and not self._watch.root.backlog:
+            self._reported_backlog, self._overflowing = False, []
+        elif failed == self._overflowing and not self._watch.root.backlog:
             for output in failed:
                 self._dead_letter_backlog(output)
         elif not busy and (paused or queue.full() or queue._producer_blocked()):
@@ -286,7 +286,8 @@ class QueueListener(logging.handlers.QueueListener):
                 )
             if paused or queue._producer_blocked() or queue.stats().items_dropped > self._dropped:
                 newest = islice(reversed(self._unsettled.values()), BATCH_RECORDS)
-                self._overflowing = any(write.reached_destination() for write in newest)
+                if any(write.reached_destination() for write in newest):
+                    self._overflowing = failed
 
     def _dead_letter_backlog(self, output: Output) -> None:
         """Dead-letter a batch of a handler's backlog, unless the dead-letter queue is full."""

@@ -71,11 +71,14 @@ class Write:
         self.tracked = False  # This call has succeeded, or will be retried on its own if it fails.
         self.inline = False  # If this call fails, the handler that made it is retried instead.
         self.done = False
+        self.backlog: deque[Write] | None = None  # The handler's backlog, unless this was loaded.
 
     def reached_destination(self) -> bool:
-        """Return whether a handler has finished with the record without passing it on."""
+        """Return whether a handler that still works wrote the record without passing it on."""
+        if not self.done or self.backlog:
+            return False
         calls = self.calls + self.earlier
-        return self.done and (not calls or any(call.reached_destination() for call in calls))
+        return any(call.reached_destination() for call in calls) if calls else self.accepted
 
     def dump(self) -> list[Any]:
         """Return JSON data that says which handlers have written the record. `load()` reads it."""
@@ -134,7 +137,7 @@ class Output:
 
     def add(self, write: Write) -> None:
         """Pass a new record to the handler, or queue it behind any records that await a retry."""
-        write.tracked = True
+        write.tracked, write.backlog = True, self.backlog
         write.delivery.pending += 1
         if not self.backlog:
             self.attempt(write)

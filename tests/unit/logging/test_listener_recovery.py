@@ -312,6 +312,33 @@ def test_a_full_backlog_stays_queued(
     assert len(q.dead) == 1
 
 
+@pytest.mark.parametrize("other", ["discards", "filters", "fails later"])
+def test_a_backlog_is_dead_lettered_only_while_another_handler_writes(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, other: str
+) -> None:
+    def pause(failures: int) -> float:
+        if failures >= 50:
+            failed.down = second.down = False
+        return 0
+
+    def accept(record: logging.LogRecord) -> bool:
+        second.down |= record.msg == "4" and failed.down
+        return other == "fails later"
+
+    monkeypatch.setattr(module, "_pause", pause)
+    monkeypatch.setattr(module, "BACKLOG_RECORDS", 3)
+    q, failed = open_queue(), Destination(down=True)
+    second: Any = logging.NullHandler() if other == "discards" else Destination()
+    second.addFilter(accept)
+    put(q, "123456789")
+    with QueueListener(q, failed, second):
+        assert q.join(30)
+    if other == "fails later":
+        assert second.messages == list("123456789")
+    else:
+        assert (failed.messages, len(q.dead)) == (list("123456789"), 0)
+
+
 def test_a_handler_that_rejects_the_test_message_continues(open_queue: OpenQueue) -> None:
     q, handler, numbers = open_queue(), logging.Handler(), []
     handler.emit = lambda record: numbers.append(int(record.msg))
