@@ -118,8 +118,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             explicitly, and `codecs.Aes` needs its encryption keys.
         raw: Put and get the stored bytes, without loading the codec.
         auto_ack: Make get() ack each item before returning it, so that delivery is at most once.
-            This is for code that never calls task_done(). It applies to this handle and its forked
-            or pickled copies.
+            This is for code that never calls task_done(), although join() still waits for those
+            calls. It applies to this handle and its forked or pickled copies.
         on_loss: The default for the `on_loss` argument of consumer().
 
     Raises:

@@ -20,16 +20,22 @@ class WatchedCoroutine:
     __class__ = CoroutineType  # type: ignore[assignment]
 
     def __init__(self, coroutine: Any, on_cancel: Callable[[], None]) -> None:
-        self._coroutine, self._on_cancel = coroutine, on_cancel
+        object.__setattr__(self, "_coroutine", coroutine)
+        object.__setattr__(self, "_on_cancel", on_cancel)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._coroutine, name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(self._coroutine, name, value)
 
     def __repr__(self) -> str:
         return repr(self._coroutine)
 
     def __await__(self) -> Any:
         return self._coroutine.__await__()
+
+    __iter__ = __await__  # A generator-based coroutine awaits with `yield from`.
 
     def send(self, value: object) -> Any:
         """Start or resume the coroutine."""

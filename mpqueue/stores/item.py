@@ -323,7 +323,8 @@ class StoreItem(Generic[T]):
             try:
                 uncommitted.refuse_uncommitted(self._puts_started)
             except UnsettledItem as refusal:
-                self.__exit__(UnsettledItem, refusal, None)
+                self._consumer._raised_blocks += 1
+                self._fail_block(UnsettledItem, refusal)
                 raise
             self.ack()
         elif kind is None:
@@ -335,12 +336,17 @@ class StoreItem(Generic[T]):
             if self._consumer._holds(self):
                 self._consumer._abandon(self)
             self._settled = True
-        elif blame.is_shutdown_since(error, self._signals):
+        else:
+            self._fail_block(kind, error)
+
+    def _fail_block(self, kind: type[BaseException], error: object) -> None:
+        """Settle the item after an exception. __exit__() must call this method directly."""
+        if blame.is_shutdown_since(error, self._signals):
             self._unreserve()
             blame.report_exit(self._consumer.queue.path, error)
         elif self._consumer._holds(self):
             reason = f"{kind.__name__}: {error}"
-            if blame.is_shared(error, depth=1):
+            if blame.is_shared(error, depth=2):
                 self._consumer._fail_shared(self, reason)
             else:
                 self.nack(reason=reason)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import sqlite3
+import types
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
@@ -373,3 +374,35 @@ def test_a_put_that_ends_before_it_starts_does_not_prevent_the_ack(
 
     asyncio.run(main())
     assert (len(queue), len(out)) == (0, 0)
+
+
+@pytest.mark.parametrize("store", [False, True])
+def test_a_refused_ack_in_an_exit_stack_is_a_shared_failure(
+    spool: Path, out: mpqueue.Queue, store: bool
+) -> None:
+    queue: Any = (
+        StoreQueue(MemoryStore(), max_attempts=1) if store else mpqueue.Queue(spool, max_attempts=1)
+    )
+    with queue, queue.consumer() as consumer:
+        queue.put_many([b"faulty", b"valid"])
+        with pytest.raises(mpqueue.UnsettledItem), out.batch() as batch, ExitStack() as stack:
+            items = [stack.enter_context(item) for item in consumer.reserve_many(2)]
+            batch.append(items[0].body)
+        assert (len(queue), len(queue.dead)) == (2, 0)
+
+
+@pytest.mark.parametrize("rename", [False, True])
+def test_an_async_put_behaves_like_a_native_coroutine(out: mpqueue.Queue, rename: bool) -> None:
+    @types.coroutine
+    def delegate(put: Any) -> Any:
+        return (yield from put)
+
+    async def main() -> None:
+        async with AsyncQueue(out) as target:
+            put = target.put(b"job")
+            if rename:
+                put.__qualname__ = "renamed"
+                assert "renamed" in repr(put)
+            assert await delegate(put) == 1
+
+    asyncio.run(main())
