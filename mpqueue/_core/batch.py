@@ -16,7 +16,7 @@ from typing_extensions import Buffer, TypeVar
 import mpqueue
 from mpqueue import _native
 from mpqueue._core.stdlib_compat import check_delay
-from mpqueue._util.uncommitted import record_append
+from mpqueue._util.uncommitted import puts_started, record_append
 from mpqueue.exceptions import Closed, LockTimeout, Poisoned, TooLarge
 
 T = TypeVar("T", default=bytes)
@@ -50,6 +50,7 @@ class Batch(Generic[T]):
         self._queue = queue
         self._timeout = timeout
         self._entries: list[_Entry] = []
+        self._committed = [0]  # See record_append().
         self._pid = os.getpid()
         self._committing = threading.RLock()
         self.seqs: range | list[int] | None = None
@@ -91,7 +92,7 @@ class Batch(Generic[T]):
             self._queue._check_key(key)
         check_delay(delay)
         self._entries.append((body, key, delay))
-        record_append(self._entries)
+        record_append(self._entries, self._committed)
 
     def commit(self) -> range | list[int]:
         """Put the appended items atomically, and empty the batch so that it can be reused.
@@ -131,7 +132,7 @@ class Batch(Generic[T]):
                 )
             if timeout is not None:
                 timeout = max(0.0, float(timeout) - (monotonic() - started))
-            count = len(self._entries)
+            appends, count = puts_started(), len(self._entries)
             # This statement makes no call, so a signal handler cannot run in the middle of it.
             entries, self._entries[:count] = self._entries[:count], []
             try:
@@ -153,7 +154,7 @@ class Batch(Generic[T]):
                 if not accepted and not isinstance(error, TooLarge | Poisoned):
                     self._entries[:0] = entries
                 raise
-            self.seqs = results[0]
+            self.seqs, self._committed[0] = results[0], appends
         finally:
             if locked == [True]:
                 self._committing.release()

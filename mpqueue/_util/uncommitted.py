@@ -133,12 +133,15 @@ def _share_with_parent(puts: _Puts, key: int) -> None:
         parent.add((key, weakref.ref(task)), number, lambda: puts.is_unfinished(key), advice)
 
 
-def record_append(entries: list[Any]) -> None:
+def record_append(entries: list[Any], committed: list[int]) -> None:
     """Record an append to a batch, so that the caller's item is not acked before the commit.
 
-    `entries` is the batch's list of pending items. The batch counts as committed once it is empty.
+    `entries` is the batch's list of pending items. The append is finished once that list is empty
+    or a later commit has succeeded, even if another thread has appended since. `committed[0]` is
+    the value of `puts_started()` at the start of the batch's last successful commit.
     """
-    _record(id(entries), entries.__len__, _UNCOMMITTED)
+    before = puts_started()
+    _record(id(entries), lambda: entries and committed[0] <= before, _UNCOMMITTED)
 
 
 def record_row(connection_id: int, is_uncommitted: Callable[[], bool]) -> None:

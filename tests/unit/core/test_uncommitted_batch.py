@@ -406,3 +406,18 @@ def test_an_async_put_behaves_like_a_native_coroutine(out: mpqueue.Queue, rename
             assert await delegate(put) == 1
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("own", [False, True])
+def test_only_the_callers_append_after_a_commit_prevents_the_ack(
+    source: Any, out: mpqueue.Queue, own: bool
+) -> None:
+    queue, reserved = source
+    with out.batch() as batch, suppress(mpqueue.UnsettledItem), reserved:
+        batch.append(b"result")
+        batch.commit()
+        if own:
+            batch.append(b"uncommitted result")
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(batch.append, b"result of another job").result()
+    assert len(queue) == own
