@@ -52,7 +52,6 @@ Kind = Literal[
     "ready",
     "start_failed",
     "finished",
-    "succeeded",  # Success is reported only together with `last`.
     "failed",
     "still_running",  # The job failed only because it left an asyncio task running.
     "skipped",  # The job did not run, because it must not overtake a failed job.
@@ -80,7 +79,6 @@ class Report(NamedTuple):
     details: str = ""  # The complete traceback.
     delay: float | None = None
     errno: int | None = None
-    last: bool = False  # Whether the worker now exits to stop work that the job has abandoned.
 
 
 def _exit_if_closed(descriptor: int) -> None:

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
-from contextvars import ContextVar, copy_context
+from contextvars import ContextVar
 from multiprocessing.pool import AsyncResult
 from multiprocessing.process import BaseProcess
 from subprocess import CompletedProcess, Popen
@@ -33,10 +33,6 @@ if TYPE_CHECKING:
 # How long a job waits for the asyncio tasks that its handler neither awaited nor returned. The wait
 # needs a limit, because a task such as a keep-alive never ends.
 TASK_WAIT_SECONDS = 10.0
-# How long a job waits for work that can no longer change its outcome. After that, it is cheaper to
-# stop the work by replacing the worker.
-ABANDONED_WAIT_SECONDS = 1.0
-_POLL_SECONDS = 0.001
 
 # The modules whose iterators do their work only when they are consumed, such as `map`.
 _LAZY_MODULES = ("builtins", "itertools", "multiprocessing.pool")
@@ -45,9 +41,10 @@ _CONTAINER_ITERATORS = tuple(
     type(iter(each)) for each in ([0], (), {0}, {0: 0}, {0: 0}.values(), reversed([0]))
 )
 
-# A task or callback inherits this variable from its creator. If a background task that is older
-# than the job starts another task, the new task is therefore not mistaken for part of the job.
-_owner: ContextVar[JobWork | None] = ContextVar("job_work", default=None)
+# The set that collects the asyncio tasks of the current job. A task inherits this variable from its
+# creator. If a background task that is older than the job starts another task, the new task is
+# therefore not mistaken for part of the job.
+_job_tasks: ContextVar[set[asyncio.Future[Any]] | None] = ContextVar("job_tasks", default=None)
 
 
 class StillRunning(RuntimeError):
@@ -55,26 +52,26 @@ class StillRunning(RuntimeError):
 
 
 def finish(
-    result: object, run: Callable[[Coroutine[Any, Any, Any]], object], work: JobWork | None
+    result: object, run: Callable[[Coroutine[Any, Any, Any]], object], *, tasks: bool = True
 ) -> object:
     """Wait for the futures and awaitables in a function's result, and raise the first error.
 
     `run` is a function that runs a coroutine to completion, like asyncio.run().
 
-    If `work` is given, also wait for the asyncio tasks and executor calls that the awaitables
+    If `tasks` is true, also wait for the asyncio tasks and executor calls that the awaitables
     start. Return `result`, or its final value if it is an awaitable or a future.
     """
     # Reject a returned closure, which suggests that a misused decorator never ran the handler. Skip
-    # this check for an initializer (`work` is None), which may end with
+    # this check for an initializer (`tasks` is false), which may end with
     # `return signal.signal(...)` and so return the previous signal handler.
-    if work and type(result) is FunctionType and result.__closure__:
+    if tasks and type(result) is FunctionType and result.__closure__:
         raise Reject(
             f"the function returned {result.__qualname__}, an object of type function, instead of "
             "calling it; check whether a decorator lacks its parentheses, or return None"
         )
     if not _find_work(result):
         return result
-    return run(work.complete(result) if work else _wait(result))
+    return run(_wait_with_tasks(result) if tasks else _wait(result))
 
 
 def _find_work(result: object) -> list[object]:
@@ -190,170 +187,97 @@ def _result_or_error(get: Callable[[], object]) -> object:
         return error
 
 
-class JobWork:
-    """The tasks, executor calls, callbacks and async generators that one job starts.
+async def _wait_with_tasks(result: object) -> object:
+    """Wait for `result` and, if it succeeds, for the work that it has started.
 
-    This class never cancels them. Any of them may belong to a client that the handler creates on
-    first use, and later jobs would then use a broken client.
+    The tasks of a failed job are neither awaited nor canceled. They may belong to a client that the
+    handler creates on first use, and that the next attempt needs.
     """
+    import asyncio
 
-    _loop: Any = None
+    loop = asyncio.get_running_loop()
+    previous, run_in_executor = loop.get_task_factory(), loop.run_in_executor
+    before = uncommitted.begin_block()
+    tasks: set[asyncio.Future[Any]] = set()
+    generators: weakref.WeakSet[Any] = weakref.WeakSet()
+    hooks: Any = sys.get_asyncgen_hooks()
 
-    async def complete(self, result: object) -> object:
-        """Wait for `result` and for the tasks that it starts, and raise the first error."""
-        import asyncio
+    def create_task(loop: Any, coroutine: Any, /, **options: Any) -> Any:
+        if previous:
+            return track(previous(loop, coroutine, **options))
+        return track(asyncio.Task(coroutine, loop=loop, **options))
 
-        before = uncommitted.begin_block()
-        self._watch(asyncio.get_running_loop())
-        # Track this task too, because sys.exit() in another task leaves it suspended.
-        own = self._track(asyncio.current_task())
-        try:
-            result = await _wait(result)
-        finally:
-            self._tasks.discard(own)
-            own.remove_done_callback(self._forget)
-            del own  # The traceback refers to this frame, so the variable would form a cycle.
-        await self._wait_until_idle(TASK_WAIT_SECONDS)
-        for task in filter(_has_unseen_error, self._tasks):
-            task.result()
-        if pending := self._pending():
-            # Fail the job, but let the tasks run on. If they belong to a client, the next attempt
-            # can reuse that client and succeed.
-            self.close()
-            name = "a run_in_executor() call"
-            if isinstance(task := pending[0], asyncio.Task):
-                name = getattr(task.get_coro(), "__qualname__", task.get_name())
-                name = f"the asyncio task {name}"
-            raise StillRunning(
-                f"{name} was still running {TASK_WAIT_SECONDS:g} seconds after the job's function "
-                "returned; await or cancel it. If a client owns it, close the client or create it "
-                "in an async initializer"
-            )
-        uncommitted.refuse_uncommitted(before)
-        return result
-
-    def wait_for_abandoned(self, failed: bool) -> bool:
-        """Wait for the work that is left once the outcome is known. Return whether it has ended.
-
-        A failed job can leave any work. A successful job can leave an executor call, which keeps
-        running after its future is canceled.
-        """
-        if self._loop is None or not (failed or self._calls):
-            return True
-        try:
-            self._loop.run_until_complete(self._wait_until_idle(ABANDONED_WAIT_SECONDS, True))
-        except (SystemExit, KeyboardInterrupt, RuntimeError):  # The work has stopped the loop.
-            return False
-        return not (self._pending() or self._calls)
-
-    def close(self) -> None:
-        """Stop tracking the job's work."""
-        if self._loop is not None:
-            self._unwatch()
-            del self._unwatch
-            self._tasks.clear()
-            self._loop = None
-
-    async def _wait_until_idle(self, seconds: float, abandoned: bool = False) -> None:
-        import asyncio
-
-        _owner.set(self)
-        loop = self._loop
-        deadline = loop.time() + seconds
-        while True:
-            if not self._pending() and any(each.ag_frame for each in self._generators):
-                # asyncio closes a generator when it is freed, which a reference cycle can delay.
-                self._generators.clear()
-                gc.collect()
-            busy = self._pending()
-            await asyncio.sleep(0)
-            callbacks = list(getattr(loop, "_ready", ()))
-            if abandoned:
-                # Ignore later timers, because shared clients set them to expire idle connections.
-                callbacks += [t for t in getattr(loop, "_scheduled", ()) if t.when() < deadline]
-            due = any(each._context.get(_owner) is self for each in callbacks if each._callback)
-            if loop.time() >= deadline:
-                return
-            if pending := self._pending():
-                await asyncio.wait(pending, timeout=deadline - loop.time())
-            elif busy or due or (abandoned and self._calls):
-                await asyncio.sleep(_POLL_SECONDS if abandoned else 0)
-            else:
-                return
-
-    def _pending(self) -> list[asyncio.Future[Any]]:
-        return [task for task in self._tasks if not task.done()]
-
-    def _track(self, task: Any) -> Any:
-        if _owner.get() is self and self._loop is not None:
-            self._tasks.add(task)
-            task.add_done_callback(self._forget)
+    def track(task: Any) -> Any:
+        if _job_tasks.get() is tasks:
+            tasks.add(task)
+            task.add_done_callback(forget)
         return task
 
-    def _forget(self, task: asyncio.Future[Any]) -> None:
+    def forget(task: asyncio.Future[Any]) -> None:
         if not _has_unseen_error(task):
-            self._tasks.discard(task)
+            tasks.discard(task)
 
-    def _watch(self, loop: Any) -> None:
-        """Install the hooks that record the job's work until close() is called."""
-        import asyncio
+    def start_generator(generator: Any) -> None:
+        if _job_tasks.get() is tasks:
+            generators.add(generator)
+        hooks.firstiter(generator)
 
-        self._loop = loop
-        self._tasks: set[asyncio.Future[Any]] = set()
-        self._calls: set[Future[Any]] = set()
-        self._generators: weakref.WeakSet[Any] = weakref.WeakSet()
-        factory, submit = loop.get_task_factory(), loop.run_in_executor
-        shadowed = vars(loop).get("run_in_executor")
-        hooks: Any = sys.get_asyncgen_hooks()
-        _owner.set(self)
-        context = copy_context()
-
-        def create_task(loop: Any, coroutine: Any, /, **options: Any) -> Any:
-            if factory:
-                return self._track(factory(loop, coroutine, **options))
-            return self._track(asyncio.Task(coroutine, loop=loop, **options))
-
-        def run_in_executor(*args: Any, **options: Any) -> Any:
-            future = submit(*args, **options)
-            if _owner.get() is self and (call := _executor_call(future)):
-                self._calls.add(call)
-                call.add_done_callback(self._calls.discard)
-            return self._track(future)
-
-        def start_generator(generator: Any) -> None:
-            if _owner.get() is self:
-                self._generators.add(generator)
-            hooks.firstiter(generator)
-
-        def close_generator(generator: Any) -> None:
-            # The traceback of a failed job is freed outside the loop, but the cleanup of the
-            # generators that it refers to still belongs to the job.
-            (copy_context() if loop.is_running() else context.copy()).run(
-                hooks.finalizer, generator
-            )
-
-        def unwatch() -> None:
-            del vars(loop)["run_in_executor"]
-            if shadowed:
-                vars(loop)["run_in_executor"] = shadowed
-            if loop.get_task_factory() is create_task:
-                loop.set_task_factory(factory)
-
-        self._unwatch = unwatch
-        loop.set_task_factory(create_task)
-        # asyncio has no hook for executor calls, so shadow the method while the job runs.
-        vars(loop)["run_in_executor"] = run_in_executor
-        sys.set_asyncgen_hooks(start_generator, close_generator)  # The loop resets these hooks.
+    _job_tasks.set(tasks)
+    sys.set_asyncgen_hooks(firstiter=start_generator)
+    loop.set_task_factory(create_task)
+    # asyncio has no hook for executor calls, so shadow the method while the job runs.
+    shadowed = vars(loop).get("run_in_executor")
+    vars(loop)["run_in_executor"] = lambda *args, **named: track(run_in_executor(*args, **named))
+    try:
+        result = await _wait(result)
+        pending = await _wait_until_idle(tasks, generators)
+    finally:
+        sys.set_asyncgen_hooks(*hooks)
+        del vars(loop)["run_in_executor"]
+        if shadowed:
+            vars(loop)["run_in_executor"] = shadowed
+        if loop.get_task_factory() is create_task:
+            loop.set_task_factory(previous)
+    for task in filter(_has_unseen_error, tasks):
+        task.result()
+    if pending:
+        # Fail the job, but do not cancel the unfinished tasks. One of them may be the background
+        # task of a connection that the handler opens on first use and then keeps. If the task keeps
+        # running, the next attempt can reuse the connection and succeed.
+        name = "a run_in_executor() call"
+        if isinstance(task := pending[0], asyncio.Task):
+            name = f"the asyncio task {getattr(task.get_coro(), '__qualname__', task.get_name())}"
+        raise StillRunning(
+            f"{name} was still running {TASK_WAIT_SECONDS:g} seconds after the job's function "
+            "returned; await or cancel it. If a client owns it, close the client or create it in "
+            "an async initializer"
+        )
+    uncommitted.refuse_uncommitted(before)
+    return result
 
 
-def _executor_call(future: Any) -> Future[Any] | None:
-    """Return the executor's own future, given the one that run_in_executor() has returned."""
-    # asyncio keeps it only in the closure of the callback that passes on a cancellation.
-    for callback, _ in future._callbacks or ():
-        for cell in getattr(callback, "__closure__", None) or ():
-            if isinstance(cell.cell_contents, Future):
-                return cell.cell_contents
-    return None
+async def _wait_until_idle(
+    tasks: set[asyncio.Future[Any]], generators: weakref.WeakSet[Any]
+) -> list[asyncio.Future[Any]]:
+    """Wait for a job's tasks, ready callbacks and generator cleanup. Return unfinished tasks."""
+    import asyncio
+
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + TASK_WAIT_SECONDS
+    while True:
+        await asyncio.sleep(0)  # A ready callback may start a task.
+        pending = [task for task in tasks if not task.done()]
+        if loop.time() >= deadline:
+            return pending
+        callbacks = list(getattr(loop, "_ready", ()))
+        if pending:
+            await asyncio.wait(pending, timeout=deadline - loop.time())
+        elif not any(each._context.get(_job_tasks) is tasks for each in callbacks):
+            if not any(each.ag_frame for each in generators):
+                return []
+            # asyncio closes a generator when it is freed, which a reference cycle can delay.
+            generators.clear()
+            gc.collect()
 
 
 def _has_unseen_error(task: asyncio.Future[Any]) -> bool:

@@ -86,7 +86,7 @@ def _serve(
             # The initializer runs first, because importing the handler may depend on it.
             if application.initializer is not None:
                 result = _resolve(application.initializer)(*application.initargs)
-                completion.finish(result, loop.run, None)
+                completion.finish(result, loop.run, tasks=False)
             step = "load the handler"
             handler = _resolve(application.handler)
             _check_handler(handler)
@@ -151,13 +151,13 @@ def _run_jobs(
                 else:
                     end.send(Report("undecodable", position, cause, cause))
                 continue
-        job.running, report, work = fields, None, None
+        job.running, report = fields, None
         stray_errors.errors.clear()
         earlier_failures = len(stray_errors.thread_failures)
         before = uncommitted.puts_started()
         try:
             if (result := handler(value)) is not None:
-                completion.finish(result, loop.run, work := completion.JobWork())
+                completion.finish(result, loop.run)
             # Drop the result now. If it is the last reference to an unclosed file, Python closes
             # the file here, and a write error fails this job.
             result = None
@@ -178,10 +178,6 @@ def _run_jobs(
             report = _report(position, error)
             stream_error = error if output.is_stream_error(error) else None
             error.__traceback__ = None  # A future or a log record may keep the exception alive.
-        ended = True
-        if work is not None:
-            ended = work.wait_for_abandoned(failed=report is not None)
-            work.close()
         if report is not None:
             # The exceptions must be freed first, because their tracebacks keep files open.
             stray_errors.errors.clear()
@@ -189,10 +185,6 @@ def _run_jobs(
                 cause = f"{lasting.strerror}: {lasting.filename or 'an output file'}"
                 report = Report("unwritable", position, cause, errno=lasting.errno)
         end.end_output()
-        if not ended:
-            # Exiting cancels the job's tasks, and discards any client that depends on them.
-            end.send((report or Report("succeeded", position))._replace(last=True))
-            return
         if report is not None:
             end.send(report)
         job.running = None
@@ -278,7 +270,18 @@ class _Loop:
         if self._runner is None:
             self._runner = asyncio.Runner()
             self._runner.get_loop().set_exception_handler(stray_errors.on_loop_error)
-        return self._runner.run(coroutine)
+        try:
+            return self._runner.run(coroutine)
+        except (SystemExit, KeyboardInterrupt):
+            # If another task has raised the exception, `coroutine` is still suspended. Cancel it,
+            # as asyncio.run() does, so that it does not resume during a later job.
+            loop = self._runner.get_loop()
+            for task in asyncio.all_tasks(loop):
+                if task.get_coro() is coroutine:
+                    task.cancel()
+                    with contextlib.suppress(BaseException):
+                        loop.run_until_complete(task)
+            raise
 
     def run_until_readable(self, descriptor: int) -> None:
         """Run background tasks until `descriptor` is readable. Do nothing if there is no loop."""
@@ -287,14 +290,24 @@ class _Loop:
         loop = self._runner.get_loop()
         if loop.is_closed() or loop.is_running():  # The application has taken over the loop.
             return
-        readable = loop.create_future()
+        readable = False
 
         def wake() -> None:
+            nonlocal readable
+            readable = True
             loop.remove_reader(descriptor)
-            readable.set_result(None)
+            loop.stop()
 
         loop.add_reader(descriptor, wake)
-        loop.run_until_complete(readable)
+        while not readable:  # The application can also stop the loop.
+            try:
+                loop.run_forever()
+            except (SystemExit, KeyboardInterrupt) as error:
+                # A signal handler may end an idle worker, but a task ends only itself.
+                frames = traceback.walk_tb(error.__traceback__)
+                if not any(frame.f_code.co_flags & inspect.CO_COROUTINE for frame, _ in frames):
+                    raise
+                traceback.print_exc()
         os.set_blocking(descriptor, True)  # uvloop has made it non-blocking.
 
     def close(self) -> None:

@@ -40,10 +40,6 @@ LINGER_POLL_SECONDS = 0.05
 # The pool stops after KILLED_STARTS * processes workers in a row are killed during startup.
 KILLED_STARTS = 10
 
-_ABANDONED = (
-    "its job abandoned an asyncio task or an executor call; use a TaskGroup, and create shared "
-    "clients in an async initializer"
-)
 _SLOW_EXIT = (
     "it was killed because it did not exit in time; check its threads and atexit functions, or "
     "increase the grace period"
@@ -154,7 +150,7 @@ class Scheduler(Supervisor):
         self._ack(worker, started if ended else started - 1)
         self.deliveries.begin(worker.items)
         self._batch_size = max(1, min(self._batch_size, started // 2))
-        if self.policy.timeout is not None and not worker.quitting:
+        if self.policy.timeout is not None:
             since = worker.sent_at if started == 1 else time.monotonic()
             worker.deadline = since + self.policy.timeout
 
@@ -163,10 +159,10 @@ class Scheduler(Supervisor):
     def collect(self) -> None:
         active, self._active = self._active, {}
         for worker in active:
-            exited = worker.has_exited()
-            self._receive(worker)
-            if exited and not worker.quitting:
+            if worker.has_exited() and not worker.quitting:
                 self._remove(worker)
+            else:
+                self._receive(worker)
         self._check_exits()
         now = time.monotonic()
         for worker in self._workers:
@@ -211,12 +207,11 @@ class Scheduler(Supervisor):
                     worker.channel.refuse_put(report.position)
             elif report.kind == "finished":
                 self._finish_batch(worker)
-            elif report.last:
-                self.monitor.report(f"replacing worker {worker.pid}: {_ABANDONED}")
-                worker.last_report, worker.deadline = report, math.inf
-                self._quit(worker, self.policy.timeout or math.inf)
             else:
-                self._settle(worker, report)
+                self._ack(worker, report.position)
+                (item,) = worker.take(report.position + 1)
+                self.monitor.show_failed(worker.outputs(1))
+                self._settle(worker, item, report)
 
     def _ack(self, worker: Worker, end: int) -> None:
         if items := worker.take(end):
@@ -226,13 +221,7 @@ class Scheduler(Supervisor):
             for part in [[item] for item in items] if retried else [items]:
                 self.deliveries.ack(part, worker.outputs(len(part)))
 
-    def _settle(self, worker: Worker, report: Report) -> None:
-        if report.kind == "succeeded":
-            self._ack(worker, report.position + 1)
-            return
-        self._ack(worker, report.position)
-        (item,) = worker.take(report.position + 1)
-        self.monitor.show_failed(worker.outputs(1))
+    def _settle(self, worker: Worker, item: Any, report: Report) -> None:
         if report.kind == "still_running" and worker.free_retry:
             worker.free_retry = False
             self.deliveries.postpone([item], 0, report.cause)
@@ -300,9 +289,7 @@ class Scheduler(Supervisor):
                 self.monitor.report(f"worker {worker.pid} may have lost output: {failure}")
             if worker.working:
                 self._recall(worker)
-                if worker.last_report:
-                    self._settle(worker, worker.last_report)
-                elif worker.canceled:
+                if worker.canceled:
                     self.deliveries.release(worker.items)
                 elif worker.items:
                     cause = cause if worker.timed_out else f"the worker process died ({cause})"
@@ -319,14 +306,14 @@ class Scheduler(Supervisor):
             else:
                 self.monitor.show_failed(rest)
 
-    def _quit(self, worker: Worker, limit: float = math.inf) -> None:
-        """Tell a worker to exit within the rest of the grace period, and within `limit` seconds.
+    def _quit(self, worker: Worker) -> None:
+        """Tell an idle worker to exit within the rest of the grace period.
 
         The worker and its subprocesses get at least QUIT_SECONDS.
         """
         grace = math.inf if self.policy.grace is None else self.policy.grace
         used = max(0.0, time.monotonic() - self.stopped_at)
-        worker.quit(max(min(grace - used, limit), QUIT_SECONDS))
+        worker.quit(max(grace - used, QUIT_SECONDS))
 
     def _next_exit_check(self) -> float:
         soon = time.monotonic() + LINGER_POLL_SECONDS

@@ -17,7 +17,7 @@ from mpqueue._core.consumer import Item
 from mpqueue._native import pidfd_open
 from mpqueue._pool import fork_signals, handler, output
 from mpqueue._pool.capture import Capture, JobOutput
-from mpqueue._pool.channel import END, JOB, QUIT, Channel, Report
+from mpqueue._pool.channel import END, JOB, QUIT, Channel
 from mpqueue._pool.supervisor import Child
 from mpqueue._util import linux
 
@@ -83,8 +83,6 @@ class Worker(Child):
         """Whether the process has loaded the application."""
         self.quitting = False
         """Whether the process has been told to quit."""
-        self.last_report: Report | None = None
-        """The outcome of a job whose item must stay in flight until the process has exited."""
         self.exit_failure: str | None = None
         """What failed while the process was exiting, "" if nothing did, or None if unreported."""
         self.compressed_file = ""
@@ -155,7 +153,7 @@ class Worker(Child):
         return recalled, not permits
 
     def quit(self, seconds: float) -> None:
-        """Tell the process to exit within `seconds`."""
+        """Tell an idle process to exit within `seconds`."""
         self.quitting, self.quit_by = True, time.monotonic() + seconds
         self.channel.send_permits(QUIT)
 

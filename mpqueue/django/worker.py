@@ -7,7 +7,6 @@ import pkgutil
 import socket
 import traceback
 from collections.abc import Awaitable
-from contextlib import closing
 from datetime import datetime
 from typing import Any
 
@@ -118,8 +117,7 @@ def _call(result: TaskResult) -> None:
         # Call the function directly. Task.call() would cancel the asyncio tasks that an `async def`
         # task leaves running.
         value = result.task.func(*context, *result.args, **result.kwargs)
-        with closing(completion.JobWork()) as work:
-            value = completion.finish(value, async_to_sync(_await), work)
+        value = completion.finish(value, async_to_sync(_await))
         cleanup.require_committed()
     except BaseException as error:
         if isinstance(completion.unwrap_request(error), Retry):

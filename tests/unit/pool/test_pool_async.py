@@ -1,10 +1,9 @@
-"""The work of an async job ends with that job, and background tasks run between jobs."""
+"""A successful async job waits for its work, and all other tasks also run between jobs."""
 
 import asyncio
-import atexit
 import gc
+import sys
 import threading
-import time
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -15,7 +14,6 @@ from pool_rig import Rig
 from pool_rig import rig as rig
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
-WAIT = "mpqueue._pool.completion.ABANDONED_WAIT_SECONDS"
 kept: list[Any] = []
 
 
@@ -23,19 +21,7 @@ def run(rig: Rig, handler: Any, **options: Any) -> mpqueue.Summary:
     return rig.run(handler, processes=1, start_method="fork", max_attempts=1, **options)
 
 
-async def abandon_call(function: Any) -> None:
-    loop, started = asyncio.get_running_loop(), threading.Event()
-    future = loop.run_in_executor(None, lambda: (started.set(), function()))
-    started.wait()
-    future.cancel()
-
-
-@pytest.mark.parametrize("fails", [False, True])
-def test_work_ends_before_the_next_job(
-    rig: Rig, monkeypatch: pytest.MonkeyPatch, fails: bool
-) -> None:
-    monkeypatch.setattr(WAIT, 60)
-
+def test_work_ends_before_the_next_job(rig: Rig) -> None:
     async def work(kind: str) -> None:
         await asyncio.sleep(0.01)
         kept.append(kind)
@@ -52,62 +38,68 @@ def test_work_ends_before_the_next_job(
         loop, kind = asyncio.get_running_loop(), value[2]
         if kind == "task":
             asyncio.gather(work(kind))
-        elif kind == "call":
-            await abandon_call(lambda: (time.sleep(0.01), kept.append(kind)))
         elif kind == "callback":
             loop.call_soon(loop.call_soon, loop.create_task, work(kind))
-        elif kind == "timer":
-            loop.call_later(0.01, kept.append, kind)
         elif kind != "last":
             holder: list[Any] = [generate(kind)]
             holder.append(holder if kind == "cycle" else None)
             await anext(holder[0])
-        if fails:
-            raise mpqueue.Reject("unwanted")
 
-    kinds = ["task", "call", "callback", "generator", "cycle", *["timer"] * fails, "last"]
+    kinds = ["task", "callback", "generator", "cycle", "last"]
     rig.put(*kinds)
-    run(rig, handle)
-    assert [each.reason for each in rig.dead().values()] == ["unwanted"] * len(kinds) * fails
+    assert run(rig, handle).done == len(kinds)
 
 
-@pytest.mark.parametrize("ending", [KeyError, SystemExit, asyncio.CancelledError, None])
-def test_endless_work_is_stopped_before_the_item_is_settled(
-    rig: Rig, monkeypatch: pytest.MonkeyPatch, ending: Any
-) -> None:
-    monkeypatch.setattr(WAIT, 0)
-    stopped, canceled = rig.directory / "stopped", threading.Event()
+def test_nested_generators_are_closed_without_a_garbage_collection(rig: Rig) -> None:
+    async def generate(depth: int) -> AsyncIterator[None]:
+        if depth:
+            async for _ in generate(depth - 1):
+                yield
+        yield
 
-    async def keep_alive() -> None:
-        try:
-            await asyncio.Event().wait()
-        finally:
-            canceled.set()
+    async def handle(value: list[str]) -> None:
+        gc.disable()
+        kept.append(gc.get_stats())
+        assert kept[0] == kept[-1]
+        await anext(generate(3))
 
-    async def connect() -> None:
-        kept.append(asyncio.create_task(keep_alive()))
+    rig.put("first", "second")
+    assert run(rig, handle).done == 2
 
+
+@pytest.mark.parametrize("ending", [mpqueue.Retry(delay=0), KeyError(), SystemExit()], ids=repr)
+def test_a_client_outlives_the_failed_job_that_created_it(rig: Rig, ending: BaseException) -> None:
     async def fail() -> None:
         raise ending
 
     async def handle(value: list[str]) -> None:
-        if value[2] == "abandon":
-            atexit.register(lambda: stopped.write_text(str(rig.q.stats().depth)))
-            await (asyncio.gather(keep_alive(), fail()) if ending else abandon_call(canceled.wait))
-        elif value[2] == "after":
-            assert int(stopped.read_text()) >= 3
-            assert not kept[0].done()
+        if not kept:
+            (rig.directory / "connected").touch(exist_ok=False)
+            kept.append(asyncio.create_task(asyncio.Event().wait()))
+            await asyncio.gather(fail())
+        assert not kept[0].done()
 
-    rig.put(*["before"] * 4, "abandon", "after", "after")
-    summary = run(rig, handle, initializer=connect)
-    assert (summary.done, summary.unclean_exits) == (6 if ending else 7, 0)
-    assert not ending or ending.__name__ in rig.dead()[4].reason
+    rig.put("first", "second")
+    assert run(rig, handle).done == 1 + isinstance(ending, mpqueue.Retry)
+
+
+def test_a_canceled_executor_call_does_not_block_the_next_job(rig: Rig) -> None:
+    barrier = threading.Barrier(2)
+
+    async def handle(value: list[str]) -> None:
+        if value[2] == "cancel":
+            loop = asyncio.get_running_loop()
+            kept.append(loop.run_in_executor(None, lambda: (barrier.wait(), barrier.wait())))
+        kept[0].get_loop().call_soon(kept[0].cancel)
+        barrier.wait()
+
+    rig.put("cancel", "release")
+    assert run(rig, handle).done == 2
 
 
 def test_a_failed_job_does_not_break_a_shared_client(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(WAIT, 0)
     monkeypatch.setattr("mpqueue._pool.completion.TASK_WAIT_SECONDS", 0)
 
     async def handle(value: list[str]) -> None:
@@ -120,14 +112,32 @@ def test_a_failed_job_does_not_break_a_shared_client(
     assert run(rig, handle).done == 2
 
 
-def test_background_tasks_run_while_the_worker_is_idle(rig: Rig) -> None:
-    async def seal() -> None:
-        for _ in range(100):
+@pytest.mark.parametrize("event", ["nothing", "stop", "exit"])
+def test_background_tasks_run_while_the_worker_is_idle(rig: Rig, event: str) -> None:
+    async def later(steps: int, function: Any) -> None:
+        for _ in range(steps):
             await asyncio.sleep(0)
-        rig.q.seal()
+        function()
 
     async def start() -> None:
-        kept.append(asyncio.create_task(seal()))
+        (rig.directory / "started").touch(exist_ok=False)
+        action = {"nothing": int, "stop": asyncio.get_running_loop().stop, "exit": sys.exit}[event]
+        kept.extend(map(asyncio.create_task, [later(50, action), later(100, rig.q.seal)]))
 
     pool = mpqueue.WorkerPool(rig.q, len, processes=1, initializer=start, start_method="fork")
     assert pool.run() == mpqueue.Summary()
+
+
+def test_the_tasks_of_a_failed_job_run_while_the_worker_is_idle(rig: Rig) -> None:
+    async def seal() -> None:
+        while rig.q.stats().depth:
+            await asyncio.sleep(0.001)
+        rig.q.seal()
+
+    async def handle(value: list[str]) -> None:
+        kept.append(asyncio.create_task(seal()))
+        raise mpqueue.Reject("unwanted")
+
+    rig.put("first")
+    pool = mpqueue.WorkerPool(rig.q, handle, processes=1, start_method="fork")
+    assert pool.run().dead_lettered == 1
