@@ -29,6 +29,9 @@ class WatchedCoroutine:
     def __setattr__(self, name: str, value: object) -> None:
         setattr(self._coroutine, name, value)
 
+    def __reduce_ex__(self, protocol: object) -> Any:
+        return self._coroutine.__reduce_ex__(protocol)
+
     def __repr__(self) -> str:
         return repr(self._coroutine)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import inspect
 import sqlite3
 import types
@@ -366,6 +367,8 @@ def test_a_put_that_ends_before_it_starts_does_not_prevent_the_ack(
             with reserved:
                 put = target.put(b"abandoned")
                 assert inspect.iscoroutine(put)
+                with pytest.raises(TypeError, match="coroutine"):
+                    copy.copy(put)
                 if how == "close":
                     put.close()
                 else:
