@@ -672,6 +672,15 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
                 f"at most {at_most}" if bounded else "other unflushed items",
                 "; see corrupt/ for the discarded bytes" if torn_items else "",
             )
+        # A backup has no control files, so this one was left by the queue that the backup replaced.
+        replaced = events & _native.EVENT_RESTORED and os.path.exists(f"{path}/dead/control")
+        if replaced and not self.stats().dead_items:
+            log.warn(
+                "%s: the dead-letter queue is newer than the restored backup and was kept. Its "
+                "items may also be queued again, so check `mpqueue dead list` before you retry "
+                "or drop them",
+                path,
+            )
         if events & _native.EVENT_DEAD:
             log.warn(
                 "%s: cannot write to the dead-letter queue %s/dead (%s); items past max_attempts "

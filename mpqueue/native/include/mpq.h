@@ -763,11 +763,11 @@ uint32_t mpq_members(struct mpq_queue *queue, struct mpq_member_info *infos, uin
 #define MPQ_EVENT_LOCK_WAIT (1u << 3) /* waited over 10 s for the header lock */
 #define MPQ_EVENT_RECOVERED (1u << 4)
 #define MPQ_EVENT_NO_SEMAPHORE (1u << 5) /* lock waits fall back to a futex */
-/* An item could not be moved to the dead-letter queue, and the move will be retried.
- * mpq_event_info.dead_status gives the cause. */
+/* Dead-lettering an item failed and will be retried. mpq_event_info.dead_status is the cause. */
 #define MPQ_EVENT_DEAD_LETTER_FAILED (1u << 6)
 /* The unfinished put of process mpq_event_info.producer_pid has blocked delivery for 2 s. */
 #define MPQ_EVENT_STALLED_PUT (1u << 7)
+#define MPQ_EVENT_RESTORED (1u << 8) /* This is the first open of a backup. */
 struct mpq_event_info {
     uint64_t lost_items, lost_bytes, lock_holder_pid, producer_pid, torn_items, recovered_at_most;
     mpq_status dead_status;

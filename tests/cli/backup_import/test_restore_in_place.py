@@ -121,3 +121,19 @@ def test_writing_meta_is_not_a_restore(spool: Path) -> None:
         queue.seal()
     with mpqueue.Queue(spool) as queue:
         assert queue.stats().recoveries == 0
+
+
+@pytest.mark.parametrize("newer", [False, True])
+def test_dead_letters_that_outlive_a_restore_are_reported(
+    spool: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture, newer: bool
+) -> None:
+    with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
+        queue.put(b"job")
+        mpqueue.backup(spool, tmp_path / "before")
+        consumer.reserve().dead_letter()
+        mpqueue.backup(spool, tmp_path / "after")
+    shutil.copytree(tmp_path / ("before" if newer else "after"), spool, dirs_exist_ok=True)
+    for _ in range(2):
+        with mpqueue.Queue(spool) as queue:
+            assert (len(queue), len(queue.dead)) == (newer, 1)
+    assert caplog.text.count("is newer than the restored backup") == newer
