@@ -192,7 +192,8 @@ class KeyRing(_Unpicklable):
         if recorded and recorded[-1][0] not in self._keys:
             raise KeyMismatch(
                 f"{path}: the queue's newest key is {recorded[-1][0]}, but the keys given are "
-                f"{_format_ids(self._keys)}; nothing was changed. Add the newest key"
+                f"{_format_ids(self._keys)}; nothing was changed. Add the newest key. To replace "
+                "it, open the queue once with both keys, with the new key as the current one"
             )
         return any(id == self.current for id, _ in recorded)
 

@@ -11,6 +11,7 @@ import pytest
 
 import forked
 import mpqueue
+from forked_cli import run_cli
 from mpqueue.codecs import Aes
 from mpqueue.logging import QueueListener
 
@@ -119,3 +120,13 @@ def test_a_reason_is_encrypted_with_the_current_key_of_the_file(
     keys.write_text(new)
     with mpqueue.Queue(spool, codec=Aes(key_file=keys)) as q:
         assert [letter.reason for letter in q.dead] == ["why", "why"]
+
+
+def test_the_remedy_for_an_idle_queue_completes_the_rotation(spool: Path, tmp_path: Path) -> None:
+    mpqueue.Queue(spool, codec=Aes(keys={1: OLD})).close()
+    with pytest.raises(mpqueue.KeyMismatch, match="open the queue once with both keys"):
+        mpqueue.Queue(spool, codec=Aes(keys={2: NEW}))
+    (tmp_path / "keys").write_text(f"1 {OLD.hex()}\n2 {NEW.hex()}")
+    assert run_cli("put", spool, "--key-file", tmp_path / "keys", stdin=b"").returncode == 0
+    with mpqueue.Queue(spool, codec=Aes(keys={2: NEW})) as q:
+        assert len(q) == 0
