@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import errno
 import inspect
-import math
 import os
 import sys
 import time
@@ -20,7 +19,7 @@ from array import array
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from heapq import nlargest
+from heapq import heappop, heappush
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, cast
 
@@ -37,7 +36,7 @@ from mpqueue.exceptions import Closed, Full, NoSpace, QueueRemoved, TooLarge
 
 if TYPE_CHECKING:
     from mpqueue.codecs.fields import FieldCipher
-    from mpqueue.reader import Inspection
+    from mpqueue.reader import Inspection, QueueRecord
 
 T = TypeVar("T", default=bytes)
 
@@ -84,6 +83,8 @@ class DeadLetter:
 
 
 Select = Callable[[DeadLetter], bool] | Container[int | str] | Iterable[int | str]
+# A function that is given all dead letters, and returns the seqs to process in ascending order.
+_Choose = Callable[[Iterator[DeadLetter]], Iterable[int]]
 
 
 class DeadLetters(Generic[T]):
@@ -110,6 +111,7 @@ class DeadLetters(Generic[T]):
 
     def __init__(self, queue: mpqueue.Queue[T]) -> None:
         self._queue = queue
+        self._found_corrupt = False  # Whether letters() has skipped a corrupt dead letter.
         self.path: str = os.path.join(queue.path, DIRECTORY)
 
     @property
@@ -198,7 +200,11 @@ class DeadLetters(Generic[T]):
         """
         if self._exists():
             with mpqueue.reader.inspect(self.path) as view:
-                yield from letters_of(view, self._queue._cipher)
+                try:
+                    for record in records_of(view):
+                        yield to_dead_letter(record, record.extension, self._queue._cipher)
+                finally:
+                    self._found_corrupt |= view.unreadable > 0
 
     def __iter__(self) -> Iterator[DeadLetter]:
         return self.letters()
@@ -250,7 +256,7 @@ class DeadLetters(Generic[T]):
             ValueError: `limit` or `timeout` is negative.
         """
         _check(timeout=timeout)
-        return self._process(select, limit, _RedriveTarget(self._queue, timeout))
+        return self._process(_matching(select), limit, _RedriveTarget(self._queue, timeout))
 
     def drop(self, select: Select | None = None, *, limit: int | None = None) -> int:
         """Delete dead letters permanently.
@@ -266,7 +272,7 @@ class DeadLetters(Generic[T]):
             ConsumerBusy: Another process is consuming or redriving the dead letters.
             ValueError: `limit` is negative.
         """
-        return self._process(select, limit, None)
+        return self._process(_matching(select), limit, None)
 
     def purge(self) -> int:
         """Delete all dead letters, including parked items.
@@ -298,25 +304,10 @@ class DeadLetters(Generic[T]):
         """
         _check(older=older)
         _check_count(keep=keep)
-        if older is None and keep is None:
-            older = self._retain()
-        dropped = 0
-        if keep is not None:
-            # Find the oldest dead letter to keep, and delete those that are older. Deleting a
-            # computed number of dead letters would delete too many if another process deleted some
-            # at the same time.
-            newest = nlargest(
-                keep, (_age_order(each) for each in self.letters() if _sweepable(each))
-            )
-            if len(newest) == keep:
-                first = newest[-1] if newest else (math.inf, 0)
-                dropped = self.drop(
-                    lambda letter: _sweepable(letter) and _age_order(letter) < first
-                )
-        if older is not None:
-            before = time.time() - older
-            dropped += self.drop(lambda letter: _sweepable(letter) and letter.dead_at < before)
-        return dropped
+        if older is None and keep is None and (older := self._retain()) is None:
+            return 0
+        before = None if older is None else time.time() - older
+        return self._process(lambda letters: sorted(_expired(letters, before, keep)), None, None)
 
     def _retain(self) -> float | None:
         return self._queue.options.dead_retain
@@ -330,7 +321,7 @@ class DeadLetters(Generic[T]):
             log.warn("%s: old dead letters could not be dropped: %s", self.path, error)
 
     def _process(
-        self, select: Select | None, limit: int | None, target: _RedriveTarget | None
+        self, choose: _Choose | None, limit: int | None, target: _RedriveTarget | None
     ) -> int:
         """Move the selected dead letters back to the main queue, or delete them.
 
@@ -346,7 +337,7 @@ class DeadLetters(Generic[T]):
         with self._open_consumer(queue) as consumer:
             end = consumer._end_seq()
             maximum = sys.maxsize if limit is None else min(limit, sys.maxsize)
-            wanted = None if select is None else self._select(select, end, maximum)
+            wanted = None if choose is None else self._select(choose, end, maximum)
             work = _Pass(consumer, target)
             try:
                 work.run(wanted, end, maximum)
@@ -366,13 +357,12 @@ class DeadLetters(Generic[T]):
             )
         return work.done
 
-    def _select(self, select: Select, end: int, maximum: int) -> array[int]:
-        """Return the sequence numbers of the first `maximum` dead letters that match `select`.
+    def _select(self, choose: _Choose, end: int, maximum: int) -> array[int]:
+        """Return the sequence numbers of the first `maximum` dead letters that `choose` selects.
 
         Dead letters with a sequence number of `end` or higher are ignored.
         """
-        wanted = _predicate(select)
-        found = (each.seq for each in self.letters() if each.seq < end and wanted(each))
+        found = choose(each for each in self.letters() if each.seq < end)
         return array("Q", islice(found, maximum))
 
     def _open_consumer(self, queue: Any) -> Any:
@@ -519,13 +509,26 @@ def _check_count(**given: int | None) -> None:
             raise TypeError(f"{name} is {value}: it must be None or an integer")
 
 
-def _sweepable(letter: DeadLetter) -> bool:
-    return letter.reason != PARKED
+def _expired(
+    letters: Iterator[DeadLetter], before: float | None, keep: int | None
+) -> Iterator[int]:
+    """Yield the sequence numbers of the dead letters that sweep() deletes, in any order."""
+    newest: list[tuple[float, int]] = []
+    for letter in letters:
+        if letter.reason == PARKED:
+            continue
+        if before is not None and letter.dead_at < before:
+            yield letter.seq
+        elif keep is not None:
+            heappush(newest, (letter.dead_at, letter.seq))
+            if len(newest) > keep:
+                yield heappop(newest)[1]
 
 
-def _age_order(letter: DeadLetter) -> tuple[float, int]:
-    """Return a sort key that orders dead letters by age."""
-    return letter.dead_at, letter.seq
+def _matching(select: Select | None) -> _Choose | None:
+    if select is None:
+        return None
+    return lambda letters: (each.seq for each in filter(_predicate(select), letters))
 
 
 def parked(select: Select | None) -> Callable[[DeadLetter], bool]:
@@ -583,11 +586,10 @@ def _as_container(select: Any) -> Container[int | str]:
 # ---- decoding
 
 
-def letters_of(view: Inspection, cipher: FieldCipher | None = None) -> Iterator[DeadLetter]:
+def records_of(view: Inspection) -> Iterator[QueueRecord]:
     """Yield the intact items in a read-only view of a dead-letter queue. Log any corruption."""
     try:
-        for record in view.items():
-            yield to_dead_letter(record, record.extension, cipher)
+        yield from view.items()
     finally:  # The caller may stop early.
         if view.unreadable:
             text = "%s: %s corrupt and left out; run `mpqueue verify --deep`"

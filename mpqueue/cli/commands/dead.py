@@ -11,12 +11,12 @@ from itertools import islice
 from typing import Any
 
 import mpqueue
-from mpqueue._core.dead_letters import DeadLetter, letters_of
-from mpqueue._model.content import checksum
+from mpqueue._core.dead_letters import DeadLetter, records_of, to_dead_letter
 from mpqueue._util.display import human_time, item_name
 from mpqueue._util.json_bytes import text_or_base64
 from mpqueue._util.plural import count
 from mpqueue._util.queue_files import has_queue
+from mpqueue.cli.formats import framing
 from mpqueue.cli.support import (
     arguments,
     exit_codes,
@@ -61,9 +61,11 @@ def configure(parser: argparse.ArgumentParser) -> None:
         parser, "-n", "select only the oldest N matches (default: no limit)", dest="count"
     )
     parser.add_argument("--all", action="store_true", help="retry or drop every dead letter")
-    arguments.add_time(parser, "--older", "drop dead letters older than this")
+    arguments.add_time(parser, "--older", "drop dead letters older than this, except parked items")
     keep = arguments.int_range(0, arguments.COUNT_MAX)
-    arguments.add_count(parser, "--keep", "drop all but the newest N", type=keep)
+    arguments.add_count(
+        parser, "--keep", "drop all but the newest N, except parked items", type=keep
+    )
     parser.add_argument("--json", action="store_true", help="print the results as JSON")
     key_file.add_key_file(parser)
     key_file.add_allow_plaintext(parser)
@@ -129,20 +131,24 @@ def _print_selected(args: argparse.Namespace) -> int:
             return selection.exit_code(code)
     cipher = None if decryptor is None else decryptor.fields
     with inspect(dead) as view:
-        for letter in islice(filter(selection, letters_of(view, cipher)), args.count):
+        encode = framing.encoder("jsonl", framing.locator(view.meta))
+        pairs = ((to_dead_letter(each, each.extension, cipher), each) for each in records_of(view))
+        for letter, stored in islice((pair for pair in pairs if selection(pair[0])), args.count):
             try:
-                body = key_file.decrypted_body(letter, decryptor)
+                record = key_file.decrypted(stored, decryptor)
             except CodecError as error:
                 output.report(str(error))
                 code = exit_codes.UNDECODABLE
                 continue
-            shown = dataclasses.replace(letter, body=body)
+            shown = dataclasses.replace(letter, body=record.body)
             if args.json:
-                fields = _as_json(shown) | {"checksum": checksum(body, shown.headers)}
-                print(json.dumps(fields | encoding))
+                # Start with the fields of an export, which `import` needs to identify the item.
+                exported = json.loads(encode(record, record.body))
+                print(json.dumps(exported | _as_json(shown) | encoding))
             else:
                 show(shown)
             code = exit_codes.OK if code == exit_codes.EMPTY else code
+        pairs.close()  # This logs any corruption if -n ended the loop early.
     return selection.exit_code(exit_codes.CORRUPT if view.unreadable else code)
 
 
@@ -188,15 +194,16 @@ def _remove_selected(args: argparse.Namespace) -> int:
         )
     selection = _Selection(args)
     with progress_bar.shown(), _open(args) as queue:
-        losses = _losses(queue.dead)
+        letters = queue.dead
+        losses = _losses(letters)
         if args.action == "retry":
-            number = _retry(queue.dead, selection, args.count)
+            number = _retry(letters, selection, args.count)
         elif by_age:
-            number = queue.dead.sweep(older=args.older, keep=args.keep)
+            number = letters.sweep(older=args.older, keep=args.keep)
         else:
-            number = queue.dead.drop(selection.or_all(), limit=args.count)
+            number = letters.drop(selection.or_all(), limit=args.count)
         code = exit_codes.OK if number else exit_codes.EMPTY
-        if _losses(queue.dead) > losses:
+        if letters._found_corrupt or _losses(letters) > losses:
             code = exit_codes.CORRUPT
     outcome = "put back" if args.action == "retry" else "dropped"
     if args.json:

@@ -110,8 +110,10 @@ def run(args: argparse.Namespace) -> int:
         progress_bar.shown(not follow and progress_bar.stdout_is_hidden()),
         key_file.open_queue(args.path, args.key_file) as queue,
         queue.consumer(wait=args.wait) as consumer,
+        contextlib.ExitStack() as stack,
     ):
         writer = _ItemWriter(consumer, args.format, args.undecodable, single=limit == 1)
+        stack.callback(writer.report_dead_letters)
         if not (limit or follow or timeout):
             # Get at most as many items as are queued now, even if the reader keeps adding more.
             limit = max(len(queue), 1)
@@ -167,6 +169,16 @@ class _ItemWriter:
         self.done = 0
         self.corrupt = False
         self.undecodable = False
+        self._dead_before = consumer.queue.stats().dead_items
+
+    def _dead_lettered(self) -> int:
+        """Count the new dead letters. The consumer creates one if an item has no attempts left."""
+        return self._consumer.queue.stats().dead_items - self._dead_before
+
+    def report_dead_letters(self) -> None:
+        """Report the number of items that were dead-lettered, if there are any."""
+        with contextlib.suppress(MpqueueError):  # Do not mask an error that ended the command.
+            queues.report_dead_letters(self._consumer.queue.path, self._dead_lettered())
 
     def write(self, items: list[mpqueue.Item]) -> bool:
         """Write and ack the items. Return False if an undecodable item must stop the command.
@@ -295,6 +307,8 @@ class _ItemWriter:
             return exit_codes.CORRUPT
         if self.undecodable:
             return exit_codes.UNDECODABLE
+        if self._dead_lettered():
+            return exit_codes.DEAD_LETTERS
         return exit_codes.OK if self.done else if_empty
 
 

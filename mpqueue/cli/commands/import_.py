@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import gc
 import hashlib
 import itertools
+import os
 import re
 import sys
 import zlib
@@ -31,8 +33,8 @@ from mpqueue.cli.support import (
     stdin_pipe,
 )
 from mpqueue.codecs.registry import decode_body, lookup
-from mpqueue.exceptions import Full, LockTimeout, MpqueueError, NoSpace, TooLarge
-from mpqueue.reader import inspect
+from mpqueue.exceptions import CodecError, Full, LockTimeout, MpqueueError, NoSpace, TooLarge
+from mpqueue.reader import QueueRecord, inspect
 
 EXAMPLES = """
 mpqueue import jobs < jobs.jsonl
@@ -169,6 +171,16 @@ def _max_item(path: str) -> int:
     return int(queues.meta(path).options["max_item"])
 
 
+def _is_exported(entry: framing.Entry) -> bool:
+    """Return whether the entry has the codec fields that `mpqueue export` writes."""
+    return entry.codec is not None and entry.body_codec is None
+
+
+def _may_be_last_copy(entry: framing.Entry) -> bool:
+    """Return whether the entry comes from another subcommand than `export`, such as `get`."""
+    return bool(entry.checksum) and not _is_exported(entry)
+
+
 class _Importer:
     """Puts batches of imported items, skipping items imported earlier.
 
@@ -177,6 +189,10 @@ class _Importer:
     used for this test, because unrelated items may share a key. The exception is an item without an
     ID, which is skipped if its key was seen before. Repeats are detected only within the queue's
     `key_window`.
+
+    An earlier import is not reason enough to skip an item that its source may have removed. The
+    imported copy may since have moved to a queue that was then restored from a backup. Such an item
+    is skipped only if that copy is still in this queue.
     """
 
     def __init__(
@@ -193,6 +209,8 @@ class _Importer:
         self._allow_plaintext = allow_plaintext
         # The _identity() of each stored item that has a deduplication key, loaded on first use.
         self._ids: set[bytes] | None = None
+        # The location of each unacked item by its _identity(), loaded on first use.
+        self._queued: dict[bytes, str] | None = None
         self._ticket: int | None = None  # The number of the flush that the puts so far need.
         self._skip, self._expected = skip
         self._skipped = 0
@@ -303,7 +321,8 @@ class _Importer:
         Most entries of an export are simple: they come from another queue with the same codec, were
         not edited or moved, and have no deduplication key. Their `_identity()` serves as the key.
         An entry is also yielded if its put times out or is refused, so that the caller waits for
-        space or reports the error. The order of the entries is preserved.
+        space or reports the error, and if the caller must confirm that it is a duplicate. The order
+        of the entries is preserved.
         """
         if not self._window or self._queue._encode is not None:
             yield from entries
@@ -324,6 +343,9 @@ class _Importer:
                 continue
             if ticket != self._ticket:
                 self._need_flush(ticket)
+            if not seq and _may_be_last_copy(entry):
+                yield entry
+                continue
             self._put += seq != 0
             self.done += 1
             if self.done > window and not self._exceeded:
@@ -334,9 +356,9 @@ class _Importer:
 
         `mpqueue get` removes the items that it writes, so a second run of `get | import` reads
         different entries. The result is therefore False if the input is a pipe, unless the entry
-        has the `codec` field that marks the output of `mpqueue export`.
+        comes from `mpqueue export`.
         """
-        return not self._piped or entry.codec is not None
+        return not self._piped or _is_exported(entry)
 
     def start_flush(self, background: Executor) -> None:
         """Start a flush in the background, so that the next batch can be parsed meanwhile.
@@ -374,10 +396,22 @@ class _Importer:
             id = self._new_id(entry.id, content)
             metadata = metadata._replace(origin=extension.pack_origin(id))
             entry = entry._replace(id=id, metadata=metadata)
-        identity = self._identity(entry.id, metadata.enqueued_at / 1e9, content, entry.location)
+        item, before = (entry.id, metadata.enqueued_at / 1e9, content), self._put
+        identity = self._identity(*item, entry.location)
+        key = self._put_once(entry, identity, own)
+        if (
+            self._put == before
+            and _may_be_last_copy(entry)
+            and not self._has_copy(self._identity(*item), entry.location)
+        ):
+            key = self._put_once(entry, identity + os.urandom(8).hex().encode(), True)
+        return key
+
+    def _put_once(self, entry: framing.Entry, identity: bytes, returning: bool) -> bytes | None:
+        """Put the item unless the queue remembers `identity`, and return the key used."""
         if entry.key is None:
             return self._claim_first(entry, [identity] if self._window else [])
-        if entry.location or own:
+        if entry.location or returning:
             # The item may have passed through this queue before, in which case the queue may still
             # remember its deduplication key. Add a prefix to the key, so that the item is not
             # mistaken for a duplicate.
@@ -429,17 +463,28 @@ class _Importer:
         if self._ids is None:
             self.flush()
             with inspect(self._queue.path) as view:
-                self._ids = {
-                    self._identity(
-                        each.id, enqueued_at, checksum(self._plaintext(each.body), each.headers)
-                    )
-                    for each in view.items(unacked_only=bool(self._key_suffix))
-                    if each.key
-                    # Also compute each identity with an enqueue time of 0, to match input lines
-                    # that lack the time.
-                    for enqueued_at in (each.enqueued_at, 0)
-                }
+                items = view.items(unacked_only=bool(self._key_suffix))
+                self._ids = {id for each in items if each.key for id in self._identities(each)}
         return self._ids
+
+    def _has_copy(self, identity: bytes, source: str) -> bool:
+        """Return whether the item is unacked in this queue, at a location other than `source`."""
+        if self._queued is None:
+            self.flush()
+            with inspect(self._queue.path) as view:
+                locate = framing.locator(view.meta)
+                self._queued = {
+                    id: locate(each) for each in view.items() for id in self._identities(each)
+                }
+        return self._queued.get(identity, source) != source
+
+    def _identities(self, record: QueueRecord) -> list[bytes]:
+        """Return the identities that match a stored item, or none if it cannot be decrypted."""
+        with contextlib.suppress(CodecError):
+            content = checksum(self._plaintext(record.body), record.headers)
+            # The time 0 matches input lines that have no enqueue time.
+            return [self._identity(record.id, at, content) for at in (record.enqueued_at, 0)]
+        return []
 
     def _plaintext(self, body: bytes) -> bytes:
         return body if self._queue._encode is None else bytes(decode_body(self._queue, body, "", 0))
@@ -514,9 +559,9 @@ class _Importer:
                 "if the input came from `get`, run `mpqueue get` again; otherwise, save the input "
                 f"in a file and {by_count}"
             )
-        if self._deduplicated and not self._skipped:
+        if self._deduplicated and not self._skipped and not _may_be_last_copy(last):
             return "run the same command again, which skips the items that were already imported"
-        if last.codec is None or not last.id:
+        if not _is_exported(last) or not last.id:
             return by_count
         seq = int((last.location or last.id).rpartition(":")[2]) + 1
         return (

@@ -15,7 +15,7 @@ import sys
 from collections.abc import Callable, Iterator
 
 import mpqueue
-from mpqueue.cli.support import arguments, exit_codes, key_file, output
+from mpqueue.cli.support import arguments, exit_codes, key_file, output, queues
 from mpqueue.cli.support.sd_notify import Notifier
 from mpqueue.cli.support.signals import Interrupts
 from mpqueue.forward import SinkRefused
@@ -99,9 +99,13 @@ def run(args: argparse.Namespace) -> int:
             # service manager treats as a success.
             if not (writer.lost or writer.missing or writer.loss_events):
                 raise
+        finally:
+            queues.report_dead_letters(queue.path, writer.dead)
     if writer.loss_events or writer.lost or writer.missing:
         return exit_codes.CORRUPT
-    return exit_codes.UNDECODABLE if writer.undecodable else exit_codes.OK
+    if writer.undecodable:
+        return exit_codes.UNDECODABLE
+    return exit_codes.DEAD_LETTERS if writer.dead else exit_codes.OK
 
 
 def _finalize_status() -> None:

@@ -40,7 +40,8 @@ def run(args: argparse.Namespace) -> int:
     code = exit_codes.OK
     with inspect(args.path) as view:
         decryptor = key_file.reader(view, args.key_file)
-        encoding = key_file.encoding_fields(view, decryptor)
+        # `peeked` tells `import` that `attempts` does not include a delivery to this command.
+        fields = key_file.encoding_fields(view, decryptor) | {"peeked": True}
         encode = framing.encoder("jsonl", framing.locator(view.meta))
         for stored in islice(view.items(args.start), args.count):
             shown += 1
@@ -52,7 +53,7 @@ def run(args: argparse.Namespace) -> int:
                 continue
             if args.jsonl:
                 # Encode the line again, to escape characters that could control the terminal.
-                print(json.dumps(json.loads(encode(record, record.body)) | encoding))
+                print(json.dumps(json.loads(encode(record, record.body)) | fields))
             else:
                 print(_line(record))
         if view.unreadable:

@@ -231,6 +231,10 @@ def _attempts(value: Mapping[str, Any]) -> int:
     found = value.get("attempts", 0)
     if not isinstance(found, int) or not 0 <= found < 1 << 32:
         raise framing.InvalidEntry("has attempts that are not an unsigned 32-bit integer")
+    if "dead_at" in value:  # A dead letter starts afresh, as in an export of the dead-letter queue.
+        return 0
+    if value.get("peeked"):
+        return found
     # A line with both `codec` and `body_codec` comes from `exec --key-file`, not from an export.
     export_codec = None if "body_codec" in value else value.get("codec")
     return _used_attempts(found, export_codec, value.get("checksum"))

@@ -31,7 +31,7 @@ _FIELDS = {"body", "body_base64", "headers", "due_at", "codec", "body_codec"}
 _OUTPUT_FIELDS = _FIELDS | {
     *("seq", "id", "enqueued_at", "key", "key_base64", "attempts", "failures", "location"),
     *("reason", "dead_at", "first_failure", "first_failed_at", "last_failure", "last_failed_at"),
-    "checksum",
+    *("checksum", "peeked"),
 }
 SEPARATORS = {"lines": b"\n", "null": b"\0"}
 Encoder = Callable[[Any, bytes], bytes]
@@ -136,7 +136,7 @@ def read_batches(
             item is not always rejected here.
         key_from: The delimiter after each line's deduplication key, or the key's JSON field.
             If it is None, a JSON line with a deduplication key is rejected, because the key would
-            be discarded.
+            be discarded. The output of `mpqueue dead` is accepted, because its keys were released.
         own: The UUIDs of the destination queue. A JSON line that was exported from that queue is
             rejected, unless it is a dead letter.
         dead: A function that returns the dead-letter queue's UUIDs, by which dead letters can be
@@ -147,7 +147,7 @@ def read_batches(
     """
 
     def parse(value: Mapping[str, Any]) -> Entry:
-        if key_from is None and value.keys() & {"key", "key_base64"}:
+        if key_from is None and value.keys() & {"key", "key_base64"} and "dead_at" not in value:
             raise InvalidEntry(
                 "has a deduplication key, which would be discarded (use `mpqueue import`)"
             )

@@ -217,10 +217,12 @@ def encoding_fields(view: Inspection, decryptor: Decryptor | None) -> dict[str, 
     name = view.meta.options["codec"]
     if not is_encrypted(name):
         return {**codec_field(name)}
-    return {"ciphertext": True} if decryptor is None else {"codec": name}
+    if decryptor is None:
+        return {"ciphertext": True}
+    return {"codec": name, "body_codec": name.removesuffix(_AES)}
 
 
-def decrypted_body(record: QueueRecord | mpqueue.DeadLetter, decryptor: Decryptor | None) -> bytes:
+def decrypted_body(record: QueueRecord, decryptor: Decryptor | None) -> bytes:
     """Decrypt and return the record's body, or return it as stored if `decryptor` is None.
 
     Raises CodecError if the body cannot be decrypted.

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import mpqueue
+from mpqueue._util.plural import count
 from mpqueue.cli.support import arguments, exit_codes, output
 
 if TYPE_CHECKING:
@@ -49,6 +50,15 @@ def create(path: str, options: Mapping[str, Any], raw: bool = True) -> mpqueue.Q
     ):
         warnings.showwarning = lambda message, *_, **__: output.report(f"warning: {message}")
         return mpqueue.Queue(path, raw=raw, **arguments.option_values(options))
+
+
+def report_dead_letters(path: str, number: int) -> None:
+    """Report the number of items that were dead-lettered instead of written, unless it is 0."""
+    if number:
+        output.report(
+            f"{path}: {count(number, 'item', 'were')} dead-lettered instead of written; "
+            "`mpqueue dead list` shows why"
+        )
 
 
 def put_count(queue: mpqueue.Queue[Any], estimate: int) -> int:

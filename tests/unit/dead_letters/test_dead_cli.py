@@ -146,3 +146,30 @@ def test_exit_codes_for_a_missing_queue_and_for_no_dead_letters(spool: Path) -> 
     for words in (["list"], ["show"], ["retry", "--all"], ["drop", "--all"]):
         run(words[0], spool, *words[1:], code=exit_codes.EMPTY)
     assert not (spool / "dead").exists()
+
+
+@pytest.mark.parametrize(
+    "line", ["drop --keep 1 --older 1h", "drop --keep 9", "drop --older 1h", "retry --reason x"]
+)
+def test_a_corrupt_dead_letter_is_reported_once(queue_path: Path, line: str) -> None:
+    with min(queue_path.glob("dead/segment-*")).open("r+b") as file:
+        file.seek(file.read(1 << 16).index(b"three"))
+        file.write(b"T")
+    action, *options = line.split()
+    done = run_cli("dead", action, queue_path, *options)
+    assert (done.returncode, done.stderr.count(b"is corrupt")) == (exit_codes.CORRUPT, 1)
+
+
+@pytest.mark.parametrize("line", ["get", "get -n all", "get --follow", "logd --file {}.log"])
+@pytest.mark.parametrize("others", [0, 1])
+@pytest.mark.each_value
+def test_an_item_without_attempts_left_is_reported(spool: Path, line: str, others: int) -> None:
+    with mpqueue.Queue(spool) as q:
+        q.put_many([b"job"] * (1 + others))
+        with q.consumer() as c:
+            c.reserve().nack()
+        q.set_options(max_attempts=1)
+        q.seal()
+        done = run_cli(*line.format(spool).split(), spool)
+        assert (len(q), len(q.dead), done.returncode) == (0, 1, exit_codes.DEAD_LETTERS)
+    assert done.stderr.count(b"1 item was dead-lettered") == 1

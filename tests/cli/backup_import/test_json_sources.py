@@ -1,0 +1,78 @@
+"""`import` loses nothing from the JSON output of `get`, `exec`, `peek` and `dead`."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+import mpqueue
+from forked_cli import run_cli
+
+
+@pytest.fixture(autouse=True)
+def _in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def cli(line: str, stdin: bytes = b"") -> bytes:
+    done = run_cli(*line.split(), stdin=stdin)
+    assert done.returncode == 0, done.stderr
+    return bytes(done.stdout)
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("key", [None, b"order"])
+@pytest.mark.parametrize("copy", [mpqueue.backup, shutil.copytree])
+@pytest.mark.parametrize("writer", ["get a --jsonl", "exec a --jsonl --until-empty -- cat"])
+def test_a_moved_item_is_skipped_only_while_it_is_queued(writer, copy, key) -> None:
+    with mpqueue.Queue("a", key_window=8) as queue:
+        queue.put(b"job", key=key)
+    copy("a", "old")
+    for _ in range(3):
+        data = cli(writer)
+        cli("import b", data)
+        cli("import b", data)
+        with mpqueue.Queue("b") as queue, queue.consumer() as consumer:
+            assert [item.key for item in consumer.drain(ack="on_read")] == [key]
+        mpqueue.destroy("a")
+        shutil.copytree("old", "a")
+
+
+def test_an_item_that_get_will_ack_is_not_its_own_duplicate() -> None:
+    with mpqueue.Queue("a", key_window=8) as queue:
+        queue.put(b"job")
+        mpqueue.backup("a", "old")
+        data = cli("get old --jsonl")
+        cli("import a", data)
+        with queue.consumer() as consumer:
+            original, copy = consumer.reserve_many(2)
+            original.release()
+            copy.ack()
+        cli("import a", data)
+        assert len(queue) == 2
+
+
+def test_a_listed_dead_letter_is_not_a_duplicate_of_its_item() -> None:
+    cli("put a", b"job")
+    cli("import b", cli("export a"))
+    with mpqueue.Queue("b") as queue, queue.consumer() as consumer:
+        for _ in range(2):
+            consumer.reserve(0).dead_letter()
+            cli("import b", line := cli("dead list b --json"))
+            assert json.loads(line)["location"] == json.loads(cli("export b/dead"))["location"]
+            assert (len(queue), queue.dead.purge()) == (1, 1)
+
+
+@pytest.mark.parametrize(("writer", "source"), [("peek", "a"), ("dead list", "a/dead")])
+def test_a_listing_is_imported_like_an_export(writer: str, source: str) -> None:
+    with mpqueue.Queue("a", key_window=8) as queue, queue.consumer() as consumer:
+        queue.put(b"job", key="order")
+        consumer.reserve().nack(reason="failed")
+        if writer != "peek":
+            consumer.reserve().dead_letter()
+            cli("put c --jsonl", cli("dead list a --json"))
+    cli("import b", cli(f"{writer} a --json"))
+    expected, found = (json.loads(cli(f"export {path}")) for path in (source, "b"))
+    for name in "id", "key", "attempts", "failures":
+        assert found.get(name) == expected.get(name), name
