@@ -119,6 +119,8 @@ def run(args: argparse.Namespace) -> int:
             limit = max(len(queue), 1)
         batch = FILE_BATCH if output.stdout_is_file() else BATCH
         while not limit or writer.done < limit:
+            if limit == 1 and (writer.corrupt or writer.undecodable):
+                break  # `if job=$(mpqueue get ...)` would discard an item, because of the status.
             wanted = min(limit - writer.done, batch) if limit else batch
             try:
                 items = _wait_for_items(consumer, wanted, timeout)
@@ -307,7 +309,7 @@ class _ItemWriter:
             return exit_codes.CORRUPT
         if self.undecodable:
             return exit_codes.UNDECODABLE
-        if self._dead_lettered():
+        if self._dead_lettered() and not self.done:
             return exit_codes.DEAD_LETTERS
         return exit_codes.OK if self.done else if_empty
 

@@ -171,5 +171,18 @@ def test_an_item_without_attempts_left_is_reported(spool: Path, line: str, other
         q.set_options(max_attempts=1)
         q.seal()
         done = run_cli(*line.format(spool).split(), spool)
-        assert (len(q), len(q.dead), done.returncode) == (0, 1, exit_codes.DEAD_LETTERS)
+        code = exit_codes.OK if done.stdout else exit_codes.DEAD_LETTERS
+        assert (len(q), len(q.dead), done.returncode) == (0, 1, code)
+    assert done.stdout == b"job\n" * others * line.startswith("get")
     assert done.stderr.count(b"1 item was dead-lettered") == 1
+
+
+def test_a_single_get_that_fails_takes_no_item(spool: Path) -> None:
+    """`while job=$(mpqueue get spool)` discards the output of a command that fails."""
+    with mpqueue.Queue(spool) as q:
+        q.put_many([b"corrupt", b"intact"])
+    with min(spool.glob("segment-*")).open("r+b") as file:
+        file.seek(file.read(1 << 16).index(b"corrupt"))
+        file.write(b"C")
+    results = [(done.returncode, done.stdout) for done in (run_cli("get", spool) for _ in "12")]
+    assert results == [(exit_codes.CORRUPT, b""), (exit_codes.OK, b"intact\n")]
