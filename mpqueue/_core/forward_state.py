@@ -99,6 +99,8 @@ class StateFile:
             forwarder switched away from it. Change it only through `set_departures()`.
         notes: Text that the sink saves here to detect a loss later. Change it only through
             `annotate()`.
+        questions: Hashes of the problems for which the forwarder has requested --acked since its
+            last successful connection. Change it only through `set_questions()`.
         corrupt: Whether the file had contents that could not be used.
         incomplete: Whether the ledger that was loaded may lack records up to `state.offered`.
         synced: The state as read from `forward`, or None. It is set only if a power cut has left
@@ -131,6 +133,7 @@ class StateFile:
         self.bases: Bases = ()
         self.departures: Departures = {}
         self.notes = ""
+        self.questions: frozenset[int] = frozenset()
         self.corrupt = found is None and bool(os.pread(self._fileno(), 1, 0))
         self._size = self._replay(state.size)
         intact = self._size == state.size and state.running in (0, queue.stats().epoch)
@@ -165,6 +168,8 @@ class StateFile:
                 self.ledger.apply(entry)
             elif isinstance(entry, str):
                 self.notes = entry
+            elif isinstance(entry, frozenset):
+                self.questions = entry
             elif isinstance(entry, dict):
                 self.departures = entry
             else:
@@ -215,6 +220,12 @@ class StateFile:
         if notes != self.notes:
             self._pending.append(_notes_entry(notes) + _bases_entry(self.bases))
             self.notes = notes
+
+    def set_questions(self, questions: frozenset[int]) -> None:
+        """Replace the problems that await the operator's choice. The next `save()` writes them."""
+        if questions != self.questions:
+            self._pending.append(_questions_entry(questions) + _bases_entry(self.bases))
+            self.questions = questions
 
     def clear(self) -> None:
         """Forget which records were sent, but keep the counters. The next `save()` commits this."""
@@ -308,6 +319,7 @@ class StateFile:
         """
         self.ledger.summarize(MAX_SPANS)
         journal = _departures_entry(self.departures) if self.departures else b""
+        journal += _questions_entry(self.questions) if self.questions else b""
         journal += _snapshot(self.ledger) + _notes_entry(self.notes) + _bases_entry(self.bases)
         state = self._header(len(journal))
         data = state.pack() + journal
@@ -379,6 +391,11 @@ def _notes_entry(notes: str) -> bytes:
 def _departures_entry(departures: Departures) -> bytes:
     # As with `_notes_entry()`, the caller must write `_bases_entry()` after this entry.
     return journal_line(json.dumps({"position": 0, "departures": [*departures.items()]}).encode())
+
+
+def _questions_entry(questions: frozenset[int]) -> bytes:
+    # As with `_notes_entry()`, the caller must write `_bases_entry()` after this entry.
+    return journal_line(json.dumps({"position": 0, "questions": sorted(questions)}).encode())
 
 
 def _bases_entry(bases: Bases) -> bytes:

@@ -28,6 +28,7 @@ _DECIMAL_RECEIPT_BITS = 104
 _OFFERED = ("offered_epoch", "offered_seq", "offered_time")
 _JOURNAL = ("origin", "running", "size", "bases")
 _LOSSES = ("lost", "unreported", "missing", "in_doubt")
+_Entry = Bases | Change | Departures | frozenset[int] | str
 
 
 class State(NamedTuple):
@@ -198,13 +199,14 @@ def newest(state: State, copy: bytes, lineage: Container[str]) -> State:
 def salvage(queue: str, copy: bytes) -> State:
     """Rebuild the header of a missing or corrupt `forward` file from its copy in `progress`.
 
-    Only the totals of sent and lost items are kept, so that a counted loss is still reported.
+    Only the totals of sent, lost and missing items are kept, so that a loss is still reported.
     `progress` is never flushed, so its other fields may be too old to show what was sent.
     """
     progress = unpack_header(copy)
     if progress is None or progress.queue != queue:
         return State(queue)
-    return State(queue, sent=progress.sent, lost=progress.lost, unreported=progress.unreported)
+    state = State(queue, sent=progress.sent, lost=progress.lost, unreported=progress.unreported)
+    return state._replace(missing=max(progress.missing, progress.sent * progress.in_doubt))
 
 
 def current_contents(directory: Path, lineage: Container[str]) -> bytes:
@@ -226,9 +228,9 @@ def journal_line(text: bytes) -> bytes:
     return b"%016x %b\n" % (xxh64(text), text)
 
 
-def parse_journal(journal: bytes) -> tuple[list[Bases | Change | Departures | str], int]:
+def parse_journal(journal: bytes) -> tuple[list[_Entry], int]:
     """Return the entries before the first invalid one, and their total length in bytes."""
-    entries: list[Bases | Change | Departures | str] = []
+    entries: list[_Entry] = []
     length = 0
     for line in journal.splitlines(keepends=True):
         if line != journal_line(line[17:-1]):
@@ -236,6 +238,8 @@ def parse_journal(journal: bytes) -> tuple[list[Bases | Change | Departures | st
         entry = json.loads(line[17:])
         if "notes" in entry:
             entries.append(entry["notes"])
+        elif "questions" in entry:
+            entries.append(frozenset(entry["questions"]))
         elif "departures" in entry:
             rows = entry["departures"]
             entries.append({tuple(key): tuple(map(Base._make, bases)) for key, bases in rows})

@@ -36,6 +36,7 @@ _IDENTITIES = 1 << 31
 class LinesFile:
     """A `Sink` that appends to a rotating file."""
 
+    _problem = "the sink may have lost items that were not read"
     _resends_everything = True  # With --acked resend, the sink at once forgets what it has written.
     _shared_with_backups = True  # A restored queue appends to the file of the original queue.
     _checking = False  # True while Forwarder.check() runs.

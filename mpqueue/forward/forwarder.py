@@ -86,7 +86,8 @@ class Forwarder:
             and no items from this queue, if the queue has no record of what was sent, or if the
             sink's storage has changed and items are gone. "resend" treats the items as lost by the
             sink, "skip" does not resend them, and None raises `SinkRefused`. The choice expires
-            when `run()` has connected once.
+            when `run()` has connected once. "skip" applies to at most one problem that no earlier
+            run has reported.
         trust_backup: For the first run of a restored queue, assert that the original's forwarder
             neither counted a loss nor raised `SinkRefused` after the backup. That run needs either
             this argument or `acked="resend"` if any items were forwarded before the backup.

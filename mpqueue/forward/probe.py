@@ -12,13 +12,22 @@ does not have at all, there is nothing to check.
 A receipt describes one particular table, stream or file. The prober passes it only with the UUID
 and name for which it was issued. The same address can later lead to another table or stream, so the
 sink must also check that the receipt describes the one that it finds.
+
+A question is a problem that requires --acked. "resend" answers every question, because the items
+are then sent again or counted as lost. "skip" can hide a loss, so its scope is limited:
+
+I1  It answers the questions that earlier runs have reported for this address and name since the
+    last successful connection. `StateFile.questions` lists them.
+I2  If the address or name has changed, it also answers whether the new destination needs the acked
+    items. Otherwise, if no question has been reported, it answers the first one that arises.
+I3  In a run that switches to an unused name, it never dismisses a loss that the sink reports.
 """
 
 from __future__ import annotations
 
 import socket
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -64,9 +73,17 @@ _START_OVER = (
     "Forward under another --name, or to another file for a file sink. Add --acked resend to send "
     "the acked items there too, or --acked skip to send only the queued items"
 )
+_CHOOSE = (
+    "Pass --acked resend to send the acked items again and count those that are no longer stored "
+    "as lost, or --acked skip to send only the queued items"
+)
 
-_SINK_IS_UNSURE = "the sink may have lost items that were not read"
+_SINK_IS_UNSURE = "the sink may have lost items that were not read (name {}, UUID {})"
 _FORMER_NAME = "this concerns the former name {}; if its items were all read, pass --acked skip"
+_BEFORE_RENAMING = (
+    "this concerns the former name {}, and --acked skip cannot dismiss it during a change of name; "
+    "either pass --acked resend, or resolve it with --name {} before you change the name"
+)
 _FOREIGN = "the sink has an item that is not in the ledger of sent items"
 _NO_LEDGER = (
     "the `forward` file was deleted or is corrupt or outdated, so the items that were sent under a "
@@ -136,6 +153,9 @@ class Prober:
         self._sent_range = (0, 0)
         self._sink_asked = False  # Whether the sink needed --acked since probe() last began.
         self._renaming = False  # Whether probe() found an unused name at the same address.
+        self._skippable = set(file.questions)  # The questions that --acked skip answers.
+        self._switching = False  # Whether the address or name has changed since items were sent.
+        self._sink_problem = ""  # The last question that the sink asked since it was opened.
         self._omissions = Omissions()  # The sink's list of lost and dead-lettered items.
         self._stores_omissions = False
         # The ranges of items that the sink lists as lost or dead-lettered, under the queue's
@@ -146,6 +166,12 @@ class Prober:
         self.unverified: dict[str, None] = {}
         """Phrases that describe what the sink could not verify. The dict is an ordered set."""
         self.ledger = file.ledger
+
+    @property
+    def _target(self) -> tuple[str, str]:
+        """The address and the name that this run uses."""
+        name = self._name or self._file.state.name or name_of(self._queue.path)
+        return address_of(self._sink), name
 
     def probe(self) -> Probe:
         """Open the sink and validate its offset, without changing the ledger or the state file.
@@ -172,11 +198,12 @@ class Prober:
             if has_sent and not explained and self._choice(_FOREIGN) != "skip":
                 # This queue did not send the sink's last record, so a copy of the queue may have.
                 # If the sink had lost records before that, its offset no longer shows the loss.
-                raise SinkRefused(
-                    f"{self._queue.path}: the sink has item {last[0]}:{last[1]}, which is not in "
+                raise self._refusal(
+                    _FOREIGN,
+                    f"the sink has item {last[0]}:{last[1]}, which is not in "
                     "the ledger of sent items, so a copy of this queue may have used the sink and "
                     "hidden a loss. Pass --acked resend and use another --name (for a file sink, "
-                    "another file). If the sink has all earlier items, pass --acked skip instead"
+                    "another file). If the sink has all earlier items, pass --acked skip instead",
                 )
             if saved and not saved[-1].uuid and position_of(last) <= end_of(saved):
                 # The operator once passed --acked skip for a sink that lacked the early items. This
@@ -191,23 +218,26 @@ class Prober:
         if not self._file.state.sink:
             resolved = history.newest_resolved(self._queue)
             if offset_of(resolved)[1] > offset_of(position_of(last))[1]:
-                choice = self._require_choice(
+                problem = (
                     "the queue has acked items that the sink lacks, and it is unknown whether they "
                     "were forwarded (this is the first run, or the `forward` file was deleted or "
                     "is corrupt)"
                 )
+                if last:
+                    problem += f". In addition, {_NO_LEDGER}"
+                if (choice := self._choice(problem)) is None:
+                    raise self._refusal(problem, f"{problem}. {_CHOOSE}")
                 unrecorded = resolved if choice == "resend" else 0
-                if last and self._file.name == NAME:
-                    self._on_choice(_NO_LEDGER)
             else:
                 bases_lost = bool(last) and self._file.name == NAME
         # The acked items can be resent only if the sink has no later ones.
         choices = ["skip"] if last else ["skip", "resend"]
         if bases_lost and self._choice(_NO_LEDGER) not in choices:
-            raise SinkRefused(
-                f"{self._queue.path}: {_NO_LEDGER}. If the sink has lost no acked items, pass "
+            raise self._refusal(
+                _NO_LEDGER,
+                f"{_NO_LEDGER}. If the sink has lost no acked items, pass "
                 "--acked skip. Otherwise, pass --acked resend and use another --name (for a file "
-                "sink, another file)"
+                "sink, another file)",
             )
         return Probe(state, bases, last, gaps, unrecorded, restored)
 
@@ -219,15 +249,20 @@ class Prober:
         name, so the lost ones can be resent only under another name.
         """
         for base in saved:
-            problem = f"items that were sent under the former name {base.name} are gone"
-            if base.uuid != self._queue.uuid:
-                problem += " (they were sent before the queue was restored)"
+            problem = self._describe_gone(base)
             if base.name and base.position in damaged and self._choice(problem) is None:
-                raise SinkRefused(
-                    f"{self._queue.path}: {problem}. To send them again, pass --acked resend with "
+                raise self._refusal(
+                    problem,
+                    f"{problem}. To send them again, pass --acked resend with "
                     "that --name or a new one. With the current name, --acked resend counts them "
-                    "as lost. If you deleted all of them on purpose, pass --acked skip"
+                    "as lost. If you deleted all of them on purpose, pass --acked skip",
                 )
+
+    def _describe_gone(self, base: Base) -> str:
+        problem = f"items that were sent under the former name {base.name} are gone"
+        if base.uuid != self._queue.uuid:
+            problem += " (they were sent before the queue was restored)"
+        return problem
 
     def _check_bases(
         self, state: State, saved: Bases
@@ -236,9 +271,8 @@ class Prober:
 
         Return the ranges that still apply, the parts that the sink has, and the parts that it lost.
 
-        With `--acked skip`, stop checking a former name whose records are all gone or unreadable.
-        A run that switches to an unused name is an exception, because it needs `--acked` for the
-        switch itself. In that run, records that are gone still count as missing.
+        If the operator chooses to, stop checking a former name whose records are all gone or
+        unreadable. During a switch to an unused name, records that are gone count as missing (I3).
         """
         verified: dict[Base, Base] = {}  # The intact bases, with their current receipts.
         abandoned: list[Base] = []
@@ -251,33 +285,36 @@ class Prober:
                 # is missing, the original queue's records may be missing too.
                 epoch, seq = state.epoch, state.seq
             inherited = _unconfirmed(state)._replace(epoch=epoch, seq=seq, receipt=base.receipt)
-            may_abandon = base.name and self._acked() == "skip"
             share = end_of(saved[: saved.index(base)]), base.position
             try:
                 position = position_of(self._open(base.uuid, inherited, share, base.name))
             except SinkError as error:
-                if base.name:
-                    # Try the current name too. If that also fails, the whole sink is down, and the
-                    # error propagates so that the former name is not abandoned by mistake.
-                    self._open(self._queue.uuid, _unconfirmed(state))
-                    error.args = (f"{error} ({_FORMER_NAME.format(base.name)})",)
-                if not may_abandon:
+                if not base.name:
+                    raise
+                advice = _BEFORE_RENAMING if error._problem and self._renaming else _FORMER_NAME
+                error.args = (f"{error} ({advice.format(base.name, self._file.state.name)})",)
+                if error._problem:
+                    raise
+                # Try the current name too. If that also fails, the whole sink is down, and the
+                # error propagates so that the former name is not abandoned by mistake.
+                self._open(self._queue.uuid, _unconfirmed(state))
+                error._problem = f"no items can be read under the former name {base.name}"
+                if self._choice(error._problem) != "skip":
                     raise
                 abandoned.append(base)
                 return 0
             if position >= base.position:
                 verified[base] = base._replace(receipt=getattr(self._sink, "receipt", base.receipt))
-            elif may_abandon and not position and not self._renaming:
-                abandoned.append(base)
+            elif base.name and not position and not self._renaming:
+                if self._acked() == "skip" and self._choice(self._describe_gone(base)):
+                    abandoned.append(base)
             return position
 
         bases, gaps = check_bases(saved, offset_under)
         if abandoned:
-            base = abandoned[-1]
-            self._on_choice(f"no items can be found under the former name {base.name}")
-            if any(each.position < base.position for each in checked(bases)):
-                # The sink still has items under an even earlier name. Drop only the abandoned base,
-                # so that those items continue to be checked.
+            base = abandoned[0]
+            if base != checked(saved)[0]:
+                # Drop only the abandoned base, so that the earlier ones continue to be checked.
                 return self._check_bases(state, tuple(each for each in saved if each != base))
             return self._check_bases(state, skip_until(saved, base.position, self._queue.uuid))
         return saved, tuple(verified.get(base, base) for base in bases), gaps
@@ -292,8 +329,7 @@ class Prober:
         whether they are resent or skipped. Raise SinkRefused if `acked` is None in that case.
         """
         before, bases, confirmed = self._file.state, self._file.bases, self.ledger.confirmed
-        name = self._name or before.name or name_of(self._queue.path)
-        address = address_of(self._sink)
+        address, name = self._target
         state = before._replace(sink=address, name=name, origin=self._offsets.first_epoch)
         if not confirmed:
             return state, ()
@@ -313,6 +349,7 @@ class Prober:
         Return the new state, and the ranges of earlier records that still count as sent.
         """
         before, confirmed = self._file.state, self.ledger.confirmed
+        self._switching = bool(before.sink)
         uuid, name = self._queue.uuid, state.name
         sent = (*bases, Base(confirmed, uuid, state.receipt))
         sent = tuple(base._replace(name=base.name or before.name) for base in sent)
@@ -341,10 +378,13 @@ class Prober:
                     "resend to send all acked items again, or --acked skip to omit those that the "
                     "sink still has. Items that cannot be resent are counted as lost"
                 )
-        choice = self._require_choice(
+        problem = (
             f"the {'name' if before.name != name else 'address'} has changed, and the sink has "
             "no items from this queue, so it is either a new sink or one that has lost them"
         )
+        if (choice := self._acked()) is None:
+            raise SinkRefused(f"{self._queue.path}: {problem}. {_CHOOSE}")
+        self._on_choice(problem)
         if choice == "resend":
             return state._replace(receipt=NO_EVIDENCE), ()
         return self._skip_acked(state, sent)
@@ -365,40 +405,58 @@ class Prober:
         bases = tuple(base for base in sent[:-1] if base.position <= skipped)
         if skipped > end_of(bases):
             bases += (sent[-1]._replace(position=skipped),)
-        # Suppose that the last base was sent under the current name, for which the sink has no
-        # records. If the address is new, the sink may never have received them, so mark the base as
-        # skipped. Otherwise the sink has lost them, so keep the base to have the loss reported.
-        if bases[-1].name == name and not self._renaming:
+        # A sink at a new address may never have received the records that it lacks, so mark them as
+        # skipped. At the same address, the sink has lost them, so the bases must be checked.
+        found = (self._has_records(state, base) for base in checked(bases))
+        if not self._renaming and (bases[-1].name == name or not any(found)):
             bases = skip_until(bases, skipped, uuid)
         return state, relative_to(bases, name)
 
-    def _choice(self, problem: str) -> str | None:
-        """Return the value of --acked, or None, and record that `problem` requires it."""
-        self._on_choice(problem)
-        return self._acked()
+    def _has_records(self, state: State, base: Base) -> bool:
+        with suppress(SinkError):
+            return bool(self._open(base.uuid, _unconfirmed(state), former_name=base.name))
+        self._open(self._queue.uuid, _unconfirmed(state))  # This raises if the whole sink is down.
+        return False
 
-    def _answer_sink(self, after: Position) -> str | None:
-        self._sink_asked = True
+    def _choice(self, problem: str) -> str | None:
+        """Return the value of --acked if it answers this question (I1, I2), or else None."""
+        # logd always skips, because it has no such option and its sink counts the lost lines.
+        if (choice := self._acked()) == "skip" and self._file.name == NAME:
+            if not self._skippable and not self._switching:
+                self._skippable.add(self._question(problem))
+            if self._question(problem) not in self._skippable:
+                return None
+        self._on_choice(problem)
+        return choice
+
+    def _question(self, problem: str) -> int:
+        """Return the value that identifies a question in the state file."""
+        return _native.xxh64(" ".join([*self._target, problem]).encode())
+
+    def _refusal(self, problem: str, message: str) -> SinkRefused:
+        error = SinkRefused(f"{self._queue.path}: {message}")
+        error._problem = problem
+        return error
+
+    def _answer_sink(self, problem: str, after: Position) -> str | None:
+        """Implement `Source.acked`. `problem` applies unless the sink names its own question."""
+        self._sink_asked, self._sink_problem = True, getattr(self._sink, "_problem", problem)
+        if self._renaming and self._acked() == "skip":
+            return None  # See I3.
+        if not self._file.state.sink or self._file.bases_lost:
+            # The question about the ledger counts as the first one, although it is asked later.
+            self._skippable = self._skippable or {self._question(_NO_LEDGER)}
         # The file and PostgreSQL sinks forget their progress as soon as they are told to resend. If
         # --strict forbids the resend because some items are gone, raise before that happens.
         if self._acked() == "resend" and getattr(self._sink, "_resends_everything", False):
             self._require_resendable(after)
-        return self._choice(_SINK_IS_UNSURE)
+        return self._choice(self._sink_problem)
 
     def _require_resendable(self, after: Position) -> None:
         """With --strict, raise if a record after this position can no longer be resent.
 
         `Reconciler` implements this method.
         """
-
-    def _require_choice(self, problem: str) -> str:
-        if (choice := self._choice(problem)) is None:
-            raise SinkRefused(
-                f"{self._queue.path}: {problem}. Pass --acked resend to "
-                "send the acked items again and count those that are no longer stored as lost, or "
-                "--acked skip to send only the queued items"
-            )
-        return choice
 
     def count_missing(self, found: Probe) -> int:
         """Return an upper bound on the number of acked items that a probed sink lacks."""
@@ -445,7 +503,7 @@ class Prober:
         source = Source(
             uuid, name, host, state.offset, queue._files_uuid, state.receipt, renamed
         )._replace(
-            acked=partial(self._answer_sink, share[0]),
+            acked=partial(self._answer_sink, _SINK_IS_UNSURE.format(name, uuid), share[0]),
             in_doubt=bool(self._file.state.in_doubt and state.receipt),
             heartbeat=self._heartbeat,
             notes=self._file.notes if any(share) else "",
@@ -460,11 +518,16 @@ class Prober:
         saved = self._file.state
         self._sent_range = share if (saved.sink, saved.name) == (state.sink, state.name) else (0, 0)
         descriptors.reserve_standard_streams()
-        with self.limit():
-            self._sink.close()
-            self._sink.open(source)
-            last = self._sink.last_offset()
-            omissions = self._load_omissions()
+        self._sink_problem = ""
+        try:
+            with self.limit():
+                self._sink.close()
+                self._sink.open(source)
+                last = self._sink.last_offset()
+                omissions = self._load_omissions()
+        except SinkError as error:
+            error._problem = self._sink_problem
+            raise
         self.unverified.update(dict.fromkeys(getattr(self._sink, "unverified", ())))
         self._stores_omissions, self._omissions = omissions is not None, omissions or Omissions()
         self._omitted.update(self._omissions.between(share[0], min(share[1], position_of(last))))

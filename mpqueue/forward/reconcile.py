@@ -49,7 +49,7 @@ from mpqueue._sinks.offsets import Offsets
 from mpqueue._util.plural import count
 from mpqueue.exceptions import CodecError, KeyMismatch, MpqueueError
 from mpqueue.forward import history
-from mpqueue.forward.probe import NO_END, Probe, Prober, address_of
+from mpqueue.forward.probe import NO_END, Probe, Prober
 from mpqueue.forward.record import Record
 from mpqueue.forward.sink import Sink, SinkError, SinkLost, SinkRefused, SinkUnavailable
 
@@ -73,6 +73,9 @@ _RESEND = (
 _RESTORED = (
     "the queue was restored from a backup, so it does not know whether the original queue later "
     "found that the sink had lost acked items, or may have lost them"
+)
+_NOT_ANSWERED = (
+    "This run did not apply --acked skip to this problem, because no earlier run had reported it"
 )
 
 _NO_FAILURES = (0, 0, 0, 0)
@@ -150,7 +153,7 @@ class Reconciler(Prober):
         is missing, save the sink's new receipt.
         """
         saved = self._file.state
-        current = saved.sink == address_of(self._sink) and self._name in (None, saved.name)
+        current = (saved.sink, saved.name) == self._target
         with self.saving_evidence() if current else nullcontext():
             found = self.probe()
         missing = self.count_missing(found) + self._count_forgotten()
@@ -244,7 +247,7 @@ class Reconciler(Prober):
             found = self._distrust_backup(found)
         ledger, file = self.ledger, self._file
         self._resends_by_choice = self._sink_asked and self._acked() == "resend"
-        self._sink_asked = False
+        asked, self._sink_asked = self._sink_asked, False
         # After a change of name, the sink may still have the records under the former name.
         renamed = self._renaming and self._acked() == "resend"
         for after, until in *found.overtaken, (found.position, ledger.confirmed):
@@ -259,21 +262,26 @@ class Reconciler(Prober):
         if (file.state.sink, file.state.name) != (state.sink, state.name):
             self._sink_is_new = True
             overtaken = overtaken._replace(exact=False)  # The records may be in another sink.
-            if found.bases and not found.bases[-1].uuid:
+            missing, skips = file.state.missing, bool(found.bases) and not found.bases[-1].uuid
+            if file.state.in_doubt and (skips or (file.state.sink != state.sink and not asked)):
+                # The previous sink reported a possible loss, which can no longer be checked.
+                missing = max(missing, ledger.count_missing(0))
+            if skips:
                 # The operator chose to skip the acked items, so the records that the previous sink
                 # is known to lack will not be resent.
-                overtaken = overtaken._replace(lost=overtaken.lost + file.state.missing)
-                self._skips_missing = bool(file.state.missing)
-            elif (hidden := file.state.missing - self.count_missing(found)) > 0:
+                overtaken = overtaken._replace(lost=overtaken.lost + missing)
+                self._skips_missing = bool(missing)
+            elif (hidden := missing - self.count_missing(found)) > 0:
                 # The new sink has records that are later than those that the previous sink lacked.
                 # That does not prove that it ever received the missing ones.
                 problem = f"the previous sink lacked up to {count(hidden, 'acked item')}"
                 if (choice := self._choice(problem)) is None:
-                    raise SinkRefused(
-                        f"{self._queue.path}: {problem}, which this sink may never have received. "
+                    raise self._refusal(
+                        problem,
+                        f"{problem}, which this sink may never have received. "
                         "To resend them, forward to the previous sink first. Otherwise, pass "
                         "--acked skip if this sink has them, or --acked resend to count them as "
-                        "lost"
+                        "lost",
                     )
                 if choice == "resend":
                     overtaken = overtaken._replace(lost=overtaken.lost + hidden)
@@ -303,6 +311,7 @@ class Reconciler(Prober):
             file.set_departures(self._departures())
         file.rebase(found.bases)
         file.bases_lost = False
+        file.set_questions(frozenset())
         # After a rollback of the queue, the sink has a higher count of lost items than the queue.
         # Catch up with it, so that the next run does not report the same loss again. `forgotten` is
         # subtracted here because _apply() adds it below.
@@ -385,7 +394,7 @@ class Reconciler(Prober):
 
     @contextmanager
     def saving_evidence(self) -> Iterator[None]:
-        """Save any evidence of a loss that comes with an error of the sink."""
+        """Save any evidence of a loss that comes with an error, and the question that it asks."""
         try:
             yield
         except SinkError as error:
@@ -398,7 +407,15 @@ class Reconciler(Prober):
             state = file.state._replace(receipt=distrust(file.state.receipt))
             if self._sink_asked and isinstance(error, (SinkRefused, SinkLost)):
                 state = state._replace(in_doubt=1)
-            if (bases, state) != (file.bases, file.state):
+            questions = file.questions
+            # No later --acked skip can answer the sink during a change of name (I3 in probe.py).
+            if error._problem and not (self._renaming and self._sink_asked):
+                question = self._question(error._problem)
+                questions |= {question}
+                if self._acked() == "skip" and question not in self._skippable:
+                    error.args = (f"{error}. {_NOT_ANSWERED}",)
+            if (bases, state, questions) != (file.bases, file.state, file.questions):
+                file.set_questions(questions)
                 if error._annotate:
                     file.annotate(error._annotate(file.notes))
                 file.rebase(bases)

@@ -20,6 +20,9 @@ A sink that cannot store the list either defines neither method or returns None 
 `_load_omissions()`. It may instead define `_read_back(first)`, which yields the offsets of the
 records that the sink still has, starting at `first`.
 
+A call of `Source.acked` normally asks about the records of one UUID and name. A built-in sink whose
+question concerns all of its storage describes that question in its `_problem` attribute.
+
 The `exec:` sink does not follow these rules. It cannot store an offset, and may receive a batch
 twice.
 """
@@ -76,6 +79,8 @@ class SinkError(MpqueueError):
     # The sink offset, if it is known despite the error, or (0, 0) if the sink has no records. For
     # SinkChanged, it is the offset on the new primary.
     _kept: Offset | None = None
+    # The question that this error asks the operator to answer with --acked, if any.
+    _problem = ""
 
     def _with_offset(self, offset: Offset | None) -> Self:
         self._kept = offset or (0, 0)

@@ -131,6 +131,7 @@ _CLAIM = (
     "ON CONFLICT (queue) DO UPDATE SET name = EXCLUDED.name, host = EXCLUDED.host "
     f"WHERE old.name = EXCLUDED.name OR old.epoch = 0 RETURNING {_SHOW_WARNINGS}"
 )
+_ROWS_IN_DOUBT = "the sink may have lost items that were not read"
 _NO_STANDBY = "no synchronous standby has confirmed the last commit; check pg_stat_replication"
 _MOVED = "another session has changed this queue's row in mpq_source, or altered a table"
 # Lists the tables that store rows, and any default partition that is itself partitioned.
@@ -347,6 +348,7 @@ class PostgresTables:
         checks = self._count_rows, partial(find_incomplete, self._session)
         receipt, changed = renew(self.receipt, identity, listing, last[1], empty, timeline, *checks)
         self._resends_everything = False  # On a former primary, only missing records are resent.
+        self._problem = "the server may be a former primary"
         if is_former_primary(self.receipt, receipt) and not self._acked():
             raise SinkUnavailable(
                 f"{self._server.address} is on an earlier timeline than the server that was used "
@@ -388,6 +390,7 @@ class PostgresTables:
 
     def _must_resend(self, replaced: bool) -> bool:
         self._resends_everything = True  # --acked resend at once resets the offset in mpq_source.
+        self._problem = _ROWS_IN_DOUBT
         if (choice := self._acked()) is None:
             problem = (
                 "mpq_message may have been replaced, truncated or rewritten, as a whole or in some "
@@ -437,6 +440,7 @@ class PostgresTables:
             except errors.DataCorrupted as error:
                 # This call makes the forwarder remember that rows may be lost, so that it still
                 # requires --acked after the database has been repaired.
+                self._problem = _ROWS_IN_DOUBT
                 self._acked()
                 raise SinkRefused(f"{_line(error)}; {CORRUPT}") from error
         if self._in_doubt or (replaced and (epoch or self._has_sent)):

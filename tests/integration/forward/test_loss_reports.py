@@ -302,6 +302,7 @@ def test_a_new_name_does_not_hide_a_possible_loss(
     with broker.client() as client:
         client.execute("TRUNCATE mpq_message")
     assert "truncated" in forward_once(broker.url, "--name=b", code=7)
+    assert "--name spool" in forward_once(broker.url, "--name=b", "--acked=skip", code=7)
     assert "1 resent" in forward_once(broker.url, "--name=b", "--acked=resend")
 
 

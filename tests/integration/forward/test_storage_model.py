@@ -29,6 +29,8 @@ GONE = b""  # The body of a record whose row was removed.
 class Tables(Broker):
     """A sink whose servers each store all of their streams in one table."""
 
+    _problem = "the table was replaced"
+
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self.tables = [b"first", b"second"]
@@ -100,9 +102,10 @@ class StorageWorld(World):
                 self.state_file.write_bytes(self.at_kill)
                 acked = None
             except SinkRefused as error:
-                assert acked is None, "a choice did not resolve the refusal"
+                is_new = "no earlier run had reported it" in str(error)
+                assert acked is None or is_new, "a choice did not resolve the refusal"
                 self.questions += 1
-                acked = answer
+                acked = "resend" if "cannot dismiss" in str(error) else answer
                 if acked == "skip" and "has no items from this queue" in str(error) and self.moved:
                     # The operator starts over, even if the original of this queue used the server.
                     self.elsewhere[self.broker.server, self.name] = set(self.accepted)
