@@ -305,9 +305,9 @@ class Prober:
                 return 0
             if position >= base.position:
                 verified[base] = base._replace(receipt=getattr(self._sink, "receipt", base.receipt))
-            elif base.name and not position and not self._renaming:
-                if self._acked() == "skip" and self._choice(self._describe_gone(base)):
-                    abandoned.append(base)
+            gone = base.name and not position and not self._renaming
+            if gone and self._acked() == "skip" and self._choice(self._describe_gone(base)):
+                abandoned.append(base)
             return position
 
         bases, gaps = check_bases(saved, offset_under)
