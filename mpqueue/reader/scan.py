@@ -253,7 +253,8 @@ class Scan:
                     yield from self._lost(expected, until, end, stop, epoch)
                 # A new epoch skips sequence numbers, which must not count as lost.
                 expected = max(expected, roll.base_seq)
-                end = layout.position(generation, layout.SEGMENT_FIRST)
+                # A repair can leave only padding in a segment, and padding is not a loss (W4).
+                end = layout.position(generation, scan.end)
             if first is not None:
                 headless = roll is None and not inside
                 if 0 <= expected < first.seq and (scan.first_gap or headless):
