@@ -178,6 +178,13 @@ def test_get_continues_past_undecodable_items_with_keep_or_skip(
         assert (stats.lost_items, stats.items_acked) == (0, 5)
 
 
+def test_a_single_get_continues_past_items_that_it_keeps(run: Run, broken: str, keys: str) -> None:
+    args = ("get", broken, "--key-file", keys, "--undecodable", "keep")
+    assert [run(*args).stdout for _ in range(3)] == [b"1\n", b"4\n", b"5\n"]
+    assert run(*args, code=8).stdout == b""
+    assert bodies(broken) == [b"planted", b"x" * 100]
+
+
 def test_skipping_never_drops_the_next_item(run: Run, broken: str, keys: str) -> None:
     run("set", broken, "max_attempts=1")
     done = run("get", broken, "--key-file", keys, "-n", "3", "--undecodable", "skip", code=8)

@@ -119,7 +119,9 @@ def run(args: argparse.Namespace) -> int:
             limit = max(len(queue), 1)
         batch = FILE_BATCH if output.stdout_is_file() else BATCH
         while not limit or writer.done < limit:
-            if limit == 1 and (writer.corrupt or writer.undecodable):
+            # Stopping at a kept item would block every later `get` at the same item.
+            failed = writer.corrupt or (writer.undecodable and args.undecodable != "keep")
+            if limit == 1 and failed:
                 break  # `if job=$(mpqueue get ...)` would discard an item, because of the status.
             wanted = min(limit - writer.done, batch) if limit else batch
             try:
@@ -307,7 +309,7 @@ class _ItemWriter:
         _release(self._kept)
         if self.corrupt:
             return exit_codes.CORRUPT
-        if self.undecodable:
+        if self.undecodable and not (self._single and self.done):
             return exit_codes.UNDECODABLE
         if self._dead_lettered() and not self.done:
             return exit_codes.DEAD_LETTERS

@@ -177,8 +177,8 @@ def _is_exported(entry: framing.Entry) -> bool:
 
 
 def _may_be_last_copy(entry: framing.Entry) -> bool:
-    """Return whether the entry comes from another subcommand than `export`, such as `get`."""
-    return bool(entry.checksum) and not _is_exported(entry)
+    """Return whether the entry comes from a subcommand that removes items, such as `get`."""
+    return bool(entry.checksum) and not entry.listed_by and not _is_exported(entry)
 
 
 class _Importer:
@@ -209,8 +209,10 @@ class _Importer:
         self._allow_plaintext = allow_plaintext
         # The _identity() of each stored item that has a deduplication key, loaded on first use.
         self._ids: set[bytes] | None = None
-        # The location of each unacked item by its _identity(), loaded on first use.
+        # The location of each unacked copy by its _identity(), loaded on first use.
         self._queued: dict[bytes, str] | None = None
+        self._floor: int | None = None  # The queue's floor, read at most once for each batch.
+        self._seq = 0  # The sequence number from the latest _claim(), or 0 for a duplicate.
         self._ticket: int | None = None  # The number of the flush that the puts so far need.
         self._skip, self._expected = skip
         self._skipped = 0
@@ -277,7 +279,7 @@ class _Importer:
                 "item was put. Pass the same input as before or, to resume from a new export, use "
                 "`mpqueue export --from SEQ` without --skip"
             )
-        before = self.done
+        before, self._floor = self.done, None
         try:
             self._put_all(entries[first:])
         finally:
@@ -330,9 +332,10 @@ class _Importer:
         claim, own, window = self._queue._claim, self._uuids, self._window
         codecs = (self._codec, None)
         for entry in entries:
-            body, headers, key, _, metadata, codec, location, _, id, content = entry
+            body, headers, key, _, metadata, codec, location, _, id, content, _ = entry
             edited = content != checksum(body, headers)
-            if edited or key or location or not id or id[:32] in own or codec not in codecs:
+            special = edited or key or location or not id or id[:32] in own or codec not in codecs
+            if special or self._queued is not None:  # Only _put_one() updates `_queued`.
                 yield entry
                 continue
             identity = self._identity(id, metadata.enqueued_at / 1e9 if metadata else 0, content)
@@ -386,6 +389,8 @@ class _Importer:
     def _put_one(self, entry: framing.Entry) -> bytes | None:
         """Put the item unless it is a duplicate. Return the deduplication key used, or None."""
         content, entry = checksum(entry.body, entry.headers), self._encrypted(entry)
+        if entry.listed_by == "dead" and not self._window:
+            entry = entry._replace(key=None)  # Dead-lettering has released the key.
         if entry.metadata is None or not entry.id:
             key = entry.key if self._window else None
             self._claim(entry, key)
@@ -396,15 +401,19 @@ class _Importer:
             id = self._new_id(entry.id, content)
             metadata = metadata._replace(origin=extension.pack_origin(id))
             entry = entry._replace(id=id, metadata=metadata)
-        item, before = (entry.id, metadata.enqueued_at / 1e9, content), self._put
+        item = entry.id, metadata.enqueued_at / 1e9, content
         identity = self._identity(*item, entry.location)
         key = self._put_once(entry, identity, own)
         if (
-            self._put == before
+            not self._seq
             and _may_be_last_copy(entry)
             and not self._has_copy(self._identity(*item), entry.location)
         ):
             key = self._put_once(entry, identity + os.urandom(8).hex().encode(), True)
+        if self._seq and self._queued is not None:
+            self._queued[self._identity(*item)] = f"{self._queue.uuid}:{self._seq}"
+            if self._put % export_format.KEY_WINDOW == 0:
+                self._queued = None  # Limit the memory that a long-running import uses.
         return key
 
     def _put_once(self, entry: framing.Entry, identity: bytes, returning: bool) -> bytes | None:
@@ -474,9 +483,15 @@ class _Importer:
             with inspect(self._queue.path) as view:
                 locate = framing.locator(view.meta)
                 self._queued = {
-                    id: locate(each) for each in view.items() for id in self._identities(each)
+                    id: location
+                    for each in view.items()
+                    if (location := locate(each))  # An item that never moved is not a copy.
+                    for id in self._identities(each)
                 }
-        return self._queued.get(identity, source) != source
+        if self._floor is None:
+            self._floor = self._queue.stats().floor
+        found = self._queued.get(identity, source)
+        return found != source and int(found.rpartition(":")[2]) >= self._floor
 
     def _identities(self, record: QueueRecord) -> list[bytes]:
         """Return the identities that match a stored item, or none if it cannot be decrypted."""
@@ -534,6 +549,7 @@ class _Importer:
                     output.report(f"waiting: {error}")
         self._need_flush(ticket)
         self._put += seq != 0
+        self._seq = seq
         return seq != 0
 
     def _need_flush(self, ticket: int | None) -> None:

@@ -103,13 +103,15 @@ def _from_json(value: Mapping[str, Any]) -> framing.Entry:
         _attempts(value),
         _history(value),
     )
-    location = _location(value.get("location", ""))
+    location, peeked = _location(value.get("location", "")), value.get("peeked")
     return entry._replace(
         key=_key(value),
         metadata=metadata,
         location=location,
         id=_id_of(metadata),
         checksum=str(value.get("checksum", "")),
+        # Without its location, a dead letter cannot be distinguished from the original item.
+        listed_by="dead" if location and "dead_at" in value else "peek" if peeked else "",
     )
 
 
@@ -146,6 +148,7 @@ def _from_line(line: bytes) -> framing.Entry | None:
                     None,
                     item.id,
                     item.checksum,
+                    "",
                 ),
             )
     except (ValueError, msgspec.DecodeError):

@@ -78,6 +78,8 @@ class Entry(NamedTuple):
     """The text of the item ID that is packed in `metadata.origin`."""
     checksum: str = ""
     """The checksum that the body and headers had when the item was exported, if known."""
+    listed_by: str = ""
+    """The subcommand, "peek" or "dead", if one of these listed the item without removing it."""
 
     def delay(self, minimum: float | None = None) -> float | None:
         """Return the seconds until the item is due, but at least `minimum`.

@@ -8,6 +8,8 @@ import pytest
 
 import mpqueue
 from forked_cli import run_cli
+from mpqueue.cli.commands.import_ import _Importer
+from mpqueue.cli.formats import export_format
 
 
 @pytest.fixture(autouse=True)
@@ -76,3 +78,43 @@ def test_a_listing_is_imported_like_an_export(writer: str, source: str) -> None:
     expected, found = (json.loads(cli(f"export {path}")) for path in (source, "b"))
     for name in "id", "key", "attempts", "failures":
         assert found.get(name) == expected.get(name), name
+
+
+@pytest.mark.parametrize("writer", ["peek", "dead list"])
+def test_a_repeated_listing_does_not_run_a_job_again(writer: str) -> None:
+    with mpqueue.Queue("a") as queue, queue.consumer() as consumer:
+        queue.put_many([b"job", b"job"])
+        consumer.reserve().dead_letter()
+    for expected in 1, 0:
+        cli("import b", cli(f"{writer} a --json"))
+        with mpqueue.Queue("b") as queue, queue.consumer() as consumer:
+            assert len(list(consumer.drain(ack="on_read"))) == expected
+
+
+def test_a_listed_dead_letter_needs_no_key_window() -> None:
+    with mpqueue.Queue("a", key_window=8) as queue, queue.consumer() as consumer:
+        queue.put(b"job", key="order")
+        consumer.reserve().dead_letter()
+    cli("init b")
+    cli("import b", cli("dead list a --json"))
+    assert cli("get b") == b"job\n"
+
+
+def test_lines_that_are_repeated_in_one_input_are_imported_once() -> None:
+    cli("put a", b"1\n2\n")
+    first, second = cli("get a -n all --jsonl").splitlines(keepends=True)
+    for _ in range(2):
+        cli("import b", first * 2 + second * 2)
+        assert cli("get b -n all") == b"1\n2\n"
+
+
+def test_a_running_import_notices_that_the_first_copy_is_gone() -> None:
+    cli("put a", b"job")
+    entry = export_format._from_line(cli("get a --jsonl"))
+    assert entry is not None
+    with mpqueue.Queue("b", key_window=8) as queue, queue.consumer() as consumer:
+        importer = _Importer(queue, (0, ""), False, True, None)
+        for _ in range(3):
+            importer.put([entry, entry])
+            importer.flush()
+            assert len(list(consumer.drain(ack="on_read"))) == 1
