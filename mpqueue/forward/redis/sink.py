@@ -681,6 +681,12 @@ class RedisStream:
         # A promotion sets master_replid2. Unlike master_replid, it is not changed by a backup.
         term = f"{info.get('run_id')} {info.get('master_replid2')}"
         self._term = _native.xxh64(term.encode()) if "run_id" in info else 0
+        # Earlier versions saved a hash of master_replid. An upgrade must not look like a failover.
+        former = _native.xxh64(f"{info.get('run_id')} {info.get('master_replid')}".encode())
+        if self._deficits[self._key][0] == former:
+            self._deficits[self._key] = self._term, self._deficits[self._key][1]
+        if self._histories[self._key].term == former:
+            self._histories[self._key] = self._histories[self._key]._replace(term=self._term)
         self._rollback_risk = ""
         if self._primary.topology in ("sentinel", "cluster") or replicas.count(self._client, info):
             self._rollback_risk = "a failover, because replication is asynchronous"

@@ -460,3 +460,29 @@ def test_a_redis_backup_is_neither_a_failover_nor_a_replica(
         text = forward_once(server.url, code=code)
         assert ("at least 3 items were removed" in text) == bool(code)
         assert "failover" not in text
+
+
+@pytest.mark.parametrize(("kept", "code"), [(8, 0), (5, 7)])
+def test_an_upgrade_is_not_mistaken_for_a_failover(
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    monkeypatch: pytest.MonkeyPatch,
+    kept: int,
+    code: int,
+) -> None:
+    def use_former_id(sink: object, info: dict[str, object]) -> None:
+        info["master_replid2"] = info["master_replid"]
+
+    open_queue().put_many([b"x"] * 10)
+    for server in run_server("redis"):
+        with server.client() as client, monkeypatch.context() as patch:
+            patch.setattr("mpqueue.forward.redis.sink.RedisStream._check_role", use_former_id)
+            forward_once(server.url)
+            key, _ = read(client, 2)
+            forward_once(server.url)
+            client.xtrim(key, kept, approximate=False)
+            client.xreadgroup("g", "reader", {key: ">"}, 2, noack=True)
+            if client.xinfo_groups(key)[0]["entries-read"] == 7:
+                pytest.skip("this version of Redis counts skipped entries as read")
+        text = forward_once(server.url, code=code)
+        assert ("at least 3 items were removed" in text) == bool(code)
