@@ -131,7 +131,11 @@ class Audit:
         return saved is not None and state == (saved.inode, saved.size, saved.mtime)
 
     def recorded_in(self, saved: Checkpoint) -> Checkpoint:
-        """Return the checkpoint with this object's state added, and drop the cached scan."""
+        """Return a copy of `saved` that has this audit's `first`, `mtime` and `stamp`.
+
+        The copy's `owed` field is the highest sequence number that was ever written, minus
+        `saved.seq`. The cached scan of the files is discarded.
+        """
         self._scanned = None
         self._highest = max(self._highest, saved.seq)
         owed = self._highest - saved.seq

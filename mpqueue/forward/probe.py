@@ -444,7 +444,8 @@ class Prober:
         if self._renaming and self._acked() == "skip":
             return None  # See I3.
         if not self._file.state.sink or self._file.bases_lost:
-            # The question about the ledger counts as the first one, although it is asked later.
+            # If no problem has been reported, --acked skip applies to only one. Apply it to the
+            # missing ledger, although the sink reports its own problem first.
             self._skippable = self._skippable or {self._question(_NO_LEDGER)}
         # The file and PostgreSQL sinks forget their progress as soon as they are told to resend. If
         # --strict forbids the resend because some items are gone, raise before that happens.

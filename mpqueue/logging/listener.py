@@ -153,7 +153,9 @@ class QueueListener(logging.handlers.QueueListener):
         self._renew_at = 0.0
         self._reported_backlog = False
         self._overflowing: list[Output] = []  # The failed handlers that blocked a working one.
-        self._dropped = queue.stats().items_dropped  # The drops before the start or last overflow.
+        # The value of `items_dropped` at the start, or when the handlers last recovered from an
+        # overflowing backlog.
+        self._dropped = queue.stats().items_dropped
         methods = [getattr(each, "__func__", None) for each in (self.handle, self.prepare)]
         self._is_customized = methods != _STANDARD_METHODS
         self._acks_wait = queue.options.durability == "sync"

@@ -122,7 +122,9 @@ def run(args: argparse.Namespace) -> int:
             # Stopping at a kept item would block every later `get` at the same item.
             failed = writer.corrupt or (writer.undecodable and args.undecodable != "keep")
             if limit == 1 and failed:
-                break  # `if job=$(mpqueue get ...)` would discard an item, because of the status.
+                # Do not take another item. The exit code will be nonzero, so a script that uses
+                # `if job=$(mpqueue get ...)` would ignore that item although it was acked.
+                break
             wanted = min(limit - writer.done, batch) if limit else batch
             try:
                 items = _wait_for_items(consumer, wanted, timeout)

@@ -235,7 +235,10 @@ class Messages:
             seq = end + bool(found)
 
     async def _first_unsynced(self, first: int, last: int) -> int:
-        """Return the first number from `first` on that a power cut after `last` can affect."""
+        """Return the number of the oldest message that may have been unflushed when `last` arrived.
+
+        The result is at least `first`.
+        """
 
         async def time_of(seq: int) -> datetime | None:
             found = await self._reader(">").next(seq)

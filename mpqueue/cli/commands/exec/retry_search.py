@@ -33,7 +33,8 @@ class RetrySearch:
     def record(self, items: Items, succeeded: bool) -> int:
         """Return how many earlier commands exited with 75 for this batch, and reset that count.
 
-        Call this when a command ends. If it succeeded, two splits are added to the budget.
+        Call this when a command ends. Each success allows the search to bisect batches two more
+        times, up to its initial limit.
         """
         self._budget = min(self._depth, self._budget + 2 * succeeded)
         return max(self._refusals.pop(item.id, 0) for item in items) if self._refusals else 0

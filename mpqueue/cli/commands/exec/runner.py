@@ -109,8 +109,8 @@ class Runner(Supervisor):
         self._resume_at = math.inf  # The end of a pause in which no command starts, if any.
         self._search = RetrySearch(args.batch or 1)
         self._probe: Command | None = None  # The command that is running a part of the search.
-        # The command that is watched in order to warn the user if it succeeds without reading
-        # stdin. Only the first command is watched or, if it fails, the next one to start.
+        # The user is warned if this command succeeds without reading stdin. Initially, the first
+        # command is watched. Whenever the watched command fails, the next one to start replaces it.
         self._watched: Command | None = None
 
     def busy(self) -> Collection[Command]:
