@@ -58,19 +58,23 @@ class Feed:
         self._current = prefetched or self._reserve(linger, timeout)
         return self._current
 
-    def prefetch(self) -> None:
+    def prefetch(self) -> list[Record]:
         """Reserve the next batch without waiting, if the current batch has `max_items` items.
 
         A full batch suggests that more items are waiting. If reserving raises a queue error or
         OSError, the error is saved for `take()` to raise.
+
+        Return the records that this call has reserved, so that the sink can prepare to send them.
         """
         self._settled = None
         backlog = self._current and len(self._current.items) == self._max_items
         if backlog and self._prefetched is None:
             try:
                 self._prefetched = self._reserve(0, 0)
+                return self._prefetched.records if self._prefetched else []
             except (MpqueueError, OSError) as error:
                 self._prefetched = error
+        return []
 
     def release(self) -> None:
         """Return the unsettled items of the current and the prefetched batch to the queue."""

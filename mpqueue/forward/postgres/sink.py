@@ -184,6 +184,7 @@ _BEGIN_OF_ROW = struct.Struct(">hi16siqi")  # The prefix shared by all rows of a
 _MIDDLE_OF_ROW = struct.Struct(">qiqii")  # From seq to the length of the payload, without headers.
 _NULL = -1  # The field length that represents NULL.
 _CHUNK = 256
+_AHEAD_MAX = 4 << 20  # Limits the extra memory for encoding a batch in advance, in bytes.
 _BODY = attrgetter("body")
 _BODY_MAX = (1 << 30) - (1 << 20)
 
@@ -223,7 +224,7 @@ class PostgresTables:
         keys = ("user", "host", "port", "dbname", "options", "hostaddr", "service")
         self.address = "postgresql " + " ".join(f"{k}={given[k]}" for k in keys if k in given)
         self._server_options = str(given.get("options", ""))
-        self.prefetch: Callable[[], None] = lambda: None
+        self.prefetch: Callable[[], Sequence[Record]] = list
         self._url = url
         # Refuse values such as "any", with which libpq could choose the same read-only standby on
         # every connection.
@@ -261,6 +262,7 @@ class PostgresTables:
     def open(self, source: Source) -> None:
         """Implement `Sink.open`."""
         self.close()
+        self._encoded: tuple[Sequence[Record], bytes] = (), b""  # The next batch and its rows.
         self._source_name, self.receipt, self._acked = source.name, source.receipt, source.acked
         self._decrypted, self._in_doubt = bool(source.decrypted_from), source.in_doubt
         self._has_sent = source.confirmed is not None
@@ -594,16 +596,21 @@ class PostgresTables:
             condition += b" AND " + requirements.PLAIN
         move = _MOVE % (*offset, *self._offset, key, name, condition, CHANNEL.encode(), name)
         copy = Copy(self._session.pgconn, move + _COPY + verify)
-        first = _BEGIN + self._rows(batch[:_CHUNK])
+        (head, rows), self._encoded = self._encoded, ((), b"")
+        if head is not batch:
+            rows = self._rows(head := batch[:_CHUNK])
         if copy.wait_ready() != 1:
             copy.end(_MOVED.encode())
         else:
-            copy.write(first)
-            for at in range(_CHUNK, len(batch), _CHUNK):  # Encode while the server is working.
-                copy.write(self._rows(batch[at : at + _CHUNK]))
-            copy.write(_END)
+            data = _BEGIN + rows
+            for at in range(len(head), len(batch), _CHUNK):  # Encode while the server is working.
+                copy.write(data)
+                data = self._rows(batch[at : at + _CHUNK])
+            copy.write(data + _END)
             copy.end()
-            self.prefetch()
+            # Encode the next batch during the commit, so that the server need not wait for it.
+            if (upcoming := self.prefetch()) and sum(map(len, map(_BODY, upcoming))) <= _AHEAD_MAX:
+                self._encoded = upcoming, self._rows(upcoming)
         return copy.wait_committed()
 
     def _rows(self, batch: Sequence[Record]) -> bytes:

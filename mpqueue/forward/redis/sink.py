@@ -111,7 +111,7 @@ class RedisStream:
     def __init__(self, url: str, options: SinkOptions) -> None:
         self._primary = Primary(url, options.timeout_s)
         self.name, self.address = self._primary.name, self._primary.address
-        self.prefetch: Callable[[], None] = lambda: None
+        self.prefetch: Callable[[], object] = lambda: None
         self._options = options
         self.write_timeout = self._primary.timeout_s
         self._client: Any = None

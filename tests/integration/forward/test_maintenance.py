@@ -238,3 +238,15 @@ def test_a_recreated_column_is_a_possible_loss(
             client.execute(f"ALTER TABLE mpq_message DROP {name}, ADD {name} {kind}")
             assert "may have been lost" in forward_once(server.url, code=7)
             forward_once(server.url, "--acked=skip")
+
+
+def test_rows_that_were_encoded_in_advance_are_not_sent_for_another_batch(
+    open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    q, good = open_queue(), [b"%d" % number for number in range(2600)]
+    with server("postgres") as postgres, postgres.client() as client:
+        forward_once(postgres.url, "--create")
+        client.execute("ALTER TABLE mpq_message ADD CHECK (payload <> 'bad')")
+        q.put_many([*good[:600], b"bad", *good[600:]])
+        forward_once(postgres.url, code=9)
+        assert bodies(postgres, q) == good
