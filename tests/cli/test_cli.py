@@ -260,6 +260,24 @@ def test_get_skips_and_reports_a_corrupt_item(run: Run, path: str) -> None:
     run("get", path, code=1)
 
 
+@pytest.mark.parametrize("before", [1, 256, 260])
+def test_a_counted_get_reports_corruption_without_taking_items(
+    run: Run, path: str, before: int
+) -> None:
+    """`while jobs=$(mpqueue get -n 300 spool)` discards the output of a command that fails."""
+    run("put", path, stdin=b"a\n" * before + b"b\nc\n")
+    run("seal", path)
+    corrupt_item(path, before)
+    outputs = [run("get", path, "-n", "300", code=code).stdout for code in (0, 5, 0)]
+    assert outputs == [b"a\n" * before, b"", b"c\n"]
+
+
+def test_a_counted_get_reports_a_separator_without_taking_items(run: Run, path: str) -> None:
+    run("put", path, "--null", stdin=b"a\0b\nb\0c\0")
+    assert [run("get", path, "-n", "3", code=code).stdout for code in (0, 2)] == [b"a\n", b""]
+    assert run("get", path, "-n", "3", "--null").stdout == b"b\nb\0c\0"
+
+
 def test_doctor_reports_findings_and_detects_corruption(run: Run, path: str) -> None:
     run("put", path, stdin=b"a\nb\nc\n")
     advice = json.loads(run("doctor", path, "--json").stdout)

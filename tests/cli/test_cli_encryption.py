@@ -185,9 +185,18 @@ def test_a_single_get_continues_past_items_that_it_keeps(run: Run, broken: str, 
     assert bodies(broken) == [b"planted", b"x" * 100]
 
 
+def test_a_counted_get_leaves_an_undecryptable_item_to_the_next_get(
+    run: Run, broken: str, keys: str
+) -> None:
+    args = ("get", broken, "--key-file", keys, "-n", "5")
+    assert run(*args).stdout == b"1\n"
+    assert run(*args, code=8).stdout == b""
+    assert len(bodies(broken)) == 4
+
+
 def test_skipping_never_drops_the_next_item(run: Run, broken: str, keys: str) -> None:
     run("set", broken, "max_attempts=1")
-    done = run("get", broken, "--key-file", keys, "-n", "3", "--undecodable", "skip", code=8)
+    done = run("get", broken, "--key-file", keys, "-n", "3", "--undecodable", "skip")
     assert done.stdout == b"1\n4\n5\n"
 
 

@@ -3,6 +3,10 @@
 If stdout is a pipe or a Unix socket, an item is acked only after the reader has read it. The next
 item is not written until then, so a reader such as `head` cannot buffer items and discard them.
 To ack an item only after it has been processed, use `mpqueue exec`.
+
+A script such as `if jobs=$(mpqueue get -n 10 spool)` discards the output of a command that fails.
+A *counted* get, which has a numeric limit and no --follow, therefore handles a bad item as read(2)
+handles an error. It succeeds with the items that precede the bad one, and the next get fails.
 """
 
 from __future__ import annotations
@@ -31,7 +35,7 @@ from mpqueue.cli.support import (
     stdout_pipe,
 )
 from mpqueue.codecs.registry import require_key
-from mpqueue.exceptions import CodecError, Corrupt, MpqueueError, Sealed, StaleItem
+from mpqueue.exceptions import CodecError, Corrupt, KeyMismatch, MpqueueError, Sealed, StaleItem
 
 EXAMPLES = """
 # Wait up to ten seconds for one item.
@@ -105,6 +109,7 @@ def run(args: argparse.Namespace) -> int:
         )
     follow = args.follow
     limit = args.count if args.count is not None else (0 if follow else 1)
+    counted = limit == 1 or (limit > 0 and not follow)
     timeout = args.timeout if args.timeout is not None else (None if follow else 0.0)
     with (
         progress_bar.shown(not follow and progress_bar.stdout_is_hidden()),
@@ -112,26 +117,29 @@ def run(args: argparse.Namespace) -> int:
         queue.consumer(wait=args.wait) as consumer,
         contextlib.ExitStack() as stack,
     ):
-        writer = _ItemWriter(consumer, args.format, args.undecodable, single=limit == 1)
+        writer = _ItemWriter(consumer, args.format, args.undecodable, limit == 1, counted)
         stack.callback(writer.report_dead_letters)
         if not (limit or follow or timeout):
             # Get at most as many items as are queued now, even if the reader keeps adding more.
             limit = max(len(queue), 1)
         batch = FILE_BATCH if output.stdout_is_file() else BATCH
         while not limit or writer.done < limit:
-            # Stopping at a kept item would block every later `get` at the same item.
-            failed = writer.corrupt or (writer.undecodable and args.undecodable != "keep")
-            if limit == 1 and failed:
-                # Do not take another item. The exit code will be nonzero, so a script that uses
-                # `if job=$(mpqueue get ...)` would ignore that item although it was acked.
+            if counted and writer.corrupt:
+                break
+            if counted and writer.done and _next_is_corrupt(consumer):
+                output.report(f"{args.path}: stopped at a corrupt item; run `get` again to skip it")
                 break
             wanted = min(limit - writer.done, batch) if limit else batch
+            items: list[mpqueue.Item] = []
             try:
-                items = _wait_for_items(consumer, wanted, timeout)
+                items = _wait_for_items(consumer, 1 if counted else wanted, timeout)
+                if counted and items:
+                    _extend_until_corruption(consumer, items, wanted)
             except Sealed:
                 return writer.end(exit_codes.OK if follow else exit_codes.SEALED)
             except Corrupt as error:
                 # The consumer has already skipped the corrupt items and can continue.
+                _release(items)
                 writer.corrupt = True
                 output.report(str(error))
                 continue
@@ -150,10 +158,13 @@ def run(args: argparse.Namespace) -> int:
 class _ItemWriter:
     """Writes and acks items, and records the errors that determine the exit code."""
 
-    def __init__(self, consumer: mpqueue.Consumer, form: str, policy: str, single: bool) -> None:
+    def __init__(
+        self, consumer: mpqueue.Consumer, form: str, policy: str, single: bool, counted: bool
+    ) -> None:
         self._separator = framing.SEPARATORS.get(form)
         self._ending = pipe_format.ENDINGS.get(form)
         self._single = single
+        self._counted = counted
         self._omits_headers = form != "jsonl"
         self._consumer = consumer
         self._durable = consumer.queue.options.durability != "none"
@@ -187,11 +198,11 @@ class _ItemWriter:
             queues.report_dead_letters(self._consumer.queue.path, self._dead_lettered())
 
     def write(self, items: list[mpqueue.Item]) -> bool:
-        """Write and ack the items. Return False if an undecodable item must stop the command.
+        """Write and ack the items. Return False if a bad item must stop the command.
 
-        Raise UsageError at an item that contains the format's separator, unless only one item was
-        requested. If writing stops early, the remaining items return to the queue without counting
-        an attempt.
+        Raise an error at an item that contains the format's separator or needs a missing key,
+        unless this is a counted get that has already written an item. If writing stops early, the
+        remaining items return to the queue without counting an attempt.
         """
         # Extend the leases, so that they do not expire while stdout is being read slowly.
         for item in items if self._leased else ():
@@ -204,8 +215,11 @@ class _ItemWriter:
             raise
         if error is not None:
             _release([*self._kept, *items])
-            if isinstance(error, exit_codes.UsageError):
-                raise error
+            if isinstance(error, exit_codes.UsageError | KeyMismatch):
+                if not (self._counted and self.done):
+                    raise error
+                output.report(str(error))
+                return False
             output.report(
                 "stopped at this item, which stays queued; use --undecodable keep to continue past "
                 "it, --undecodable skip to delete it, or --undecodable dead to dead-letter it"
@@ -253,7 +267,10 @@ class _ItemWriter:
                 body = bytes(item.value)
             except CodecError as failure:
                 if self._policy != "keep":
-                    require_key(self._consumer.queue, item.body)
+                    try:
+                        require_key(self._consumer.queue, item.body)
+                    except KeyMismatch as mismatch:
+                        return mismatch
                 self.undecodable = True
                 output.report(str(failure))
                 if self._policy == "stop":
@@ -309,9 +326,11 @@ class _ItemWriter:
         `if_empty` is the exit code to use if no item was written and no error occurred.
         """
         _release(self._kept)
+        if self._counted and self.done:
+            return exit_codes.OK
         if self.corrupt:
             return exit_codes.CORRUPT
-        if self.undecodable and not (self._single and self.done):
+        if self.undecodable:
             return exit_codes.UNDECODABLE
         if self._dead_lettered() and not self.done:
             return exit_codes.DEAD_LETTERS
@@ -324,6 +343,31 @@ def _release(items: list[mpqueue.Item]) -> None:
         with contextlib.suppress(MpqueueError):  # Do not mask the original error.
             if not item.settled:
                 item.release()
+
+
+def _next_is_corrupt(consumer: mpqueue.Consumer) -> bool:
+    """Return whether the next reserve would skip corruption, which is reported only once."""
+    try:
+        with contextlib.suppress(Sealed):
+            consumer.peek()
+    except Corrupt:
+        return True
+    return False
+
+
+def _extend_until_corruption(
+    consumer: mpqueue.Consumer, items: list[mpqueue.Item], wanted: int
+) -> None:
+    """Append ready items to `items` until it has `wanted` items or the next one is corrupt."""
+    size = 0
+    with contextlib.suppress(Sealed):
+        while len(items) < wanted:
+            size += len(items[-1].body)
+            if size >= BATCH_BYTES or _next_is_corrupt(consumer):
+                return
+            if not (more := consumer.reserve_many(1, timeout=0)):
+                return
+            items += more
 
 
 def _wait_for_items(

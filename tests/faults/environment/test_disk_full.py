@@ -512,9 +512,7 @@ def test_an_undecodable_item_stays_queued_without_blocking_others(
 
     run(FILL + "fill()", path)
     result = consume()
-    assert (
-        result.returncode == {"logd": exit_codes.IO_ERROR, "get": exit_codes.UNDECODABLE}[command]
-    )
+    assert result.returncode == {"logd": exit_codes.IO_ERROR, "get": exit_codes.OK}[command]
     assert "stays queued" in result.stderr
     assert out.read_text() == "before\nafter\n"
     (disk / "filler").unlink()
