@@ -23,8 +23,8 @@ endif()
 add_library(mpqcore STATIC
   base/array.c base/checksum.c base/descriptor.c base/error.c base/io.c base/linux.c base/mutex.c
   base/names.c
-  shm/config.c shm/control.c shm/file_lock.c shm/handle.c shm/lock.c shm/member.c shm/meta.c
-  shm/options.c shm/semaphore.c shm/sigbus.c shm/sigbus_unwind.c shm/wait.c
+  shm/config.c shm/control.c shm/dead_process.c shm/file_lock.c shm/handle.c shm/member.c shm/meta.c
+  shm/options.c shm/robust_lock.c shm/semaphore.c shm/sigbus.c shm/sigbus_unwind.c shm/wait.c
   log/disk_usage.c log/flush.c log/flush_timer.c log/frame.c log/generations.c log/mark.c
   log/quarantine.c log/segment.c log/segment_check.c log/segment_delete.c
   log/segment_prepare.c log/sigterm.c
@@ -36,8 +36,8 @@ add_library(mpqcore STATIC
   ack/fairness.c ack/trim.c ack/window.c
   retry/compaction.c retry/dead_letter.c retry/isolation.c retry/item_copy.c retry/lease.c
   retry/lease_start.c retry/nack.c retry/redrive.c retry/requeue.c
-  consumer/consumer.c consumer/copies.c consumer/notify_fd.c consumer/peek.c consumer/reserve.c
-  consumer/reserve_fast.c consumer/reserve_wait.c consumer/scan.c
+  consumer/consumer.c consumer/copies.c consumer/notify_fd.c consumer/ordered_scan.c consumer/peek.c
+  consumer/reserve.c consumer/reserve_fast.c consumer/reserve_wait.c consumer/resume_unacked.c
   recovery/loss_bounds.c recovery/rebuild.c recovery/rebuild_commit.c recovery/rebuild_dedup.c
   recovery/rebuild_held.c recovery/rebuild_map.c recovery/rebuild_scan.c recovery/recover.c
   recovery/segment_sweep.c recovery/upgrade.c recovery/version.c

@@ -421,9 +421,9 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         size, deadline = 0, _deadline(timeout)
         try:
             while len(items) < n:
-                room = max_bytes - size if items and max_bytes is not None else math.inf
+                remaining = max_bytes - size if items and max_bytes is not None else math.inf
                 with self._reserve_lock:
-                    item = self._next(deliver=True, max_bytes=room)
+                    item = self._next(deliver=True, max_bytes=remaining)
                     if item is not None and item._delivery is None:
                         self._return_all([item.seq])
                         break

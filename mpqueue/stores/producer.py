@@ -269,8 +269,8 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         seqs: list[int] = []
         at = 0
         while at < len(bodies):
-            room = len(bodies) if self.capacity is None else self.capacity - self._depth
-            limit = max(1, min(room, layout.BATCH_MAX))
+            remaining = len(bodies) if self.capacity is None else self.capacity - self._depth
+            limit = max(1, min(remaining, layout.BATCH_MAX))
             # Wait for space only when putting a single item, because several might never fit.
             part, left = bodies[at : at + limit], 0 if limit > 1 else time_left(deadline)
             try:

@@ -215,7 +215,7 @@ static void count_range(struct mpq_consumer *consumer, const struct lost_range *
 }
 
 /* Counts the items from `position` to the end of its segment. This function must find the same lost
- * ranges as step() in consumer/scan.c. */
+ * ranges as step() in consumer/ordered_scan.c. */
 static void count_segment(struct mpq_consumer *consumer, uint64_t position,
                           const struct mpq_tail_snapshot *tail, struct backlog *found)
 {

@@ -2,8 +2,8 @@
  *
  * Slow, delayed and failing items do not block the others: a ready item is delivered even if the
  * queue or the disk is full. The C core pauses delivery only for isolation (retry/isolation.c) and
- * for an unfinished put (consumer/scan.c). The ack window, a bitmap of the acks of recently read
- * items, has a fixed size, so it must be able to move past an item that is not acked yet.
+ * for an unfinished put (consumer/ordered_scan.c). The ack window, a bitmap of the acks of recently
+ * read items, has a fixed size, so it must be able to move past an item that is not acked yet.
  *
  * The window start passes resolved items. It also passes an unresolved item, which then becomes
  * held (see held.c), in three cases:

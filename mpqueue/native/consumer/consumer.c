@@ -1,11 +1,7 @@
 /* consumer.c - Acquire and release the consumer role.
  *
  * I1. At most one handle has the role. It holds a file lock that the kernel releases if the process
- *     dies.
- * I2. Only the consumer's memory records which items are in flight, so a new consumer treats them
- *     like any other unresolved items. Their attempt counts are kept (see ack/attempts.c).
- * I3. Acks are stored in the control file, which survives a process crash, and in the cursor file,
- *     which survives a reboot. */
+ *     dies. */
 #include "consumer/consumer.h"
 
 #include <pthread.h>
@@ -14,6 +10,7 @@
 #include "base/descriptor.h"
 #include "base/error.h"
 #include "shm/control.h"
+#include "shm/dead_process.h"
 #include "shm/file_lock.h"
 #include "shm/handle.h"
 #include "shm/member.h"
@@ -22,86 +19,13 @@
 #include "ack/attempts.h"
 #include "ack/cursor.h"
 #include "ack/failure_history.h"
-#include "ack/held_load.h"
 #include "ack/inflight.h"
 #include "ack/reclaim.h"
 #include "ack/corruption.h"
 #include "retry/dead_letter.h"
 #include "retry/lease.h"
-#include "consumer/copies.h"
 #include "consumer/notify_fd.h"
-
-static bool window_is_corrupt(const struct mpq_queue *queue)
-{
-    for (uint32_t i = 0; i < queue->window_words; i++) {
-        uint64_t value = mpq_load(queue->window[i].value);
-        uint64_t complement = mpq_load(queue->window[i].complement);
-        if (value != ~complement && (value != 0 || complement != 0))
-            return true;
-    }
-    return false;
-}
-
-static mpq_status load_state(struct mpq_consumer *consumer, struct mpq_error *error)
-{
-    struct mpq_queue *queue = consumer->queue;
-    struct mpq_control *control = queue->control;
-    mpq_status status = mpq_check_control(queue, error);
-    if (status == MPQ_OK && !mpq_consumer_record_is_valid(control))
-        status = mpq_fail_overwritten(queue, error);
-    if (status != MPQ_OK)
-        return status;
-    consumer->record = mpq_consumer_record_read(control);
-    struct mpq_consumer_snapshot *record = &consumer->record;
-    /* Repeat the last committed update of the ack bitmap. The previous consumer may have died after
-     * committing that update but before applying it. */
-    bool recount = false;
-    if (record->word_index < queue->window_words) {
-        struct mpq_window_word *word = &queue->window[record->word_index];
-        if (record->word_value != 0) {
-            mpq_store(word->value, record->word_value);
-            mpq_store(word->complement, ~record->word_value);
-        }
-        recount = window_is_corrupt(queue);
-    }
-    mpq_counter_add(control->consumer_opens, 1);
-    consumer->read_position = record->window_position;
-    consumer->read_seq = record->window_start;
-    consumer->reclaimed = mpq_load(control->oldest_generation);
-    mpq_store(control->reserved_items, 0);
-    mpq_store(control->reserved_bytes, 0);
-    mpq_store(control->delayed_items, 0);
-    mpq_store(control->active_held_position, 0);
-    mpq_store(control->blocked_on_claim, 0);
-    mpq_store(control->unfinished_items, 0);
-    mpq_store(control->isolated_until_ns, 0);
-    status = mpq_cursor_attach(consumer, error);
-    const uint64_t held_items = record->held_items;
-    if (status == MPQ_OK)
-        status = mpq_held_load(consumer, error);
-    if (status == MPQ_OK)
-        status = mpq_copies_load(consumer, error);
-    /* Return without overwriting control->read_position. The next open needs the previous
-     * consumer's value to find the retry delays that it must sync. */
-    if (status != MPQ_OK)
-        return status;
-    mpq_held_reconcile(consumer, held_items);
-    if (recount)
-        mpq_recount(consumer);
-    mpq_store(control->read_seq, consumer->read_seq);
-    mpq_store(control->read_position, consumer->read_position);
-    return status;
-}
-
-/* Calls load_state() and turns a SIGBUS into an error status, so that the caller can still release
- * the file lock of the consumer role. */
-static mpq_status load_state_guarded(struct mpq_consumer *consumer, struct mpq_error *error)
-{
-    MPQ_GUARD_OR_RETURN(guard, consumer->queue, error);
-    mpq_status status = load_state(consumer, error);
-    MPQ_GUARD_DISARM(&guard);
-    return status;
-}
+#include "consumer/resume_unacked.h"
 
 /* Releases the consumer's cached segment mappings. The caller holds consumer->mutex or the last
  * reference to the consumer. */
@@ -192,7 +116,7 @@ static mpq_status acquire_role(struct mpq_queue *queue, const struct mpq_call *c
         /* Lock the mutex although the consumer is new, because loading the state can start the
          * cursor writer thread. */
         mpq_mutex_lock(&consumer->mutex);
-        status = load_state_guarded(consumer, error);
+        status = mpq_resume_unacked(consumer, error);
         mpq_mutex_unlock(&consumer->mutex);
     }
     if (status == MPQ_OK) {

@@ -20,7 +20,7 @@
 #include "ack/attempts.h"
 #include "ack/timer.h"
 #include "retry/compaction.h"
-#include "consumer/scan.h"
+#include "consumer/ordered_scan.h"
 
 bool mpq_copies_may_tie(const struct mpq_consumer *consumer, const struct mpq_scan_result *item)
 {

@@ -18,7 +18,7 @@
 #include "retry/lease.h"
 #include "retry/requeue.h"
 #include "consumer/copies.h"
-#include "consumer/scan.h"
+#include "consumer/ordered_scan.h"
 
 #define DISCARD_BATCH 1024u /* the number of items to read ahead and then discard together */
 #define ISOLATION_POLL_NS (100 * MPQ_MS)

@@ -31,7 +31,7 @@
 #include "consumer/notify_fd.h"
 #include "consumer/reserve_fast.h"
 #include "consumer/reserve_wait.h"
-#include "consumer/scan.h"
+#include "consumer/ordered_scan.h"
 
 static void deliver(struct mpq_consumer *consumer, struct mpq_entry *entry, struct mpq_item *item)
 {

@@ -4,7 +4,7 @@
  * hashed in one pass. The fast path stops at a frame that is unpublished, is a gap, is corrupt, has
  * an extension or was delivered before. It leaves that frame to the scan.
  *
- * I1. The resulting state is the same as if scan.c and reserve.c had delivered each item.
+ * I1. The resulting state is the same as if ordered_scan.c and reserve.c had delivered each item.
  * I2. Reading a frame can raise SIGBUS, so deliveries are recorded only after the reads
  *     complete. */
 #include "consumer/reserve_fast.h"
@@ -20,7 +20,7 @@
 #include "ack/window.h"
 #include "retry/dead_letter.h"
 #include "retry/lease.h"
-#include "consumer/scan.h"
+#include "consumer/ordered_scan.h"
 
 /* How far ahead of the current frame to prefetch. Without prefetching, new frames are slow to read
  * because they are still in the cache of the producer's CPU. */

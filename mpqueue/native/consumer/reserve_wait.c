@@ -19,6 +19,7 @@
 
 #include "base/error.h"
 #include "shm/control.h"
+#include "shm/dead_process.h"
 #include "shm/handle.h"
 #include "shm/member.h"
 #include "shm/wait.h"
@@ -33,7 +34,7 @@
 #include "retry/dead_letter.h"
 #include "retry/compaction.h"
 #include "retry/isolation.h"
-#include "consumer/scan.h"
+#include "consumer/ordered_scan.h"
 
 /* The number of times that the consumer polls for new items before it sleeps. The number is small
  * because polling takes the tail's cache line away from producers. The consumer does not call

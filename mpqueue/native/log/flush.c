@@ -33,6 +33,7 @@
 #include "base/error.h"
 #include "base/linux.h"
 #include "shm/control.h"
+#include "shm/dead_process.h"
 #include "shm/handle.h"
 #include "shm/member.h"
 #include "shm/meta.h"

@@ -4,7 +4,7 @@
 #define MPQ_PRODUCER_CLAIM_H
 
 #include "include/mpq.h"
-#include "shm/lock.h"
+#include "shm/robust_lock.h"
 #include "shm/sigbus.h"
 
 /* The size of a new segment when the queue is unused or idle, or the disk is nearly full. */

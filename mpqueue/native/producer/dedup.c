@@ -31,6 +31,7 @@
 #include "base/checksum.h"
 #include "base/error.h"
 #include "shm/control.h"
+#include "shm/dead_process.h"
 #include "shm/handle.h"
 #include "shm/member.h"
 #include "shm/sigbus.h"

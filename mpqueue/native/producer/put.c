@@ -12,7 +12,7 @@
 #include "base/error.h"
 #include "shm/control.h"
 #include "shm/handle.h"
-#include "shm/lock.h"
+#include "shm/robust_lock.h"
 #include "shm/member.h"
 #include "shm/meta.h"
 #include "shm/sigbus.h"

@@ -8,6 +8,7 @@
  * I1. The result never includes an item that is resolved, deliverable or counted as delayed.
  * I2. Every unread item is examined if fewer than SEARCH_ITEMS of them are not abandoned. */
 #include "shm/control.h"
+#include "shm/dead_process.h"
 #include "shm/handle.h"
 #include "shm/member.h"
 #include "shm/sigbus.h"

@@ -14,7 +14,7 @@
 #include "queue/delay_index.h"
 
 #include "base/array.h"
-#include "shm/member.h"
+#include "shm/dead_process.h"
 #include "shm/sigbus.h"
 #include "log/frame.h"
 #include "log/generations.h"

@@ -19,7 +19,7 @@
 #include "shm/control.h"
 #include "shm/file_lock.h"
 #include "shm/handle.h"
-#include "shm/lock.h"
+#include "shm/robust_lock.h"
 #include "shm/member.h"
 #include "shm/meta.h"
 #include "shm/wait.h"

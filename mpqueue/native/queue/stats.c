@@ -5,6 +5,7 @@
 #include <string.h>
 
 #include "shm/control.h"
+#include "shm/dead_process.h"
 #include "shm/handle.h"
 #include "shm/member.h"
 #include "shm/sigbus.h"

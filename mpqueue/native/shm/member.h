@@ -1,16 +1,8 @@
-/* member.h - Membership of processes: joining, leaving, liveness and fork handling. */
+/* member.h - Membership of processes: joining, leaving and fork handling. */
 #ifndef MPQ_SHM_MEMBER_H
 #define MPQ_SHM_MEMBER_H
 
 #include "include/mpq.h"
-
-/* Returns true if the member has closed its handle or died, or if the incarnation was never
- * assigned. Returns false if the member is alive or its lock cannot be tested. A member that was
- * reported dead never becomes alive again.
- *
- * If the member has a weak lock (see file_lock.c), the result can stay false after the handle is
- * closed, until its process exits. */
-bool mpq_member_is_dead(struct mpq_queue *queue, uint64_t incarnation);
 
 /* Makes the handle a member of the queue: assigns it an incarnation and takes the file lock that
  * shows it is alive. The caller holds the open lock. */
@@ -29,9 +21,6 @@ void mpq_members_flushed(struct mpq_queue *queue);
 /* Sums the `full` and `dropped_items` counters of current and former members, so that the totals
  * can be saved in the cursor file. */
 void mpq_members_sum(struct mpq_queue *queue, uint64_t *full, uint64_t *dropped);
-
-/* Returns the member's process id, or -1 if it is unknown. */
-int64_t mpq_member_pid(struct mpq_queue *queue, uint64_t incarnation);
 
 /* Registers a call in progress, so that mpq_close waits for it. In a forked child, first joins the
  * queue. Fails if that join fails, the handle is closed or the control file was truncated. After

@@ -10,7 +10,7 @@
 
 #include "base/error.h"
 #include "shm/handle.h"
-#include "shm/lock.h"
+#include "shm/robust_lock.h"
 
 /* Turns this thread's unpublished frames into gaps. If doing so causes another SIGBUS, the state of
  * the frames is unknown, so control->fault is set to make all further puts fail. */

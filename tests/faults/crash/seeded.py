@@ -122,7 +122,7 @@ BUGS = (
     ),
     Bug(
         "the body's hash is not checked",
-        "consumer/scan.c",
+        "consumer/ordered_scan.c",
         "if (MPQ_LIKELY(mpq_body_is_valid(queue, out->segment, out->offset, header)))",
         "if (1)",
         BITS,
@@ -151,30 +151,31 @@ BUGS = (
     ),
     Bug(
         "the lock is taken from an owner that may be alive",
-        "shm/lock.c",
+        "shm/robust_lock.c",
         "owner >> 1 == wait->last_owner >> 1 && mpq_member_is_dead(queue, owner >> 1) &&",
         "owner >> 1 == wait->last_owner >> 1 &&",
         stops("put-stopped"),
     ),
     Bug(
         "liveness is checked by pid instead of by file lock",
-        "shm/member.c",
+        "shm/dead_process.c",
         "    if (io->locked(io, mpq_meta_fd(queue), MPQ_BYTE_MEMBERS + incarnation) != 0)",
+        "    extern int access(const char *, int);\n"
         "    char entry[32];\n"
         '    __builtin_sprintf(entry, "/proc/%d", (int)mpq_member_pid(queue, incarnation));\n'
-        "    if (access(entry, F_OK) == 0)",
+        "    if (access(entry, 0) == 0)",
         copies("put-none"),
     ),
     Bug(
         "the lock of a dead owner is never taken",
-        "shm/lock.c",
+        "shm/robust_lock.c",
         "owner >> 1 == wait->last_owner >> 1 && mpq_member_is_dead(queue, owner >> 1) &&",
         "owner == 0 &&",
         copies("put-none"),
     ),
     Bug(
         "a live producer's claim becomes a gap",
-        "consumer/scan.c",
+        "consumer/ordered_scan.c",
         "if (!mpq_member_is_dead(queue, claimant)) {",
         "if (0) {",
         stops("batch-stopped"),
@@ -277,7 +278,7 @@ BUGS = (
     ),
     Bug(
         "the consumer reads above the durable watermark",
-        "consumer/scan.c",
+        "consumer/ordered_scan.c",
         "    if (mpq_visible_is_durable(queue))\n",
         "    if (0)\n",
         IO_ERRORS,
@@ -355,7 +356,7 @@ BUGS = (
     ),
     Bug(
         "resolving a gap does not invalidate its key",
-        "consumer/scan.c",
+        "consumer/ordered_scan.c",
         "mpq_dedup_invalidate(consumer->queue, seq);",
         "",
         copies("key"),
@@ -493,14 +494,14 @@ BUGS = (
     ),
     Bug(
         "a resolved mark within the ack window is not undone",
-        "consumer/scan.c",
+        "consumer/ordered_scan.c",
         "else if (mpq_mark_code(out->frame.header.state) == MPQ_MARK_RESOLVED)",
         "else if (0)",
         POWER,
     ),
     Bug(
         "the mark of an acked item within the ack window is not resolved",
-        "consumer/scan.c",
+        "consumer/ordered_scan.c",
         "        mpq_held_write_resolved(consumer, position);",
         "        ;",
         power_from(225),

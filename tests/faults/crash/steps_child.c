@@ -4,7 +4,7 @@
 #include <string.h>
 #include <unistd.h>
 
-#include "shm/lock.h"
+#include "shm/robust_lock.h"
 
 #include "copied.h"
 #include "steps.h"

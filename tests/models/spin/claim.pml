@@ -4,12 +4,12 @@
  * the selector. A gap is a frame that the consumer skips because its producer died.
  *
  * Step                                    Implementation in mpqueue/native
- * Take the header lock                    shm/lock.c (atomic here; see lock.pml)
+ * Take the header lock                    shm/robust_lock.c (atomic here; see lock.pml)
  * Write frame headers after the tail      producer/claim.c
  * Write the inactive half and selector    shm/control.c: mpq_tail_write
  * Write bodies, publish last to first     producer/claim.c: mpq_claim_publish
  * Read the tail without the lock          shm/control.c: mpq_tail_read
- * Scan and resolve frames                 consumer/scan.c
+ * Scan and resolve frames                 consumer/ordered_scan.c
  * Turn an abandoned claim into a gap      log/frame.c: mpq_claim_to_gap
  *
  * One producer puts a batch of two items and another puts a single item. Either may restart after

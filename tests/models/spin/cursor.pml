@@ -6,11 +6,11 @@
  * held in this model, so the window start waits for the oldest item. held.pml covers held items.
  *
  * Step                                    Implementation in mpqueue/native
- * Skip acked items and deliver others     consumer/scan.c
+ * Skip acked items and deliver others     consumer/ordered_scan.c
  * Compute the window word and start       ack/ack.c: mpq_resolve, ack/window.c
  * Write the inactive half and selector    shm/control.c: mpq_consumer_record_write
  * Store the word and its complement       ack/ack.c: write_record
- * Repeat that store in a new consumer     consumer/consumer.c
+ * Repeat that store in a new consumer     consumer/resume_unacked.c
  * Write and sync a cursor slot            ack/cursor.c
  * Reclaim below the start of both slots   ack/reclaim.c
  * Recover from the newest valid slot      recovery/rebuild.c: mpq_rebuild

@@ -12,7 +12,7 @@
  * Find the final frames and call msync    log/flush.c
  * Raise done, then the watermark          log/flush.c: flush_done, durable_position
  * Poison the queue                        shm/meta.c: mpq_poison
- * Deliver frames below the watermark      consumer/scan.c: mpq_visible_limit
+ * Deliver frames below the watermark      consumer/ordered_scan.c: mpq_visible_limit
  * Flush on behalf of a dead producer      consumer/reserve_wait.c
  *
  * The search for final frames is atomic here, which is safe because a final frame stays final.

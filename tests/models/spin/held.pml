@@ -5,7 +5,7 @@
  *
  * Step                                    Implementation in mpqueue/native
  * Find the held items of earlier runs     ack/held_load.c
- * Scan a frame and correct its mark       consumer/scan.c: adopt_mark
+ * Scan a frame and correct its mark       consumer/ordered_scan.c: adopt_mark
  * Mark an item that is slow or delayed    ack/attempts.c: mpq_entry_mark
  * Resolve an item                         ack/ack.c: mpq_resolve
  * Advance the window start and commit     ack/window.c, ack/ack.c (atomic here; see cursor.pml)

@@ -4,10 +4,10 @@
  * bit. The semaphore (`tokens`) only wakes waiters and does not grant the lock.
  *
  * Step                                    Implementation in mpqueue/native
- * Acquire or take over with a CAS         shm/lock.c: mpq_lock_try
- * Check whether the owner is dead         shm/member.c: mpq_member_is_dead
- * Set the waiters bit and sleep           shm/lock.c: mpq_lock_sleep
- * Release, and post the semaphore if 0    shm/lock.c: mpq_lock_release
+ * Acquire or take over with a CAS         shm/robust_lock.c: mpq_lock_try
+ * Check whether the owner is dead         shm/dead_process.c: mpq_member_is_dead
+ * Set the waiters bit and sleep           shm/robust_lock.c: mpq_lock_sleep
+ * Release, and post the semaphore if 0    shm/robust_lock.c: mpq_lock_release
  * Join and leave                          shm/member.c: mpq_join, mpq_leave
  *
  * `alive` represents a member's file lock, which the kernel releases only after the process's last

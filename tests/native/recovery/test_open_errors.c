@@ -3,8 +3,8 @@
 #include <fcntl.h>
 
 #include "shm/control.h"
+#include "shm/dead_process.h"
 #include "shm/handle.h"
-#include "shm/member.h"
 #include "log/segment.h"
 
 #include "fixture.h"

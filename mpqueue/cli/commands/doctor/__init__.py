@@ -125,7 +125,7 @@ def _dead_letters(view: Inspection) -> Iterator[Advice]:
     waiting = _awaiting_dead_letter(view)
     if not (path / "meta").exists():  # If the file was lost, _files() reports that.
         if waiting is not None:
-            yield _stuck_item(view, waiting, room=0, backlog=0)
+            yield _stuck_item(view, waiting, free_bytes=0, backlog=0)
         return
     try:
         counts = verify_sample(path)[0].counts
@@ -139,9 +139,9 @@ def _dead_letters(view: Inspection) -> Iterator[Advice]:
         if letters.meta.sealed:
             problems.append(f"it is sealed; run {blockage.command(letters, 'seal', '--undo')}")
         control = letters.source.control
-        room = 0 if control is None else allocated_free_bytes(control)
+        free_bytes = 0 if control is None else allocated_free_bytes(control)
     if waiting is not None and not problems:
-        yield _stuck_item(view, waiting, room, counts.backlog_bytes)
+        yield _stuck_item(view, waiting, free_bytes, counts.backlog_bytes)
     for text in problems:
         yield Advice("warning", "blocked", f"{cannot_store}: {text}")
     if counts.ready:
@@ -161,16 +161,16 @@ def _awaiting_dead_letter(view: Inspection) -> QueueRecord | None:
     return item if item is not None and item.seq == seq else None
 
 
-def _stuck_item(view: Inspection, item: QueueRecord, room: int, backlog: int) -> Advice:
+def _stuck_item(view: Inspection, item: QueueRecord, free_bytes: int, backlog: int) -> Advice:
     """Explain why `item` has not been dead-lettered yet.
 
-    `room` is the number of unused bytes in the segments of `dead/`, and `backlog` is the number of
-    bytes in its dead letters.
+    `free_bytes` is the number of unused bytes in the segments of `dead/`, and `backlog` is the
+    number of bytes in its dead letters.
     """
     # The dead letter also stores the item's origin, the reason and the failure history.
     frame = len(item.body) + sum(map(len, item.extension.values())) + _DEAD_LETTER_METADATA
     name = f"item {item_name(item.id)}"
-    if frame > room:
+    if frame > free_bytes:
         need = space.for_dead_letter(view, frame, backlog)
         cause = space.shortage(view.path, need) or blockage.try_allocation(view.path, need.size)
         if cause:

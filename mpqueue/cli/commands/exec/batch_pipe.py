@@ -35,11 +35,11 @@ class BatchPipe:
     def _write(self, writing: int, parts: list[bytes | memoryview]) -> None:
         with open(writing, "wb", buffering=0) as pipe:
             # Up to half of a pipe's capacity can be lost to partly filled pages.
-            room = linux.pipe_size(writing) // 2
+            max_unread = linux.pipe_size(writing) // 2
             for number, part in enumerate(parts, 1):
                 # Wait until the whole item fits. If this process were killed during a partial
                 # write, the command would take the truncated item for the end of its input.
-                limit = 0 if number == len(parts) else max(0, room - len(part))
+                limit = 0 if number == len(parts) else max(0, max_unread - len(part))
                 rest = memoryview(part)
                 while rest:
                     if not self._wait(limit):

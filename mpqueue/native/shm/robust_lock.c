@@ -1,4 +1,4 @@
-/* lock.c - The header lock, which serializes claims and survives the death of its holder.
+/* robust_lock.c - The header lock, which serializes claims and survives the death of its holder.
  *
  * Killing a process, even with SIGKILL, never loses an accepted item or deadlocks the others. This
  * file prevents the deadlock: a waiter takes over the lock from a holder that has died.
@@ -17,12 +17,13 @@
  *     is never evidence that the owner died.
  *
  * Model: tests/models/spin/lock.pml. */
-#include "shm/lock.h"
+#include "shm/robust_lock.h"
 
 #include <errno.h>
 #include <sched.h>
 
 #include "base/error.h"
+#include "shm/dead_process.h"
 #include "shm/handle.h"
 #include "shm/member.h"
 #include "shm/sigbus.h"

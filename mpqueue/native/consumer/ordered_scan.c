@@ -1,4 +1,4 @@
-/* scan.c - Advance through the frames to the next deliverable item.
+/* ordered_scan.c - Advance through the frames to the next deliverable item.
  *
  * The scan visits each frame once, in sequence order, and skips gaps and resolved items. It stops
  * at an unpublished frame if the producer is alive, and turns that frame into a gap if the producer
@@ -6,12 +6,12 @@
  *
  * I1. The scan returns an item only if its header and body checksums are valid.
  * I2. Under the policies `sync` and `group`, it reads nothing above the durable watermark. */
-#include "consumer/scan.h"
+#include "consumer/ordered_scan.h"
 
 #include "base/error.h"
 #include "shm/control.h"
+#include "shm/dead_process.h"
 #include "shm/handle.h"
-#include "shm/member.h"
 #include "log/flush.h"
 #include "log/frame.h"
 #include "log/mark.h"

@@ -1,7 +1,7 @@
-/* scan.h - Scan the log for the next item. The caller holds consumer->mutex and has armed a SIGBUS
- * guard. */
-#ifndef MPQ_CONSUMER_SCAN_H
-#define MPQ_CONSUMER_SCAN_H
+/* ordered_scan.h - Scan the log for the next item. The caller holds consumer->mutex and has armed a
+ * SIGBUS guard. */
+#ifndef MPQ_CONSUMER_ORDERED_SCAN_H
+#define MPQ_CONSUMER_ORDERED_SCAN_H
 
 #include "include/mpq.h"
 #include "ack/reread.h"

@@ -1,6 +1,6 @@
-/* lock.h - The header lock, which serializes claims across processes. */
-#ifndef MPQ_SHM_LOCK_H
-#define MPQ_SHM_LOCK_H
+/* robust_lock.h - The header lock, which serializes claims across processes. */
+#ifndef MPQ_SHM_ROBUST_LOCK_H
+#define MPQ_SHM_ROBUST_LOCK_H
 
 #include "include/mpq.h"
 

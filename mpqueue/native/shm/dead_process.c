@@ -1,0 +1,73 @@
+/* dead_process.c - Detect that a member's process has died.
+ *
+ * A member is an open handle (see member.c). It holds a file lock that the kernel releases when its
+ * process dies. Only after that may another process take over the header lock from the member, or
+ * cancel its unfinished put.
+ *
+ * I1. A member whose file lock is released has closed or died, and will not write to shared memory
+ *     again. The exception is a member with a weak lock, which an accidental close() can release.
+ *     Such a member counts as dead only after a check in /proc (see weak_but_alive()).
+ * I2. A member never acquires another member's lock, but only tests whether it is held. A process
+ *     that needs exclusive access locks the bytes of all members at once, which succeeds only if no
+ *     member holds its lock.
+ * I3. A member is assumed to be alive if its lock cannot be tested, or if the check in /proc fails
+ *     with an inconclusive error such as EMFILE. */
+#include "shm/dead_process.h"
+
+#include <errno.h>
+
+#include "base/error.h"
+#include "base/linux.h"
+#include "shm/file_lock.h"
+#include "shm/handle.h"
+
+static struct mpq_member *member_find(const struct mpq_queue *queue, uint64_t incarnation)
+{
+    for (uint32_t i = 0; i < queue->initial_options.max_members; i++)
+        if (mpq_load(queue->members[i].incarnation) == incarnation)
+            return &queue->members[i];
+    return NULL;
+}
+
+int64_t mpq_member_pid(struct mpq_queue *queue, uint64_t incarnation)
+{
+    struct mpq_member *member = member_find(queue, incarnation);
+    return member == NULL ? -1 : (int64_t)mpq_load(member->pid);
+}
+
+/* A weak lock is a file lock that a stray close() can release (see file_lock.c), so its absence
+ * does not prove that the member has died. Returns true if the member uses a weak lock and,
+ * according to /proc, its process may still be running. A process in another PID namespace cannot
+ * be looked up, so the result for it is false. */
+static bool weak_but_alive(struct mpq_queue *queue, uint64_t incarnation)
+{
+    struct mpq_member *member = member_find(queue, incarnation);
+    if (member == NULL || mpq_load(member->weak) == 0)
+        return false;
+    const uint64_t pid_namespace = mpq_process_pid_namespace(queue->io);
+    if (mpq_load(member->pid_namespace) != pid_namespace)
+        return pid_namespace == 0 && mpq_errno_is_inconclusive(errno); /* I3 */
+    char state = 'X';
+    /* If the next call returns 0 without setting errno, treat the process as gone. */
+    errno = ENOENT;
+    uint64_t started = mpq_process_start_time(queue->io, mpq_load(member->pid), &state);
+    if (started == 0)
+        return mpq_errno_is_inconclusive(errno);
+    return started == mpq_load(member->start_time) && state != 'Z' && state != 'X';
+}
+
+bool mpq_member_is_dead(struct mpq_queue *queue, uint64_t incarnation)
+{
+    mpq_io *io = queue->io;
+    if (incarnation == queue->incarnation)
+        return false; /* The member is the caller's own handle. */
+    if (incarnation == 0 || incarnation > MPQ_INCARNATION_MAX ||
+        incarnation > mpq_load(queue->control->next_incarnation))
+        return true; /* No member ever had this incarnation, so it was read from corrupt data. */
+    if (io->locked(io, mpq_meta_fd(queue), MPQ_BYTE_MEMBERS + incarnation) != 0)
+        return false;
+    if (weak_but_alive(queue, incarnation))
+        return false;
+    atomic_thread_fence(memory_order_seq_cst);
+    return true;
+}

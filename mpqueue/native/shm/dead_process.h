@@ -1,0 +1,18 @@
+/* dead_process.h - Detect that a member's process has died. */
+#ifndef MPQ_SHM_DEAD_PROCESS_H
+#define MPQ_SHM_DEAD_PROCESS_H
+
+#include "include/mpq.h"
+
+/* Returns true if the member has closed its handle or died, or if the incarnation was never
+ * assigned. Returns false if the member is alive or its lock cannot be tested. A member that was
+ * reported dead never becomes alive again.
+ *
+ * If the member has a weak lock (see file_lock.c), the result can stay false after the handle is
+ * closed, until its process exits. */
+bool mpq_member_is_dead(struct mpq_queue *queue, uint64_t incarnation);
+
+/* Returns the member's process id, or -1 if it is unknown. */
+int64_t mpq_member_pid(struct mpq_queue *queue, uint64_t incarnation);
+
+#endif
