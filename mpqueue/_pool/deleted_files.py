@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import errno
 import io
 import logging
 import os
@@ -30,8 +29,8 @@ class DeletionCheck:
         if named and file.fileno() > 2 and not file.readable():
             self._offsets[weakref.ref(file)] = file.tell()
 
-    def check(self) -> None:
-        """Raise OSError if a deleted file was written to. The caller has flushed all files."""
+    def find(self) -> str | None:
+        """Return the path of a deleted file that was written to. All files have been flushed."""
         for reference, before in list(self._offsets.items()):
             try:
                 descriptor = file.fileno() if (file := reference()) else -1
@@ -43,8 +42,8 @@ class DeletionCheck:
             if not deleted:
                 self._offsets[reference] = offset
             elif not _is_log(descriptor):
-                path = linux.descriptor_path(descriptor).removesuffix(" (deleted)")
-                raise OSError(errno.ESTALE, "the job wrote to a file that was deleted", path)
+                return linux.descriptor_path(descriptor).removesuffix(" (deleted)")
+        return None
 
 
 def _is_log(descriptor: int) -> bool:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import atexit
 import builtins
 import contextlib
+import errno
 import functools
 import gc
 import io
@@ -238,7 +239,14 @@ class OpenFiles:
                 if isinstance(name := getattr(file, "name", None), str):
                     error.filename = name
                 raise
-        self._deletions.check()
+        if self._deletions.find():
+            # Ignore a scratch file that only a reference cycle keeps open. As above, discarded
+            # archives must be collected before their files.
+            gc.collect()
+            del opened, file
+            gc.collect()
+            if path := self._deletions.find():
+                raise OSError(errno.ESTALE, "the job wrote to a file that was deleted", path)
         for reference in unreadable:
             if descriptor := compressed.descriptor_of(reference()):
                 raise Reject(

@@ -19,6 +19,7 @@ import tarfile
 import tempfile
 import threading
 import time
+import warnings
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -641,6 +642,20 @@ def test_output_to_a_deleted_file_is_not_acked(
     with pytest.raises(OSError, match=r"was deleted.*/out"):
         work(q, handle, 4, initializer=connect if opened_by == "initializer" else None)
     assert (len(q), len(q.dead)) == (3, 0)
+
+
+@FORK
+def test_a_deleted_scratch_file_in_a_reference_cycle_does_not_fail_the_job(
+    open_queue: OpenQueue, tmp_path: Path
+) -> None:
+    def handle(value: bytes) -> None:
+        warnings.simplefilter("ignore", ResourceWarning)
+        cycle: list[Any] = [(tmp_path / "scratch").open("w")]
+        cycle.append(cycle)
+        print(value, file=cycle[0], flush=True)
+        (tmp_path / "scratch").unlink()
+
+    assert work(open_queue(), handle, 3).done == 3
 
 
 @FORK
