@@ -4,9 +4,9 @@ Two events let a function reach task_done() although the item has not been proce
 
 - A generator yields the value, or `__next__()` returns it. The caller may request the next value
   before it has processed this one, as explained in `mpqueue._util.yield_check`.
-- An `except` clause catches a SystemExit or KeyboardInterrupt that a signal handler raised, and a
-  `finally` clause then calls task_done(). Ctrl-C is also detected directly; see
-  `mpqueue._util.interrupts`.
+- An `except` clause catches a SystemExit or KeyboardInterrupt that a signal handler raised, or the
+  GreenletExit of a killed greenlet. A `finally` clause then calls task_done(). Ctrl-C is also
+  detected directly; see `mpqueue._util.interrupts`.
 
 Neither event leaves a trace at run time. Each get() therefore records the current bytecode offset
 of its calling functions. task_done() searches their bytecode for a path from a recorded offset to
@@ -28,7 +28,7 @@ from mpqueue.exceptions import UnsettledItem
 _GENERATOR = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 _NEXT = ("__next__", "__anext__")
 _EXIT = ("__exit__", "__aexit__")
-_INTERRUPTS = frozenset({"KeyboardInterrupt", "SystemExit", "BaseException"})
+_INTERRUPTS = frozenset({"KeyboardInterrupt", "SystemExit", "GreenletExit", "BaseException"})
 
 
 class Verdict(enum.IntEnum):
@@ -36,7 +36,7 @@ class Verdict(enum.IntEnum):
 
     PLAIN = 0  # The item is finished, and later task_done() calls from this function need no check.
     FINISHED = 1  # The item is finished.
-    # The call can be reached only by catching KeyboardInterrupt, SystemExit or BaseException.
+    # The call can be reached only by catching one of the exceptions in _INTERRUPTS.
     INTERRUPTED = 2
     YIELDS = 3  # The function can yield or return the value to its caller before task_done().
 

@@ -300,3 +300,67 @@ def test_a_caught_cancellation_causes_a_retry_without_any_signal(
             asyncio.run(main())
         """
     assert run_python(script, spool) == "1\n0\n"
+
+
+@pytest.mark.parametrize(
+    ("job", "left"),
+    [
+        ("futures.ThreadPoolExecutor(1).submit", 3),
+        ("futures.ProcessPoolExecutor(1).submit", 3),
+        ("id", 0),
+    ],
+)
+def test_jobs_that_an_executor_rejects_after_sigterm_stay_queued(
+    run_python: RunPython, spool: Path, job: str, left: int
+) -> None:
+    script = f"""
+        import contextlib, signal, sys, threading, warnings, mpqueue
+        from concurrent import futures
+
+        def worker():
+            threading.main_thread().join()
+            for _ in range(3):
+                q.get()
+                with contextlib.suppress(RuntimeError):
+                    submit(int)
+                q.task_done()
+
+        warnings.simplefilter("ignore")
+        submit, q = {job}, mpqueue.Queue(sys.argv[1])
+        submit(int)
+        q.put_many([b"job"] * 3)
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+        (opener := threading.Thread(target=lambda: q.consumer().close())).start()
+        opener.join()
+        threading.Thread(target=worker).start()
+        signal.raise_signal(signal.SIGTERM)
+        """
+    run_python(script, spool)
+    with mpqueue.Queue(spool) as q:
+        assert len(q) == left
+
+
+def test_a_greenlet_that_catches_its_kill_does_not_ack(run_python: RunPython, spool: Path) -> None:
+    script = """
+        import sys, warnings, gevent, mpqueue
+
+        def worker():
+            while True:
+                body = q.get()
+                try:
+                    if body == b"killed":
+                        gevent.sleep(3600)
+                except gevent.GreenletExit:
+                    return
+                finally:
+                    q.task_done()
+
+        warnings.simplefilter("ignore")
+        with mpqueue.Queue(sys.argv[1]) as q:
+            q.put_many([b"done", b"done", b"killed"])
+            greenlet = gevent.spawn(worker)
+            gevent.idle()
+            greenlet.kill()
+            print(len(q))
+        """
+    assert run_python(script, spool) == "1\n"
