@@ -206,7 +206,6 @@ class Inbox:
             UnsettledItem: The block left a loop over the items early, or left a put unfinished.
                 Nothing was committed.
         """
-        refuse_yield(1)
         held = list(items)
         for item in held:
             if not item.settled and not self._consumer._owns(item):
@@ -215,6 +214,7 @@ class Inbox:
                 )
         fresh: dict[str, Item[T]] = {}
         try:
+            refuse_yield(1)
             if ended := [item for item in held if item.settled]:
                 _require_in_flight(item for item in ended if item._lost)
                 raise TransactionError(

@@ -20,7 +20,7 @@ from typing_extensions import TypeVar
 from mpqueue._native import Item
 from mpqueue._util import log
 from mpqueue._util.loop_variable import is_loop_variable
-from mpqueue.exceptions import CodecError, MpqueueError, Sealed, StaleItem, UnsettledItem
+from mpqueue.exceptions import Closed, CodecError, MpqueueError, Sealed, StaleItem, UnsettledItem
 
 AckMode = Literal["manual", "on_read"]
 T = TypeVar("T", default=bytes)
@@ -34,6 +34,13 @@ _DRAIN_POLL_S = 0.002
 # The loop raises UnsettledItem if the leases of this many items keep expiring and nothing is acked.
 # A smaller number is tolerated, because the cause may just be a few jobs that hang.
 _LIVELOCK_ITEMS = 32
+# Dropped items are delayed once the loops over a queue have reported this many drops. Until then,
+# a corrected loop finds the items in their original order.
+_DROP_LOOP = 10
+
+# For each queue UUID, the number of reported drops and the monotonic time at which delays began.
+# The key is not a handle, because an application may reopen the queue after each error.
+_drops: dict[str, tuple[int, float]] = {}
 
 
 class LoopState(Generic[T]):
@@ -120,9 +127,33 @@ class LoopState(Generic[T]):
             )
         self._retried.add(item.seq)
 
+    def _sync_consumer(self) -> IterationMixin[T]:
+        raise NotImplementedError
+
+    def _delay_if_repeated(self, seqs: list[int]) -> None:
+        """Keep an application that catches the error and restarts its loop from spinning.
+
+        A nack could dead-letter the items, so they are released with a delay. The delay is the time
+        since the first one began, within the range of the backoff, so it doubles with each pass.
+        """
+        now = time.monotonic()
+        count, since = _drops.get(self._queue.uuid, (0, now))
+        count, since = count + 1, now if count < _DROP_LOOP else since
+        _drops[self._queue.uuid] = count, since
+        delays = [each for each in getattr(self._queue, "options", self._queue).backoff if each]
+        if count < _DROP_LOOP or not delays:
+            return
+        delay = min(max(now - since, min(delays)), max(delays))
+        for seq in seqs:
+            # The item has already returned to the queue, and its object may no longer exist.
+            with suppress(Closed, Sealed):
+                if (item := self._sync_consumer()._reserve_range(seq, seq + 1)[0]) is not None:
+                    item.release(delay)
+
     def _error(self) -> UnsettledItem:
-        seq = self._dropped[0]
-        self._dropped.clear()
+        dropped, self._dropped = self._dropped, []
+        self._delay_if_repeated(dropped)
+        seq = dropped[0]
         return UnsettledItem(
             f"{self._path}: the loop dropped item {seq} without ack or nack, so the item is still "
             "queued. Iterating does not ack. Pass the item itself to the code that processes it "
@@ -159,6 +190,9 @@ class _Follow(LoopState[T]):
         super().__init__(consumer.queue)
         self._consumer = consumer
         self._on_read = ack == "on_read"
+
+    def _sync_consumer(self) -> IterationMixin[T]:
+        return self._consumer
 
     def __iter__(self) -> Self:
         return self

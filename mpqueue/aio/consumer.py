@@ -451,6 +451,9 @@ class _Items(LoopState[T]):
         super().__init__(consumer._queue)
         self._consumer = consumer
 
+    def _sync_consumer(self) -> Consumer[T]:
+        return self._consumer.consumer
+
     def __aiter__(self) -> Self:
         return self
 

@@ -295,8 +295,8 @@ class StoreItem(Generic[T]):
         self._blocks += 1
         try:
             refuse_yield()
-        except UnsettledItem:
-            self._unreserve()
+        except UnsettledItem as refusal:
+            self.__exit__(UnsettledItem, refusal, None)
             raise
         return self
 

@@ -263,6 +263,8 @@ class SettleMixin(InFlight[T], Generic[T]):
         """End a delivery after an exception that another item may have caused."""
         with self._lock:
             self._record_failure(item.seq, reason)
+        if item._delivery is not None:
+            item._delivery.started = True  # The attempt counts even if the item was never read.
         self._abandon(item)
         item._settled = True
         self._retire_if_exhausted(item)

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
+import sqlite3
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, suppress
 from multiprocessing.pool import ThreadPool
 from typing import Any
 
@@ -18,6 +19,7 @@ from conftest import OpenQueue
 from mpqueue._core import iteration
 from mpqueue.aio import AsyncQueue
 from mpqueue.cli.commands.get import _ItemWriter
+from mpqueue.inbox import Inbox
 from mpqueue.stores import MemoryStore, StoreQueue
 
 Filled = Callable[..., tuple[Any, Any]]
@@ -317,7 +319,7 @@ def test_a_generator_cannot_yield_inside_the_block(filled: Filled, generator: An
     with pytest.raises(mpqueue.UnsettledItem, match=generator.__name__):
         read_ahead(generator(c))
     with c.reserve(0) as item:
-        assert (item.value, item.attempts, len(q)) == (b"0", 1, 3)
+        assert (item.value, item.attempts, len(q)) == (b"0", 2, 3)
 
 
 @pytest.mark.parametrize("generator", [yields_afterward, yields_after_an_exit_stack, awaits_inside])
@@ -351,3 +353,58 @@ def test_drain_flushes_a_put_that_its_producer_does_not_flush(
         q.put(b"flushed")
         q._claim(b"unflushed", None, 0)
         assert [item.body for item in c.drain(ack="on_read")] == [b"flushed", b"unflushed"]
+
+
+@pytest.mark.parametrize("block", ["item", "inbox"])
+def test_backoff_applies_to_a_block_that_yields(filled: Filled, block: str) -> None:
+    q, c = filled(1, backoff=(3600,))
+    with closing(sqlite3.connect(":memory:")) as connection:
+        inbox = Inbox(connection, c, allow_weak=True)
+
+        def values() -> Iterator[bytes]:
+            item = c.reserve()
+            with item if block == "item" else inbox.once(item):
+                yield item.value
+
+        with pytest.raises(mpqueue.UnsettledItem, match="yields inside"):
+            list(values())
+    assert (c.reserve(0), q.stats().reserved_items, len(q)) == (None, 0, 1)
+
+
+@pytest.mark.parametrize("kept", [False, True])
+def test_an_item_that_is_dropped_repeatedly_is_delayed(filled: Filled, kept: bool) -> None:
+    q, c = filled(1, backoff=(0, 3600), max_attempts=1)
+    for _ in range(20):
+        with suppress(mpqueue.UnsettledItem):
+            q.put(b"good")
+            held = []
+            for item in c.drain():
+                if item.seq > 1:
+                    item.ack()
+                    held.clear()
+                elif kept:
+                    held.append(item)
+    assert (c.reserve(0), len(q), len(q.dead)) == (None, 1, 0)
+
+
+def test_dropped_items_keep_strict_order(filled: Filled) -> None:
+    _, c = filled(2, backoff=(0,))
+    for _ in range(20):
+        with pytest.raises(mpqueue.UnsettledItem, match="item 1 "):
+            for _item in c:
+                pass
+
+
+def test_an_async_loop_delays_an_item_that_it_drops_repeatedly(open_queue: OpenQueue) -> None:
+    async def main() -> None:
+        async with AsyncQueue(open_queue(backoff=(0, 3600))) as q:
+            await q.put(b"x")
+            for _ in range(10):
+                async with q.consumer() as c:
+                    with pytest.raises(mpqueue.UnsettledItem):
+                        async for _item in c:
+                            pass
+            async with q.consumer() as c:
+                assert (await c.reserve(0), len(q.queue)) == (None, 1)
+
+    asyncio.run(main())

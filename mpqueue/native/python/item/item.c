@@ -272,9 +272,7 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
     if (LIKELY(item_in_flight(self)) || (item_is_lost(self) && !self->single)) {
         if (LIKELY(yield_refuse(self->role->state) == 0))
             return Py_NewRef(object);
-        (void)!unreserve(self, 0, NULL, NULL);
-        self->settled = 1;
-        return NULL;
+        return block_fail(object, item_exit);
     }
     struct mpq_error error = {.pid = -1};
     (void)snprintf(error.message, sizeof error.message,
@@ -693,7 +691,7 @@ static PyType_Slot item_slots[] = {
      "warning. Entering its block raises :exc:`StaleItem`, except for an item from\n"
      "`reserve_many()`, whose block runs but does not ack.\n\n"
      "A generator must not yield inside the block, because resuming it would ack the item.\n"
-     "Entering such a block returns the item to the queue and raises :exc:`UnsettledItem`.\n\n"
+     "Entering such a block nacks the item and raises :exc:`UnsettledItem`.\n\n"
      "An item that is garbage-collected while unsettled returns to the queue. This causes a\n"
      "`RuntimeWarning`, or :exc:`UnsettledItem` in the loop that delivered it.\n\n"
      "If an item is garbage-collected or its consumer is closed, the delivery counts as an\n"
