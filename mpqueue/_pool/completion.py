@@ -24,6 +24,7 @@ from threading import Thread
 from types import FunctionType, GeneratorType
 from typing import TYPE_CHECKING, Any
 
+from mpqueue._pool import stray_errors
 from mpqueue._util import child_status, uncommitted
 from mpqueue.exceptions import Reject, Retry
 
@@ -204,8 +205,11 @@ async def _wait_with_tasks(result: object) -> object:
 
     def create_task(loop: Any, coroutine: Any, /, **options: Any) -> Any:
         if previous:
-            return track(previous(loop, coroutine, **options))
-        return track(asyncio.Task(coroutine, loop=loop, **options))
+            task = previous(loop, coroutine, **options)
+        else:
+            task = asyncio.Task(coroutine, loop=loop, **options)
+        stray_errors.allow_cancellation(task, coroutine)
+        return track(task)
 
     def track(task: Any) -> Any:
         if _job_tasks.get() is tasks:

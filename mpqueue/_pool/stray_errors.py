@@ -4,7 +4,7 @@ There are five such errors, and each means that some of the job's work was not d
 
 - An uncaught exception in a thread or an asyncio callback.
 - The exception of an asyncio future that nothing retrieved.
-- A coroutine that was never awaited.
+- A coroutine that was never awaited, unless a canceled task held it.
 - A batch that was dropped without a commit.
 - A file that was discarded without being closed, and that its finalizer could not write.
 """
@@ -12,14 +12,20 @@ There are five such errors, and each means that some of the job's work was not d
 from __future__ import annotations
 
 import errno
+import gc
 import logging
 import re
 import sys
 import threading
+import traceback
 import warnings
+from types import CellType, CoroutineType
 from typing import Any
 
-_WARNINGS = r"coroutine .* was never awaited|.*: a batch was dropped without commit"
+_CANCELED = "<canceled>."
+_WARNINGS = (
+    rf"coroutine (?!'{_CANCELED}).* was never awaited|.*: a batch was dropped without commit"
+)
 _LOOP_ERRORS = r"\w+ exception was never retrieved|Exception in callback"
 _WRITE_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO, errno.EROFS, errno.ESTALE)
 
@@ -68,6 +74,41 @@ def install() -> None:
         _register_tasks(asyncio.BaseEventLoop)
         if uvloop := sys.modules.get("uvloop"):
             _register_tasks(uvloop.Loop)
+
+
+def allow_cancellation(task: Any, coroutine: object) -> None:
+    """If the new `task` is canceled, keep the coroutines that it never started from failing a job.
+
+    An example is fetch() in `create_task(limited(fetch()))`. Such a coroutine is not closed,
+    because other code may still await it. It is renamed, so that its warning does not match
+    _WARNINGS, even if it is freed during a later job.
+    """
+
+    def on_done(task: Any) -> None:
+        if not task.cancelled():
+            return
+        # The traceback of the cancellation has the task's variables. It is gone if another task has
+        # already received the exception, and then only the arguments are known. Calling
+        # task.result() here would take the exception away from the application.
+        for error in gc.get_referents(task):
+            if issubclass(type(error), BaseException):
+                for frame, _ in traceback.walk_tb(error.__traceback__):
+                    held.extend(_unstarted_in(frame))
+        while held:
+            if not (each := held.pop()).__qualname__.startswith(_CANCELED):
+                each.__qualname__ = _CANCELED + each.__qualname__
+                held.extend(_unstarted_in(each))
+
+    held = _unstarted_in(coroutine)
+    task.add_done_callback(on_done)
+
+
+def _unstarted_in(owner: object) -> list[Any]:
+    """Return the unstarted coroutines in the variables of a coroutine or a finished frame."""
+    values = gc.get_referents(owner)
+    values += gc.get_referents(*[each for each in values if type(each) is CellType])
+    found = [each for each in values if type(each) is CoroutineType]
+    return [each for each in found if not (each.cr_suspended or each.cr_running) and each.cr_frame]
 
 
 def collect_write_error(error: object, path: object = None, *, certain: bool = False) -> None:

@@ -1,6 +1,7 @@
 """A successful async job waits for its work, and all other tasks also run between jobs."""
 
 import asyncio
+import contextlib
 import gc
 import sys
 import threading
@@ -141,3 +142,32 @@ def test_the_tasks_of_a_failed_job_run_while_the_worker_is_idle(rig: Rig) -> Non
     rig.put("first")
     pool = mpqueue.WorkerPool(rig.q, handle, processes=1, start_method="fork")
     assert pool.run().dead_lettered == 1
+
+
+@pytest.mark.parametrize("state", ["unstarted", "waiting", "nested"])
+def test_a_canceled_task_may_hold_an_unstarted_coroutine(rig: Rig, state: str) -> None:
+    async def limited(coroutine: Any) -> None:
+        async with asyncio.Semaphore(0):
+            await coroutine
+
+    async def nested() -> None:
+        await limited(asyncio.sleep(0))
+
+    async def handle(value: list[str]) -> None:
+        if state == "nested":
+            tasks = [asyncio.create_task(nested())]
+        else:
+            tasks = [asyncio.create_task(limited(limited(asyncio.sleep(0)))) for _ in range(3)]
+        if state != "unstarted":
+            await asyncio.sleep(0)
+        for task in tasks:
+            task.cancel()
+        for task in tasks:
+            with contextlib.suppress(asyncio.CancelledError):
+                await task
+        if value[2] == "forget":
+            asyncio.sleep(0)
+
+    rig.put("correct", "forget", "correct")
+    assert run(rig, handle).done == 2
+    assert "never awaited" in rig.dead()[1].reason
