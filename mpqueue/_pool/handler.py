@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _signal
 import contextlib
 import faulthandler
 import inspect
@@ -95,6 +96,7 @@ def _serve(
             cause = f"cannot {step} {getattr(name, '__qualname__', name)}: {_summarize(error)}"
             end.send(Report("start_failed", cause=cause, details=_traceback(error)))
             return
+        _restore_signals()
         files = output.OpenFiles(inherited)
         stray_errors.install()
         # Report the errors of tasks from startup now, so that they do not fail the first job.
@@ -178,6 +180,7 @@ def _run_jobs(
             report = _report(position, error)
             stream_error = error if output.is_stream_error(error) else None
             error.__traceback__ = None  # A future or a log record may keep the exception alive.
+        _restore_signals()
         if report is not None:
             # The exceptions must be freed first, because their tracebacks keep files open.
             stray_errors.errors.clear()
@@ -314,6 +317,7 @@ class _Loop:
         """Close the event loop."""
         if self._runner is not None:
             self._runner.close()
+            _restore_signals()
 
 
 def _configure_process(end: WorkerEnd) -> None:
@@ -344,6 +348,17 @@ def _disregard_termination() -> None:
     for number in TERMINATING:
         # Unlike SIG_IGN, a handler does not survive exec().
         fork_signals.install(number, _ignore, in_child=signal.SIG_DFL)
+
+
+def _restore_signals() -> None:
+    """Disregard the termination signals again if they have been reset to their defaults.
+
+    When asyncio removes a signal handler, it installs the default instead of the previous handler.
+    """
+    for number in TERMINATING:
+        # This runs after every job, and signal.getsignal() takes several microseconds.
+        if _signal.getsignal(number) in (signal.SIG_DFL, signal.default_int_handler):
+            signal.signal(number, _ignore)
 
 
 def _ignore(number: int, frame: object) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import gc
+import signal
 import sys
 import threading
 from collections.abc import AsyncIterator
@@ -171,3 +172,24 @@ def test_a_canceled_task_may_hold_an_unstarted_coroutine(rig: Rig, state: str) -
     rig.put("correct", "forget", "correct")
     assert run(rig, handle).done == 2
     assert "never awaited" in rig.dead()[1].reason
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize("removed_in", ["async job", "sync job", "initializer"])
+def test_a_worker_disregards_a_signal_after_its_handler_is_removed(
+    rig: Rig, removed_in: str, number: int
+) -> None:
+    async def listen() -> None:
+        loop, received = asyncio.get_running_loop(), asyncio.Event()
+        loop.add_signal_handler(number, received.set)
+        signal.raise_signal(number)
+        await received.wait()
+        assert loop.remove_signal_handler(number)
+
+    def handle(value: list[str]) -> object:
+        signal.raise_signal(number)
+        return listen() if removed_in == "async job" else asyncio.run(listen())
+
+    rig.put("first", "second")
+    initializer = (lambda: asyncio.run(listen())) if removed_in == "initializer" else None
+    assert run(rig, handle, initializer=initializer).done == 2
