@@ -3,13 +3,6 @@
 Each queue writes to the stream `mpq:NAME:UUID`. A record becomes the entry EPOCH-(SEQ+1), with its
 body in the field `d` and any headers as JSON in `h`. The stream's last id serves as the offset,
 because Redis accepts only higher ids and remembers the last id even after entries are trimmed.
-
-A Lua script writes each batch and stops at the first rejected entry. A pipeline could leave a gap,
-because at its memory limit Redis may reject one entry and accept a later one.
-
-The script first checks that the stream ends at the expected id. Behind a proxy, the connection can
-stay open during a failover to a server that has lost entries. Without the check, the next write
-would move the last id past those entries, and their loss would go unnoticed.
 """
 
 from __future__ import annotations
@@ -28,7 +21,7 @@ from mpqueue._model.ledger import Sent, count_certain, offset_of
 from mpqueue._model.offset import Offset
 from mpqueue._util.plural import count
 from mpqueue.forward.record import Record, Source
-from mpqueue.forward.redis import replicas
+from mpqueue.forward.redis import replicas, scripts
 from mpqueue.forward.redis.groups import (
     Group,
     History,
@@ -62,6 +55,8 @@ _NO_ID = b"0-0"
 # permission for no other commands. The braces put it in the same cluster slot as the queue's
 # stream. The prefix differs so that readers that scan for mpq:* do not find it.
 _OMITTED = "mpq-omitted:{%s}"
+# The key that records the last id that the forwarder wrote. It needs the same permission.
+_LAST_WRITE = _OMITTED + ":last"
 _PENDING_MAX = 10_000  # The number of pending entries in one response.
 # The number of pending entries that a routine check lists for each group. It limits the cost of the
 # check and the size of the history. Acks of later entries are not recorded until a later check.
@@ -73,36 +68,6 @@ _RECOVERY = (
     "To resend the acked items, RENAME the stream and run the forwarder again. To continue without "
     "them, pass --acked skip"
 )
-
-_ADD = """
-local last = '0-0'
--- XINFO is the last resort, because it copies the first entry, which can be large.
-local newest = redis.pcall('XREVRANGE', KEYS[1], '+', ARGV[1], 'COUNT', 1)[1]
-if newest then
-    last = newest[1]
-elseif redis.call('EXISTS', KEYS[1]) == 1 then
-    local facts = redis.call('XINFO', 'STREAM', KEYS[1])
-    for i = 1, #facts, 2 do
-        if facts[i] == 'last-generated-id' then last = facts[i + 1] end
-    end
-end
-if last ~= ARGV[1] then
-    return redis.error_reply('ERR the stream ends at ' .. last .. ' instead of ' .. ARGV[1])
-end
-for i = 2, #ARGV, 3 do
-    if ARGV[i + 2] == '' then
-        redis.call('XADD', KEYS[1], ARGV[i], 'd', ARGV[i + 1])
-    else
-        redis.call('XADD', KEYS[1], ARGV[i], 'd', ARGV[i + 1], 'h', ARGV[i + 2])
-    end
-end
-return (#ARGV - 1) / 3
-"""
-_PROBE = "return redis.call('XADD', KEYS[1], 'probe', 'd', '')"
-"""A script that tests whether the stream is writable, without adding an entry.
-
-Its write passes all of the server's other checks and then fails because its id is invalid.
-"""
 
 
 class RedisStream:
@@ -116,6 +81,7 @@ class RedisStream:
         self.write_timeout = self._primary.timeout_s
         self._client: Any = None
         self._script = b""  # The SHA-1 digest of the Lua script that adds a batch.
+        self._script_keys: list[bytes] = []
         self.unverified: list[str] = []
         self._warned = self._warned_of_groups = self._in_doubt = False
         self._receipt = Receipt()
@@ -164,7 +130,11 @@ class RedisStream:
             self._check_settings()
             self._primary.reached = True
             self._check_writable()
-            self._script = self._client.script_load(_ADD).encode()
+            self._script = self._client.script_load(scripts.ADD).encode()
+            self._script_keys = [self._key.encode()]
+            with suppress(errors.NoPermissionError):
+                self._client.exists(key := _LAST_WRITE % self._key)
+                self._script_keys.append(key.encode())
         except FAILURES as error:
             raise sink_error(error, self._primary.reached, self._key) from None
 
@@ -175,6 +145,7 @@ class RedisStream:
             self._check_settings()
             self._check_expiry()
             found = self._client.xinfo_stream(self._key)
+            self._check_last_writer(_last_id(found))
             self._check_entries(found)
         except FAILURES as error:
             if "no such key" in str(error).lower():
@@ -204,7 +175,8 @@ class RedisStream:
             name = b"%d-%d" % (epoch, seq + 1)
             text = json.dumps(dict(headers)).encode() if headers else b""
             entries.append(_ENTRY % (len(name), name, len(body), body, len(text), text))
-        words = (b"EVALSHA", self._script, b"1", self._key.encode(), self._last_id)
+        keys = self._script_keys
+        words = (b"EVALSHA", self._script, b"%d" % len(keys), *keys, self._last_id)
         start = [b"*%d\r\n" % (len(words) + 3 * len(entries))]
         start += [_STRING % (len(word), word) for word in words]
         connection = self._client.connection
@@ -305,7 +277,7 @@ class RedisStream:
 
     def _check_writable(self) -> None:
         try:
-            self._client.register_script(_PROBE)(keys=[self._key])
+            self._client.register_script(scripts.PROBE)(keys=[self._key])
         except errors.ResponseError as error:
             if "Invalid stream ID" in str(error):
                 return
@@ -325,6 +297,25 @@ class RedisStream:
             raise SinkRefused(
                 f"the stream has a time to live, so Redis will delete it; run PERSIST {self._key}, "
                 "or pass --allow-weak"
+            )
+
+    def _check_last_writer(self, last_id: bytes) -> None:
+        """Raise SinkRefused if another client's entries have taken the ids of unsent items."""
+        key, entry = _LAST_WRITE % self._key, None
+        with suppress(errors.NoPermissionError):
+            entry = self._client.exists(key) and self._client.xinfo_stream(key)["last-entry"]
+        if not entry:
+            self.unverified.append(
+                f"whether another client added entries, because {key} is missing or not permitted"
+            )
+            return
+        written, found = _offset(entry[1][b"id"]), _offset(last_id)
+        if written and found and written[0] == found[0] and written < found:
+            raise SinkRefused(
+                f"another writer has added {count(found[1] - written[1], 'item')} to {self._key} "
+                "under the IDs that the queue's next items need. Make that writer use another "
+                "stream, RENAME this one and run the forwarder again. If you restored those "
+                f"entries from a copy of this stream, run DEL {key} instead"
             )
 
     def _check_entries(self, stream: dict[str, Any]) -> None:

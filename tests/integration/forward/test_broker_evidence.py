@@ -16,6 +16,7 @@ from forward_rig import ForwardOnce, forward_once, run_server
 from mpqueue._model import forward_file
 from mpqueue._model.ledger import Ledger, spans_of
 from mpqueue.cli import main
+from mpqueue.forward import SinkRefused
 from mpqueue.forward.redis.receipt import Receipt
 from test_final_checks import RedisPair, after_the_first_batch
 
@@ -48,7 +49,7 @@ def test_redis_ids_reveal_unprocessed_removals(
         server.client() as client,
         mock.patch("mpqueue.forward.redis.sink.time", clock, create=True),
     ):
-        (key,) = client.keys()
+        (key,) = client.keys("mpq:*")
         ids = [name for name, _ in client.xrange(key)]
         if case in ("no counter", "deleted"):
             client.xgroup_create(key, "g", ids[1])
@@ -73,7 +74,7 @@ def test_a_redis_trim_is_reported_until_the_operator_responds(
     open_queue().put_many([b"x"] * 10)
     forward_once(server.url)
     with server.client() as client, mock.patch("mpqueue.forward.redis.sink._ACK_WAIT_S", 0):
-        (key,) = client.keys()
+        (key,) = client.keys("mpq:*")
         eighth, _ = client.xrange(key)[7]
         client.xgroup_create(key, "g", "0")
         if earlier == "acked XDEL":
@@ -102,7 +103,7 @@ def test_an_unused_redis_group_neither_hides_nor_causes_a_report(
     open_queue().put_many([b"x"] * 10)
     forward_once(server.url)
     with server.client() as client, mock.patch("mpqueue.forward.redis.sink._ACK_WAIT_S", 0):
-        (key,) = client.keys()
+        (key,) = client.keys("mpq:*")
         for group, position in [("workers", "0"), ("old", "0"), ("new", "$")]:
             client.xgroup_create(key, group, position)
         if processed:
@@ -121,8 +122,8 @@ def test_a_weak_check_does_not_hide_a_loss(
     q.put_many([b"1", b"2"])
     forward_once(server.url)
     with server.client() as client:
-        client.xgroup_create(*client.keys(), "g", "0")
-        client.xtrim(*client.keys(), 1, approximate=False)
+        client.xgroup_create(*client.keys("mpq:*"), "g", "0")
+        client.xtrim(*client.keys("mpq:*"), 1, approximate=False)
     assert main(["forward", q.path, server.url, "--check", "--allow-weak"]) == 0
     forward_once(server.url, code=7)
 
@@ -339,3 +340,25 @@ def test_nats_messages_must_fit_in_the_file_store() -> None:
     from mpqueue.forward.nats.retention import size_limit
 
     assert size_limit(api.StreamConfig(), max_payload=64 << 20)[0] < 32 << 20
+
+
+@pytest.mark.parametrize("trimmed", [False, True])
+def test_a_foreign_redis_entry_is_not_mistaken_for_an_unconfirmed_item(
+    server: Any, open_queue: OpenQueue, forward_once: ForwardOnce, trimmed: bool
+) -> None:
+    q = open_queue()
+    q.put(b"sent")
+    forward_once(server.url)
+    q.put(b"unsent")
+    with mock.patch("mpqueue.forward.redis.sink.RedisStream.write", side_effect=SinkRefused("cut")):
+        forward_once(server.url, code=7)
+    with server.client() as client:
+        (key,) = client.keys("mpq:*")
+        client.xadd(key, {"d": "requeued by a reader"})
+        if trimmed:
+            client.xtrim(key, 0, approximate=False)
+        assert "another writer has added 1 item" in forward_once(server.url, code=7)
+        assert len(q) == 1
+        client.rename(key, "old")
+        forward_once(server.url)
+        assert [fields[b"d"] for _, fields in client.xrange(key)] == [b"sent", b"unsent"]

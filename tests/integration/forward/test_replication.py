@@ -166,7 +166,7 @@ def test_a_redis_failover_does_not_silently_undo_a_repair(
     open_queue().put_many([b"1", b"2"])
     forward_once(redis.old.url)
     with redis.old.client() as client:
-        (key,) = client.keys()
+        (key,) = client.keys("mpq:*")
         client.xgroup_create(key, "g", "0")
         client.xtrim(key, 1, approximate=False)
         forward_once(redis.old.url, code=7)

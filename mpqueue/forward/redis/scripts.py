@@ -1,0 +1,46 @@
+"""The Lua scripts with which the Redis sink writes to a stream.
+
+A Lua script writes each batch and stops at the first rejected entry. A pipeline could leave a gap,
+because at its memory limit Redis may reject one entry and accept a later one.
+
+The script first checks that the stream ends at the expected id. Behind a proxy, the connection can
+stay open during a failover to a server that has lost entries. Without the check, the next write
+would move the last id past those entries, and their loss would go unnoticed.
+
+If the script is given a second key, it records the batch's last id there. An entry that another
+client adds with `XADD KEY *` receives the id of the queue's next item. Only that record shows that
+the item itself was never sent.
+"""
+
+ADD = """
+local last = '0-0'
+-- XINFO is the last resort, because it copies the first entry, which can be large.
+local newest = redis.pcall('XREVRANGE', KEYS[1], '+', ARGV[1], 'COUNT', 1)[1]
+if newest then
+    last = newest[1]
+elseif redis.call('EXISTS', KEYS[1]) == 1 then
+    local facts = redis.call('XINFO', 'STREAM', KEYS[1])
+    for i = 1, #facts, 2 do
+        if facts[i] == 'last-generated-id' then last = facts[i + 1] end
+    end
+end
+if last ~= ARGV[1] then
+    return redis.error_reply('ERR the stream ends at ' .. last .. ' instead of ' .. ARGV[1])
+end
+if KEYS[2] then
+    redis.call('XADD', KEYS[2], 'MAXLEN', 1, '*', 'id', ARGV[#ARGV - 2])
+end
+for i = 2, #ARGV, 3 do
+    if ARGV[i + 2] == '' then
+        redis.call('XADD', KEYS[1], ARGV[i], 'd', ARGV[i + 1])
+    else
+        redis.call('XADD', KEYS[1], ARGV[i], 'd', ARGV[i + 1], 'h', ARGV[i + 2])
+    end
+end
+return (#ARGV - 1) / 3
+"""
+PROBE = "return redis.call('XADD', KEYS[1], 'probe', 'd', '')"
+"""A script that tests whether the stream is writable, without adding an entry.
+
+Its write passes all of the server's other checks and then fails because its id is invalid.
+"""
