@@ -85,7 +85,7 @@ class Removals:
 def _deleted(details: Any, state: Any) -> tuple[int, set[int] | None]:
     if not details:
         return state.first_seq, None
-    first, last = details["first_seq"], details["last_seq"]
+    first, last = max(1, details["first_seq"]), details["last_seq"]  # A new stream reports 0.
     listed = (*(details.get("deleted") or ()), *_lost(details))  # NATS 2.9 lists them separately.
     deleted = {seq for seq in listed if first <= seq <= last}
     return first, deleted if len(deleted) >= last - first + 1 - details["messages"] else None

@@ -186,3 +186,14 @@ def test_a_snapshot_of_the_queue_does_not_hide_a_later_loss_of_acked_items(
     assert {each.body for each in nats.stored(q.uuid)} == set(
         ITEMS if retain else ITEMS[:2] + ITEMS[8:]
     )
+
+
+@pytest.mark.parametrize(("acked", "code"), [(1, 7), (len(ITEMS), 0)])
+def test_a_purge_of_a_new_stream_is_compared_with_its_first_consumer(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, acked: int, code: int
+) -> None:
+    open_queue().put_many(ITEMS)
+    forward_once(nats.url, "--create")
+    read(nats, acked, filter_subject="mpq.spool.>")
+    nats.call(lambda js: js.purge_stream("mpq"))
+    assert ("missed at least 9" in forward_once(nats.url, code=code)) == bool(code)
