@@ -86,7 +86,7 @@ class DeliveryCheck:
         """
         stream, settings = self.stream, self._effective_settings(before)
         # Removals are expected if the operator has accepted a setting that discards messages.
-        weak = retention.find_weakness(settings, stream.subject, stream.version, clustered=False)
+        weak = retention.may_discard(settings, stream.version)
         seen.elected = changed and stream.new_leader and not (weak or seen.suspect)
 
         before, counts = await self._count_subject(before)

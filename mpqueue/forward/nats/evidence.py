@@ -41,7 +41,11 @@ def classify(seen: Evidence) -> tuple[Verdict, str]:
     """Return the verdict and its reason, which is phrased to follow the word "because"."""
     if seen.receipt == NO_EVIDENCE:
         return Verdict.POSSIBLY_LOST, "this is not the stream that the forwarder last checked"
-    if not seen.receipt or seen.weak:
+    if not seen.receipt:
+        return Verdict.CONSUMED, ""
+    main = [(0 if each.reset else each.missed, each.name) for each in seen.consumers if each.main]
+    missed, name = min(main, default=(0, ""))
+    if seen.weak and not (seen.lost or seen.corrupt or (seen.removed and missed)):
         return Verdict.CONSUMED, ""
     if not seen.drained and (fault := _find_fault(seen)):
         return Verdict.POSSIBLY_LOST, fault
@@ -54,8 +58,6 @@ def classify(seen: Evidence) -> tuple[Verdict, str]:
         return Verdict.POSSIBLY_LOST, (
             "the stream has a new leader, and messages have disappeared since the last check"
         )
-    main = [(0 if each.reset else each.missed, each.name) for each in seen.consumers if each.main]
-    missed, name = min(main, default=(0, ""))
     if missed:
         return Verdict.POSSIBLY_LOST, (
             "messages were removed before the stream's consumers received them "
@@ -73,7 +75,7 @@ class Evidence:
     confirmed: Offset
     running: list[str]  # The ids of the stream's servers.
     lowered: str  # The limits that were added or lowered since the previous check.
-    weak: bool  # Whether the operator accepts that every missing message counts as consumed.
+    weak: bool  # Whether removals count as consumption even after a restart or an election.
     has_sent: bool = False  # Whether any item was sent to the stream that the receipt describes.
     corrupt: bool = False  # Whether the server cannot read a message that it has not removed.
     lost: bool = False  # Whether the server reports a new loss.
@@ -119,7 +121,7 @@ class Evidence:
 
         This can be true even if `drained` is, because `drained` covers only confirmed messages.
         """
-        if self.unconfirmed_unread and not self.weak:
+        if self.unconfirmed_unread:
             return True
         undrained = Receipt.unpack(self.receipt)._replace(undrained=True).pack()
         return self.drained and replace(self, receipt=undrained).suspect

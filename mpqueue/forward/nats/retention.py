@@ -49,6 +49,8 @@ _ALWAYS_SAFE = {
     # The sink verifies that the original of a duplicate exists.
     "duplicate_window",
 }
+# These settings need `allow_weak`, but do not make a running server remove messages.
+_NEVER_DISCARDING = {"storage", "persist_mode", "first_seq", "sources"}
 _UNKNOWN = "which is not known to be safe; use a stream without that setting"
 _EXPLANATIONS = {
     "storage": "so it is stored in memory and a restart would empty it; use file storage",
@@ -107,6 +109,12 @@ def forbids_removal(config: Mapping[str, Any], version: tuple[int, ...]) -> bool
     if not denied or config["retention"] != "limits" or config.get("allow_msg_ttl"):
         return False
     return all(_is_default(config[name]) or _is_safe(config, name, version) for name in config)
+
+
+def may_discard(config: Mapping[str, Any], version: tuple[int, ...]) -> bool:
+    """Return whether a setting may make a running server remove unread messages."""
+    names = config.keys() - _NEVER_DISCARDING
+    return not all(_is_default(config[name]) or _is_safe(config, name, version) for name in names)
 
 
 def find_obstacle(config: Mapping[str, Any], subject: str, limit: tuple[int, str]) -> str | None:

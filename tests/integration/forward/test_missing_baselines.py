@@ -197,3 +197,30 @@ def test_a_purge_of_a_new_stream_is_compared_with_its_first_consumer(
     read(nats, acked, filter_subject="mpq.spool.>")
     nats.call(lambda js: js.purge_stream("mpq"))
     assert ("missed at least 9" in forward_once(nats.url, code=code)) == bool(code)
+
+
+@pytest.mark.parametrize(
+    "config", [{"storage": "memory"}, {"retention": "workqueue"}], ids=["memory", "workqueue"]
+)
+def test_allow_weak_does_not_hide_a_purge(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, config: Any
+) -> None:
+    create_stream(nats, **config)
+    open_queue().put_many(ITEMS)
+    for _ in range(2):
+        forward_once(nats.url, "--allow-weak")
+        read(nats, 2)
+    nats.call(lambda js: js.purge_stream("mpq"))
+    assert "missed at least 6" in forward_once(nats.url, "--allow-weak", code=7)
+    assert "10 resent" in forward_once(nats.url, "--allow-weak", "--acked=resend")
+
+
+@pytest.mark.parametrize("retention", ["limits", "workqueue"])
+def test_an_accepted_limit_may_discard_unread_messages(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, retention: str
+) -> None:
+    create_stream(nats, retention=retention, max_msgs=3)
+    for _ in range(2):
+        open_queue().put_many(ITEMS)
+        assert "10 sent, 0 skipped, 0 resent, 0 lost" in forward_once(nats.url, "--allow-weak")
+        read(nats, 1)
