@@ -144,6 +144,7 @@ class Forwarder:
     # that time. It limits the last check of the sink during a shutdown.
     _interrupt_at: Callable[[float], AbstractContextManager[object]] = nullcontext
     _reported_lost = 0  # The number of lost items that earlier calls of run() have reported.
+    _removed = 0  # The part of `lost` that was removed from the sink without being read.
     _reported_events = 0  # The number of corruption events that earlier calls have reported.
     _needs_bytes = True  # Whether the values of the items are used as the bodies of the records.
 
@@ -381,11 +382,23 @@ class Forwarder:
             strict=self._strict,
             acked=self._use_choice,
             on_choice=lambda problem: self._problems.setdefault(problem, False),
+            on_removed=self._report_removed,
             trust_backup=self._trust_backup,
             warn=warn,
             heartbeat=lambda: self._heartbeat(),
             count_all=lambda records: sum(map(len, self._in_batches(records))),
         )
+
+    def _report_removed(self, records: int) -> None:
+        if not self._removed:  # A capped stream can lose records at every check.
+            self._warn(
+                f"{self._sink.name}: up to {count(records, 'item', 'were')} removed before any "
+                "reader acknowledged them. This and later removals are counted as lost, and "
+                "forwarding continues because of --allow-weak; add --strict to stop instead"
+            )
+        self._removed += records
+        self.lost += records
+        self.lost_is_exact = False
 
     def _use_choice(self) -> str | None:
         return self._acked
@@ -563,7 +576,7 @@ class Forwarder:
 
         Records that cannot be resent are counted in `lost`, or raise SinkLost if `strict` is set.
         """
-        resent, unreported = self.resent, file.state.unreported
+        resent, unreported = self.resent, file.state.unreported - self._removed
         try:
             with self._reporting_choice():
                 reconciler.connect()
@@ -586,8 +599,8 @@ class Forwarder:
             reconciler.write_off()
         finally:
             self.lost = self._reported_lost + file.state.unreported
-            if file.state.unreported > unreported:
-                reconciler.report_loss(file.state.unreported - unreported)
+            if (lost := file.state.unreported - self._removed - unreported) > 0:
+                reconciler.report_loss(lost)
             self.lost_is_exact &= reconciler.exact
             if self.resent > resent:
                 self._report_resent(reconciler, self.resent - resent)

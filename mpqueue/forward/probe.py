@@ -130,6 +130,7 @@ class Prober:
     """The part of a `Reconciler` that opens the sink. It never changes the state file."""
 
     _heartbeat: Callable[[], object]
+    _strict: bool
 
     def __init__(
         self,
@@ -158,6 +159,8 @@ class Prober:
         self._sink_problem = ""  # The last question that the sink asked since it was opened.
         self._omissions = Omissions()  # The sink's list of lost and dead-lettered items.
         self._stores_omissions = False
+        # The number of records that were removed unread and are not yet counted, by UUID and name.
+        self._removed_unread: dict[tuple[str, str], int] = {}
         # The ranges of items that the sink lists as lost or dead-lettered, under the queue's
         # current and former UUIDs and names.
         self._omitted: set[tuple[Position, Position]] = set()
@@ -181,7 +184,7 @@ class Prober:
                 whether the sink should have the acked items that it lacks.
         """
         self._sink_asked, self._renaming, self._omitted = False, False, set()
-        self.unverified = {}
+        self.unverified, self._removed_unread = {}, {}
         state, saved = self._destination()
         saved, bases, gaps = self._check_bases(state, saved)
         has_sent = position_of(state.offset) > end_of(saved)
@@ -463,7 +466,8 @@ class Prober:
         """Return an upper bound on the number of acked items that a probed sink lacks."""
         ranges = [*found.overtaken, (found.position, position_of(found.state.offset))]
         unrecorded = history.possibly_sent(self._queue, found.position, found.unrecorded)
-        return sum(span.records for span in unrecorded) + self.ledger.write_off_ranges(ranges).lost
+        missing = self.ledger.write_off_ranges(ranges).lost + sum(self._removed_unread.values())
+        return missing + sum(span.records for span in unrecorded)
 
     def is_stored(self, offset: Offset) -> bool:
         """Return whether the item at `offset` was sent, and the sink does not list it as omitted.
@@ -509,6 +513,8 @@ class Prober:
             heartbeat=self._heartbeat,
             notes=self._file.notes if any(share) else "",
             annotate=self._annotate,
+            # A lookup has no saved observations, so it would find old removals again.
+            write_off=partial(self._note_removed, (uuid, name)) if any(share) else lambda _: True,
             offered=(state.offered_epoch, state.offered_seq),
             sent=partial(self.ledger.between_seqs, *share),
             count_presumed=self._count_presumed,
@@ -533,6 +539,12 @@ class Prober:
         self._stores_omissions, self._omissions = omissions is not None, omissions or Omissions()
         self._omitted.update(self._omissions.between(share[0], min(share[1], position_of(last))))
         return last
+
+    def _note_removed(self, key: tuple[str, str], records: int) -> bool:
+        """Implement `Source.write_off`."""
+        if not self._strict:
+            self._removed_unread[key] = records
+        return not self._strict
 
     def _annotate(self, change: Callable[[str], str]) -> None:
         self._file.annotate(change(self._file.notes))

@@ -96,6 +96,7 @@ class Reconciler(Prober):
         strict: bool,
         acked: Callable[[], str | None],
         on_choice: Callable[[str], object],
+        on_removed: Callable[[int], object],
         trust_backup: bool,
         warn: Callable[[str], object],
         heartbeat: Callable[[], object],
@@ -104,7 +105,7 @@ class Reconciler(Prober):
         super().__init__(queue, offsets, sink, file, name, acked, on_choice)
         self._strict = strict
         self._trust_backup = trust_backup
-        self._warn, self._heartbeat = warn, heartbeat
+        self._warn, self._heartbeat, self._on_removed = warn, heartbeat, on_removed
         self._count_all = count_all  # Counts records, and sends heartbeats meanwhile.
         # The state file on disk already says that items up to this offset may have been sent, so
         # this run can send them without syncing that file again.
@@ -349,11 +350,17 @@ class Reconciler(Prober):
     def _copy_notes(self) -> bool:
         """Copy the observations of the sink's last check into the state that is saved next.
 
-        Return whether they have changed.
+        Also count the unread records that the check found to be removed, because no later check
+        finds them again. Return whether anything has changed.
         """
-        before = self._file.notes
-        self._file.annotate(getattr(self._sink, "_notes", before))
-        return self._file.notes != before
+        file, before = self._file, self._file.notes
+        file.annotate(getattr(self._sink, "_notes", before))
+        if removed := sum(self._removed_unread.values()):
+            lost, unreported = file.state.lost + removed, file.state.unreported + removed
+            file.state = file.state._replace(lost=lost, unreported=unreported)
+            self._removed_unread = {}
+            self._on_removed(removed)
+        return bool(removed) or file.notes != before
 
     def save_missing(self, position: Position | None = None) -> None:
         """Save the number of records that a changed sink lacks, in case the run ends now.
@@ -388,7 +395,8 @@ class Reconciler(Prober):
                 # Save the count, because the next connection may never succeed.
                 file.save(file.state._replace(missing=self.count_missing(found)))
                 raise SinkUnavailable(_MOVED)
-            if found.bases != file.bases:  # A receipt has changed.
+            counted = self._removed_unread and self._copy_notes()
+            if counted or found.bases != file.bases:  # A receipt has changed.
                 file.rebase(found.bases)
                 file.save(file.state)
 

@@ -91,6 +91,9 @@ class Source(NamedTuple):
     annotate: Callable[[Callable[[str], str]], object] = lambda change: None
     """For the built-in sinks only. A function that replaces the saved `notes` with `change(notes)`
     at once, so that evidence survives a check that does not complete."""
+    write_off: Callable[[int], bool] = lambda records: False
+    """For the built-in sinks only. A function that counts up to this many records as lost because
+    they were removed unread. It returns False if the sink must refuse to continue instead."""
 
     def count_possible(self, after: int, until: int) -> int:
         """Return an upper bound on the records that were sent. For the built-in sinks only.

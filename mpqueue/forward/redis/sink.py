@@ -361,10 +361,15 @@ class RedisStream:
         if history.postponed is not None:
             changed, known = True, Receipt()
         unchecked = changed or history.unlisted is not None
-        if unchecked and not (intact or self._options.allow_weak):
+        if unchecked and not intact:
             unread, groups, denied = self._count_removed_unread(stream, history, known, checked)
         else:
             unread, groups, denied = 0, self._groups(stream), ""
+        if unread and self._options.allow_weak and not self._in_doubt:
+            # Redis does not show whether a stream is capped on purpose, so count the loss.
+            ranges = subtract((checked, max(trimmed, deleted)), history.acked)
+            most = max(unread, sum(self._source.count_possible(*each) for each in ranges))
+            unread = 0 if self._source.write_off(most) else unread
         if (unread or (self._in_doubt and not intact)) and self._acked() != "skip":
             problem = (
                 f"at least {count(unread, 'item', 'were')} removed from {self._key} without being "

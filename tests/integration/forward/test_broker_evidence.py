@@ -124,7 +124,7 @@ def test_a_weak_check_does_not_hide_a_loss(
     with server.client() as client:
         client.xgroup_create(*client.keys("mpq:*"), "g", "0")
         client.xtrim(*client.keys("mpq:*"), 1, approximate=False)
-    assert main(["forward", q.path, server.url, "--check", "--allow-weak"]) == 0
+    assert main(["forward", q.path, server.url, "--check", "--allow-weak"]) == 5
     forward_once(server.url, code=7)
 
 

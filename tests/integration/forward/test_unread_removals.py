@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -140,3 +141,38 @@ def test_check_lists_removals_without_evidence_of_a_reader_as_unknown(
             client.xreadgroup(group, "reader", {key: ">"}, noack=True)
     assert is_unknown() == (group != "reader")
     assert is_unknown("--name=new", "--acked=skip") == (group != "reader")
+
+
+def trim_unread(broker: Redis, key: str, kept: int) -> None:
+    with broker.client() as client:
+        client.xgroup_create(key, "idle", "0")
+        client.xtrim(key, kept, approximate=False)
+
+
+@pytest.mark.parametrize("broker", ["redis"], indirect=True)
+@pytest.mark.parametrize("when", ["stopped", "renamed", "running", "terminated", "strict"])
+def test_allow_weak_counts_unread_removals_once_and_continues(
+    broker: Redis, open_queue: OpenQueue, forward_once: ForwardOnce, when: str
+) -> None:
+    q, run = open_queue(), partial(forward_once, broker.url, "--allow-weak")
+    trim = partial(trim_unread, broker, f"mpq:spool:{q.uuid}", 3)
+    q.put_many([b"x"] * 10)
+    if when == "running":
+        with after_the_first_batch(trim):
+            text = run(code=5)
+    else:
+        if when == "terminated":
+            with after_the_first_batch(trim, terminate=True):
+                run(code=5)
+        else:
+            run()
+            trim()
+        q.put(b"next")
+        if when == "strict":
+            assert "7 items were removed" in run("--strict", code=7)
+            return
+        text = run(*["--name=new", "--acked=skip"] * (when == "renamed"), code=5)
+    assert "at most 7 lost" in text
+    assert text.count("7 items") == 1
+    assert len(q) == 0
+    run()
