@@ -23,6 +23,7 @@ NAMES = (NAME, LOGD_NAME)
 PROGRESS_NAME = "progress"
 """The file that holds a copy of the header of `forward`, followed by the UUID of its writer."""
 UNSAVED = -1
+ALL_NAMES = 1
 _OUTDATED = -2
 _DECIMAL_RECEIPT_BITS = 104
 _OFFERED = ("offered_epoch", "offered_seq", "offered_time")
@@ -61,8 +62,8 @@ class State(NamedTuple):
             exit. Until the first report, it is 0.
         missing: An upper bound on the confirmed records that the sink is known to lack, and that
             have been neither resent nor counted in `lost` yet.
-        in_doubt: 1 if the sink may have lost records and the operator has not yet chosen whether to
-            resend them, or else 0.
+        in_doubt: Nonzero if the sink may have lost records and the operator has not yet chosen
+            whether to resend them. The value is ALL_NAMES, or `scope_of()` the affected name.
         bases: A checksum of the ranges of items that were sent under an earlier UUID or name, as
             saved for the current and earlier destinations. If the journal is incomplete, the
             checksum shows whether those ranges survived. It is 0 if there are no such ranges, and
@@ -130,6 +131,19 @@ class State(NamedTuple):
         return (self.epoch, self.seq) if self.seq else None
 
 
+def scope_of(uuid: str, name: str) -> int:
+    """Return the value of `State.in_doubt` that concerns only this UUID and name.
+
+    The header has room for only five digits. A collision can cause a false alarm, but not a loss.
+    """
+    return 2 + xxh64(f"{uuid} {name}".encode()) % 99_998
+
+
+def join_scopes(first: int, second: int) -> int:
+    """Return a value of `State.in_doubt` that covers both values."""
+    return ALL_NAMES if first and second and first != second else first or second
+
+
 def unpack_header(data: bytes) -> State | None:
     """Return the header at the start of a state file's contents, or None if it is corrupt."""
     return sector_record.unpack(data[: sector_record.SIZE], _decode)
@@ -188,7 +202,8 @@ def newest(state: State, copy: bytes, lineage: Container[str]) -> State:
         # The forwarder can flag a possible loss (`in_doubt`) without changing either total. With
         # equal totals, either file may be newer, so keep the flag if either has it.
         same = (progress.sent, progress.lost) == (state.sent, state.lost)
-        return state._replace(in_doubt=1) if same and progress.in_doubt else state
+        scope = join_scopes(state.in_doubt, progress.in_doubt)
+        return state._replace(in_doubt=scope) if same and progress.in_doubt else state
     same_bases = all(
         getattr(state, field) == getattr(progress, field) for field in ("sink", "name", "origin")
     )
@@ -206,7 +221,7 @@ def salvage(queue: str, copy: bytes) -> State:
     if progress is None or progress.queue != queue:
         return State(queue)
     state = State(queue, sent=progress.sent, lost=progress.lost, unreported=progress.unreported)
-    return state._replace(missing=max(progress.missing, progress.sent * progress.in_doubt))
+    return state._replace(missing=max(progress.missing, progress.sent if progress.in_doubt else 0))
 
 
 def current_contents(directory: Path, lineage: Container[str]) -> bytes:

@@ -34,7 +34,7 @@ from typing import Any, NamedTuple
 from mpqueue import _native
 from mpqueue._core.forward_state import StateFile, name_of
 from mpqueue._core.queue import Queue
-from mpqueue._model.forward_file import NAME, State
+from mpqueue._model.forward_file import ALL_NAMES, NAME, State, join_scopes, scope_of
 from mpqueue._model.ledger import (
     NO_EVIDENCE,
     Base,
@@ -152,7 +152,8 @@ class Prober:
         # The positions that were sent under the UUID and name with which the sink is now open. A
         # loss that the sink reports concerns only this range. It is empty for a new destination.
         self._sent_range = (0, 0)
-        self._sink_asked = False  # Whether the sink needed --acked since probe() last began.
+        # The names for which the sink needed --acked since probe() began, as in `State.in_doubt`.
+        self._sink_asked = 0
         self._renaming = False  # Whether probe() found an unused name at the same address.
         self._skippable = set(file.questions)  # The questions that --acked skip answers.
         self._switching = False  # Whether the address or name has changed since items were sent.
@@ -183,7 +184,7 @@ class Prober:
             SinkRefused: The sink has records that this queue did not send, or it is not known
                 whether the sink should have the acked items that it lacks.
         """
-        self._sink_asked, self._renaming, self._omitted = False, False, set()
+        self._sink_asked, self._renaming, self._omitted = 0, False, set()
         self.unverified, self._removed_unread = {}, {}
         state, saved = self._destination()
         saved, bases, gaps = self._check_bases(state, saved)
@@ -441,9 +442,11 @@ class Prober:
         error._problem = problem
         return error
 
-    def _answer_sink(self, problem: str, after: Position) -> str | None:
-        """Implement `Source.acked`. `problem` applies unless the sink names its own question."""
-        self._sink_asked, self._sink_problem = True, getattr(self._sink, "_problem", problem)
+    def _answer_sink(self, uuid: str, name: str, after: Position) -> str | None:
+        """Implement `Source.acked`. A question that the sink names itself concerns all names."""
+        own = getattr(self._sink, "_problem", "")
+        self._sink_problem = own or _SINK_IS_UNSURE.format(name, uuid)
+        self._sink_asked = join_scopes(self._sink_asked, ALL_NAMES if own else scope_of(uuid, name))
         if self._renaming and self._acked() == "skip":
             return None  # See I3.
         if not self._file.state.sink or self._file.bases_lost:
@@ -505,11 +508,12 @@ class Prober:
         queue = self._queue
         renamed = not former_name and self._file.state.name not in ("", state.name)
         name, host = former_name or state.name, socket.gethostname()
+        in_doubt = self._file.state.in_doubt in (ALL_NAMES, scope_of(uuid, name))
         source = Source(
             uuid, name, host, state.offset, queue._files_uuid, state.receipt, renamed
         )._replace(
-            acked=partial(self._answer_sink, _SINK_IS_UNSURE.format(name, uuid), share[0]),
-            in_doubt=bool(self._file.state.in_doubt and state.receipt),
+            acked=partial(self._answer_sink, uuid, name, share[0]),
+            in_doubt=in_doubt and bool(state.receipt),
             heartbeat=self._heartbeat,
             notes=self._file.notes if any(share) else "",
             annotate=self._annotate,

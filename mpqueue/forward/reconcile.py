@@ -28,7 +28,7 @@ from typing import Any
 
 from mpqueue._core.forward_state import StateFile
 from mpqueue._core.queue import Queue
-from mpqueue._model.forward_file import NAME
+from mpqueue._model.forward_file import NAME, join_scopes
 from mpqueue._model.ledger import (
     MAX_OMISSIONS,
     Change,
@@ -247,8 +247,8 @@ class Reconciler(Prober):
         if found.restored and not self._trust_backup:
             found = self._distrust_backup(found)
         ledger, file = self.ledger, self._file
-        self._resends_by_choice = self._sink_asked and self._acked() == "resend"
-        asked, self._sink_asked = self._sink_asked, False
+        self._resends_by_choice = bool(self._sink_asked) and self._acked() == "resend"
+        asked, self._sink_asked = self._sink_asked, 0
         # After a change of name, the sink may still have the records under the former name.
         renamed = self._renaming and self._acked() == "resend"
         for after, until in *found.overtaken, (found.position, ledger.confirmed):
@@ -414,7 +414,7 @@ class Reconciler(Prober):
             bases = tuple(base._replace(receipt=distrust(base.receipt)) for base in file.bases)
             state = file.state._replace(receipt=distrust(file.state.receipt))
             if self._sink_asked and isinstance(error, (SinkRefused, SinkLost)):
-                state = state._replace(in_doubt=1)
+                state = state._replace(in_doubt=join_scopes(state.in_doubt, self._sink_asked))
             questions = file.questions
             # No later --acked skip can answer the sink during a change of name (I3 in probe.py).
             if error._problem and not (self._renaming and self._sink_asked):

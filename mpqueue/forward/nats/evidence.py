@@ -173,7 +173,10 @@ def _find_fault(seen: Evidence) -> str:
     if seen.forbidden:
         return "messages have disappeared although deny_purge and deny_delete are set"
     if saved.servers == DISTRUSTED:
-        refused = "an earlier check found that the stream had an unsafe setting or was missing"
+        refused = (
+            "an earlier check found that the stream had an unsafe setting or was missing, or that "
+            "it may have lost messages that were sent under another name"
+        )
         return seen.earlier_reason or refused
     if seen.lowered:
         return f"the stream was limited to {seen.lowered} after the last check"

@@ -176,3 +176,20 @@ def test_allow_weak_counts_unread_removals_once_and_continues(
     assert text.count("7 items") == 1
     assert len(q) == 0
     run()
+
+
+@pytest.mark.parametrize("broker", ["redis"], indirect=True)
+def test_a_possible_loss_concerns_only_the_name_under_which_it_was_found(
+    broker: Redis, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    q = open_queue()
+    for name in "ab":
+        q.put_many([b"x"] * 3)
+        forward_once(broker.url, "--name", name, "--acked=skip")
+    trim_unread(broker, f"mpq:b:{q.uuid}", 1)
+    with broker.client() as client:
+        client.xtrim(f"mpq:a:{q.uuid}", 1, approximate=False)  # A reader has processed these.
+        assert "removed from mpq:b:" in forward_once(broker.url, code=7)
+        client.xgroup_destroy(f"mpq:b:{q.uuid}", "idle")
+    assert "former name" not in forward_once(broker.url, code=7)
+    assert "3 resent, 0 lost" in forward_once(broker.url, "--name=a")
