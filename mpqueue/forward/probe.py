@@ -21,6 +21,7 @@ I1  It answers the questions that earlier runs have reported for this address an
 I2  If the address or name has changed, it also answers whether the new destination needs the acked
     items. Otherwise, if no question has been reported, it answers the first one that arises.
 I3  In a run that switches to an unused name, it never dismisses a loss that the sink reports.
+I4  An error that asks a question also reports every question that a missing ledger raises.
 """
 
 from __future__ import annotations
@@ -88,6 +89,10 @@ _FOREIGN = "the sink has an item that is not in the ledger of sent items"
 _NO_LEDGER = (
     "the `forward` file was deleted or is corrupt or outdated, so the items that were sent under a "
     "former name or before a restore, if any, can no longer be checked"
+)
+_UNRECORDED = (
+    "the queue has acked items that the sink lacks, and it is unknown whether they were forwarded "
+    "(this is the first run, or the `forward` file was deleted or is corrupt)"
 )
 
 NO_END: Position = 1 << 128
@@ -158,6 +163,7 @@ class Prober:
         self._skippable = set(file.questions)  # The questions that --acked skip answers.
         self._switching = False  # Whether the address or name has changed since items were sent.
         self._sink_problem = ""  # The last question that the sink asked since it was opened.
+        self._opened_at: Position | None = None  # The sink offset at that time, if it is known.
         self._omissions = Omissions()  # The sink's list of lost and dead-lettered items.
         self._stores_omissions = False
         # The number of records that were removed unread and are not yet counted, by UUID and name.
@@ -217,26 +223,15 @@ class Prober:
                 last = self._open(self._queue.uuid, own, (end_of(bases), NO_END))
             else:
                 self._refuse_loss_under_former_name(saved, {until for _, until in gaps})
-        unrecorded, bases_lost = 0, self._file.bases_lost
         restored = self._file.state.origin < state.origin and bool(bases and bases[-1].uuid)
-        if not self._file.state.sink:
-            resolved = history.newest_resolved(self._queue)
-            if offset_of(resolved)[1] > offset_of(position_of(last))[1]:
-                problem = (
-                    "the queue has acked items that the sink lacks, and it is unknown whether they "
-                    "were forwarded (this is the first run, or the `forward` file was deleted or "
-                    "is corrupt)"
-                )
-                if last:
-                    problem += f". In addition, {_NO_LEDGER}"
-                if (choice := self._choice(problem)) is None:
-                    raise self._refusal(problem, f"{problem}. {_CHOOSE}")
-                unrecorded = resolved if choice == "resend" else 0
-            else:
-                bases_lost = bool(last) and self._file.name == NAME
+        problem, unrecorded = self._ledger_problem(), 0
+        if problem.startswith(_UNRECORDED):
+            if (choice := self._choice(problem)) is None:
+                raise self._refusal(problem, f"{problem}. {_CHOOSE}")
+            unrecorded = history.newest_resolved(self._queue) if choice == "resend" else 0
         # The acked items can be resent only if the sink has no later ones.
         choices = ["skip"] if last else ["skip", "resend"]
-        if bases_lost and self._choice(_NO_LEDGER) not in choices:
+        if problem == _NO_LEDGER and self._choice(_NO_LEDGER) not in choices:
             raise self._refusal(
                 _NO_LEDGER,
                 f"{_NO_LEDGER}. If the sink has lost no acked items, pass "
@@ -244,6 +239,17 @@ class Prober:
                 "sink, another file)",
             )
         return Probe(state, bases, last, gaps, unrecorded, restored)
+
+    def _ledger_problem(self) -> str:
+        """Return the question that a missing or outdated ledger raises, or ""."""
+        file, position = self._file, self._opened_at
+        if file.state.sink:
+            return _NO_LEDGER if file.bases_lost else ""
+        if position is None:
+            return _NO_LEDGER if file.state.sent else ""
+        if offset_of(history.newest_resolved(self._queue))[1] > offset_of(position)[1]:
+            return f"{_UNRECORDED}. In addition, {_NO_LEDGER}" if position else _UNRECORDED
+        return _NO_LEDGER if position and file.name == NAME else ""
 
     def _refuse_loss_under_former_name(self, saved: Bases, damaged: set[Position]) -> None:
         """Require --acked if the sink has lost records that were sent under a former name.
@@ -538,7 +544,9 @@ class Prober:
                 omissions = self._load_omissions()
         except SinkError as error:
             error._problem = self._sink_problem
+            self._opened_at = position_of(error._kept) if error._kept else None
             raise
+        self._opened_at = position_of(last)
         self.unverified.update(dict.fromkeys(getattr(self._sink, "unverified", ())))
         self._stores_omissions, self._omissions = omissions is not None, omissions or Omissions()
         self._omitted.update(self._omissions.between(share[0], min(share[1], position_of(last))))

@@ -77,9 +77,14 @@ _RESTORED = (
 _NOT_ANSWERED = (
     "This run did not apply --acked skip to this problem, because no earlier run had reported it"
 )
+_ALSO_SKIPPED = "In the next run, --acked skip also dismisses this problem"
 
 _NO_FAILURES = (0, 0, 0, 0)
 _OFFSET, _ENQUEUED_AT = itemgetter(0), attrgetter("enqueued_at")
+
+
+def _describe_hidden(missing: int) -> str:
+    return f"the previous sink lacked up to {count(missing, 'acked item')}"
 
 
 class Reconciler(Prober):
@@ -275,7 +280,7 @@ class Reconciler(Prober):
             elif (hidden := missing - self.count_missing(found)) > 0:
                 # The new sink has records that are later than those that the previous sink lacked.
                 # That does not prove that it ever received the missing ones.
-                problem = f"the previous sink lacked up to {count(hidden, 'acked item')}"
+                problem = _describe_hidden(hidden)
                 if (choice := self._choice(problem)) is None:
                     raise self._refusal(
                         problem,
@@ -422,6 +427,13 @@ class Reconciler(Prober):
                 questions |= {question}
                 if self._acked() == "skip" and question not in self._skippable:
                     error.args = (f"{error}. {_NOT_ANSWERED}",)
+                others = [self._ledger_problem()]  # See I4 in probe.py.
+                if state.missing and not state.sink:
+                    others.append(_describe_hidden(state.missing))
+                for problem in others:
+                    if problem not in ("", error._problem):
+                        questions |= {self._question(problem)}
+                        error.args = (f"{error}. {_ALSO_SKIPPED}: {problem}",)
             if (bases, state, questions) != (file.bases, file.state, file.questions):
                 file.set_questions(questions)
                 if error._annotate:

@@ -390,7 +390,7 @@ class PostgresTables:
     def _location_query(self) -> str:
         return _LOCATION % (_PLAIN_FILE if self._plain else _ALL_FILES)
 
-    def _must_resend(self, replaced: bool) -> bool:
+    def _must_resend(self, replaced: bool, last: Offset) -> bool:
         self._resends_everything = True  # --acked resend at once resets the offset in mpq_source.
         self._problem = _ROWS_IN_DOUBT
         if (choice := self._acked()) is None:
@@ -402,7 +402,7 @@ class PostgresTables:
             raise SinkRefused(
                 f"{problem if replaced else IN_DOUBT}. Pass --acked resend to send the acked "
                 "items again, or --acked skip if no row was lost"
-            )
+            )._with_offset(last)
         return choice == "resend"
 
     def _claim(self, source: Source) -> uuid.UUID:
@@ -447,7 +447,7 @@ class PostgresTables:
                 raise SinkRefused(f"{_line(error)}; {CORRUPT}") from error
         if self._in_doubt or (replaced and (epoch or self._has_sent)):
             # _must_resend() may scan the whole queue, so call it outside the watchdog's time limit.
-            if resend := bool(epoch and self._must_resend(replaced)):
+            if resend := bool(epoch and self._must_resend(replaced, last)):
                 epoch = next_seq = 0
             with self._errors(), self._watchdog.limit():
                 extra = self._repair_key, "(repair)", uuid.uuid4().hex

@@ -376,7 +376,8 @@ class RedisStream:
                 "read and acknowledged by any consumer group, or a group was reset (trim with "
                 "XTRIM MINID to avoid removing unread items)"
             )
-            raise SinkRefused(f"{problem if unread else doubt}. {_RECOVERY}")
+            refusal = SinkRefused(f"{problem if unread else doubt}. {_RECOVERY}")
+            raise refusal._with_offset(_offset(_last_id(stream)))
         if groups is not None:
             unlisted = history.pending_checked(checked) if denied else None
             history = self._record_acks(stream, groups, history, checked)

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import gzip
+from contextlib import closing
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from brokers import Redis
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, broker, forward_once
+from mpqueue._core.forward_state import StateFile
 from mpqueue.cli import main
+from mpqueue.forward import Forwarder, SinkRefused
 from test_final_checks import after_the_first_batch
+from test_forwarder import MemorySink
 
 __all__ = ["broker", "forward_once"]  # fixtures
 
@@ -193,3 +198,41 @@ def test_a_possible_loss_concerns_only_the_name_under_which_it_was_found(
         client.xgroup_destroy(f"mpq:b:{q.uuid}", "idle")
     assert "former name" not in forward_once(broker.url, code=7)
     assert "3 resent, 0 lost" in forward_once(broker.url, "--name=a")
+
+
+@pytest.mark.parametrize("broker", ["redis", "postgres"], indirect=True)
+@pytest.mark.parametrize(("first", "behind"), [([], True), (["--acked=skip"], False)])
+def test_one_error_lists_every_problem_after_the_ledger_is_lost(
+    broker: Any, open_queue: OpenQueue, forward_once: ForwardOnce, first: list[str], behind: bool
+) -> None:
+    q = open_queue()
+    q.put_many([b"x"] * 3)
+    forward_once(broker.url, "--create")
+    with closing(StateFile(q)) as file:
+        file.save(file.state._replace(missing=2))
+    if isinstance(broker, Redis):
+        trim_unread(broker, f"mpq:spool:{q.uuid}", 1)
+    if behind:
+        q.put(b"not forwarded")
+        with q.consumer() as consumer:
+            consumer.reserve().ack()
+    Path(q.path, "forward").unlink()
+    text = forward_once(broker.url, *first, code=7)
+    assert text.count("can no longer be checked") == text.count("lacked up to 2") == 1
+    assert ("acked items that the sink lacks" in text) == behind
+    forward_once(broker.url, "--acked=skip")
+    forward_once(broker.url)
+
+
+def test_skip_does_not_dismiss_a_loss_that_follows_the_list_of_problems(
+    open_queue: OpenQueue,
+) -> None:
+    q, sink = open_queue(), MemorySink()
+    q.put_many([b"1", b"2"])
+    Forwarder(q, sink).run(once=True)
+    Path(q.path, "forward").unlink()
+    with pytest.raises(SinkRefused, match="can no longer be checked"):
+        Forwarder(q, sink).run(once=True)
+    sink.records.pop()
+    with pytest.raises(SinkRefused, match="acked items that the sink lacks"):
+        Forwarder(q, sink, acked="skip").run(once=True)
