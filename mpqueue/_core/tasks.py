@@ -722,8 +722,8 @@ class Tasks(FastTasks):
         """Warn if unacked items from get() keep blocking the caller's get() or put().
 
         Raise UnfinishedTasks if no thread can be expected to ack those items. `left` is the number
-        of seconds until the caller's timeout. `expects_item` means that a delayed item may end the
-        wait.
+        of seconds until the caller's timeout. `expects_item` is true if the caller may be able to
+        continue once a delayed item becomes ready. A full queue then does not count as a stall.
         """
         withheld = stats.ready_items and self._at_limit()
         full = not expects_item and _out_of_space(queue)

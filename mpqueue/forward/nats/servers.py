@@ -33,10 +33,10 @@ def parse_url(url: str) -> tuple[str, list[str], Any]:
     if not all(parts.hostname for parts in listed):
         raise ValueError("the URL has no host; use nats://HOST")
     if any(parts.path.strip("/") for parts in listed):
-        raise ValueError("a NATS URL has no path; remove the text after the hosts")
+        raise ValueError("a NATS URL cannot have a path; remove the text after the hosts")
     if any(parts.query for parts in listed):
         raise ValueError(
-            "a NATS URL has no options; remove the text from ? onward, and use tls://HOST for "
+            "a NATS URL cannot have options; remove the text from ? onward, and use tls://HOST for "
             "TLS and TOKEN@HOST for a token"
         )
     addresses = [

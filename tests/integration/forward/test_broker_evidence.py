@@ -332,7 +332,7 @@ def test_check_recommends_retain_if_the_sink_can_roll_back(
 
 def test_nats_url_options_are_rejected(forward_once: ForwardOnce) -> None:
     text = forward_once("nats://127.0.0.1:1?tls=true&token=SECRET", code=2)
-    assert "has no options" in text and "SECRET" not in text
+    assert "cannot have options" in text and "SECRET" not in text
 
 
 def test_nats_messages_must_fit_in_the_file_store() -> None:

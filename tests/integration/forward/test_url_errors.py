@@ -32,7 +32,7 @@ __all__ = ["forward_once"]  # a fixture
         ("redis://:[secret]#@h", "%23"),
         ("nats://me:secret?1@h", "%3F"),
         ("nats://secret/1@h", "%2F"),
-        ("nats://h/secret", "has no path"),
+        ("nats://h/secret", "cannot have a path"),
         ("postgresql://me:secret%00@h/db", "forbidden"),
         ("postgresql://me:secret@h/db?sslmode=zz", "sslmode"),
         ("postgresql://h/db?keepalives=zz", "keepalives"),

@@ -185,7 +185,7 @@ def _disk(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]:
         yield "the filesystem is read-only, so puts and acks fail; mount it read-write"
         return
     segment_size, control = view.options["segment_size"], view.source.control
-    # Without live statistics, the queue needs recovery. The first put after recovery starts a new
+    # These values are None if the queue needs recovery. The first put after recovery starts a new
     # segment, so free space in the current segment does not count.
     if now is None or control is None:
         frame = sizing.average_frame(counts.backlog_bytes, counts.depth)
