@@ -272,6 +272,14 @@ def test_a_counted_get_reports_corruption_without_taking_items(
     assert outputs == [b"a\n" * before, b"", b"c\n"]
 
 
+def test_leases_do_not_expire_while_a_counted_get_fills_its_batch(run: Run, path: str) -> None:
+    bodies = [b"%d" % number for number in range(20)]
+    with mpqueue.Queue(path, lease_timeout=1e-6) as q:
+        q.put_many(bodies)
+        assert run("get", path, "-n", "20").stdout.split() == bodies
+        assert len(q) == 0
+
+
 def test_a_counted_get_reports_a_separator_without_taking_items(run: Run, path: str) -> None:
     run("put", path, "--null", stdin=b"a\0b\nb\0c\0")
     assert [run("get", path, "-n", "3", code=code).stdout for code in (0, 2)] == [b"a\n", b""]

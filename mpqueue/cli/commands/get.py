@@ -205,9 +205,8 @@ class _ItemWriter:
         remaining items return to the queue without counting an attempt.
         """
         # Extend the leases, so that they do not expire while stdout is being read slowly.
-        for item in items if self._leased else ():
-            with contextlib.suppress(StaleItem):
-                item.extend_lease(LEASE_S)
+        if self._leased:
+            _extend_leases(items)
         try:
             error = self._write_and_ack(items)
         except BaseException:
@@ -337,6 +336,12 @@ class _ItemWriter:
         return exit_codes.OK if self.done else if_empty
 
 
+def _extend_leases(items: list[mpqueue.Item]) -> None:
+    for item in items:
+        with contextlib.suppress(StaleItem):
+            item.extend_lease(LEASE_S)
+
+
 def _release(items: list[mpqueue.Item]) -> None:
     """Return the unacked items to the queue, without counting an attempt toward max_attempts."""
     for item in items:
@@ -348,10 +353,9 @@ def _release(items: list[mpqueue.Item]) -> None:
 def _next_is_corrupt(consumer: mpqueue.Consumer) -> bool:
     """Return whether the next reserve would skip corruption, which is reported only once."""
     try:
-        with contextlib.suppress(Sealed):
-            consumer.peek()
-    except Corrupt:
-        return True
+        consumer.peek()
+    except (Corrupt, Sealed) as error:
+        return isinstance(error, Corrupt)
     return False
 
 
@@ -359,10 +363,12 @@ def _extend_until_corruption(
     consumer: mpqueue.Consumer, items: list[mpqueue.Item], wanted: int
 ) -> None:
     """Append ready items to `items` until it has `wanted` items or the next one is corrupt."""
-    size = 0
+    size, leased = 0, consumer.queue.options.lease_timeout is not None
     with contextlib.suppress(Sealed):
         while len(items) < wanted:
             size += len(items[-1].body)
+            if leased:  # If the lease expired, the next reserve would return the same item.
+                _extend_leases(items[-1:])
             if size >= BATCH_BYTES or _next_is_corrupt(consumer):
                 return
             if not (more := consumer.reserve_many(1, timeout=0)):
