@@ -39,7 +39,7 @@ from mpqueue._core.iteration import ack_on_read, release_if_interrupted
 from mpqueue._core.stall import item_due_soon
 from mpqueue._core.task_flow import TaskFlow, Verdict
 from mpqueue._core.task_matching import Call, Delivery, choose, failed_items, reason_for
-from mpqueue._native import FastTasks, interrupts
+from mpqueue._native import FastTasks, interrupts, is_exiting_after_ctrl_c
 from mpqueue._util import blame, call_stack, log, task_groups, uncommitted
 from mpqueue._util.call_stack import is_application
 from mpqueue._util.plural import count
@@ -443,7 +443,9 @@ class Tasks(FastTasks):
         found = found or unwinding.current(stack)
         verdict = Verdict.FINISHED if found else self._flow.check_done(stack.frames)
         caught_ctrl_c = not found and self._this_thread.interrupts not in (None, interrupts())
-        if caught_ctrl_c or verdict is Verdict.INTERRUPTED or unwinding.exit_may_fail_jobs():
+        # Treat the work as interrupted if the process is exiting after Ctrl-C. Executors reject new
+        # work at that point, so the job may have failed unnoticed.
+        if caught_ctrl_c or verdict is Verdict.INTERRUPTED or is_exiting_after_ctrl_c():
             found = unwinding.interruption()
         if self._task_items and found is None:
             items_of_task = self._unsettled_items(stack.task or call_stack.calling_task())
@@ -592,7 +594,7 @@ class Tasks(FastTasks):
         self._interrupted.update((item.seq, item) for item in items if not item.settled)
 
     def _retry_interrupted(self) -> None:
-        if unwinding.exit_may_fail_jobs():  # A redelivery now would only waste an attempt.
+        if is_exiting_after_ctrl_c():  # A redelivery now would only waste an attempt.
             return
         with self._lock:
             items, self._interrupted = self._interrupted, {}

@@ -8,13 +8,13 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
 from itertools import takewhile
-from threading import current_thread, get_ident
+from threading import get_ident
 from traceback import walk_stack
 from types import CodeType, FrameType, MethodType
 from typing import Any, NamedTuple, TypeVar, cast
 from weakref import WeakKeyDictionary, ref
 
-from mpqueue._native import is_exiting_after_signal, is_shutdown
+from mpqueue._native import is_shutdown
 from mpqueue._util.call_stack import Stack, calling_task, capture, is_application, running_loop
 from mpqueue._util.code_cache import code_cache
 from mpqueue._util.control_flow import ControlFlow
@@ -193,25 +193,6 @@ def job_canceled() -> bool:
         kinds.append(("asyncio", "CancelledError"))
     classes = tuple(getattr(sys.modules.get(module), name, ()) for module, name in kinds)
     return isinstance(error, classes) and not is_shutdown(error)
-
-
-def exit_may_fail_jobs() -> bool:
-    """Return whether this thread's jobs may be failing because a signal ended the main program.
-
-    Executors reject all work from then on. A worker thread that only logs errors would therefore
-    ack the whole backlog without processing it.
-    """
-    if not is_exiting_after_signal():
-        return False
-    # Python sets sys.last_type when it prints an uncaught exception. An interactive session, which
-    # has sys.ps1, continues after that.
-    if getattr(sys, "last_type", None) is KeyboardInterrupt:
-        return not hasattr(sys, "ps1")
-    # The program handled the signal, so it may intend its threads to drain the queue. Allow that
-    # unless an executor is in use. Only these private tables list the threads of all executors.
-    threads = getattr(sys.modules.get("concurrent.futures.thread"), "_threads_queues", ())
-    managers = getattr(sys.modules.get("concurrent.futures.process"), "_threads_wakeups", ())
-    return bool(managers) or (bool(threads) and current_thread() not in threads)
 
 
 def interruption() -> Unwinding:

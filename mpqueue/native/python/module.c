@@ -151,8 +151,8 @@ static PyMethodDef functions[] = {
      "For None, return whether asyncio.run() is stopping in an orderly way."},
     {"signals_handled", module_signals_handled, METH_NOARGS,
      "Return how often the program has handled SIGINT or SIGTERM without an exception."},
-    {"is_exiting_after_signal", module_is_exiting_after_signal, METH_NOARGS,
-     "Return whether a signal has ended the main program. This is False in the main thread."},
+    {"is_exiting_after_ctrl_c", module_is_exiting_after_ctrl_c, METH_NOARGS,
+     "Return whether Ctrl-C has ended the main program. This is always False in the main thread."},
     {"count_put", module_count_put, METH_NOARGS,
      "Count a put that has started but will finish later, as in a batch or an AsyncQueue.\n"
      "Return the number of such puts so far."},

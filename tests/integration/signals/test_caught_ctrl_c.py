@@ -302,42 +302,29 @@ def test_a_caught_cancellation_causes_a_retry_without_any_signal(
     assert run_python(script, spool) == "1\n0\n"
 
 
-@pytest.mark.parametrize(
-    ("job", "left"),
-    [
-        ("futures.ThreadPoolExecutor(1).submit", 3),
-        ("futures.ProcessPoolExecutor(1).submit", 3),
-        ("id", 0),
-    ],
-)
-def test_jobs_that_an_executor_rejects_after_sigterm_stay_queued(
-    run_python: RunPython, spool: Path, job: str, left: int
+def test_a_thread_can_drain_the_queue_after_sigterm_despite_an_unrelated_executor(
+    run_python: RunPython, spool: Path
 ) -> None:
-    script = f"""
-        import contextlib, signal, sys, threading, warnings, mpqueue
-        from concurrent import futures
+    script = """
+        import signal, sys, threading, mpqueue
+        from concurrent.futures import ThreadPoolExecutor
 
         def worker():
             threading.main_thread().join()
             for _ in range(3):
                 q.get()
-                with contextlib.suppress(RuntimeError):
-                    submit(int)
                 q.task_done()
 
-        warnings.simplefilter("ignore")
-        submit, q = {job}, mpqueue.Queue(sys.argv[1])
-        submit(int)
+        executor, q = ThreadPoolExecutor(1), mpqueue.Queue(sys.argv[1])
         q.put_many([b"job"] * 3)
         signal.signal(signal.SIGTERM, lambda *_: sys.exit())
-        (opener := threading.Thread(target=lambda: q.consumer().close())).start()
-        opener.join()
+        executor.submit(lambda: q.consumer().close()).result()
         threading.Thread(target=worker).start()
         signal.raise_signal(signal.SIGTERM)
         """
     run_python(script, spool)
     with mpqueue.Queue(spool) as q:
-        assert len(q) == left
+        assert len(q) == 0
 
 
 def test_a_greenlet_that_catches_its_kill_does_not_ack(run_python: RunPython, spool: Path) -> None:

@@ -95,19 +95,18 @@ bool is_shutdown_since(PyObject *error, unsigned signals)
     return is_canceled_by_signal(error, signals) || is_shutdown(error);
 }
 
-bool is_exiting_after_signal(void)
+bool is_exiting_after_ctrl_c(void)
 {
     if (LIKELY(!atomic_load(&received) && !atomic_load(&signals_handled)) || is_main_thread())
         return false;
-    PyObject *threading = PyDict_GetItemString(PyImport_GetModuleDict(), "threading");
-    return PySys_GetObject("last_type") == PyExc_KeyboardInterrupt ||
-           (threading && PyModule_Check(threading) &&
-            PyDict_GetItemString(PyModule_GetDict(threading), "_SHUTTING_DOWN") == Py_True);
+    /* Python sets sys.last_type when it prints an uncaught exception. An interactive session, which
+     * has sys.ps1, continues after that. */
+    return PySys_GetObject("last_type") == PyExc_KeyboardInterrupt && !PySys_GetObject("ps1");
 }
 
-PyObject *module_is_exiting_after_signal(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(ignored))
+PyObject *module_is_exiting_after_ctrl_c(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(ignored))
 {
-    return PyBool_FromLong(is_exiting_after_signal());
+    return PyBool_FromLong(is_exiting_after_ctrl_c());
 }
 
 PyObject *module_signals_handled(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(ignored))

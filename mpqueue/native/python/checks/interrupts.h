@@ -27,11 +27,11 @@ bool is_shutdown_since(PyObject *error, unsigned signals);
  * or SIGTERM since `signals_handled` had the value `signals`. Returns false for an Exception or
  * SystemExit. This runs no Python code. */
 bool is_canceled_by_signal(PyObject *error, unsigned signals);
-/* Returns whether the main program has ended in a process that has received SIGINT or SIGTERM. The
- * result is always false in the main thread. */
-bool is_exiting_after_signal(void);
+/* Returns whether an uncaught KeyboardInterrupt has ended the main program. The result is always
+ * false in the main thread. */
+bool is_exiting_after_ctrl_c(void);
 
-PyObject *module_is_exiting_after_signal(PyObject *module, PyObject *ignored);
+PyObject *module_is_exiting_after_ctrl_c(PyObject *module, PyObject *ignored);
 PyObject *module_signals_handled(PyObject *module, PyObject *ignored);
 PyObject *module_note_signal(PyObject *module, PyObject *interrupted);
 PyObject *module_interrupts(PyObject *module, PyObject *ignored);

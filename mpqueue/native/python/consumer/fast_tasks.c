@@ -194,7 +194,7 @@ static PyObject *fast_task_done(PyObject *object, PyObject *const *args, Py_ssiz
 {
     struct queue_object *queue = (struct queue_object *)object;
     if (kwnames || nargs > 1 || is_handling_exception() || may_run_loop(queue->state) ||
-        is_exiting_after_signal())
+        is_exiting_after_ctrl_c())
         return general_call(object, FAST_TASK_DONE, args, nargs, kwnames);
     /* Get the frame first. PyEval_GetFrame() can run the garbage collector, and therefore Python
      * code that changes queue->tasks. */
