@@ -204,7 +204,7 @@ def test_the_get_command_skips_only_the_undecodable_item(open_queue: OpenQueue) 
     with q.consumer() as c:
         earlier, undecodable = c.reserve_many(2)
         earlier.release()
-        _ItemWriter(c, "lines", "skip", single=False).write([undecodable])
+        _ItemWriter(c, "lines", "skip", single=False, counted=False).write([undecodable])
         assert [item.value for item in c.drain(ack="on_read")] == [1]
 
 
