@@ -149,7 +149,8 @@ class ConsumerGone(StaleItem, Closed):
 class UnsettledItem(MpqueueError, RuntimeError):
     """The application's control flow could ack or drop an item that it has not processed.
 
-    This is raised in the following cases, and the affected items are still queued:
+    The affected items are not acked. If a `with` block fails with this error, the attempt counts
+    toward `max_attempts`. The error is raised in the following cases:
 
     - A loop over a consumer dropped an item without settling it.
     - A loop over a consumer holds many items whose leases keep expiring, and none is acked.
