@@ -26,9 +26,10 @@ $(BUILD)/$(1)/canary: canary.c
 	@mkdir -p $$(@D)
 	$$(CC) $(FLAGS) $(2) $$< -o $$@
 endef
-$(eval $(call rules,asan,$(ASAN)))
+# Only the core is optimized here, because compiling a test takes longer than running it.
+$(eval $(call rules,asan,$(ASAN) -O0))
 $(eval $(call rules,tsan,$(TSAN)))
-$(eval $(call rules,fast,$(FAST)))
+$(eval $(call rules,fast,$(FAST) -O0))
 
 # $(call reports,COMMAND,TEXT) succeeds if COMMAND fails and its output contains TEXT.
 reports = ! output=$$($(1) 2>&1) && echo "$$output" | grep -q '$(2)'
@@ -51,11 +52,9 @@ check-tsan: $(BUILD)/tsan/test_threads $(BUILD)/tsan/test_notify_fd $(BUILD)/tsa
 # Valgrind is too slow for the concurrency tests, and it cannot resume a faulting load exactly,
 # which test_dedup and test_space_wait require.
 NO_VALGRIND := %/test_threads %/test_notify_fd %/test_wake %/test_dedup %/test_space_wait
-check-memcheck: $(TESTS:%=$(BUILD)/fast/test_%) | $(BUILD)/fast/canary
+check-memcheck: $(filter-out $(NO_VALGRIND),$(TESTS:%=$(BUILD)/fast/test_%)) | $(BUILD)/fast/canary
 	$(call reports,$(VALGRIND) $| stray,Invalid read)
-	@set -e; for test in $(filter-out $(NO_VALGRIND),$^); do \
-		echo "== $$test"; \
-		$(VALGRIND) $$test; done
+	@set -e; for test in $^; do echo "== $$test"; $(VALGRIND) $$test; done
 
 BINDING_SOURCES := $(wildcard $(NATIVE)/python/*.c $(NATIVE)/python/*/*.c)
 BINDING := $(patsubst $(NATIVE)/%.c,$(BUILD)/binding/%.o,$(BINDING_SOURCES))

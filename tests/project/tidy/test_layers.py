@@ -105,13 +105,14 @@ def test_symbol_references_never_point_upward_or_form_a_cycle(build: Path, part:
         need_sanitizer("address,undefined", build)
         objects |= {p: build / "binding" / p.with_suffix(".o") for p in BINDING if p.suffix == ".c"}
     make("native", build, f"PYTHON={sys.executable}", *map(str, objects.values()))
-    for path, output in objects.items():
-        for line in subprocess.check_output(["nm", "-gP", output], text=True).splitlines():
-            symbol, kind = line.split()[:2]
-            if kind == "U":
-                used.append((path, symbol))
-            else:
-                defined[symbol] = path
+    sources = {str(output): path for path, output in objects.items()}
+    for line in subprocess.check_output(["nm", "-gPA", *sources], text=True).splitlines():
+        output, _, entry = line.rpartition(": ")
+        symbol, kind = entry.split()[:2]
+        if kind == "U":
+            used.append((sources[output], symbol))
+        else:
+            defined[symbol] = sources[output]
     edges = [(path, symbol) for path, symbol in used if symbol in defined]
     assert len(edges) >= len(CORE)
     assert not [symbol for _, symbol in used if symbol.startswith("mpq_") and symbol not in defined]
