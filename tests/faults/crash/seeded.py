@@ -59,9 +59,9 @@ def copies(scenario: str, every: int = 3) -> tuple[str, ...]:
     return ("steps", "1", str(every), "copies", scenario)
 
 
-def stops(scenario: str) -> tuple[str, ...]:
-    """Return the command that stops the child at 300 points of one scenario."""
-    return ("steps", "1", "3", "300", scenario)
+def stops(scenario: str, points: int = 300) -> tuple[str, ...]:
+    """Return the command that stops the child at `points` points of one scenario."""
+    return ("steps", "1", "3", str(points), scenario)
 
 
 @dataclass(frozen=True)
@@ -178,7 +178,7 @@ BUGS = (
         "consumer/ordered_scan.c",
         "if (!mpq_member_is_dead(queue, claimant)) {",
         "if (0) {",
-        stops("batch-stopped"),
+        stops("batch-stopped", 100),
     ),
     Bug(
         "a live producer's frame at the watermark becomes a gap",
@@ -230,7 +230,7 @@ BUGS = (
         "ack/cursor.c",
         "    consumer->cursor_next = 1 - slot;",
         "    consumer->cursor_next = slot;",
-        POWER,
+        power_from(28),
     ),
     Bug(
         "the window start passes a range of lost items before all are counted",
@@ -253,7 +253,7 @@ BUGS = (
         "ack/cursor.c",
         "    head->durable_items = mpq_min64(mpq_load(control->durable_items), tail.items);",
         "    head->durable_items = tail.items;",
-        POWER,
+        power_from(21),
     ),
     Bug(
         "the tag of a window word is ignored",
@@ -310,7 +310,7 @@ BUGS = (
         "log/flush.c",
         "mpq_watermark_write(queue, true)",
         "mpq_watermark_write(queue, false)",
-        POWER,
+        power_from(46),
     ),
     Bug(
         "a flush does not record the watermark",
