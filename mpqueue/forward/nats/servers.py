@@ -8,15 +8,15 @@ import json
 import math
 import re
 import time
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 from urllib.parse import urlsplit
 
 from nats import errors
 
-from mpqueue.forward.nats.errors import FORBIDDEN
-from mpqueue.forward.sink import SinkRefused, SinkUnavailable
-from mpqueue.forward.url import redacted, servers, shared_login
+from mpqueue.forward.nats.errors import FORBIDDEN, NO_GREETING, sink_error
+from mpqueue.forward.sink import SinkError, SinkRefused, SinkUnavailable
+from mpqueue.forward.url import combine, redacted, servers, shared_login
 
 _PING = "$SYS.REQ.ACCOUNT.PING.STATZ"  # Every server answers this request from any account.
 _PING_INTERVAL_S = 1.0
@@ -46,12 +46,56 @@ def parse_url(url: str) -> tuple[str, list[str], Any]:
     return name, addresses, shared_login(listed)  # The client does not percent-decode a URL.
 
 
+async def connect(
+    client: Any,
+    urls: list[str],
+    timeout_s: float,
+    on_error: Callable[[Exception], Awaitable[None]],
+    **options: Any,
+) -> None:
+    """Log in to a listed or advertised server. `on_error` receives the errors after the login."""
+    failures: list[SinkError] = []
+    known: set[str] = set()
+
+    async def note_error(error: Exception) -> None:
+        if not client.options["allow_reconnect"]:
+            await on_error(error)
+            return
+        _abort(client)
+        silent = isinstance(error, TimeoutError)
+        failures.append(SinkUnavailable(NO_GREETING) if silent else sink_error(error))
+        # The client discards a server after two failures, but adds it again whenever another server
+        # advertises it. It would therefore never give up on a cluster that rejects the login.
+        known.update(url.netloc for url in client.servers)
+        if len(failures) >= 2 * len(known):
+            raise errors.NoServersError
+
+    try:
+        await client.connect(
+            urls,
+            max_reconnect_attempts=1,
+            reconnect_time_wait=0,
+            connect_timeout=timeout_s,
+            error_cb=note_error,
+            **options,
+        )
+    except errors.NoServersError:
+        raise combine(failures, "no NATS server can be reached") from None
+    # allow_reconnect was set only so that the client would try every server. Turn it off now,
+    # because a client that reconnects would continue a batch after losing some of its messages.
+    client.options["allow_reconnect"] = False
+
+
+def _abort(client: Any) -> None:
+    """Drop the connection, because closing it normally would wait for a stalled server."""
+    with contextlib.suppress(AttributeError):  # The client has no connection.
+        client._transport._io_writer.transport.abort()
+
+
 async def disconnect(client: Any, timeout_s: float) -> None:
     """Close the client, if there is one, and cancel all other tasks of the event loop."""
     if client is not None:
-        # Abort first, because close() would wait for a stalled server to read pending data.
-        with contextlib.suppress(AttributeError):  # The client never connected.
-            client._transport._io_writer.transport.abort()
+        _abort(client)
         with contextlib.suppress(errors.Error, OSError):
             await asyncio.wait_for(client.close(), timeout_s)
     others = asyncio.all_tasks() - {asyncio.current_task()}
@@ -65,6 +109,7 @@ class Servers:
 
     def __init__(self, client: Any, timeout_s: float) -> None:
         self._client = client
+        self._timeout_s = timeout_s
         self._reply_timeout_s = timeout_s / 2
         self._names: set[str] = set()  # The stream's replicas. It is empty for a single server.
         self._leader = ""
@@ -164,7 +209,7 @@ class Servers:
             if info and info.get(key) != own[key]:
                 # Both URLs may lead to one server that has just restarted with a new id. In that
                 # case, this connection is dead, so flush() raises and the forwarder retries.
-                await self._client.flush()
+                await self._client.flush(self._timeout_s)
                 raise SinkRefused(
                     f"the servers in the URL are not in one cluster ({describe(connected, own)}, "
                     f"and {describe(url, info)}), so the items could be split between them; list "

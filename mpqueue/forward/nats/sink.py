@@ -34,7 +34,7 @@ from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT
 from mpqueue.forward.nats.consumers import Baseline
 from mpqueue.forward.nats.create import create_stream
 from mpqueue.forward.nats.deliveries import DeliveryCheck, Stream
-from mpqueue.forward.nats.errors import FORBIDDEN, NO_GREETING, RESTART, check_leader, sink_error
+from mpqueue.forward.nats.errors import FORBIDDEN, RESTART, check_leader, sink_error
 from mpqueue.forward.nats.evidence import Evidence, Verdict, classify, describe_gap
 from mpqueue.forward.nats.gaps import AT_START, Gap, GapSearch
 from mpqueue.forward.nats.losses import Removals
@@ -54,7 +54,7 @@ from mpqueue.forward.nats.receipt import (
     without_survivor,
 )
 from mpqueue.forward.nats.rollout import Rollout
-from mpqueue.forward.nats.servers import Servers, disconnect, parse_url
+from mpqueue.forward.nats.servers import Servers, connect, disconnect, parse_url
 from mpqueue.forward.nats.timeout import unless_stalled
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (
@@ -65,7 +65,6 @@ from mpqueue.forward.sink import (
     SinkRefused,
     SinkUnavailable,
 )
-from mpqueue.forward.url import combine
 
 T = TypeVar("T")
 
@@ -221,31 +220,8 @@ class NatsSubject:
         self._client = Client()  # Stored first, so that close() cleans up a failed connection.
         self._optional = OptionalChecks(self._request)
         self._running = Servers(self._client, self._options.timeout_s)
-        try:
-            await self._client.connect(
-                self._servers,
-                max_reconnect_attempts=1,
-                reconnect_time_wait=0,
-                connect_timeout=self._options.timeout_s,
-                error_cb=on_error,
-                closed_cb=stop_waiting,
-                name=self._subject,
-                **self._login,
-            )
-        except TimeoutError:
-            raise SinkUnavailable(NO_GREETING) from None
-        except errors.NoServersError:
-            silent = SinkUnavailable(NO_GREETING)
-            failures = [
-                silent if isinstance(each, TimeoutError) else sink_error(each)
-                for each in self._failures
-            ]
-            raise combine(failures, "no NATS server can be reached") from None
-        # allow_reconnect was set only so that the client would try every server in the URL. Turn it
-        # off now, because a client that reconnects would continue a batch after losing some of its
-        # messages.
-        self._client.options["allow_reconnect"] = False
-        self._failures.clear()
+        options = {"closed_cb": stop_waiting, "name": self._subject, **self._login}
+        await connect(self._client, self._servers, self._options.timeout_s, on_error, **options)
         await self._running.check_topology(self._servers)
         self._js = self._client.jetstream(timeout=self._options.timeout_s)
         try:
