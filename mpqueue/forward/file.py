@@ -77,7 +77,12 @@ class LinesFile:
     def unverified(self) -> list[str]:
         """What the last check could not determine."""
         subject = "whether the previous file was rotated or deleted, because it cannot be found"
-        return [subject] if self._vanished_at else []
+        found = [subject] if self._vanished_at else []
+        with suppress(OSError):
+            space = os.statvfs(os.path.dirname(os.path.realpath(self._path)))
+            if (space.f_blocks and not space.f_bavail) or (space.f_files and not space.f_favail):
+                found.append("whether the next item fits, because the file system is full")
+        return found
 
     def open(self, source: Source) -> None:
         """Implement `Sink.open`."""

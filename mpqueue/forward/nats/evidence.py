@@ -19,7 +19,7 @@ from mpqueue.forward.nats.receipt import DISTRUSTED, Receipt, hash_offset
 # These phrases describe what `forward --check` reports as unknown.
 UNVERIFIED = (
     "when the server syncs to disk, because clients cannot read sync_interval",
-    "whether this user may publish, because only a publish would show it",
+    "whether this user may publish and the server has space, because only a publish would show it",
     "whether delivered messages were acked or discarded, because NATS counts both as acked",
 )
 UNVERIFIED_IN_CLUSTER = (

@@ -10,7 +10,7 @@ import json
 import math
 import re
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
@@ -239,6 +239,23 @@ def has_capacity(
             (state.messages, len(batch), config.max_msgs),
         )
     )
+
+
+def find_shortages(
+    config: api.StreamConfig, state: api.StreamState, free: float, size_max: int
+) -> Iterator[str]:
+    """Describe each limit that leaves no room for a message of `size_max` bytes.
+
+    `free` is the number of bytes that the account can still store, or infinity.
+    """
+    subject = f"whether the next item fits in the stream {config.name}, because"
+    if config.discard == api.DiscardPolicy.NEW:
+        if 0 < (config.max_msgs or 0) <= state.messages:
+            yield f"{subject} it is full (max_msgs={config.max_msgs})"
+        if 0 < (limit := config.max_bytes or 0) < state.bytes + size_max:
+            yield f"{subject} max_bytes leaves {max(0, limit - state.bytes)} bytes free"
+    if free < size_max:
+        yield f"{subject} the account's storage limit leaves {max(0, int(free))} bytes free"
 
 
 def size_limit(config: api.StreamConfig, max_payload: int) -> tuple[int, str]:

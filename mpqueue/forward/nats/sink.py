@@ -75,6 +75,7 @@ class NatsSubject:
     """A `Sink` that publishes to a JetStream subject."""
 
     unverified: tuple[str, ...] = evidence.UNVERIFIED
+    _checking = False  # True while Forwarder.check() runs.
     _offset_is_exact = True  # False if messages after the reported offset may have been delivered.
 
     def __init__(self, url: str, options: SinkOptions) -> None:
@@ -292,6 +293,10 @@ class NatsSubject:
         weak = self._options.allow_weak and not self._in_doubt
         self._trusts_removals = weak and self._readers_remove
         self._config, self._settings = config, settings
+        if self._checking:
+            free = await self._optional.free_bytes(self._js, config.num_replicas)
+            shortages = retention.find_shortages(config, self._state, free, self._size_max[0])
+            self.unverified += tuple(shortages)
 
     def _warn_once(self, text: str) -> None:
         if text not in self._warned:

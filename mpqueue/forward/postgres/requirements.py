@@ -23,6 +23,7 @@ from psycopg import errors
 
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.database import Postgres
+from mpqueue._sinks.database import text as as_text
 from mpqueue.forward.postgres.copy import COLUMNS, EPOCH_S, check_types
 from mpqueue.forward.record import Record
 from mpqueue.forward.sink import SinkRefused
@@ -77,6 +78,42 @@ _DIGEST = (  # This is the server's equivalent of _digest().
     "encode(sha256(int8send(seq) || timestamptz_send(enqueued_at) || sha256(payload) || "
     "convert_to(coalesce(headers::text, ''), 'UTF8')), 'hex')"
 )
+_EXTRA_COLUMN = "attname NOT IN ('queue', 'epoch', 'seq', 'payload', 'headers', 'enqueued_at')"
+_DENIED_SEQUENCES = (
+    "SELECT refobjid::regclass FROM pg_attrdef AS d "
+    "JOIN pg_attribute ON (attrelid, attnum) = (adrelid, adnum) "
+    "JOIN pg_depend ON classid = 'pg_attrdef'::regclass AND objid = d.oid "
+    "JOIN pg_sequence ON refclassid = 'pg_class'::regclass AND seqrelid = refobjid "
+    f"WHERE adrelid = 'mpq_message'::regclass AND {_EXTRA_COLUMN} "
+    "AND pg_get_expr(adbin, adrelid) ~ '^nextval' "
+    "AND NOT has_sequence_privilege(seqrelid, 'USAGE, UPDATE')"
+)
+_ROW_DEPENDENT = {
+    "range or list partitioning without a default partition": (
+        f"pg_partitioned_table WHERE partrelid = ANY ({TREE}) AND partstrat <> 'h' "
+        "AND partdefid = 0"
+    ),
+    "an extra column with a default": (
+        f"pg_attribute WHERE attrelid = ANY ({TREE}) AND {_EXTRA_COLUMN} AND NOT attisdropped "
+        "AND (atthasdef OR attidentity <> '')"
+    ),
+    "a column with a domain type": (
+        f"pg_attribute JOIN pg_type AS t ON t.oid = atttypid WHERE attrelid = ANY ({TREE}) "
+        "AND typtype = 'd'"
+    ),
+    "an extra constraint": (
+        f"pg_constraint WHERE conrelid = ANY ({TREE}) AND contype IN ('c', 'f', 'x') "
+        f"UNION ALL SELECT FROM pg_attribute WHERE attrelid = ANY ({TREE}) AND attnum > 0 "
+        f"AND attnotnull AND (attname = 'headers' OR {_EXTRA_COLUMN} AND NOT atthasdef "
+        "AND attidentity = '')"
+    ),
+    "an extra unique, partial or expression index": (
+        f"pg_index WHERE indrelid = ANY ({TREE}) AND (indexprs IS NOT NULL OR indpred IS NOT NULL "
+        "OR indisunique AND (SELECT count(*) FROM pg_attribute WHERE attrelid = indrelid "
+        "AND attnum = ANY (indkey) AND attname IN ('queue', 'epoch', 'seq')) < 3)"
+    ),
+}
+"""The features of mpq_message that can reject a row, with the catalog rows that reveal each."""
 TABLE_ALTERED, ROWS_DISCARDED, ROWS_CHANGED = "55Q01", "55Q02", "55Q03"  # These are SQLSTATEs.
 
 
@@ -90,6 +127,27 @@ def check_access(session: Any, allow_weak: bool) -> None:
         )
     if not allow_weak:
         _require_select(session, "queue, epoch, seq", "count the rows that it writes")
+
+
+def check_writable(session: Any) -> list[str]:
+    """Raise if this user's writes must fail. Otherwise, describe what only a write would show.
+
+    No trial row is inserted, because a rollback does not undo every effect of a trigger or default.
+    """
+    session.execute(
+        "LOCK ONLY mpq_message IN ROW EXCLUSIVE MODE; "
+        "EXPLAIN UPDATE mpq_source SET epoch = 0, next_seq = 0"
+    )
+    if denied := session.execute(_DENIED_SEQUENCES).fetchone():
+        raise SinkRefused(
+            "this user cannot use the sequence that fills a column of mpq_message; GRANT USAGE ON "
+            f"SEQUENCE {as_text(denied[0])} to the user"
+        )
+    return [
+        f"whether mpq_message accepts new rows, because it has {feature}"
+        for feature, rows in _ROW_DEPENDENT.items()
+        if session.execute(f"SELECT FROM {rows} LIMIT 1").rowcount
+    ]
 
 
 def check_durability(session: Any, allow_weak: bool) -> None:

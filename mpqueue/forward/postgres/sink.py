@@ -288,6 +288,8 @@ class PostgresTables:
             if self._checking and not self._options.allow_weak:
                 check_hash_partitions(self._session)
             self._server, self._unverified = identify(self._session), []
+            if self._checking:
+                self._unverified += requirements.check_writable(self._session)
             self._rollback_risk = find_rollback_risk(self._session, self._hosts.standbys > 0)
             if not self._server.cluster:
                 self._unverified.append(
