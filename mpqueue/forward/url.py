@@ -7,7 +7,8 @@ invalid URL, because any part of it could be a misplaced secret.
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from urllib.parse import SplitResult, unquote, urlsplit
 
 from mpqueue.forward.sink import SinkError, SinkRefused, SinkUnavailable
@@ -91,6 +92,29 @@ def combine(failures: Sequence[SinkError], summary: str) -> SinkError:
     """
     refusal = next((each for each in failures if isinstance(each, SinkRefused)), None)
     return refusal or SinkUnavailable(f"{summary} ({'; '.join(sorted(set(map(str, failures))))})")
+
+
+def is_ambiguous(url: str) -> bool:
+    """Return whether the apparent hosts, ports and database could be part of a password.
+
+    In `redis://a:1/2?password=b@c`, the password may be either `b@c` or `1/2?password=b`. Clients
+    assume the former, so the URL is valid, but messages must not show any part of it.
+    """
+    return bool(re.match(r"[^:]*://[^/?:]*:[^?]*\?[^=]*=[^@]*@", url))
+
+
+@contextmanager
+def concealing(url: str) -> Iterator[None]:
+    """If the URL is ambiguous, replace the text of a connection error, which can quote it."""
+    try:
+        yield
+    except SinkError as error:
+        if not is_ambiguous(url):
+            raise
+        raise type(error)(
+            "the connection failed, and the cause is hidden because it could reveal part of a "
+            "password; in the URL's password and options, write @ as %40, ? as %3F and / as %2F"
+        ) from None
 
 
 def _around_hosts(url: str) -> tuple[str, str, str]:

@@ -83,7 +83,7 @@ from mpqueue.forward.sink import (
     SinkUnavailable,
     WriteConflict,
 )
-from mpqueue.forward.url import check
+from mpqueue.forward.url import check, concealing, is_ambiguous
 from mpqueue.forward.watchdog import Watchdog
 
 CHANNEL = "mpqueue"
@@ -218,7 +218,7 @@ class PostgresTables:
     def __init__(self, url: str, options: SinkOptions) -> None:
         given = _parse(url)
         place = [f"{key}={given[key]}" for key in ("host", "port", "dbname") if key in given]
-        self.name = " ".join(["postgresql", *place])
+        self.name = "postgresql" if is_ambiguous(url) else " ".join(["postgresql", *place])
         # `address` includes the user and the options, because they can select a different schema.
         # `name` omits them, because it is shown in messages and they can contain secrets.
         keys = ("user", "host", "port", "dbname", "options", "hostaddr", "service")
@@ -267,7 +267,7 @@ class PostgresTables:
         self._decrypted, self._in_doubt = bool(source.decrypted_from), source.in_doubt
         self._has_sent = source.confirmed is not None
         prefix = f"mpqueue forward {(source.origin_uuid or source.uuid)[-12:]}"
-        with self._errors(hidden=self._server_options):
+        with concealing(self._url), self._errors(hidden=self._server_options):
             self._session = self._hosts.connect(f"{prefix} {source.name}", self._wanted)
         self._unreplicated = False
         self._session.add_notice_handler(self._note_notice)

@@ -23,7 +23,7 @@ from redis.sentinel import Sentinel
 
 from mpqueue.forward.background import Peers
 from mpqueue.forward.sink import LoginFailed, SinkChanged, SinkError, SinkRefused, SinkUnavailable
-from mpqueue.forward.url import combine, redacted, servers
+from mpqueue.forward.url import combine, concealing, is_ambiguous, redacted, servers
 
 Address = tuple[str, int]
 
@@ -67,11 +67,12 @@ class Primary:
         """Validate the URL without connecting, and raise ValueError if it is invalid."""
         listed = servers(url)
         parts = listed[0]
-        self.name = redacted(url)
+        self._url, place = url, redacted(url)
+        self.name = parts.scheme if is_ambiguous(url) else place
         scheme, _, self.topology = parts.scheme.partition("+")
         query, path = parse_qsl(parts.query), parts.path
         selectors = sorted(pair for pair in query if pair[0] in ("db", "host", "port"))
-        self.address = f"{self.name}?{urlencode(selectors)}" if selectors else self.name
+        self.address = f"{place}?{urlencode(selectors)}" if selectors else place
         self._master_name = ""
         self._sentinel_login: dict[str, str] = {}
         if self.topology == "sentinel":
@@ -129,6 +130,13 @@ class Primary:
 
     def connect(self, key: str) -> Any:
         """Return a client with a single connection to the current primary for `key`."""
+        with concealing(self._url):
+            try:
+                return self._connect(key)
+            except FAILURES as error:
+                raise sink_error(error, self.reached, key) from None
+
+    def _connect(self, key: str) -> Any:
         settings = dict(self._settings)
         if self.topology == "sentinel":
             settings["host"], settings["port"] = self._elected = self._ask_sentinels()

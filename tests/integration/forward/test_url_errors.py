@@ -68,6 +68,26 @@ def test_invalid_url_is_rejected_without_revealing_the_password(
     assert "secret" not in text
 
 
+@pytest.mark.parametrize(
+    "url",
+    [
+        "redis://:x@127.0.0.99:1?password=@h/0",
+        "redis+cluster://:x@127.0.0.99:1?client_name=@h",
+        "redis+sentinel://:1/secret?sentinel_password=x@h/main",
+        "redis+unix://:x@/secret?password=@/socket",
+        "postgresql://127.0.0.99:1/secret?password=x@h/db",
+        "postgresql://me:x@127.0.0.99:1?user=@h/db",
+    ],
+)
+def test_a_password_that_looks_like_a_host_and_options_is_not_shown(
+    open_queue: OpenQueue, forward_once: ForwardOnce, url: str
+) -> None:
+    open_queue()
+    text = forward_once(url, code=74)
+    assert "%3F" in text
+    assert "secret" not in text and "127.0.0.99" not in text
+
+
 def test_sink_name_does_not_reveal_secrets() -> None:
     for url in (
         "postgresql://me:secret?@h1:5433,h2/db?sslmode=verify-full",
