@@ -622,7 +622,8 @@ class Reconciler(Prober):
         ledger.sink = after
         change = self._diagnose(ledger.write_off())
         if (lost := change.lost - self._count_all(self._resendable(ledger))) > 0:
-            error = SinkLost(self._describe_loss(lost, change.exact and not self._sink_asked))
+            exact = change.exact and not self._sink_asked
+            error = SinkLost(self._describe_loss(lost, exact, change.lost - lost))
             raise error._with_offset(offset_of(after))
 
     def _note_undecodable(self, error: CodecError) -> None:
@@ -700,7 +701,7 @@ class Reconciler(Prober):
             file.save(state._replace(epoch=epoch, seq=seq, lost=lost, unreported=unreported))
             file.sync()
 
-    def _describe_loss(self, lost: int, exact: bool) -> str:
+    def _describe_loss(self, lost: int, exact: bool, resendable: int = 0) -> str:
         if self._skips_missing:
             return (
                 f"{self._sink.name}: --acked skip loses at most {count(lost, 'item')} that the "
@@ -717,6 +718,11 @@ class Reconciler(Prober):
             )
             others = f". For the other items: {advice}" if lost > rejected else ""
             advice = f"it rejected {count(rejected, 'resent item')}; {remedy}{others}"
+        if resendable:
+            advice = (
+                f"the other {resendable} of the {lost + resendable} missing items can still be "
+                f"resent by a run without --strict; {advice}"
+            )
         return (
             f"{self._sink.name}: the sink {verb} {'' if exact else 'at most '}"
             f"{count(lost, 'item')} that could not be resent; {advice}"

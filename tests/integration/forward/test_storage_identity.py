@@ -173,4 +173,7 @@ def test_strict_does_not_report_that_nothing_was_lost(
     put_and_forward(q, sink)
     sink.records.clear()
     with mock.patch("mpqueue.cli.commands.forward.open_sink", return_value=sink):
-        assert "0 resent, up to 100 still missing" in forward_once("memory:", "--strict", code=5)
+        text = forward_once("memory:", "--strict", code=5)
+        assert "0 resent, up to 100 still missing" in text
+        forward_once("memory:", code=5)
+    assert f"the other {len(sink.records)} of the 100 missing items can still be resent" in text
