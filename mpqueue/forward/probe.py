@@ -29,6 +29,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
+from copy import copy
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -528,6 +529,7 @@ class Prober:
             offered=(state.offered_epoch, state.offered_seq),
             sent=partial(self.ledger.between_seqs, *share),
             count_presumed=self._count_presumed,
+            read_body=self._read_body,
             inherited=0 < share[1] < NO_END,
         )
         if queue._encode is not None:
@@ -551,6 +553,13 @@ class Prober:
         self._stores_omissions, self._omissions = omissions is not None, omissions or Omissions()
         self._omitted.update(self._omissions.between(share[0], min(share[1], position_of(last))))
         return last
+
+    def _read_body(self, offset: Offset) -> bytes | None:
+        """Implement `Source.read_body`."""
+        part, position = copy(self.ledger), position_of(offset)
+        part.sink, part.confirmed = position - 1, position
+        records = history.missing_records(self._queue, part, self._file.state.offered_time)
+        return next((record.body for record in records), None)
 
     def _note_removed(self, key: tuple[str, str], records: int) -> bool:
         """Implement `Source.write_off`."""

@@ -94,6 +94,9 @@ class Source(NamedTuple):
     write_off: Callable[[int], bool] = lambda records: False
     """For the built-in sinks only. A function that counts up to this many records as lost because
     they were removed unread. It returns False if the sink must refuse to continue instead."""
+    read_body: Callable[[Offset], bytes | None] = lambda offset: None
+    """For the built-in sinks only. A function that returns the body of a record that may have been
+    sent, or None if the queue's files no longer have it. It can read a whole segment."""
 
     def count_possible(self, after: int, until: int) -> int:
         """Return an upper bound on the records that were sent. For the built-in sinks only.

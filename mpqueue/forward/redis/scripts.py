@@ -7,9 +7,7 @@ The script first checks that the stream ends at the expected id. Behind a proxy,
 stay open during a failover to a server that has lost entries. Without the check, the next write
 would move the last id past those entries, and their loss would go unnoticed.
 
-If the script is given a second key, it records the batch's last id there. An entry that another
-client adds with `XADD KEY *` receives the id of the queue's next item. Only that record shows that
-the item itself was never sent.
+If the script is given a second key, it records the batch's last id there. See `redis.foreign`.
 """
 
 ADD = """

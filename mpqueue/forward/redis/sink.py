@@ -22,6 +22,8 @@ from mpqueue._model.offset import Offset
 from mpqueue._util.plural import count
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.redis import replicas, scripts
+from mpqueue.forward.redis.foreign import LastWrite
+from mpqueue.forward.redis.foreign import entry_offset as _offset
 from mpqueue.forward.redis.groups import (
     Group,
     History,
@@ -55,8 +57,6 @@ _NO_ID = b"0-0"
 # permission for no other commands. The braces put it in the same cluster slot as the queue's
 # stream. The prefix differs so that readers that scan for mpq:* do not find it.
 _OMITTED = "mpq-omitted:{%s}"
-# The key that records the last id that the forwarder wrote. It needs the same permission.
-_LAST_WRITE = _OMITTED + ":last"
 _PENDING_MAX = 10_000  # The number of pending entries in one response.
 # The number of pending entries that a routine check lists for each group. It limits the cost of the
 # check and the size of the history. Acks of later entries are not recorded until a later check.
@@ -81,7 +81,7 @@ class RedisStream:
         self.write_timeout = self._primary.timeout_s
         self._client: Any = None
         self._script = b""  # The SHA-1 digest of the Lua script that adds a batch.
-        self._script_keys: list[bytes] = []
+        self._maintained: dict[str, bool] = {}  # `LastWrite.maintained` for each stream.
         self.unverified: list[str] = []
         self._warned = self._warned_of_groups = self._in_doubt = False
         self._receipt = Receipt()
@@ -99,7 +99,8 @@ class RedisStream:
 
     @property
     def _notes(self) -> str:
-        return json.dumps({"redis": self._deficits, "redis_groups": self._histories})
+        notes = {"redis": self._deficits, "redis_groups": self._histories}
+        return json.dumps({**notes, "redis_last": self._maintained})
 
     @property
     def receipt(self) -> int:
@@ -121,6 +122,8 @@ class RedisStream:
         self._deficits = saved | self._deficits | {self._key: saved.get(self._key, (0, {}))}
         loaded = {key: History.load(*each) for key, each in notes.get("redis_groups", {}).items()}
         self._histories = loaded | self._histories | {self._key: loaded.get(self._key, History())}
+        maintained = notes.get("redis_last", {})
+        self._maintained = maintained | self._maintained
         try:
             self._client = self._primary.connect(self._key)
             with suppress(errors.ResponseError):  # The name is optional, and may be denied.
@@ -131,10 +134,9 @@ class RedisStream:
             self._primary.reached = True
             self._check_writable()
             self._script = self._client.script_load(scripts.ADD).encode()
-            self._script_keys = [self._key.encode()]
-            with suppress(errors.NoPermissionError):
-                self._client.exists(key := _LAST_WRITE % self._key)
-                self._script_keys.append(key.encode())
+            self._last_write = LastWrite(
+                self._client, self._key, source, maintained.get(self._key, False)
+            )
         except FAILURES as error:
             raise sink_error(error, self._primary.reached, self._key) from None
 
@@ -145,7 +147,7 @@ class RedisStream:
             self._check_settings()
             self._check_expiry()
             found = self._client.xinfo_stream(self._key)
-            self._check_last_writer(_last_id(found))
+            last = self._check_last_writer(found)
             self._check_entries(found)
         except FAILURES as error:
             if "no such key" in str(error).lower():
@@ -155,10 +157,12 @@ class RedisStream:
                 self._last_id, self._in_doubt = _NO_ID, False
                 self._deficits[self._key] = self._term, {}
                 self._histories[self._key] = History(self._term, original=original)
+                self._last_write.reset()
+                self._maintained[self._key] = self._last_write.maintained
                 return None
             raise sink_error(error, self._primary.reached, self._key) from None
         self._last_id = _last_id(found)
-        return _offset(self._last_id)
+        return last
 
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`."""
@@ -175,7 +179,7 @@ class RedisStream:
             name = b"%d-%d" % (epoch, seq + 1)
             text = json.dumps(dict(headers)).encode() if headers else b""
             entries.append(_ENTRY % (len(name), name, len(body), body, len(text), text))
-        keys = self._script_keys
+        keys = self._last_write.script_keys
         words = (b"EVALSHA", self._script, b"%d" % len(keys), *keys, self._last_id)
         start = [b"*%d\r\n" % (len(words) + 3 * len(entries))]
         start += [_STRING % (len(word), word) for word in words]
@@ -190,6 +194,9 @@ class RedisStream:
         except FAILURES as error:
             if "the stream ends at" in str(error):
                 raise WriteConflict(str(error)) from None
+            if isinstance(error, errors.NoPermissionError) and len(keys) > 1:
+                # The second key is optional. The next connection checks the permissions again.
+                raise SinkUnavailable(f"the user's permissions have changed: {error}") from None
             if type(error) is errors.ConnectionError and sum(map(len, entries)) > _LOWEST_LIMIT:
                 raise SinkUnavailable(
                     f"{str(sink_error(error, reached=True)).rstrip('.')}; if this repeats, check "
@@ -299,24 +306,14 @@ class RedisStream:
                 "or pass --allow-weak"
             )
 
-    def _check_last_writer(self, last_id: bytes) -> None:
-        """Raise SinkRefused if another client's entries have taken the ids of unsent items."""
-        key, entry = _LAST_WRITE % self._key, None
-        with suppress(errors.NoPermissionError):
-            entry = self._client.exists(key) and self._client.xinfo_stream(key)["last-entry"]
-        if not entry:
-            self.unverified.append(
-                f"whether another client added entries, because {key} is missing or not permitted"
-            )
-            return
-        written, found = _offset(entry[1][b"id"]), _offset(last_id)
-        if written and found and written[0] == found[0] and written < found:
-            raise SinkRefused(
-                f"another writer has added {count(found[1] - written[1], 'item')} to {self._key} "
-                "under the IDs that the queue's next items need. Make that writer use another "
-                "stream, RENAME this one and run the forwarder again. If you restored those "
-                f"entries from a copy of this stream, run DEL {key} instead"
-            )
+    def _check_last_writer(self, stream: dict[str, Any]) -> Offset | None:
+        """Return the sink offset, or raise SinkRefused if another client has moved it."""
+        last_id, term = _last_id(stream), self._histories[self._key].term
+        changed = (_seq(last_id), self._term) != (self._receipt.seq, term)
+        last = self._last_write.check(_offset(last_id), stream["last-entry"], changed)
+        self._maintained[self._key] = self._last_write.maintained
+        self.unverified += self._last_write.unverified
+        return last
 
     def _check_entries(self, stream: dict[str, Any]) -> None:
         """Save the stream's counters, or raise SinkRefused if they suggest lost entries."""
@@ -774,11 +771,6 @@ def _seq(entry_id: bytes) -> int:
 def _last_id(stream: dict[str, Any]) -> bytes:
     last = stream["last-generated-id"]
     return last if isinstance(last, bytes) else str(last).encode()
-
-
-def _offset(entry_id: bytes) -> Offset | None:
-    epoch, _, number = entry_id.partition(b"-")
-    return (int(epoch), int(number) - 1) if int(number) else None
 
 
 make = RedisStream

@@ -147,7 +147,7 @@ def test_primary_found_by_a_sentinel_is_checked_and_used(
     assert "noeviction" in refused(url, 7)
     redis.primary.run("CONFIG", "SET", "maxmemory-policy", "noeviction")
     assert "1 sent" in forward_once(url)
-    assert redis.primary.run("INFO")["db3"]["keys"] == 1
+    assert redis.primary.run("INFO")["db3"]["keys"] == 2  # The stream and its last written ID.
 
 
 def test_redis_client_does_not_reconnect_without_the_checks(redis: RedisRoles) -> None:

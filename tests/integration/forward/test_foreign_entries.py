@@ -1,0 +1,85 @@
+"""Only entries that another client has added to a Redis stream are reported as foreign."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from unittest import mock
+
+import pytest
+
+from brokers import Redis
+from conftest import OpenQueue
+from forward_rig import ForwardOnce, bodies, forward_once, run_server
+from mpqueue.forward import SinkRefused
+from test_final_checks import after_the_first_batch
+
+pytestmark = pytest.mark.exhaustive
+
+__all__ = ["forward_once"]  # a fixture
+
+
+@pytest.fixture
+def server() -> Iterator[Redis]:
+    yield from run_server("redis")
+
+
+def permit(server: Redis, keys: str) -> str:
+    with server.client() as client:
+        client.execute_command(*f"ACL SETUSER user on >secret +@all resetkeys {keys}".split())
+    return f"{server.url}?username=user&password=secret"
+
+
+@pytest.mark.parametrize("keys", ["~mpq:*", "~mpq:* %R~*", "~mpq:* %W~*"])
+def test_optional_keys_can_be_revoked_and_permitted_again(
+    server: Redis, open_queue: OpenQueue, forward_once: ForwardOnce, keys: str
+) -> None:
+    q, url = open_queue(), permit(server, "~*")
+    q.put_many([b"1", b"2"])
+    with after_the_first_batch(partial(permit, server, keys)):
+        forward_once(url, "--batch=1")
+    permit(server, "~*")
+    forward_once(url)
+    q.put(b"3")
+    forward_once(url)
+    assert bodies(server, q) == [b"1", b"2", b"3"]
+    with server.client() as client:
+        client.xadd(f"mpq:spool:{q.uuid}", {"d": "1"})
+    assert "another writer has added 1 item" in forward_once(url, code=7)
+
+
+@pytest.mark.parametrize("keys", ["~mpq:*", "~*"])
+def test_another_name_avoids_a_foreign_entry(
+    server: Redis, open_queue: OpenQueue, forward_once: ForwardOnce, keys: str
+) -> None:
+    q, url = open_queue(), permit(server, keys)
+    q.put(b"sent")
+    forward_once(url)
+    q.put(b"unsent")
+    with mock.patch("mpqueue.forward.redis.sink.RedisStream.write", side_effect=SinkRefused("cut")):
+        forward_once(url, code=7)
+    with server.client() as client:
+        client.xadd(f"mpq:spool:{q.uuid}", {"d": "sent"})
+    assert "another writer has added" in forward_once(url, code=7)
+    assert "1 sent, 0 skipped, 0 resent, 0 lost" in forward_once(url, "--name=new", "--acked=skip")
+    forward_once(url)
+
+
+@pytest.mark.parametrize("keys", ["~mpq:*", "~*"])
+@pytest.mark.parametrize("added", [1, 2])
+def test_foreign_entries_do_not_hide_a_rollback(
+    server: Redis, open_queue: OpenQueue, forward_once: ForwardOnce, keys: str, added: int
+) -> None:
+    q, url = open_queue(), permit(server, keys)
+    q.put(b"1")
+    forward_once(url)
+    server.snapshot()
+    q.put_many([b"2", b"3"])
+    forward_once(permit(server, keys))
+    server.roll_back()
+    with server.client() as client:
+        for _ in range(added):
+            client.xadd(f"mpq:spool:{q.uuid}", {"d": "1"})
+    assert "another writer has added" in forward_once(permit(server, keys), code=7)
+    if keys == "~*":
+        assert "2 resent, 0 lost" in forward_once(url, "--name=new", "--acked=skip")
