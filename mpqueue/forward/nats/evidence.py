@@ -45,7 +45,8 @@ def classify(seen: Evidence) -> tuple[Verdict, str]:
         return Verdict.CONSUMED, ""
     main = [(0 if each.reset else each.missed, each.name) for each in seen.consumers if each.main]
     missed, name = min(main, default=(0, ""))
-    if seen.weak and not (seen.lost or seen.corrupt or (seen.removed and missed)):
+    purged = seen.removed and missed and seen.uninterrupted
+    if seen.weak and not (seen.lost or seen.corrupt or purged):
         return Verdict.CONSUMED, ""
     if not seen.drained and (fault := _find_fault(seen)):
         return Verdict.POSSIBLY_LOST, fault
@@ -104,6 +105,12 @@ class Evidence:
         return self.suspect and Receipt.unpack(self.receipt).servers == DISTRUSTED
 
     @property
+    def uninterrupted(self) -> bool:
+        """Whether no restart or election can have rolled back the consumers' counters."""
+        saved = Receipt.unpack(self.receipt)
+        return not self.elected and saved.has_survivor(self.running)
+
+    @property
     def drained(self) -> bool:
         """Whether an earlier check saw that readers had removed every confirmed message."""
         saved = Receipt.unpack(self.receipt)
@@ -121,7 +128,7 @@ class Evidence:
 
         This can be true even if `drained` is, because `drained` covers only confirmed messages.
         """
-        if self.unconfirmed_unread:
+        if self.unconfirmed_unread and (self.uninterrupted or not self.weak):
             return True
         undrained = Receipt.unpack(self.receipt)._replace(undrained=True).pack()
         return self.drained and replace(self, receipt=undrained).suspect

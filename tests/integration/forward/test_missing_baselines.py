@@ -224,3 +224,22 @@ def test_an_accepted_limit_may_discard_unread_messages(
         open_queue().put_many(ITEMS)
         assert "10 sent, 0 skipped, 0 resent, 0 lost" in forward_once(nats.url, "--allow-weak")
         read(nats, 1)
+
+
+@pytest.mark.exhaustive
+def test_allow_weak_ignores_counters_that_a_crash_rolled_back(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    create_stream(nats, retention="workqueue")
+    read(nats, 0)
+    open_queue().put_many(ITEMS)
+    forward_once(nats.url, "--allow-weak")
+    read(nats, 10)
+    nats.kill()
+    for state in nats.directory.glob("data/**/obs/reader/o.dat"):
+        state.unlink()  # The server saves a consumer's state some time after it removes a message.
+    nats.start()
+    open_queue().put_many(ITEMS)
+    assert "0 resent, 0 lost" in forward_once(nats.url, "--allow-weak")
+    read(nats, 10)
+    assert "0 resent, 0 lost" in forward_once(nats.url, "--allow-weak")
