@@ -7,13 +7,14 @@ whether the subject is searched, and how much of it is read.
 
 from __future__ import annotations
 
+from bisect import bisect
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any
 
 from mpqueue._model.ledger import NO_EVIDENCE
 from mpqueue._model.offset import Offset
-from mpqueue.forward.nats.chain import find_break
+from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, find_break, last_between
 from mpqueue.forward.nats.evidence import Evidence
 from mpqueue.forward.nats.messages import NO_OFFSET, Messages
 from mpqueue.forward.nats.receipt import Receipt
@@ -50,6 +51,32 @@ class GapSearch:
             return None
         seq = self.saved.seq if confirmed and not self.seen.displaced else 0
         return await find_break(self.messages.scan(self.seen.read), (end, seq))
+
+    async def before_copies(
+        self, list_deleted: Callable[[], Awaitable[tuple[int, set[int] | None]]]
+    ) -> Gap | None:
+        """After a rollback, return the first recent gap that no removal explains.
+
+        A reader can republish a message that the server has lost. The copy's `Mpq-Whole` header
+        then wrongly states that all earlier messages are stored.
+        """
+        seq = start = max(0, self.last.seq - GAP_SEARCH_LIMIT)
+        before = await last_between(self.messages.next_link, 0, start + 1)
+        links, next_link = [], self.messages.scan(self.seen.read)
+        while link := await next_link(seq + 1):
+            links.append(link)
+            seq = link.seq
+        first, deleted = await list_deleted()
+        if deleted is None:
+            return None
+        tip, removed = (before.offset, before.seq) if before else AT_START, sorted(deleted)
+        for link in sorted(links):
+            low = max(link.after_seq, 1)  # The predecessor was stored at or after this number.
+            untouched = low >= first and bisect(removed, low - 1) >= bisect(removed, link.seq)
+            if link.after > tip[0] and untouched:
+                return tip
+            tip = max(tip, (link.offset, link.seq))
+        return None
 
     async def among_all(
         self,

@@ -423,7 +423,7 @@ class NatsSubject:
         # loss begins only if the stream removes its oldest messages first.
         at_end = last and found == self._messages.offset(last) and not self._readers_remove
         self._offset_is_exact = at_end or self._state.messages == self._state.last_seq
-        gaps = last and await self._find_older_gaps(last, saved, seen)
+        gaps = last and await self._find_older_gaps(last, found or NO_OFFSET, saved, seen)
         if await self._read_marker() != current:
             raise SinkUnavailable(f"the stream {self._stream} was changed during a check")
         verdict, reason = classify(seen)
@@ -600,8 +600,12 @@ class NatsSubject:
         earlier = [seq for offset, seq in numbers.items() if offset < contiguous]
         return contiguous, self._receipt_after(earlier, numbers[contiguous], contiguous)
 
-    async def _find_older_gaps(self, last: Any, saved: Receipt, seen: Evidence) -> list[Gap]:
+    async def _find_older_gaps(
+        self, last: Any, found: Offset, saved: Receipt, seen: Evidence
+    ) -> list[Gap]:
         """Return the gaps before the subject's newest message, `last`, that a resend must fill.
+
+        `found` is the offset that `_follow_chain()` returned.
 
         An unfinished repair and a gap among unconfirmed messages need no decision, because their
         items are already due to be sent. An earlier gap concerns acked items, which readers may
@@ -624,6 +628,10 @@ class NatsSubject:
             elected=restarted and self._baselines[self._subject].leader != self._leader,
             changed=self._removed != saved.removed,
         )
+        rolled_back = self.receipt != NO_EVIDENCE and (found < seen.confirmed or self.receipt < 0)
+        if rolled_back and not (gap or due or self._readers_remove):
+            hidden = await search.before_copies(partial(self._removals.deleted, self._state))
+            due = hidden if hidden and hidden[0] < found else None
 
         # Record the rollback only after the search, because it can change `seen.suspect`.
         if search.repair_was_undone and not seen.displaced:

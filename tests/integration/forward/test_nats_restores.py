@@ -154,3 +154,25 @@ def test_a_later_message_does_not_shorten_the_search_for_corruption() -> None:
     missing: list[range] = []
     asyncio.run(messages.find_unreadable(1, 5, print, missing.append))
     assert missing == [range(3, 4), range(5, 6)]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("interrupted", [False, True])
+def test_a_republished_message_does_not_hide_a_rollback(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, interrupted: bool
+) -> None:
+    q = open_queue()
+    q.put(b"1")
+    forward_once(nats.url, "--create")
+    nats.snapshot()
+    q.put_many([b"2", b"3", b"4"])
+    forward_once(nats.url, "--batch=2")
+    copy = nats.call(lambda js: js.get_msg("mpq", 4 if interrupted else 3))
+    nats.roll_back()
+    if interrupted:
+        with mock.patch("mpqueue.forward.nats.sink.NatsSubject.write", side_effect=SinkRefused("")):
+            forward_once(nats.url, code=7)
+    nats.call(lambda js: js.publish(copy.subject, copy.data, headers=copy.headers))
+    forward_once(nats.url)
+    assert sorted(each.body for each in nats.stored(q.uuid)) == [b"1", b"2", b"3", b"4"]
+    assert "0 resent" in forward_once(nats.url)
