@@ -23,6 +23,7 @@ import mpqueue
 from forked_cli import run_cli
 from instruments import exhaustive
 from mpqueue._model import layout
+from mpqueue.cli import main
 from mpqueue.cli.commands.bench import report as bench_report
 from mpqueue.reader import inspect
 
@@ -270,6 +271,22 @@ def test_a_counted_get_reports_corruption_without_taking_items(
     corrupt_item(path, before)
     outputs = [run("get", path, "-n", "300", code=code).stdout for code in (0, 5, 0)]
     assert outputs == [b"a\n" * before, b"", b"c\n"]
+
+
+def test_a_counted_get_leaves_corruption_that_arrives_during_its_wait(
+    run: Run, path: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def put_during_the_wait() -> bool:
+        with mpqueue.Queue(path) as q:
+            q.put_many([b"b", b"c"])
+        corrupt_item(path, -2)
+        return False
+
+    run("put", path, stdin=b"a\n")
+    with monkeypatch.context() as patch:
+        patch.setattr("mpqueue.cli.support.stdout_pipe.reader_gone", put_during_the_wait)
+        assert main(["get", path, "-n", "3", "--timeout", "1h"]) == 0
+    assert [run("get", path, code=code).stdout for code in (5, 0)] == [b"", b"c\n"]
 
 
 def test_leases_do_not_expire_while_a_counted_get_fills_its_batch(run: Run, path: str) -> None:

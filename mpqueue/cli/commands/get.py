@@ -17,7 +17,9 @@ import io
 import math
 import sys
 import time
-from typing import BinaryIO
+from collections.abc import Callable
+from functools import partial
+from typing import BinaryIO, TypeVar
 
 import mpqueue
 from mpqueue._util import progress
@@ -47,6 +49,8 @@ mpqueue get jobs -n all --jsonl > jobs.jsonl
 # Print items as they arrive. To ack only after processing, use exec.
 mpqueue get jobs --follow
 """
+
+T = TypeVar("T")
 
 BATCH = 256
 FILE_BATCH = 4096  # A file is synced after each batch, so it gets larger batches.
@@ -126,13 +130,19 @@ def run(args: argparse.Namespace) -> int:
         while not limit or writer.done < limit:
             if counted and writer.corrupt:
                 break
-            if counted and writer.done and _next_is_corrupt(consumer):
-                output.report(f"{args.path}: stopped at a corrupt item; run `get` again to skip it")
-                break
             wanted = min(limit - writer.done, batch) if limit else batch
             items: list[mpqueue.Item] = []
             try:
-                items = _wait_for_items(consumer, 1 if counted else wanted, timeout)
+                if counted and writer.done:
+                    if not _wait(consumer.wait, timeout):
+                        break
+                    if _next_is_corrupt(consumer):
+                        output.report(
+                            f"{args.path}: stopped at a corrupt item; run `get` again to skip it"
+                        )
+                        break
+                size = 1 if counted else wanted
+                items = _wait(partial(consumer.reserve_many, size, max_bytes=BATCH_BYTES), timeout)
                 if counted and items:
                     _extend_until_corruption(consumer, items, wanted)
             except Sealed:
@@ -369,25 +379,22 @@ def _extend_until_corruption(
             size += len(items[-1].body)
             if leased:  # If the lease expired, the next reserve would return the same item.
                 _extend_leases(items[-1:])
-            if size >= BATCH_BYTES or _next_is_corrupt(consumer):
+            if size >= BATCH_BYTES or not consumer.wait(0) or _next_is_corrupt(consumer):
                 return
             if not (more := consumer.reserve_many(1, timeout=0)):
                 return
             items += more
 
 
-def _wait_for_items(
-    consumer: mpqueue.Consumer, wanted: int, timeout: float | None
-) -> list[mpqueue.Item]:
-    """Reserve up to `wanted` items, or return an empty list after `timeout` seconds.
+def _wait(attempt: Callable[..., T], timeout: float | None) -> T:
+    """Call `attempt` until its result is true or `timeout` seconds pass, and return the result.
 
     Raise BrokenPipeError if the reader closes stdout during the wait.
     """
     end = math.inf if timeout is None else time.monotonic() + timeout
     while True:
         left = min(PIPE_CHECK_S, max(0.0, end - time.monotonic()))
-        items = consumer.reserve_many(wanted, max_bytes=BATCH_BYTES, timeout=left)
-        if items or time.monotonic() >= end:
-            return items
+        if (result := attempt(timeout=left)) or time.monotonic() >= end:
+            return result
         if stdout_pipe.reader_gone():
             raise BrokenPipeError
