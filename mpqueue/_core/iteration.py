@@ -38,9 +38,10 @@ _LIVELOCK_ITEMS = 32
 # a corrected loop finds the items in their original order.
 _DROP_LOOP = 10
 
-# For each queue UUID, the number of reported drops and the monotonic time at which delays began.
-# The key is not a handle, because an application may reopen the queue after each error.
-_drops: dict[str, tuple[int, float]] = {}
+# For each queue UUID, the number of reported drops, the monotonic time at which delays began, and
+# the time of the last drop. The key is not a handle, because an application may reopen the queue
+# after each error.
+_drops: dict[str, tuple[int, float, float]] = {}
 
 
 class LoopState(Generic[T]):
@@ -137,10 +138,12 @@ class LoopState(Generic[T]):
         since the first one began, within the range of the backoff, so it doubles with each pass.
         """
         now = time.monotonic()
-        count, since = _drops.get(self._queue.uuid, (0, now))
-        count, since = count + 1, now if count < _DROP_LOOP else since
-        _drops[self._queue.uuid] = count, since
         delays = [each for each in getattr(self._queue, "options", self._queue).backoff if each]
+        count, since, last = _drops.get(self._queue.uuid, (0, now, now))
+        if now - last > 2 * max(delays, default=0):  # A loop would have dropped an item by now.
+            count = 0
+        count, since = count + 1, now if count < _DROP_LOOP else since
+        _drops[self._queue.uuid] = count, since, now
         if count < _DROP_LOOP or not delays:
             return
         delay = min(max(now - since, min(delays)), max(delays))

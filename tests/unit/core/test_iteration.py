@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, suppress
 from multiprocessing.pool import ThreadPool
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -385,6 +386,16 @@ def test_an_item_that_is_dropped_repeatedly_is_delayed(filled: Filled, kept: boo
                 elif kept:
                     held.append(item)
     assert (c.reserve(0), len(q), len(q.dead)) == (None, 1, 0)
+
+
+def test_occasional_drops_are_not_delayed(filled: Filled, monkeypatch: pytest.MonkeyPatch) -> None:
+    _, c = filled(1)
+    hours = itertools.count(0, 3600)
+    monkeypatch.setattr(iteration, "time", SimpleNamespace(monotonic=lambda: next(hours)))
+    for _ in range(20):
+        with pytest.raises(mpqueue.UnsettledItem):
+            for _item in c.drain():
+                pass
 
 
 def test_dropped_items_keep_strict_order(filled: Filled) -> None:
