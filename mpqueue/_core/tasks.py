@@ -29,7 +29,6 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from threading import get_ident
-from traceback import walk_stack
 from types import CodeType
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakSet
@@ -40,8 +39,7 @@ from mpqueue._core.stall import item_due_soon
 from mpqueue._core.task_flow import TaskFlow, Verdict
 from mpqueue._core.task_matching import Call, Delivery, choose, failed_items, reason_for
 from mpqueue._native import FastTasks, interrupts, is_exiting_after_ctrl_c
-from mpqueue._util import blame, call_stack, log, task_groups, uncommitted
-from mpqueue._util.call_stack import is_application
+from mpqueue._util import blame, call_stack, executors, log, task_groups, uncommitted
 from mpqueue._util.plural import count
 from mpqueue.exceptions import Empty, MpqueueError, Sealed, StaleItem, UnfinishedTasks
 
@@ -94,11 +92,6 @@ def warn_at_exit() -> None:
         tasks.ended_by_ctrl_c = isinstance(uncaught, KeyboardInterrupt)
         tasks.retry_dead_letters()
         tasks.warn_unacked()
-
-
-def _application_stack() -> set[int]:
-    """Return the id() of the code of each application function that is running in this thread."""
-    return {id(frame.f_code) for frame, _ in walk_stack(sys._getframe()) if is_application(frame)}
 
 
 class _PerThread(threading.local):
@@ -361,7 +354,7 @@ class Tasks(FastTasks):
         # event loop, where a task_done() may be valid: the coroutine can retry the get() in another
         # thread, as in `await to_thread(q.get)`.
         in_loop = call_stack.running_loop() is not None
-        self._this_thread.failed_get = None if in_loop else _application_stack()
+        self._this_thread.failed_get = None if in_loop else call_stack.application_functions()
 
     def _follows_failed_get(self) -> bool:
         """Return whether this thread has no item to finish, because its last get() raised.
@@ -373,7 +366,7 @@ class Tasks(FastTasks):
         stack = self._this_thread.failed_get
         if not stack or get_ident() in self._owed:
             return False
-        return not stack.isdisjoint(_application_stack())
+        return not stack.isdisjoint(call_stack.application_functions())
 
     def _reduce_owed(self, thread: int) -> None:
         if (owed := self._owed.pop(thread, 0)) > 1:
@@ -455,6 +448,8 @@ class Tasks(FastTasks):
         with self._lock:
             self._merge_fast_path()
             sole, thread = self._sole, get_ident()
+            if found is None or issubclass(found.kind, Exception):
+                executors.refuse_rejected(self._puts_started.get(thread, 0))
             simple = sole and sole[1] == thread and found is None
             # Refuse to finish the item while a put is unfinished, but only if this thread has
             # exactly one item. With several items, the put may belong to another one.

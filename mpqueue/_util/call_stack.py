@@ -17,6 +17,7 @@ import time
 import weakref
 from contextlib import suppress
 from dataclasses import dataclass
+from traceback import walk_stack
 from types import AsyncGeneratorType, CodeType, CoroutineType, FrameType
 from typing import Any
 
@@ -285,3 +286,8 @@ def _pause(deadline: float) -> bool:
         return False
     time.sleep(1e-5)
     return True
+
+
+def application_functions() -> set[int]:
+    """Return the id() of the code of each application function that is running in this thread."""
+    return {id(frame.f_code) for frame, _ in walk_stack(sys._getframe()) if is_application(frame)}

@@ -25,6 +25,7 @@ from types import FrameType
 from typing import Any, TypeVar, cast
 
 from mpqueue._native import interrupts, note_signal
+from mpqueue._util import executors
 
 _set_handler, _get_handler = _signal.signal, _signal.getsignal
 _COUNTED = (_signal.SIGINT, _signal.SIGTERM)
@@ -164,6 +165,7 @@ def watch(number: int) -> bool:
 
     Only the main thread can wrap the current handler. Other threads get ValueError.
     """
+    executors.watch()  # A handler that calls sys.exit() also affects the work of other threads.
     _signal.getsignal, _signal.signal = _get_unwrapped, _set_wrapped
     if not callable(handler := _get_handler(number)) or type(handler) is _Wrapper:
         return False

@@ -24,7 +24,7 @@ from typing import Any, TypeVar, cast
 
 from mpqueue._native import count_put, is_shutdown
 from mpqueue._native import puts_started as puts_started
-from mpqueue._util import call_stack, task_groups
+from mpqueue._util import call_stack, executors, task_groups
 from mpqueue._util.watched_coroutine import WatchedCoroutine
 from mpqueue.exceptions import UnsettledItem
 
@@ -269,8 +269,13 @@ def refuse_uncommitted(before: int, exempt: Container[int] = ()) -> None:
 
     `before` is the value that `puts_started()` returned when the item was received. `exempt` has
     the id() of each connection whose transaction will be committed before the ack.
+
+    Also raise if an executor has rejected the caller's work; see `mpqueue._util.executors`.
     """
-    if puts_started() == before or (puts := _own_puts()).checks_suspended():
+    if puts_started() == before:
+        return
+    executors.refuse_rejected(before)
+    if (puts := _own_puts()).checks_suspended():
         return
     for key, (number, is_unfinished, (cause, remedy)) in reversed(list(puts.items())):
         if number <= before:

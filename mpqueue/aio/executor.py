@@ -15,6 +15,7 @@ from typing import ParamSpec, TypeVar
 
 from mpqueue._core.stdlib_compat import check_timeout
 from mpqueue._native import getpid
+from mpqueue._util.executors import OWN_THREAD_PREFIX
 from mpqueue.exceptions import Closed
 
 P = ParamSpec("P")
@@ -31,7 +32,7 @@ class ThreadPool:
     def __init__(self, path: str) -> None:
         self._path = path
         self._pid = getpid()
-        self._pool = ThreadPoolExecutor(THREADS, thread_name_prefix="mpqueue-aio")
+        self._pool = ThreadPoolExecutor(THREADS, thread_name_prefix=OWN_THREAD_PREFIX)
 
     def start(
         self, function: Callable[P, R], *args: P.args, **kwargs: P.kwargs

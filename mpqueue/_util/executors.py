@@ -1,0 +1,84 @@
+"""Refuse to ack an item whose work an executor rejected because Python is exiting.
+
+When the main thread ends, `concurrent.futures` executors start to reject new work, but the other
+threads keep running. A worker thread that logs its errors and continues would then ack the whole
+backlog without processing it. A worker that needs no executor must still be able to drain the
+queue, so only an actual rejection prevents the ack.
+
+A caught exception leaves no trace, so this module wraps the executors' `submit()` methods. It does
+so only once Python is exiting.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from mpqueue._native import count_put
+from mpqueue.exceptions import UnsettledItem
+
+OWN_THREAD_PREFIX = "mpqueue-aio"
+"""Identifies the executor of AsyncQueue, which runs rejected calls by other means."""
+
+_this_thread = threading.local()
+
+
+@functools.cache
+def watch() -> None:
+    """Arrange to record the work that executors reject after the main thread has ended."""
+    # threading._register_atexit() is not enough. An executor module that is imported later would
+    # run its own exit function first.
+    shutdown = vars(threading)["_shutdown"]
+
+    @functools.wraps(shutdown)
+    def wrap_and_shut_down() -> None:
+        try:
+            if threading.active_count() > 1:
+                _wrap_executors()
+        finally:
+            shutdown()
+
+    vars(threading)["_shutdown"] = wrap_and_shut_down
+    if getattr(threading, "_SHUTTING_DOWN", False):
+        _wrap_executors()
+
+
+def _wrap_executors() -> None:
+    # Import the module while that is still possible. A job's own import would fail unnoticed.
+    with suppress(ImportError, RuntimeError):
+        importlib.import_module("concurrent.futures.thread")
+    for module, name in ("thread", "ThreadPoolExecutor"), ("process", "ProcessPoolExecutor"):
+        if executor := getattr(sys.modules.get(f"concurrent.futures.{module}"), name, None):
+            executor.submit = _recording(executor.submit)
+
+
+def _recording(submit: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(submit)
+    def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        try:
+            return submit(self, *args, **kwargs)
+        except RuntimeError:
+            if getattr(self, "_thread_name_prefix", None) != OWN_THREAD_PREFIX:
+                # The C code checks for unfinished work only if the count of puts has changed.
+                _this_thread.rejected_at = count_put()
+            raise
+
+    return call
+
+
+def refuse_rejected(before: int) -> None:
+    """Raise UnsettledItem if an executor has rejected this thread's work since it got its item.
+
+    `before` is the value that `puts_started()` returned when the item was received.
+    """
+    if getattr(_this_thread, "rejected_at", 0) > before:
+        raise UnsettledItem(
+            "an executor rejected work from this thread because the main thread has ended, so the "
+            "item may be unprocessed. Nothing was acked. Join the worker threads before the main "
+            "thread returns or calls sys.exit()"
+        )
