@@ -38,9 +38,9 @@ add_library(mpqcore STATIC
   retry/lease_start.c retry/nack.c retry/redrive.c retry/requeue.c
   consumer/consumer.c consumer/copies.c consumer/notify_fd.c consumer/ordered_scan.c consumer/peek.c
   consumer/reserve.c consumer/reserve_fast.c consumer/reserve_wait.c consumer/resume_unacked.c
-  recovery/loss_bounds.c recovery/rebuild.c recovery/rebuild_commit.c recovery/rebuild_dedup.c
-  recovery/rebuild_held.c recovery/rebuild_map.c recovery/rebuild_scan.c recovery/recover.c
-  recovery/segment_sweep.c recovery/upgrade.c recovery/version.c
+  recovery/count_held.c recovery/loss_bounds.c recovery/map_segment.c recovery/rebuild_control.c
+  recovery/restore_dedup.c recovery/reuse_control.c recovery/scan_frames.c recovery/segment_sweep.c
+  recovery/upgrade.c recovery/version.c recovery/write_files.c
   queue/admin.c queue/delay_index.c queue/encryption_keys.c queue/open.c queue/settings.c
   queue/abandoned.c queue/stats.c)
 set_target_properties(mpqcore PROPERTIES POSITION_INDEPENDENT_CODE ON)

@@ -26,7 +26,7 @@ W7  A segment is reclaimed only after the window start has passed it. If the seg
     start or its roll record is missing, the items from there to the first readable frame are lost.
 W8  The search after an invalid header never skips the position of the window start, because a
     frame or padding written by recovery starts there.
-W9  If the control file is not current, the scan applies the rules of rebuild_scan.c in the same
+W9  If the control file is not current, the scan applies the rules of scan_frames.c in the same
     order, so both count the same items as torn. A segment is discarded unless it contains a valid
     item or a gap, or starts with a published frame.
 W10 Below the window start, only held items are unresolved and a missing segment is not a loss. If
@@ -271,7 +271,7 @@ class Scan:
         self._expected, self._end, self._epoch = max(expected, 0), end, epoch
 
     def _frames_without_control(self) -> Iterator[Frame]:
-        """Yield the frames if the control file is unusable, by the rules of rebuild_scan.c."""
+        """Yield the frames if the control file is unusable, by the rules of scan_frames.c."""
         source, epoch = self._source, self._source.meta.epoch
         expected, end = self._window_start_without_control()
         self._window_position = end
@@ -418,7 +418,7 @@ class Scan:
 
         The result is false if the old control file still has its item totals, because the caller
         then computes the loss from those. The rules are those of newest_segment_missing() in
-        rebuild_scan.c.
+        scan_frames.c.
         """
         source = self._source
         newest, offset = layout.position_parts(self._end)

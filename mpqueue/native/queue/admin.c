@@ -24,7 +24,7 @@
 #include "shm/wait.h"
 #include "log/quarantine.h"
 #include "retry/dead_letter.h"
-#include "recovery/rebuild.h"
+#include "recovery/rebuild_control.h"
 #include "queue/open.h"
 
 bool mpq_is_shut_down(const struct mpq_queue *queue)

@@ -34,7 +34,7 @@
 #include "log/flush_timer.h"
 #include "log/segment.h"
 #include "consumer/consumer.h"
-#include "recovery/recover.h"
+#include "recovery/reuse_control.h"
 #include "queue/admin.h"
 #include "queue/delay_index.h"
 #include "queue/settings.h"

@@ -3,7 +3,7 @@
  * The queue counts the items that it has accepted and resolved over its whole lifetime. The
  * difference is the number of items that a rebuild should find in the segments, and any shortfall
  * is the number of lost items. This file reads both counts from the previous control file, and
- * rebuild_scan.c combines them with the cursor. If the control file belongs to the current boot, no
+ * scan_frames.c combines them with the cursor. If the control file belongs to the current boot, no
  * power cut has occurred and every claimed item counts as accepted.
  *
  * I1. After a reboot, only items covered by a completed flush count as accepted. */

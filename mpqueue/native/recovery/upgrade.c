@@ -20,7 +20,7 @@
 #include "log/segment.h"
 #include "ack/attempts.h"
 #include "ack/inflight.h"
-#include "recovery/rebuild.h"
+#include "recovery/rebuild_control.h"
 
 /* The offset of expired_leases, dead_items and moved_items in a format 1 control file. */
 #define OLD_COUNTERS 784

@@ -19,7 +19,8 @@
 #include "shm/handle.h"
 #include "shm/wait.h"
 
-/* Older format versions are accepted, because recovery upgrades them (see recovery/rebuild.c). */
+/* Older format versions are accepted, because recovery upgrades them (see
+ * recovery/rebuild_control.c). */
 static bool is_readable(const struct mpq_meta_slot *slot)
 {
     return slot->version >= 1 && slot->version <= MPQ_FORMAT_VERSION;

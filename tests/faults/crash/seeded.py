@@ -292,7 +292,7 @@ BUGS = (
     ),
     Bug(
         "recovery derives the next sequence number only from surviving frames",
-        "recovery/rebuild_commit.c",
+        "recovery/write_files.c",
         "    if (meta->epoch != 0)\n"
         "        tail.next_seq = mpq_max64(tail.next_seq, meta->seq_high_water);",
         "    tail.next_seq = mpq_max64(r->next, 1);",
@@ -300,7 +300,7 @@ BUGS = (
     ),
     Bug(
         "recovery treats unsynced data at the window start as durable",
-        "recovery/rebuild_scan.c",
+        "recovery/scan_frames.c",
         "const bool guaranteed = !here || is_guaranteed(",
         "const bool guaranteed = true || is_guaranteed(",
         power_from(114),
@@ -321,14 +321,14 @@ BUGS = (
     ),
     Bug(
         "the intact items of a torn batch are not counted",
-        "recovery/rebuild_scan.c",
+        "recovery/scan_frames.c",
         "        r->torn += r->batch_ready[r->batch_count];\n",
         "",
         POWER,
     ),
     Bug(
         "recovery does not sync its changes",
-        "recovery/rebuild_commit.c",
+        "recovery/write_files.c",
         "        int rc = queue->io->msync(queue->io, segment->base, segment->bytes);",
         "        int rc = 0;",
         power_from(207),
@@ -363,7 +363,7 @@ BUGS = (
     ),
     Bug(
         "recovery restores the released key of a dead letter",
-        "recovery/rebuild_dedup.c",
+        "recovery/restore_dedup.c",
         "entry.released ? key_list->next_seq : r->window_start",
         "r->window_start",
         power_from(39),

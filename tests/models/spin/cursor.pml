@@ -13,7 +13,7 @@
  * Repeat that store in a new consumer     consumer/resume_unacked.c
  * Write and sync a cursor slot            ack/cursor.c
  * Reclaim below the start of both slots   ack/reclaim.c
- * Recover from the newest valid slot      recovery/rebuild.c: mpq_rebuild
+ * Recover from the newest valid slot      recovery/rebuild_control.c: mpq_rebuild
  *
  * The queue starts with items 0..SEQS-1. The window has WORDS words of PER bits, so it wraps around
  * with the default SEQS. The cursor writer thread runs only between resolves, because it takes its

@@ -11,7 +11,7 @@
  * Advance the window start and commit     ack/window.c, ack/ack.c (atomic here; see cursor.pml)
  * Sync the marks and write a cursor slot  ack/held.c: mpq_held_sync, ack/cursor.c
  * Free a segment                          ack/reclaim.c
- * Recover from the newest valid slot      recovery/rebuild_held.c
+ * Recover from the newest valid slot      recovery/count_held.c
  *
  * The queue starts with items 0..SEQS-1, each in a segment of its own. Item 0 may be slow, in which
  * case it is resolved only after the segments of all other items have been freed.

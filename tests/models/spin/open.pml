@@ -7,8 +7,8 @@
  * Step                                    Implementation in mpqueue/native
  * Write a temporary meta file, link it    shm/meta.c: mpq_meta_create (the first link wins)
  * Take the locks, then recover or join    queue/open.c: mpq_attach
- * Delete temporary files, reuse control   recovery/recover.c: mpq_recover
- * Build and rename a new control file     recovery/rebuild.c: mpq_rebuild
+ * Delete temporary files, reuse control   recovery/reuse_control.c: mpq_recover
+ * Build and rename a new control file     recovery/rebuild_control.c: mpq_rebuild
  * Map the existing control file           shm/control.c: mpq_control_map
  * Lock the member's byte                  shm/member.c: mpq_join
  * Join on the first call after a fork     shm/member.c: mpq_rejoin

@@ -62,7 +62,7 @@ def for_segment(segment_size: int, frame_bytes: int, empty: bool) -> Need:
 def for_opening(view: Inspection) -> Need:
     """Return the free space that recovery needs to replace missing control and cursor files.
 
-    The calculation follows the steps of recovery in `rebuild_commit.c`.
+    The calculation follows the steps in `native/recovery/write_files.c`.
     """
     key_window = view.options["key_window"] or 0
     need = _for_files(view, view.path, key_window)

@@ -1,6 +1,6 @@
-/* recover.h - Validate or rebuild the control file. The caller has exclusive access. */
-#ifndef MPQ_RECOVERY_RECOVER_H
-#define MPQ_RECOVERY_RECOVER_H
+/* reuse_control.h - Validate or rebuild the control file. The caller has exclusive access. */
+#ifndef MPQ_RECOVERY_REUSE_CONTROL_H
+#define MPQ_RECOVERY_REUSE_CONTROL_H
 
 #include "include/mpq.h"
 

@@ -1,13 +1,13 @@
-/* recover.c - Decide whether the first process to open a queue can reuse its control file.
+/* reuse_control.c - Decide whether the first process to open a queue can reuse its control file.
  *
  * Each member (an open handle) locks one byte of a range in the meta file. The caller has locked
  * that whole range, so no other member is alive. The control file is current if it belongs to this
  * queue and this boot, its checksums are valid, and no valid item or ack exists after its tail. The
  * page cache then contains every write, and no scan is needed. Otherwise, and also if the queue is
- * poisoned or was restored from a copy, rebuild.c creates a new control file.
+ * poisoned or was restored from a copy, rebuild_control.c creates a new control file.
  *
  * I1. The result of recovery is durable before any process joins the queue. */
-#include "recovery/recover.h"
+#include "recovery/reuse_control.h"
 
 #include <errno.h>
 #include <fcntl.h>
@@ -28,7 +28,7 @@
 #include "producer/dedup_file.h"
 #include "ack/cursor.h"
 #include "log/generations.h"
-#include "recovery/rebuild.h"
+#include "recovery/rebuild_control.h"
 #include "recovery/segment_sweep.h"
 #include "recovery/version.h"
 

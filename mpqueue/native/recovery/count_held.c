@@ -1,4 +1,4 @@
-/* rebuild_held.c - Count the held items below the window start during a rebuild.
+/* count_held.c - Count the held items below the window start during a rebuild.
  *
  * A held item is one that the window start has passed although it is not resolved. The cursor slot
  * records how many items are held, and a mark in each item's frame identifies them (see
@@ -13,7 +13,7 @@
 #include "log/frame.h"
 #include "log/mark.h"
 #include "log/segment.h"
-#include "recovery/rebuild.h"
+#include "recovery/rebuild_control.h"
 
 /* Saves a corrupt unresolved item in corrupt/ and durably removes it from the queue.
  * mpq_rebuild_held() then counts it as lost. A dry run only updates the counts. */

@@ -1,7 +1,11 @@
-/* rebuild.h - State shared by the steps of a rebuild: load (rebuild.c), scan (rebuild_scan.c,
- * rebuild_held.c, rebuild_dedup.c) and commit (rebuild_commit.c). */
-#ifndef MPQ_RECOVERY_REBUILD_H
-#define MPQ_RECOVERY_REBUILD_H
+/* rebuild_control.h - State and functions shared by the steps of a rebuild.
+ *
+ * 1. rebuild_control.c loads the cursor.
+ * 2. count_held.c and scan_frames.c find the unresolved items in the segments.
+ * 3. write_files.c makes the result durable. It calls restore_dedup.c for the deduplication
+ *    keys. */
+#ifndef MPQ_RECOVERY_REBUILD_CONTROL_H
+#define MPQ_RECOVERY_REBUILD_CONTROL_H
 
 #include "include/mpq.h"
 #include "log/generations.h"

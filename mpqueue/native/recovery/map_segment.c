@@ -1,8 +1,8 @@
-/* rebuild_map.c - Map a segment, or quarantine part of it, for any step of a rebuild.
+/* map_segment.c - Map a segment, or quarantine part of it, for any step of a rebuild.
  *
  * I1. A missing or corrupt file does not fail the rebuild. Any other error does, because the file
  *     may still contain items. */
-#include "recovery/rebuild.h"
+#include "recovery/rebuild_control.h"
 
 #include "base/error.h"
 #include "log/quarantine.h"

@@ -1,4 +1,4 @@
-/* rebuild_commit.c - Make the result of a rebuild durable.
+/* write_files.c - Make the result of a rebuild durable.
  *
  * I1. The segments, meta and the cursor are made durable, in that order, before the new control
  *     file is installed.
@@ -17,7 +17,7 @@
 #include "log/segment_check.h"
 #include "ack/cursor.h"
 #include "log/generations.h"
-#include "recovery/rebuild.h"
+#include "recovery/rebuild_control.h"
 #include "recovery/segment_sweep.h"
 
 /* When a rebuild keeps old segments for the `retain` option, it leaves this much of max_segments

@@ -1,7 +1,7 @@
-/* rebuild.c - Rebuild the control file from the durable files: meta, cursor and segments.
+/* rebuild_control.c - Rebuild the control file from the durable files: meta, cursor and segments.
  *
- * A rebuild loads the cursor, scans the segments (rebuild_scan.c) and makes the result durable
- * (rebuild_commit.c). It starts a new epoch, whose first claim uses a new segment. If the disk has
+ * A rebuild loads the cursor, scans the segments (scan_frames.c) and makes the result durable
+ * (write_files.c). It starts a new epoch, whose first claim uses a new segment. If the disk has
  * no room for a second control file, the rebuild is repeated in memory and the result overwrites
  * the previous control file. A rebuild therefore needs free space only if one of the queue's files
  * is missing, truncated or sparse.
@@ -15,7 +15,7 @@
  *     rebuild, the next open either finds the old state or reaches the same result.
  * I3. No sequence number is issued twice. The next number is higher than that of every scanned
  *     frame, and no lower than the limits recorded in meta and the cursor file. */
-#include "recovery/rebuild.h"
+#include "recovery/rebuild_control.h"
 
 #include <errno.h>
 #include <fcntl.h>

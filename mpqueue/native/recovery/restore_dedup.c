@@ -1,4 +1,4 @@
-/* rebuild_dedup.c - Rebuild the deduplication table from the `keys` file and the surviving frames.
+/* restore_dedup.c - Rebuild the deduplication table from the `keys` file and the surviving frames.
  * producer/dedup_file.c describes how that file is written.
  *
  * I1. A key from the `keys` file is used only if its item is below the window start. The exception
@@ -22,7 +22,7 @@
 #include "producer/dedup.h"
 #include "producer/dedup_file.h"
 #include "log/generations.h"
-#include "recovery/rebuild.h"
+#include "recovery/rebuild_control.h"
 
 struct key_entry {
     uint64_t hash[2], seq;

@@ -1,4 +1,4 @@
-/* rebuild_scan.c - Scan every frame from the durable window start on during a rebuild.
+/* scan_frames.c - Scan every frame from the durable window start on during a rebuild.
  *
  * The durable watermark is the position up to which the log is known to have been flushed. A
  * segment's roll record stores its first sequence number and where the previous segment ended. To
@@ -23,7 +23,7 @@
 #include "log/watermark.h"
 #include "ack/inflight.h"
 #include "log/generations.h"
-#include "recovery/rebuild.h"
+#include "recovery/rebuild_control.h"
 
 /* Returns true if recovery can skip the body checksum of a published item at this position, because
  * the item is known to have been flushed. A repair skips no checksums. */
