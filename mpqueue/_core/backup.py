@@ -268,10 +268,11 @@ class _Snapshot:
         _sync(target)
 
     def _backdate(self, target: Path) -> None:
-        """Give the copied files a modification time that none of the queue's own files can have.
+        """Give the copied files an earlier modification time that differs from the originals'.
 
-        rsync skips a file whose size and modification time, in whole seconds, match those of the
-        destination. A restore would otherwise keep a file that changed just after the backup.
+        rsync skips a file if the source and the destination have the same size and were modified in
+        the same second. A restore with rsync could otherwise skip a file that changed just after
+        the backup.
         """
         second = int(time.time()) - 2  # File times come from a clock that can lag behind.
         copies = [path for path in target.iterdir() if path.is_file()]

@@ -379,9 +379,9 @@ class _RedriveTarget:
     def __init__(self, queue: mpqueue.Queue[Any], timeout: float | None) -> None:
         self.queue = queue
         self.timeout = timeout
-        # The items seen so far, grouped to save memory. A key is an item ID without its last two
-        # characters. For each item in the group, the value has those two characters followed by a
-        # checksum of the item's body and headers.
+        # The items seen so far. To save memory, IDs that differ only in their last two characters
+        # share one entry, whose key is the common prefix. The value concatenates, for each item,
+        # those two characters and a checksum of the body and headers.
         self._seen: dict[str, bytes] = {}
 
     def is_first(self, item: Item[Any]) -> bool:

@@ -9,7 +9,7 @@ from mpqueue._core.consumer import Consumer
 from mpqueue._util import progress
 from mpqueue._util.plural import count
 
-# The number of sequence numbers per discard_until() call. Ctrl-C works only between calls.
+# Discard at most this many items per call into C, because Ctrl-C cannot interrupt such a call.
 _STEP = 1 << 16
 _PUT_TIMEOUT_S = 1.0  # How long to wait for a producer that is in the middle of a put.
 

@@ -370,7 +370,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
     def _depth_and_unfinished(self) -> tuple[int, int]:
         stats = self._stats()
-        # A closed handle keeps statistics from before its own consumer was closed.
+        # A closed handle returns the statistics that it saved just before closing. If it was the
+        # consumer, the unfinished items in those statistics no longer count.
         stale = self.closed and not stats["consumer_is_other"]
         return stats["depth"], 0 if stale else stats["unfinished_items"]
 
@@ -672,7 +673,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
                 f"at most {at_most}" if bounded else "other unflushed items",
                 "; see corrupt/ for the discarded bytes" if torn_items else "",
             )
-        # A backup has no control files, so this one was left by the queue that the backup replaced.
+        # A backup never contains `dead/control`. If that file exists after a restore, the
+        # dead-letter queue is left over from the queue that was overwritten.
         replaced = events & _native.EVENT_RESTORED and os.path.exists(f"{path}/dead/control")
         if replaced and not self.stats().dead_items:
             log.warn(

@@ -18,7 +18,9 @@ _LAST_WAIT_SECONDS = 0.002
 class ReadyCount:
     """Remembers which items qsize() has reported on one handle."""
 
-    _end = 0  # The items below this sequence number were counted, or 0 if none need a wait.
+    # qsize() has counted the items below this sequence number, so get_nowait() waits for them. The
+    # value 0 means that there is nothing to wait for.
+    _end = 0
     _stuck_at = 0  # The sequence number at which the last wait timed out.
 
     def count(self, queue: Any) -> int:
@@ -30,7 +32,10 @@ class ReadyCount:
         return max(0, int(stats["ready_items"] - queue._abandoned_items(end)))
 
     def reserve(self, queue: Any, consumer: Any) -> Any:
-        """Wait for a counted item whose put is unfinished. Return the item, or else None."""
+        """Wait for an item that qsize() has counted but whose put has not finished.
+
+        Return the reserved item, or None if there is no such item or the wait times out.
+        """
         if not (end := self._end):
             return None
         deadline = time.monotonic() + _WAIT_SECONDS
@@ -40,7 +45,7 @@ class ReadyCount:
                 break
             unflushed = stats["unsynced_items"] and queue.options.durability in ("group", "sync")
             if not (unflushed or stats["blocked_on_claim_pid"]):
-                # Either the put is just ending, or the items are withheld for another reason.
+                # No unfinished put is visible, but one may be just completing, so try once more.
                 return consumer.reserve(_LAST_WAIT_SECONDS)
             if (item := consumer.reserve(_POLL_SECONDS)) is not None:
                 return item

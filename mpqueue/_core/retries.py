@@ -67,12 +67,13 @@ def is_current(read_id: object) -> bool:
 
 
 def check_duplicate(path: str, uuid: bytes | str, seq: int, delayed: bool, read_id: object) -> bool:
-    """Return whether a put that has the same deduplication key as item `seq` must raise an error.
+    """Return whether to raise an error for a put that duplicates the key of item `seq`.
 
-    It must if the put has a delay and the caller is processing that item, because the put is then
-    meant as a retry. If the put only might be a retry, log a warning and return False.
+    Return True if the put has a delay and the caller is processing item `seq`. Such a put is meant
+    as a retry, and discarding it would lose the job. If it is unclear whether the put is a retry,
+    log a warning and return False.
 
-    `read_id` is the result of `record_read()` if that item is in flight, and otherwise None.
+    `read_id` is the result of `record_read()` if item `seq` is in flight, and otherwise None.
     """
     is_job = isinstance(uuid, bytes) and job_id().split(":")[::2] == [uuid.hex(), str(seq)]
     if delayed and (is_job or is_current(read_id)):

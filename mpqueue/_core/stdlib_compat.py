@@ -95,9 +95,8 @@ class StdlibMixin(Generic[T]):
     _is_shutdown: bool
     # After shutdown(immediate=True), join() does not wait for undelivered items.
     _immediate_shutdown = False
-    # _stall() uses this to measure how long a put or reserve has waited while no item entered or
-    # left the queue. It holds the monotonic times of the first and latest checks in that period,
-    # and the value that progress_of() returned in those checks.
+    # The state of _stall(): the monotonic time at which the queue stopped making progress, the time
+    # of the latest check, and the result of progress_of() at that check.
     _self_blocked = (0.0, 0.0, 0)
     _stall_check_at = 0.0  # The monotonic time of the next check in _warn_if_stalled().
     _warned_in_join = False
@@ -412,7 +411,7 @@ class StdlibMixin(Generic[T]):
         return True
 
     def _depth_and_unfinished(self) -> tuple[int, int]:
-        """Return the depth, and the number of items that get() acked and that lack task_done()."""
+        """Return the queue's depth and the number of auto-acked items that await task_done()."""
         depth, tasks = len(self), self._tasks.get(getpid())
         return depth, tasks.unfinished if tasks else 0
 

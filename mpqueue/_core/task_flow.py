@@ -42,10 +42,9 @@ class Verdict(enum.IntEnum):
 
 
 def _new_offsets(code: CodeType) -> set[int] | None:
-    """Return an empty set in which to record the bytecode offsets of a function's get() calls.
+    """Return an empty set for the bytecode offsets of a function's get() calls, or None.
 
-    Return None if the function is not a generator or iterator method, and does not mention an
-    exception that would catch Ctrl-C or sys.exit(). Its calls need not be recorded.
+    None means that the function needs no checking. `TaskFlow.record_get()` lists those that do.
     """
     flags, name = code.co_flags, code.co_name
     relevant = flags & _GENERATOR or name in _NEXT or not _INTERRUPTS.isdisjoint(code.co_names)
@@ -53,7 +52,7 @@ def _new_offsets(code: CodeType) -> set[int] | None:
 
 
 class TaskFlow:
-    """The positions at which the application's functions have called get() on one queue."""
+    """Records where the application calls get() on a queue, and checks its task_done() calls."""
 
     def __init__(self) -> None:
         self._gets = code_cache(_new_offsets)

@@ -29,16 +29,16 @@ class Unwinding(NamedTuple):
 
     kind: type[BaseException]
     thread: int
-    notes: dict[str, Any]  # Shared by all calls that are made during the same exception.
+    notes: dict[str, Any]  # The exception's __dict__, in which count() keeps its counter.
 
     def count(self, step: int) -> bool:
-        """Count a get() (+1) or task_done() (-1) that is called during this exception.
+        """Count a get() (+1) or task_done() (-1) that is called while this exception propagates.
 
-        Return True if the call is a task_done() for an item that was received before the exception
-        was raised. The exception has then cut that item's work short.
+        Return True for a task_done() that has no matching get() since the exception was raised. Its
+        item was received earlier, so the exception has interrupted the work on that item.
 
-        Code that runs during the exception may also get and finish further items, for example to
-        drain the queue. Its calls cancel out in the count, so the result is False for them.
+        Return False otherwise. For example, a `finally` block may drain the queue with pairs of
+        get() and task_done(), and the exception does not affect those items.
         """
         balance: int = self.notes.get("_mpqueue_gets", 0) + step
         self.notes["_mpqueue_gets"] = max(balance, 0)
@@ -55,15 +55,15 @@ _canceled_task: ContextVar[ref[Any] | None] = ContextVar("mpqueue_canceled_task"
 
 
 def current(stack: Stack | None = None) -> Unwinding | None:
-    """Return the exception that is ending the caller's work, if any.
+    """Return the exception that has interrupted the caller's work on an item, or None.
 
-    SystemExit, KeyboardInterrupt and cancellations always end the work. An ordinary exception does
-    so only if it will propagate, because an `except` block may still finish the work. For example,
-    `except Empty:` may write out the items collected so far. If `stack` is given, an exception in a
-    coroutine that awaits this thread or task is considered too.
+    SystemExit, KeyboardInterrupt and cancellations always count. An ordinary exception counts only
+    if it will propagate, because an `except` block may still finish the work. For example,
+    `except Empty:` may write out the items collected so far.
 
-    If no such exception is active, return the exception that the `forwarding` decorator saved, or
-    else a cancellation of the current asyncio task, or else None.
+    The search starts with this thread's active exceptions. If `stack` is given, it continues with
+    the coroutines that await the caller. It then tries the exception that `forwarding` saved, and
+    finally checks whether the current asyncio task was canceled.
     """
     # An ExitStack catches the exception of one callback before it calls the next, so
     # sys.exception() does not report it. Read it from the ExitStack's frame instead.
@@ -201,7 +201,7 @@ def interruption() -> Unwinding:
 
 
 def _cancellation() -> Unwinding | None:
-    """Return an asyncio cancellation that has ended the caller's work without propagating here.
+    """Detect that asyncio has canceled the caller's work although no CancelledError is active.
 
     This happens in two cases. First, a task catches CancelledError to leave its loop and then calls
     task_done(). Second, the event loop runs the caller as a callback during an orderly shutdown. A
@@ -218,7 +218,7 @@ def _cancellation() -> Unwinding | None:
     if task is None:
         return interruption() if is_shutdown(None) else None
     known, found = _cancellations.get(task, (0, None))
-    if (requests := task.cancelling()) < known:  # asyncio.timeout() withdraws its request.
+    if (requests := task.cancelling()) < known:  # asyncio.timeout() has called uncancel().
         found = found if requests else None
         _cancellations[task] = requests, found
     elif requests > known:

@@ -1,7 +1,7 @@
-"""Notice a `break` or `return` in `for row in batch.array`.
+"""Detect a `break` or `return` in `for row in batch.array`.
 
-That requires a subclass of ndarray. Some libraries reject subclasses, so `ReservedArray.array`
-returns the subclass only when it is evaluated after the `in` of a `for` statement.
+The detection needs a subclass of ndarray, which some libraries reject. `ReservedArray.array`
+therefore returns the subclass only in the header of a `for` loop, and a plain array elsewhere.
 """
 
 from __future__ import annotations

@@ -123,7 +123,10 @@ class Omissions(NamedTuple):
     The total never decreases, so a queue that now has a lower one was restored to an older state.
     """
     ranges: Sequence[tuple[Position, Position]] = ()
-    """The missing items, as ascending ranges (after, until] of positions."""
+    """The missing items, as ascending pairs of positions.
+
+    Each pair (after, until) is a range that excludes `after` and includes `until`.
+    """
 
     @classmethod
     def parse(cls, text: str) -> Omissions:
@@ -400,9 +403,9 @@ class Ledger:
         return position > last or first >> 64 < position >> 64 < last >> 64
 
     def explains(self, position: Position) -> bool:
-        """Return whether this queue's writes can explain that the sink ends at `position`.
+        """Return whether the sink's last record, at `position`, could have come from this queue.
 
-        They can if that item was sent, or is not newer than the last one that the sink confirmed.
+        That is so if the item was sent, or if the sink has confirmed it or a later item.
         """
         return position <= self.confirmed or self.kind_at(position) is not None
 

@@ -39,9 +39,9 @@ from mpqueue._util import linux
 JOB, END, QUIT = b"j", b"e", b"q"
 BATCH_MAX = 256
 
-# A worker tags its descriptors by setting this signal number with F_SETSIG, which has no other
-# effect without O_ASYNC. A missing tag shows that the application has closed the descriptor.
-# Reading the tag is several times cheaper than fstat().
+# To detect that the application has closed one of the worker's descriptors, the worker tags each
+# descriptor and checks the tag later. The tag is this signal number, set with F_SETSIG. No signal
+# is sent, because O_ASYNC is off. Reading the tag is several times cheaper than fstat().
 _TAG = signal.SIGWINCH
 _CLOSED = (
     b"mpqueue: the application closed descriptor %d, which the worker needs; do not close "
@@ -64,8 +64,8 @@ Kind = Literal[
     # increases whenever an item enters or leaves the queue.
     "blocked",
     "compressing",  # `cause` is the path of a compressed file that the worker has open, or "".
-    "truncated",  # The starting worker has opened a file with mode "w". `cause` is its path.
-    "exiting",  # The worker has run its exit steps. `cause` lists those that failed, or is "".
+    "truncated",  # The worker opened the file `cause` with mode "w" during startup.
+    "exiting",  # The worker has finished its cleanup. `cause` lists any failures.
 ]
 
 
@@ -118,7 +118,7 @@ class WorkerEnd:
     permits: socket.socket
     batch: Connection
     lifeline: Connection
-    # The pipe through which the supervisor collects the worker's stdout, if it does.
+    # The pipe that carries the worker's stdout to the supervisor, or None if it is not collected.
     stdout: Connection | None = None
     delimiter: bytes = b""
     failed: bool = False  # Whether a job of the current batch has failed.

@@ -36,8 +36,8 @@ def descriptor_of(file: Any) -> int | None:
 
 def position(file: Any) -> float:
     """Return a value that is 0 for an unmodified file and that differs after every write."""
-    # A zip file does not reveal how much of an open member was written. Return NaN in that case,
-    # which differs from every earlier result.
+    # While a member of a zip file is open for writing, its size is unknown. Return NaN then. NaN is
+    # unequal to every value, so the file counts as changed.
     if format_of(type(file)) == "zip":
         return math.nan if file._writing else int(file._didModify and len(file.filelist))
     return int(file.tell())

@@ -32,8 +32,8 @@ from mpqueue.exceptions import Corrupt, Full, MpqueueError, NoSpace, Sealed
 
 Items = Sequence[Item[Any]]
 
-# This delay is used in two cases: postpone() finds no positive delay in the backoff, or there was
-# no space to dead-letter an item and that must be tried again later.
+# The delay before retrying a dead-lettering that failed for lack of space. postpone() also uses it
+# if the backoff has no positive delay.
 POSTPONE_S = 1.0
 _IDLE_REJECTS_MAX = 5
 
@@ -120,11 +120,15 @@ class Deliveries:
         return item.attempts < self.max_attempts
 
     def reserve(self, limit: int, max_bytes: int) -> list[Item[Any]] | None:
-        """Return up to `limit` items, or None if no item is ready.
+        """Return up to `limit` items to run.
 
-        An empty list means that more items may be ready, but this call has none to run. Either the
-        reserve failed, or it found only rejected items that still had to be dead-lettered. If there
-        was space for none of those dead letters, the result is None instead.
+        If there are none, the result tells the caller what to do next.
+
+        None means "wait for an event". Either no item is ready, or all the reserved items were
+        rejected earlier and there is still no space to dead-letter them.
+
+        An empty list means "more items may be ready". Either the reserve failed, or this call only
+        dead-lettered items that were rejected earlier.
         """
         items = []
         with self._handling_errors():
@@ -184,9 +188,10 @@ class Deliveries:
             self._ack(items)
 
     def settle_deferred(self, signalled: bool) -> bool:
-        """Ack the jobs whose stdout has reached its reader, and return whether output remains.
+        """Ack each job whose output has been delivered to stdout.
 
-        `signalled` is true if a shutdown was requested.
+        Return True if other output is still waiting to be delivered. `signalled` is true if a
+        shutdown was requested.
         """
         try:
             while self._output.pending and (items := self._output.take(signalled)):
@@ -200,9 +205,10 @@ class Deliveries:
         return self._output.pending
 
     def _fail_suspects(self, items: Items) -> None:
-        """Fail the jobs whose output the reader of stdout may have rejected.
+        """Record a failure after the next command in the pipeline has rejected some output.
 
-        If there are several, the faulty one is unknown, so none of them is dead-lettered.
+        `items` belong to the jobs that may have written that output. If there are several, it is
+        unknown which one is at fault, so none of them is dead-lettered.
         """
         cause = "the next command in the pipeline rejected the output"
         if len(items) == 1:
@@ -234,13 +240,12 @@ class Deliveries:
             item._unreserve()
 
     def postpone(self, items: Items, delay: float | None, cause: str | None) -> None:
-        """Retry items after `delay` or the backoff, without counting an attempt.
+        """Retry items later without counting an attempt, and report `cause` unless it is None.
 
-        If `delay` is None, the first nonzero backoff delay from the current attempt on is used, or
-        POSTPONE_S if there is none. The retry is reported only if there is a `cause`.
+        If `delay` is None, the delay is taken from the backoff.
         """
         if delay is None:
-            # Use the first nonzero delay. The attempt count does not grow, so a delay of 0 would
+            # Skip any zeros in the backoff. The attempt count does not grow, so a delay of 0 would
             # retry the item in a busy loop.
             delay = next(filter(None, self._delays(items[0])), POSTPONE_S)
         if cause is not None:
@@ -300,10 +305,9 @@ class Deliveries:
     def _reject_later(self, item: Item[Any], reason: str, error: Exception) -> None:
         """Release an item that could not be dead-lettered for lack of space, to try again later.
 
-        Settling the other items can free space. However, a run with `until_empty` must not wait for
-        that forever. From this item's second failure on, such a run raises `error` if all remaining
-        items are waiting to be dead-lettered. It also raises `error` if dead-lettering keeps
-        failing while no other item is ready or running.
+        Acking other items can free space, but a run with `until_empty` must not wait forever. When
+        a retry fails, such a run raises `error` in two cases: all remaining items are waiting to be
+        dead-lettered, or the retries keep failing while no other item is ready or running.
         """
         if item.id not in self._rejected:
             self._rejected[item.id] = reason

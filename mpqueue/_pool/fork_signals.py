@@ -1,8 +1,8 @@
-"""Keep the signal handlers of a pool out of the processes that the application forks.
+"""Remove a pool's signal handlers from the processes that the application forks.
 
-The handlers of the supervisor and the workers do not end the process, so a child that inherited
-them would survive terminate(). Their signals are blocked during a fork until the child has replaced
-the handlers. Otherwise, the child would disregard a terminate() that directly follows start().
+The pool handles SIGTERM without exiting, so `Process.terminate()` could not stop a child that
+inherited the handler. The child therefore replaces the pool's handlers right after the fork. The
+signals are blocked until then, so that a terminate() directly after start() works too.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ _fork = _Fork()
 
 
 def install(number: int, handler: Any, in_child: Any) -> Callable[[], None]:
-    """Set a handler that forked children replace with `in_child`. Return a function to undo it."""
+    """Install a signal handler, and return a function that uninstalls it.
+
+    A forked child gets the handler `in_child` instead.
+    """
     _handlers.append(entry := (number, handler, in_child or signal.SIG_DFL))
     previous = signal.signal(number, handler)
 
@@ -40,7 +43,7 @@ def install(number: int, handler: Any, in_child: Any) -> Callable[[], None]:
 
 @contextmanager
 def inherited() -> Iterator[None]:
-    """Let the child that this thread forks within the block keep the pool's handlers."""
+    """Keep the pool's signal handlers in a child that this thread forks inside the block."""
     _fork.inherits = True
     try:
         yield

@@ -182,7 +182,8 @@ def _run_jobs(
             error.__traceback__ = None  # A future or a log record may keep the exception alive.
         _restore_signals()
         if report is not None:
-            # The exceptions must be freed first, because their tracebacks keep files open.
+            # Free the exceptions before checking the files, because their tracebacks can keep the
+            # failed job's files open.
             stray_errors.errors.clear()
             if lasting := files.lasting_error() or stream_error:
                 cause = f"{lasting.strerror}: {lasting.filename or 'an output file'}"
@@ -244,7 +245,7 @@ def _resolve(function: Callable[..., Any] | str) -> Callable[..., Any]:
 
 
 def _check_handler(handler: Callable[..., Any]) -> None:
-    """Reject a handler that would fail for every job, or would never run its body."""
+    """Raise TypeError if `handler(value)` is an invalid call or would not run the user's code."""
     if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
         raise TypeError("calling a generator function does not run it; use an ordinary function")
     if inspect.isclass(handler) and any("__call__" in vars(base) for base in handler.__mro__):
@@ -306,7 +307,8 @@ class _Loop:
             try:
                 loop.run_forever()
             except (SystemExit, KeyboardInterrupt) as error:
-                # A signal handler may end an idle worker, but a task ends only itself.
+                # If a background task raised the exception, print it and keep running. Otherwise it
+                # came from other code, such as a signal handler, so let it end the worker.
                 frames = traceback.walk_tb(error.__traceback__)
                 if not any(frame.f_code.co_flags & inspect.CO_COROUTINE for frame, _ in frames):
                     raise

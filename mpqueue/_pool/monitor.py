@@ -105,13 +105,13 @@ class Monitor:
         print(data.decode(errors="replace"), end="", file=sys.stderr, flush=True)
 
     def started(self) -> None:
-        """React after the supervisor has taken the consumer role."""
+        """Handle the start of a run. The supervisor has just become the queue's consumer."""
 
     def signalled(self) -> None:
-        """React to a termination signal. This is called from the signal handler."""
+        """Handle a termination signal. This is called from the signal handler."""
 
     def stopping(self) -> None:
-        """React to the decision to start no further job."""
+        """Handle the start of a shutdown. The supervisor starts no more jobs."""
 
     def update(self, summary: Summary) -> float:
         """Receive the job counts so far. Return the monotonic time at which to be called again."""

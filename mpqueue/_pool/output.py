@@ -179,9 +179,10 @@ class OpenFiles:
         if (3, 12) <= sys.version_info < (3, 13, 3):
             _break_gzip_cycles()
         if sys.version_info < (3, 13):
-            # These versions do not pass the errors of a file's finalizer to sys.unraisablehook.
-            # Catch them here for the file classes that are written in Python, such as GzipFile. The
-            # text or buffering layer around such a file calls _dealloc_warn() when it is discarded.
+            # Before Python 3.13, an error is silently ignored if it occurs while a discarded file
+            # is being closed. Record such errors for the file classes that are written in Python,
+            # such as GzipFile. __del__() covers the file itself. _dealloc_warn() is called when a
+            # text or buffering layer around the file is discarded.
             base: Any = io.BufferedIOBase
             base.__del__ = _close_discarded
             base._dealloc_warn = lambda file, wrapper: _record_errors(file)
@@ -198,10 +199,11 @@ class OpenFiles:
             self._deletions.add(_layers(file)[-1])
 
     def flush(self) -> None:
-        """Flush stdout and the files.
+        """Flush stdout and all tracked files.
 
-        Raise OSError if a file other than stderr cannot be written. Raise Reject if data was
-        written since the last call to a file that is unreadable until it is closed.
+        Raise OSError if a file other than stderr cannot be written. Raise Reject if the job wrote
+        to a compressed file or archive and left it open, because such a file is unreadable until it
+        is closed.
         """
         # Searching the heap for compressed files is slow, so search only at startup, after the
         # first job, and after a job that left a binary file open.
@@ -240,8 +242,9 @@ class OpenFiles:
                     error.filename = name
                 raise
         if self._deletions.find():
-            # Ignore a scratch file that only a reference cycle keeps open. As above, discarded
-            # archives must be collected before their files.
+            # The deleted file may be a scratch file that only a reference cycle keeps open, so
+            # collect garbage and check again. The first collection closes discarded archives while
+            # `opened` keeps their underlying files alive. The second closes those files.
             gc.collect()
             del opened, file
             gc.collect()
@@ -256,10 +259,10 @@ class OpenFiles:
                 )
 
     def _add_new_wrappers(self) -> None:
-        """Record the wrappers that a job has created without open(), such as a TextIOWrapper.
+        """Find and track file objects that a job created without open(), such as a TextIOWrapper.
 
-        A wrapper refers to its binary file. Searching for it is slow, so search only if a binary
-        file is new or has more references than after any earlier job.
+        The search is slow. Wrapping a binary file increases its reference count, so search only if
+        a binary file is new or its reference count has reached a new maximum.
         """
         grown = []
         for file in [self._stdout, *[reference() for reference in self._files]]:

@@ -37,7 +37,8 @@ RECALL_SECONDS = 0.06
 BATCH_BYTES = 1 << 20
 QUIT_SECONDS = 5.0  # The time that a worker gets to exit, even if less of the grace period is left.
 LINGER_POLL_SECONDS = 0.05
-# The pool stops after KILLED_STARTS * processes workers in a row are killed during startup.
+# The pool stops if too many workers in a row are killed during startup. The limit is this number
+# times the number of processes.
 KILLED_STARTS = 10
 
 _SLOW_EXIT = (

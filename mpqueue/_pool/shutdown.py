@@ -48,8 +48,9 @@ class Shutdown:
                 for number in (*self._wake_on, *not_ignored(*TERMINATING)):
                     in_child = signal.getsignal(number)
                     stack.callback(fork_signals.install(number, self._handle, in_child))
-                # Change the wakeup descriptor only while these handlers are installed. The previous
-                # handlers may raise, which could leave the descriptor set to a closed socket.
+                # Set the wakeup descriptor after installing the handlers, so that it is restored
+                # before they are removed. The application's handlers may raise, which could
+                # interrupt the cleanup and leave the wakeup descriptor set to a closed socket.
                 previous = signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)
                 stack.callback(signal.set_wakeup_fd, previous)
             yield

@@ -217,7 +217,7 @@ class Supervisor(ABC):
         return len(self.busy())
 
     def _awaits_output(self, now: float) -> bool:
-        """Ack the jobs whose output was delivered, and return whether to wait for the others."""
+        """Ack the jobs whose output was delivered. Return whether to wait for the other output."""
         if not self.deliveries.settle_deferred(self.shutdown.requested) or self.shutdown.immediate:
             return False
         # The grace period does not apply to a run that ended because the queue was drained.

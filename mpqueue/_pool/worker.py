@@ -84,7 +84,7 @@ class Worker(Child):
         self.quitting = False
         """Whether the process has been told to quit."""
         self.exit_failure: str | None = None
-        """What failed while the process was exiting, "" if nothing did, or None if unreported."""
+        """The errors of the worker's cleanup at exit, or "". None until the worker reports them."""
         self.compressed_file = ""
         """The path of a compressed file that a successful job left open, or ""."""
         self.lingering = False

@@ -24,8 +24,7 @@ from typing import Any
 # The packages whose frames do not count as application code. Their event loops and executors run
 # unrelated calls, one after another, in the same thread.
 _RUNNERS = sys.stdlib_module_names | {"mpqueue", "anyio", "trio", "outcome", "uvloop"}
-# A task that has passed a call to another thread suspends soon afterward. This is the longest time
-# to wait for that.
+# How long an executor's thread waits for the task that submitted its call to reach the `await`.
 _SUSPEND_SECONDS = 1.0
 _last_call = threading.local()  # The last executor call in this thread, and its awaiting task.
 
@@ -73,9 +72,8 @@ def capture(depth: int) -> Stack:
         _last_call.references = weakref.ref(future), weakref.ref(task)
     awaiting, error = _suspended_stack(task.get_coro()) if task else ([], None)
     inherited = task and _inherited_error(task)
-    # Save the exception that the task is handling at the first capture() of this executor call, and
-    # report the same one at every later capture(). If the task fails later, that does not affect
-    # the work in this thread, so that failure must not be reported.
+    # Always report the exception that the awaiting task was handling at the first capture() of this
+    # executor call. A later failure of the task does not affect the work in this thread.
     future._mpqueue_error = error = getattr(future, "_mpqueue_error", error or inherited)
     return Stack(frames + awaiting, task, error)
 

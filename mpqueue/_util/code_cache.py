@@ -23,7 +23,7 @@ def code_cache(function: F) -> F:
     def cached(code: CodeType, *args: Any) -> Any:
         key = id(code), args
         if (entry := entries.get(key)) is None:
-            # Remove the entry before another code object can receive the same id().
+            # Remove the entry when the code object is freed, because its id() can be reused.
             reference = weakref.ref(code, lambda _: entries.pop(key, None))
             entry = entries.setdefault(key, (function(code, *args), reference))
         return entry[0]

@@ -12,7 +12,8 @@ from collections.abc import Callable
 
 from mpqueue._util import log
 
-# The free-threaded extension keeps its lock state on the C stack, which a greenlet switch replaces.
+# On free-threaded Python, a wait must not switch greenlets. The C extension keeps its lock state on
+# the C stack, and a switch replaces that stack.
 _FREE_THREADED = bool(sysconfig.get_config_var("Py_GIL_DISABLED"))
 _warned = False
 

@@ -58,9 +58,9 @@ class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
         return bool((entry := self.get(key)) and entry[1]())
 
     def checks_suspended(self) -> bool:
-        """Return whether a put that was unfinished during an earlier ack is still unfinished.
+        """Return whether acks are temporarily allowed despite unfinished puts.
 
-        Until it finishes, later acks are not refused; see record_unchecked_ack().
+        record_unchecked_ack() explains when that is necessary.
         """
         if not self.is_unfinished(self.unfinished_at_ack):
             self.unfinished_at_ack = 0
@@ -118,7 +118,10 @@ def begin_block(number: int = 0) -> int:
 
 
 def current_block() -> object:
-    """Return the ID of the job or `with item:` block that this task or its creator entered last."""
+    """Return the ID of the job or `with item:` block that this task entered last.
+
+    A new task inherits the ID from the task that created it.
+    """
     return (found := _block.get()) and found[1]
 
 
@@ -253,11 +256,11 @@ def _is_canceled(number: int) -> bool:
 
 
 def record_unchecked_ack() -> None:
-    """Record that the caller acks an item without checking that its own puts have finished.
+    """Record an ack that did not go through refuse_uncommitted().
 
-    If one of the caller's puts is unfinished, disable that check until the put finishes. For
-    example, an uncommitted batch may contain the output of the item that is being acked. Raising
-    UnsettledItem for a later item would discard the batch, and that output would be lost.
+    If the caller has an unfinished put, allow all of its acks until that put finishes. For example,
+    suppose that item 1 is acked while its output is in an uncommitted batch. Refusing the ack of
+    item 2 would raise an exception that discards the batch, and the output of item 1 would be lost.
     """
     if puts_started() and not (puts := _own_puts()).checks_suspended():
         unfinished = (key for key, (_, is_unfinished, _) in list(puts.items()) if is_unfinished())

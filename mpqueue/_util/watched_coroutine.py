@@ -12,7 +12,7 @@ from typing import Any
 
 
 class WatchedCoroutine:
-    """A proxy for a coroutine that calls `on_cancel` if it is canceled or closed unstarted."""
+    """Wraps a coroutine, and calls `on_cancel` if it is canceled or closed before it starts."""
 
     __slots__ = ("__weakref__", "_coroutine", "_on_cancel")
 

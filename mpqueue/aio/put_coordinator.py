@@ -25,8 +25,8 @@ from mpqueue._util.uncommitted import current_block, put_caller
 from mpqueue.aio.executor import ThreadPool
 from mpqueue.exceptions import Full, LockTimeout
 
-# How long all `with item:` blocks must wait for space before their puts raise Full. In that time,
-# an idle task may still free space by reserving and acking another item.
+# If every running `with item:` block waits this long for space in the queue, their puts raise Full.
+# The delay gives an idle task time to free space by reserving and acking another item.
 DEADLOCK_SECONDS = 30.0
 _OWN_FLUSH = 2**64 - 1
 """The ticket of a put that needs its own flush, as under the "sync" durability policy."""
@@ -71,8 +71,8 @@ class PutCoordinator:
         # take quadratic time.
         self._unreviewed: OrderedDict[Turn, None] = OrderedDict()
         self._overtaking: Turn | None = None  # The put that is trying to overtake the first one.
-        # The smallest put that has failed since the oldest put last tried to write, counting the
-        # oldest put itself. A put of at least this size would not fit either.
+        # The smallest put that is known not to fit. Larger puts need not try. It is reset whenever
+        # the oldest put tries again.
         self._smallest: Turn | None = None
         self._stalled = False  # Whether the first put has failed more than once.
         self._review_scheduled = False

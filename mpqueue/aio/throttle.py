@@ -43,7 +43,7 @@ class Throttle:
     def wait(self) -> asyncio.Future[None]:
         """Return a future that completes when the caller is admitted."""
         loop = asyncio.get_running_loop()
-        # Start afresh in a new event loop, because the previous loop may never call _release().
+        # If the event loop has changed, forget the old loop's waiters, which may never be woken.
         if loop is not self._loop:
             self._loop, self._waiting = loop, deque()
         if not self._waiting:

@@ -49,7 +49,10 @@ _COLLECTIONS = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset
 
 
 class _Object(str):
-    """An object's str(), with the attributes it shows: `User(id=7)` has the attribute `id`."""
+    """A string that stands in for an object and has some of its attributes.
+
+    For example, the string "User(id=7)" has an attribute `id` with the value 7.
+    """
 
     def __reduce__(self) -> tuple[Any, ...]:
         # Pickle as a plain string, because the server that a SocketHandler sends to may not have
@@ -58,7 +61,10 @@ class _Object(str):
 
 
 def _shown_attributes(value: Any) -> dict[str, Any]:
-    """Return the scalar attributes that str() shows. The others may be secret."""
+    """Return the scalar attributes of `value` that appear in `str(value)`.
+
+    Other attributes are left out, because they may contain secrets such as passwords.
+    """
     text, shown = str(value), {}
     for name in getattr(value, "__dataclass_fields__", None) or vars(value):
         each = getattr(value, name, None)

@@ -15,10 +15,11 @@ from mpqueue._util import linux
 
 
 def resuming_rollover(output: Any, handle: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Return a function like `handle` that retries only the last step of a failed rollover.
+    """Wrap a RotatingFileHandler's `handle` so that a failed rollover is resumed, not restarted.
 
-    A RotatingFileHandler renumbers its backups and then renames the current file. Repeating the
-    whole rollover would delete the oldest backup on each retry. `output` is the handler's `Output`.
+    A rollover renumbers the backups and then renames the current file. If the rename fails, only
+    the rename is retried, because each renumbering deletes the oldest backup. `output` is the
+    listener's state for the handler.
     """
     handler, shifted = output.handler, False
 

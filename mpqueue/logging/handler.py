@@ -130,9 +130,9 @@ class QueueHandler(logging.handlers.QueueHandler):
                 records.print_to_stderr(record)
                 return
             if listeners and (cause := current_record(self.queue.uuid)):
-                # A handler of this queue's listener is logging into the same queue. Writing the new
-                # record could log another one, and so on forever. To end that loop, mark the new
-                # record as "feedback". Drop it if `cause`, the record being written, is feedback.
+                # One of the listener's handlers has logged a message while writing the record
+                # `cause`, and the message is going into the same queue. To prevent an endless loop,
+                # flag the message as "feedback", and drop it if `cause` was already feedback.
                 if records.is_feedback(cause):
                     self._count_drop(report=False)
                     return
@@ -235,10 +235,11 @@ class QueueHandler(logging.handlers.QueueHandler):
             return first
 
     def _notice_is_due(self, record: bytes) -> bool:
-        """Return whether to put the warning about dropped records before `record`.
+        """Return whether to put a "records were dropped" warning ahead of `record`.
 
-        Under overload, each warning displaces a record and so causes another warning. Warnings are
-        therefore rate-limited, unless the queue is empty and can hold the record as well.
+        In a nearly full queue, the warning can take the space that a record needs, which causes
+        another drop and another warning. Warnings are therefore rate-limited, unless the queue is
+        empty and has room for both the warning and `record`.
         """
         if time.monotonic() >= self._notice_at:
             return True

@@ -57,7 +57,7 @@ _OUTAGE_NAMES = ("OperationalError", "InterfaceError", "ConnectionError", "Timeo
 
 
 class HandlerOutage(Exception):
-    """A failed handler has not written the record, and its backlog was blocking other handlers."""
+    """The record was given up so that a failing handler would not block the other handlers."""
 
 
 class QueueListener(logging.handlers.QueueListener):
@@ -143,7 +143,8 @@ class QueueListener(logging.handlers.QueueListener):
         monkey = sys.modules.get("gevent.monkey")
         self._is_greenlet = monkey is not None and monkey.is_module_patched("threading")
         self._stopping = threading.Event()
-        self._limit = 0  # Sequence numbers below this are handled before stopping.
+        # Before it stops, the listener handles the records below this sequence number.
+        self._limit = 0
         self._watch = watch.Watch(self, queue.uuid)
         self._unsettled: dict[Delivery, Write] = {}
         self._progress_path = pathlib.Path(queue.path, "listener").absolute()
@@ -153,8 +154,8 @@ class QueueListener(logging.handlers.QueueListener):
         self._renew_at = 0.0
         self._reported_backlog = False
         self._overflowing: list[Output] = []  # The failed handlers that blocked a working one.
-        # The value of `items_dropped` at the start, or when the handlers last recovered from an
-        # overflowing backlog.
+        # A baseline for `items_dropped`. A higher count shows that producers are dropping records.
+        # The baseline is updated when the handlers in `_overflowing` recover.
         self._dropped = queue.stats().items_dropped
         methods = [getattr(each, "__func__", None) for each in (self.handle, self.prepare)]
         self._is_customized = methods != _STANDARD_METHODS
@@ -243,8 +244,8 @@ class QueueListener(logging.handlers.QueueListener):
                 self._limit_backlogs(busy)
             self._commit()
             if stopping and not len(self._unsettled) < BACKLOG_RECORDS <= count:
-                # Stop, unless reading was paused by too many unfinished records and the retries
-                # have just made room for more.
+                # Stop now, with one exception: if the backlog was full and the retries have just
+                # made room in it, continue so that the remaining records are read.
                 return
             # A handler can be slow to fail, so give new records as much time as the retries took.
             now = time.monotonic()
@@ -265,9 +266,10 @@ class QueueListener(logging.handlers.QueueListener):
         records.print_to_stderr(notice)
 
     def _limit_backlogs(self, busy: bool) -> None:
-        """Report a full backlog once per outage, and dead-letter it if it blocks other handlers.
+        """Handle a failing handler that has accumulated too many unwritten records.
 
-        `busy` is true if the listener is still receiving new records.
+        Report the problem once per outage. If it keeps working handlers from receiving new records,
+        dead-letter the unwritten ones. `busy` is true if new records are still being read.
         """
         failed = [x for x in self._outputs() if x.backlog and x.failures >= self._max_attempts]
         queue, paused = self._consumer.queue, len(self._unsettled) >= BACKLOG_RECORDS
@@ -406,7 +408,9 @@ class QueueListener(logging.handlers.QueueListener):
         deadline = time.monotonic() + BATCH_S
         while output.backlog or not output.flush():
             write = output.backlog[0]
-            alone = write.repeated  # Flush retries one by one, to find the record that fails.
+            # Flush after each retried record, so that an error identifies the record that caused
+            # it.
+            alone = write.repeated
             if (alone or len(output.unflushed) >= BATCH_RECORDS) and not output.flush():
                 continue
             if output is self._watch.root and write.delivery.item is not None:
@@ -542,11 +546,11 @@ def _is_connection_error(error: BaseException) -> bool:
 
 
 def _resolve(output: Output, error: BaseException) -> bool:
-    """Write or give up on the record that a handler keeps failing on. Return False in an outage.
+    """Find out whether a handler keeps failing because of one record or because of an outage.
 
-    The record is given up if the handler accepts another message but still fails on this one. An
-    intermittent connection can do that by chance, so the test is run three times after a connection
-    error.
+    If the handler cannot write other messages either, it has an outage, so return False. Otherwise,
+    retry the record, mark it as unwritable if it still fails, and return True. After a connection
+    error, the test is run up to three times, because an unreliable connection can fail by chance.
     """
     rounds = 3 if _is_connection_error(error) else 1
     for _ in range(rounds):

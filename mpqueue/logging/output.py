@@ -48,7 +48,7 @@ class AsynchronousMethod(TypeError):
 
 
 class Delivery:
-    """A log record and its unacked queue item, which is None for the listener's own messages."""
+    """A log record and its unacked queue item. The listener's own messages have no item."""
 
     def __init__(self, item: Any, record: Any) -> None:
         self.item, self.record = item, record
@@ -57,24 +57,30 @@ class Delivery:
 
 
 class Write:
-    """One call of a handler's `handle()`, which is repeated until it succeeds or is given up."""
+    """One attempt, with its retries, to pass a log record to one handler's `handle()`."""
 
     def __init__(self, name: str, delivery: Any = None, record: Any = None) -> None:
         self.name, self.delivery, self.record = name, delivery, record
         self.calls: list[Write] = []  # The calls that this handler made to other handlers.
-        # The calls to other handlers that were made before a failure, and that the retry has not
-        # made again yet. They are kept so that those handlers do not write the record twice.
+        # When this call fails, `calls` is moved here. The retry consults this list, so that the
+        # other handlers do not write the record twice.
         self.earlier: list[Write] = []
         self.accepted = False  # The handler's filters have accepted the record.
-        self.filtered = False  # `record` is the result of the filters, which need not run again.
-        self.repeated = False  # This call is a retry, possibly of a previous listener's call.
+        self.filtered = False  # The handler's filters have already been applied to `record`.
+        # This call is a retry. The first try may have been made by a previous listener.
+        self.repeated = False
         self.tracked = False  # This call has succeeded, or will be retried on its own if it fails.
-        self.inline = False  # If this call fails, the handler that made it is retried instead.
+        # If this call fails, the listener retries the calling handler instead of this one.
+        self.inline = False
         self.done = False
-        self.backlog: deque[Write] | None = None  # The handler's backlog, unless this was loaded.
+        # The handler's writes that await a retry. This is None in an object that load() created.
+        self.backlog: deque[Write] | None = None
 
     def reached_destination(self) -> bool:
-        """Return whether a handler that still works wrote the record without passing it on."""
+        """Return whether the record has been written by at least one handler that is not failing.
+
+        A handler that passed the record on to other handlers does not count itself.
+        """
         if not self.done or self.backlog:
             return False
         calls = self.calls + self.earlier
@@ -90,7 +96,8 @@ class Write:
     def load(cls, saved: list[Any], repeat: bool = False) -> Write:
         """Rebuild the state that `dump()` saved.
 
-        If `repeat` is true, treat the record as unwritten by this handler and all that it called.
+        If `repeat` is true, this handler and the handlers that it called must write the record
+        again.
         """
         name, accepted, done, calls = saved
         write = cls(name)
@@ -118,17 +125,19 @@ class Output:
         # How records reach the handler, as (owner, attached handler) pairs. An owner is a listener,
         # a logger or another handler.
         self.route: list[tuple[Any, Any]] = []
-        # The replacement for `handler.handle` that created this object.
+        # The wrapper around `handler.handle`. Watch.fan_out() checks that it is still installed.
         self.wrapper: object = None
         self.unflushed: list[Write] = []
         self.backlog = deque[Write]()
         self.errors: list[BaseException] = []  # The errors of the latest call of the handler.
         self.running = False
-        self.nested = False  # True while this handler is calling one that was already running.
+        # True during a recursive call, in which this handler calls itself or one of its callers.
+        self.nested = False
         # How often the oldest unwritten record has failed on retry, and when to try it next.
         self.failures, self.retry_at = 0, 0.0
         self.reported = False  # The listener has reported the current outage.
-        self._buffered: list[object] = []  # What the unflushed writes added to `handler.buffer`.
+        # The entries of `handler.buffer` that belong to the writes in `unflushed`.
+        self._buffered: list[object] = []
         self._filters_first = getattr(handle, "__func__", None) is logging.Handler.handle
         self._is_file = isinstance(handler, logging.FileHandler)
         shifts = getattr(type(handler), "doRollover", None) is _SHIFTING_ROLLOVER
@@ -141,7 +150,7 @@ class Output:
         write.delivery.pending += 1
         if not self.backlog:
             self.attempt(write)
-        # Run the filters now, because their result may depend on the time.
+        # The record must wait. Filter it now, because a filter's result may depend on the time.
         elif self._filters_first and self._run(self._filter, write) and not write.accepted:
             self.finish(write)
         else:
@@ -171,10 +180,9 @@ class Output:
         """Flush the handler. If that fails, queue its records for a retry and return False."""
         writes = self.unflushed
         if writes:
-            # The flush may itself log a message. To prevent loops, QueueHandler drops that message
-            # if the record being written was also logged by a handler. A flush covers several
-            # records, so attribute it to one that the application logged, if there is one. The
-            # message is then kept.
+            # If flush() logs a message, QueueHandler treats `cause` as the record that triggered
+            # it. To prevent loops, QueueHandler drops the message if `cause` was itself logged by a
+            # handler. Prefer one of the application's records, so that the message is kept.
             cause = min(writes, key=lambda write: is_feedback(write.delivery.record))
             if not self._run(self._flush, cause):
                 return self._fail(writes)
@@ -220,7 +228,7 @@ class Output:
             step(write.record)
         except Exception as error:
             self.errors.append(error)
-            with contextlib.suppress(Exception):  # The method may be missing or raise the error.
+            with contextlib.suppress(Exception):  # handleError() may be missing, or may raise.
                 self.handler.handleError(write.record)
         finally:
             watch.output, self.running = outer, False

@@ -198,7 +198,7 @@ def decode(body: bytes) -> logging.LogRecord:
     record.__dict__ = fields
     created = fields["created"]
     if not 0 <= created <= _CREATED_MAX:
-        raise ValueError(f"created is not a valid timestamp: {created}")
+        raise ValueError(f"the field `created` is not a valid timestamp: {created}")
     if fields["levelname"] is None:
         fields["levelname"] = logging.getLevelName(fields["levelno"])
     if fields["msecs"] is None:

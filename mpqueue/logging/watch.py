@@ -16,7 +16,9 @@ from mpqueue.logging.output import (
 )
 from mpqueue.logging.wrappers import Wrapped, copies, install_hooks, lock, loggers, owns, wrap
 
-_REWRAPS_PER_REFRESH = 64  # Limits the average cost of looking for discarded handlers.
+# Looking for discarded handlers requires unwrapping and rewrapping them. refresh() does that rarely
+# enough to rewrap at most this many handlers per refresh on average.
+_REWRAPS_PER_REFRESH = 64
 
 
 class Watch:
@@ -32,12 +34,15 @@ class Watch:
         self.finished: list[Delivery] = []
         self.adopted: dict[int, Wrapped] = {}  # The handlers created during the current write.
         self._watched = weakref.WeakValueDictionary[int, Wrapped]()
-        self._refreshes = 0  # The refreshes since the unattached handlers were last unwrapped.
+        self._refreshes = 0  # The number of refreshes since the last search for discarded handlers.
         self._newest: object = None
         self._handlers: object = None
 
     def prune(self) -> bool:
-        """Return whether the handlers have changed. If so, forget the outputs without records."""
+        """Return whether a handler was created or the listener's list of handlers was replaced.
+
+        If so, also discard the state of each handler that has no unwritten records.
+        """
         if _newest() == self._newest and self._listener.handlers is self._handlers:
             return False
         self.outputs = {key: x for key, x in self.outputs.items() if x.backlog or x.unflushed}
@@ -52,8 +57,9 @@ class Watch:
         handlers = [*self._listener.handlers, *(each.handler for each in self.outputs.values())]
         # dictConfig() empties the registry, but leaves the handlers of other loggers attached.
         attached = [each for logger in loggers() for each in getattr(logger, "handlers", ())]
-        # A wrapped handler is in a reference cycle. Unwrap the unattached handlers first, so that
-        # discarded ones need not wait for the garbage collector. Then wrap the ones that remain.
+        # Wrapping a handler creates a reference cycle, which keeps the handler alive after the
+        # application has discarded it. Periodically unwrap the handlers that are not attached to a
+        # logger or to the listener, so that discarded ones are freed. Then rewrap the rest.
         self._refreshes += 1
         if self._refreshes * _REWRAPS_PER_REFRESH >= len(self._watched):
             self._refreshes = 0
@@ -87,7 +93,7 @@ class Watch:
         self.root.finish(write)
 
     def end_call(self) -> None:
-        """Record that no handler is running, and stop watching those created during the call."""
+        """Record that no handler is running, and unwrap the handlers that the last call created."""
         self.output = None
         while self.adopted:
             with lock:
@@ -101,7 +107,7 @@ class Watch:
         return False
 
     def reset(self) -> None:
-        """Forget the records that await a retry, and forget that any handler was detached."""
+        """Cancel all pending retries, and remove the detached handlers from each `Output.route`."""
         for output in self.root, *self.outputs.values():
             output.backlog.clear()
             output.failures = 0

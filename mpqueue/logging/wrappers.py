@@ -148,7 +148,10 @@ def _adopt(register: Callable[[logging.Handler], None], handler: logging.Handler
 
 
 def _reduce(handler: logging.Handler, protocol: int) -> Any:
-    """Implement `Handler.__reduce_ex__()`, omitting the wrappers because they call the original."""
+    """Implement `Handler.__reduce_ex__()`, so that a copy of a handler omits mpqueue's wrappers.
+
+    The wrappers are bound to the original handler, so the copy would otherwise write through it.
+    """
     reduced = super(logging.Handler, handler).__reduce_ex__(protocol)
     state: Any
     match reduced:
@@ -231,14 +234,14 @@ def watched_handle(handler: Any) -> Callable[[Any], Any]:
             return _handle_nested(caller, method, record)
         if caller.nested:
             if output:
-                # Flush first, because if this call fails, the handler may discard the records in
-                # its buffer unnoticed.
+                # Flush the handler's earlier records first. If the call below fails, the handler
+                # may discard its buffer, and the listener would not notice.
                 output.flush()
             return _handle_nested(caller, method, record)
-        # Normally, a handler that fails is retried on its own. If the record may be a summary of
-        # several buffered records, it belongs to no single item, so the calling handler is retried
-        # instead. The same applies if the handler was created during this call, because it could be
-        # closed before the retry.
+        # Normally, only the handler that fails is retried. In two cases, the calling handler is
+        # retried instead. First, the record may be a summary of several buffered records, and so
+        # belong to no single item. Second, the caller may have just created this handler, and could
+        # close it before the retry.
         summary = len(caller.unflushed) > 1 or (caller.policy == "batch" and not same)
         inline = parent.inline or summary or key in watch.adopted
         if inline:
@@ -281,7 +284,7 @@ def watched_handle(handler: Any) -> Callable[[Any], Any]:
 
 
 def _filter_once(handler: Any, name: str, method: Callable[[Any], Any], record: Any) -> Any:
-    """Apply a handler's filters, but never reject a record that they have accepted before."""
+    """Apply a handler's filters. A record that passed them once also passes on every retry."""
     if (output := current()) is None or output.handler is not handler or output.nested:
         return method(record)
     write = output.write
@@ -291,7 +294,9 @@ def _filter_once(handler: Any, name: str, method: Callable[[Any], Any], record: 
         result = method(record)
     elif getattr(method, "__func__", None) is not logging.Filterer.filter:
         result = method(record) or True
-    else:  # The record was rebuilt, so every filter must modify it again, for example to redact it.
+    # This retry has a fresh copy of the record. Run every filter for its side effects, such as
+    # redaction, and ignore rejections.
+    else:
         result, single = record, logging.Filterer()
         for single.filters in ([each] for each in handler.filters):
             changed: object = single.filter(result)

@@ -434,7 +434,10 @@ class Tally:
         return pending
 
     def correct(self, frame: Frame, pending: int) -> None:
-        """Lower the number of unresolved items of an already counted frame to `pending`."""
+        """Correct the counts for a frame whose items were resolved after add() counted it.
+
+        `pending` is the number of its items that are still unresolved.
+        """
         before = frame.unresolved(self._acks)
         self._pending[frame.kind] -= before - pending
         if not pending:

@@ -74,8 +74,8 @@ def attribute_errors_to(name: str) -> Iterator[None]:
         raise OSError(error.errno, error.strerror, name) from error
 
 
-# Whether stdout was a file with a name at startup. Only then does a link count of 0 mean that the
-# file has been deleted, because an unnamed temporary file has that count from the start.
+# Whether stdout was a named file at startup. If so, a link count of 0 means that it has since been
+# deleted. An unnamed temporary file always has a link count of 0.
 _stdout_had_name = False
 
 

@@ -31,7 +31,7 @@ AMBIGUOUS = "ambiguous"
 """`get` announces this if a body contains the separator, so that `put` does not split the item."""
 
 JOBS = "jobs"
-"""The format of `exec` and `work`. They end each job's output with the reader's separator."""
+"""The format that `exec` and `work` announce. They adapt their separator to the pipe's reader."""
 
 WITHOUT_HEADERS = "without headers"
 """`get` announces this if its output omits an item's headers, so that `put` refuses the item."""

@@ -78,7 +78,8 @@ class Interrupts:
             return
         current.status_is_final = True
         if current._exiting:
-            watchdog.stop()  # It would later restore the default action of SIGALRM.
+            # Stop the watchdog first, because stopping it later would undo the SIG_IGN for SIGALRM.
+            watchdog.stop()
             for number in _TERMINATING:
                 if signal.getsignal(number) is signal.SIG_DFL:
                     signal.signal(number, signal.SIG_IGN)

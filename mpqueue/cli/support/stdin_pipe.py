@@ -101,7 +101,8 @@ def chunks(
             if len(data) == len(kept):
                 break
             jobs = jobs or pipe_format.carries_jobs(descriptor)
-            # Track the writer of each item, because another program may write after `get` exits.
+            # Record whether `get` wrote the current item. Another program may write to the same
+            # pipe after `get` exits.
             from_get = (from_get and incomplete() > 0) or pipe_format.carries_items(descriptor)
             pipe_format.check(descriptor, form)
             has_ending = has_ending or bool(ending and ending in data)
@@ -115,10 +116,12 @@ def chunks(
         if ending and incomplete() and not truncated:
             if has_ending:
                 report(
-                    "warning: only the last item has no separator, so it may be truncated; "
+                    "warning: the last item lacks its separator, so it may be truncated; "
                     "check that the command that wrote it succeeded"
                 )
-            yield ending  # Let the caller store the last item before it is removed.
+            # Supply the missing separator, so that the caller stores the last item before it is
+            # removed from the pipe.
+            yield ending
         remove(kept)
         if ending and incomplete():
             raise UsageError(
@@ -197,7 +200,7 @@ class _Pipe:
                 self._readable.poll()
 
     def peek_beyond(self, size: int) -> bytes | None:
-        """Wait for a change in a pipe that holds `size` bytes, and return a copy of its contents.
+        """Wait until the pipe no longer holds exactly `size` bytes, and return a copy of its data.
 
         The wait also ends if the last writer closes the pipe. A full pipe is enlarged to CHUNK
         bytes. Return None if that makes no room, or if `size` has already reached CHUNK.

@@ -57,7 +57,7 @@ class StdoutRelay(OutputRelay):
         self._pending_bytes = 0
         self._offset = 0  # The number of bytes of the first pending output that were written.
         self._written = 0
-        # Pairs of a byte count and the items to ack once the reader has received that many bytes.
+        # Each entry is (n, items). The items are acked once the reader has read n bytes in total.
         self._sent: deque[tuple[int, Items]] = deque()
         self._blocked = False
         self._rejected_at: int | None = None  # The value of _delivered() at the last rejection.
@@ -111,7 +111,7 @@ class StdoutRelay(OutputRelay):
             raise self._error
         if self._form is None and now >= self._report_at:
             self._report_at = math.inf
-            self._report("waiting for stdout to be read, because only then are items acked")
+            self._report("waiting for stdout to be read, because items are acked only after that")
         return ()
 
     def announce_stall(self, uuid: str, progress: int) -> None:

@@ -48,8 +48,8 @@ void mpq_resolve_commit(struct mpq_consumer *consumer)
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     struct mpq_control *control = queue->control;
-    /* Ignore a failure to move the bitmap of recent acks past an unresolved item. The bitmap then
-     * still starts at that item, and the next call tries again. */
+    /* Ignore a failure to advance the ack window past an unresolved item. The window then still
+     * starts at that item, and the next call tries again. */
     (void)mpq_window_advance(consumer, 0, NULL);
     if (!consumer->record_open && !consumer->record_changed)
         return;
@@ -120,10 +120,10 @@ static MPQ_NOINLINE void resolve_entry_slow(struct mpq_consumer *consumer, struc
 
 static MPQ_NOINLINE void resolve_mark(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
-    /* Resolving a held item (one too old for the bitmap of recent acks) overwrites its attempt
-     * count, so the count is backed up until the change is committed. There is room for only one
-     * such backup, so commit any earlier change first (see I2 in attempts.c). The next
-     * mpq_resolve_commit() wakes the waiters, because record_changed stays set. */
+    /* Resolving a held item overwrites its attempt count, so the count is backed up until the next
+     * commit. There is room for only one backup, so commit any earlier change first (see I2 in
+     * attempts.c). This commit wakes no waiters. It leaves record_changed set, so that the next
+     * mpq_resolve_commit() wakes them. */
     if (entry->held && consumer->record_changed)
         write_record(consumer);
     mpq_attempts_save(consumer, entry);

@@ -75,10 +75,9 @@ mpq_status mpq_entry_mark(struct mpq_consumer *consumer, struct mpq_entry *entry
         mpq_atomic_max(&consumer->queue->control->delayed_end,
                        entry->position + (entry->extent >> 5));
         consumer->cursor_dirty = true;
-        /* If another item may have caused this item's last failure, this item must not be
-         * dead-lettered yet. However, a header that stores a due time always blames the item
-         * itself. Keep the stored count below max_attempts, so that the next consumer delivers the
-         * item again. */
+        /* An item must not be dead-lettered for a failure that another item may have caused. A mark
+         * with a due time cannot record that doubt, because it always counts as confirmed. Store a
+         * count below max_attempts instead, so that the next consumer retries the item. */
         const uint32_t limit = mpq_attempts_limit(consumer);
         if (!entry->confirmed && limit != 0)
             attempts = (uint16_t)mpq_min64(attempts, limit - 1);

@@ -272,9 +272,9 @@ static struct backlog count_backlog(struct mpq_consumer *consumer,
     return found;
 }
 
-/* Returns the most items that can have been lost in the next range of unknown size (a "long range",
- * see I1). That is the number of items ever put, minus those that are resolved or counted
- * elsewhere, but at least 1. Returns UINT64_MAX if the tail cannot be read. */
+/* Returns an upper bound on the items lost in a range of unknown size (a "long range", see I1). The
+ * bound is the number of items ever put, minus those that are resolved or counted elsewhere. It is
+ * at least 1. Returns UINT64_MAX if the tail cannot be read. */
 static uint64_t long_range_limit(struct mpq_consumer *consumer)
 {
     struct mpq_tail_snapshot tail;
@@ -293,8 +293,8 @@ void mpq_recount(struct mpq_consumer *consumer)
     struct mpq_totals *totals = &consumer->record.totals;
     const struct backlog found = count_backlog(consumer, &tail);
     const uint64_t resolved = mpq_excess(tail.items, found.items);
-    /* A lost range of unknown size was counted as only one unresolved item. If there is one,
-     * `resolved` may be too high, so use it only to lower the total. */
+    /* count_backlog() counts a lost range of unknown size as a single item, which can make
+     * `resolved` too high. If it found such a range, never increase the total. */
     if (!found.incomplete && (!found.has_long_range || resolved < totals->resolved_items))
         totals->resolved_items = resolved;
     totals->resolved_bytes = mpq_excess(tail.bytes, found.bytes);

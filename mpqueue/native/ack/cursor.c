@@ -181,9 +181,9 @@ mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *er
         if (head->number >= consumer->cursor_number) {
             consumer->cursor_number = head->number;
             consumer->moves_flushed = head->moved_items;
-            /* timer.c needs a time by which all existing retry delays had been stored. The time of
-             * this cursor write qualifies only if no delivery, nack or lease expiry has happened
-             * since, because any of those could have led to a new delay. */
+            /* To detect that the clock was set back, timer.c needs a timestamp taken after the last
+             * retry was scheduled. Use the time at which this slot was written, unless a later
+             * delivery, nack or lease expiry may have scheduled another retry. */
             const bool current =
                 head->delivered_items + head->nacked_items + head->expired_leases ==
                 activity_count(queue->control);

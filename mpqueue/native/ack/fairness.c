@@ -122,10 +122,10 @@ uint64_t mpq_fairness_note_release(struct mpq_consumer *consumer, struct mpq_ent
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_releases *releases = &consumer->releases;
     const struct mpq_entry *watched = mpq_entry_of(consumer, releases->seq);
-    /* Releases are counted for only one item, `watched`. If the application is cycling through n
-     * items, it releases `watched` again within n releases, and n is at most the number of items
-     * that are ready or in flight. If more releases than that pass, `watched` is not part of a
-     * loop, so start counting for this item instead. */
+    /* To detect a release loop, count the releases of one item, `watched`. An application that
+     * loops over n items releases `watched` once in every n releases. So if other items are
+     * released more times in a row than there are items ready or in flight, `watched` is not in a
+     * loop. Watch this item instead. */
     if (entry->seq == releases->seq) {
         releases->count++;
         releases->others = 0;

@@ -315,8 +315,7 @@ struct mpq_entry *mpq_held_find(struct mpq_consumer *consumer, uint64_t seq)
                                                                         : NULL;
 }
 
-/* Like mpq_entry_next(), but searches only the items that the bitmap of recent acks has moved
- * past. */
+/* Like mpq_entry_next(), but searches only the held items. */
 static struct mpq_entry *next_held(struct mpq_consumer *consumer, uint64_t seq, bool active)
 {
     const struct mpq_held *held = &consumer->held;

@@ -80,9 +80,8 @@ struct mpq_fairness { /* see fairness.c */
      * twice. */
     uint64_t others_end;
     uint64_t retries; /* a counter that orders retries by when they became ready */
-    /* Retries get increasing ranks. This is the next unused rank at the start of the latest
-     * drain(). drain() delivers only lower ranks, so it skips retries that become ready while it
-     * runs. */
+    /* The rank of the first retry to become ready after the latest drain() began. drain() delivers
+     * only lower ranks, so it skips the retries that become ready while it runs. */
     uint64_t pass_end;
 };
 
@@ -154,7 +153,7 @@ struct mpq_consumer {
     struct mpq_consumer_snapshot record;
     /* `record` has changes to the ack bitmap that are not in shared memory yet. */
     bool record_open;
-    /* Other fields of `record` have changes that are not in shared memory yet. */
+    /* `record` has changes outside the ack bitmap that are not in shared memory yet. */
     bool record_changed;
     bool blocked_on_claim; /* Reading stopped at an item that its producer is still writing. */
     /* The position at which a waiting reserve found an item that a live producer was still writing,

@@ -262,8 +262,8 @@ static uint64_t next_to_free(struct mpq_consumer *consumer, uint64_t after)
     return found;
 }
 
-/* Records that cleanup was attempted for the segments numbered below `end`, and recounts those that
- * stay on disk. Returns true if any of them still has space to free. */
+/* Recounts the detached segments, and returns true if any of them has disk space left to free. Also
+ * records that reclamation has been attempted for all segments numbered below `end`. */
 static bool count_detached(struct mpq_consumer *consumer, uint64_t end)
 {
     mpq_mutex_lock(&consumer->mutex);
@@ -313,9 +313,9 @@ static void reclaim_segments(struct mpq_consumer *consumer)
         mpq_trim(consumer);
         (void)count_detached(consumer, end);
     }
-    /* Cancel what remains of the failed put's request for disk space. The put may never be
-     * repeated, and the request would otherwise override `retain` for items that are acked
-     * later. */
+    /* A put that fails on a full disk sets wanted_bytes, which makes reclamation ignore `retain`.
+     * Clear that request even if too little was freed. The put may never be repeated, and items
+     * that are acked later should be retained again. */
     reduce_wanted(control, wanted);
     mpq_guarded_lock(queue);
     mpq_segments_evict_freed(queue);

@@ -56,12 +56,11 @@ bool mpq_deadline_due(const struct mpq_consumer *consumer)
            (consumer->delays.count != 0 && clock_step(consumer) > 0);
 }
 
-/* Returns a wall-clock time by which the frame's due time had been stored, or 0 if none is known. A
- * clock that now reads earlier than the result must have been set back.
+/* Returns a wall-clock timestamp taken when or after the frame's due time was stored, or 0 if none
+ * is known. If the clock now shows an earlier time, it has been set back.
  *
- * For a delayed put, the result is the time of the put. That time cannot be used for an item that
- * was retried or copied, because the clock may have changed between the put and the storing of the
- * due time. */
+ * For a delayed put, the result is the time of the put. A retried or copied item got its due time
+ * later, possibly after a change of the clock, so the time of its put cannot be used. */
 static uint64_t due_stored_at(const struct mpq_consumer *consumer,
                               const struct mpq_segment *segment, uint64_t offset,
                               const struct mpq_frame *header)

@@ -48,10 +48,11 @@ void mpq_delay_end(struct mpq_consumer *consumer, struct mpq_entry *entry,
  * Returns its current number if entry->marked is false or its header is unreadable. */
 uint64_t mpq_entry_original_seq(struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
-/* Returns the sort key that determines when a ready item is delivered, normally its sequence
- * number. A delayed item that was copied to free an old file uses its original number, so that
- * items with the same due time stay in the order of their puts. After mpq_keep_order(), copies use
- * their current number too. */
+/* Returns the sort key of a ready item, which is normally its sequence number.
+ *
+ * Compaction gives a delayed item a new sequence number. Such an item is sorted by its original
+ * number, so that items with the same due time are delivered in the order of their puts. After
+ * mpq_keep_order(), all items are sorted by their current numbers. */
 uint64_t mpq_ready_rank(struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
 /* Makes every item whose delay has ended ready for delivery. Returns MPQ_OK or MPQ_MEMORY. */

@@ -33,7 +33,8 @@
 struct trim {
     struct mpq_queue *queue;
     struct mpq_segment *mapping;
-    /* Resolved marks are numbered. Both cursor slots have committed those up to this number. */
+    /* The highest mark number that both cursor slots have saved. An item whose resolved mark has a
+     * higher number still counts as held. */
     uint64_t committed_mark_number;
     uint64_t min_hole; /* in bytes */
 };

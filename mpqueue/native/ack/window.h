@@ -7,8 +7,7 @@
 #include "ack/inflight.h"
 #include "ack/reread.h"
 
-/* If the bitmap of recent acks tracks no items, makes it start at the item that is being read,
- * which has sequence number `seq` and is stored at `position`. */
+/* If the ack window is empty, moves its start to item `seq`, which is stored at `position`. */
 static inline void mpq_window_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_t position)
 {
     if (consumer->record.window_start == consumer->read_seq) {

@@ -422,8 +422,8 @@ bool mpq_consumer_is_closed(const struct mpq_consumer *consumer);
 struct mpq_range {
     uint64_t first, end;
     uint64_t next; /* output: pass this as `first` to continue after the returned item */
-    /* The following outputs are set after MPQ_EMPTY. If either is true, a later reserve may still
-     * find items in the range. */
+    /* A reserve that returns MPQ_EMPTY sets `incomplete` and `isolating`. If either is true, a
+     * later reserve may still find items in the range. */
     bool incomplete; /* An unpublished or unflushed put may still add items to the range. */
     /* Delivery is paused while one item is retried alone (see retry/isolation.c). */
     bool isolating;

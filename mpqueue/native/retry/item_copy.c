@@ -32,7 +32,7 @@
 
 static const char parked[] = MPQ_REASON_PARKED;
 
-/* Metadata read from the original item's extension, from which the copy's metadata is built. */
+/* The metadata that a copy inherits from the original item. */
 struct inherited {
     bool origin;
     uint32_t attempts;

@@ -34,7 +34,8 @@ class BatchPipe:
 
     def _write(self, writing: int, parts: list[bytes | memoryview]) -> None:
         with open(writing, "wb", buffering=0) as pipe:
-            # Up to half of a pipe's capacity can be lost to partly filled pages.
+            # Rely on only half of the pipe's capacity, because the kernel may leave the pages of
+            # its buffer partly empty.
             max_unread = linux.pipe_size(writing) // 2
             for number, part in enumerate(parts, 1):
                 # Wait until the whole item fits. If this process were killed during a partial

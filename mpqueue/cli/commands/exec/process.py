@@ -111,7 +111,8 @@ class Command(Child):
                 on_failure.callback(self._batch.close)
                 stdin = self._batch.reading
             else:
-                # A command need not read a single item, so an in-memory file is enough.
+                # Unlike a batch, a single item may be left unread. It therefore needs no BatchPipe,
+                # and is passed in an in-memory file.
                 file = opened.enter_context(open(linux.anonymous_file("mpqueue-item"), "wb"))
                 file.write(data)
                 file.seek(0)

@@ -320,7 +320,9 @@ class Runner(Supervisor):
     def _settle(self, command: Command, code: int) -> None:
         items, cause = command.items, self.describe_exit(command, code)
         outputs = command.stdout.finish() if command.stdout else []
-        if code == 0 and command.put_refused:  # A shell script ignores failures by default.
+        # Fail the job if its put was refused, even if it exited with 0. By default, a shell script
+        # continues after a command fails.
+        if code == 0 and command.put_refused:
             code, cause = 1, "its put into the full queue was refused"
         if command.used_terminal:
             cause = "killed because it waited for the terminal (make the command non-interactive)"

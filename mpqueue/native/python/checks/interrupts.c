@@ -20,8 +20,8 @@
 static atomic_uint received;
 atomic_uint signals_handled;
 static atomic_bool watching; /* whether the main thread has wrapped Python's signal handlers */
-/* The PID at the time when this thread failed to wrap the signal handlers. A forked child has
- * another PID, so it tries again. */
+/* Set to the current PID if this thread has failed to wrap the signal handlers, so that it does not
+ * try again. A forked child has another PID, and therefore does try again. */
 static _Thread_local pid_t tried_in;
 static void (*_Atomic next_handler[2])(int); /* the previous C handlers of SIGINT and SIGTERM */
 

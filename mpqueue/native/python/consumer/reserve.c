@@ -224,8 +224,8 @@ PyObject *consumer_take(PyObject *object, PyObject *const *args, Py_ssize_t narg
     struct item_object *taken = (struct item_object *)item;
     if (!item || (item_ack(taken, false) == 0 && !taken->lost && PyErr_CheckSignals() == 0))
         return item;
-    /* Without an exception, the ack came too late: the lease expired and the item was redelivered.
-     * take() delivers at most once, so it must not return the item as well. */
+    /* If no exception is set, the lease expired before the ack and the item was redelivered. take()
+     * delivers at most once, so it must not return the item as well. */
     if (!PyErr_Occurred())
         error_format(self->state, MPQ_STALE,
                      "the lease of item %llu expired during decoding; increase lease_timeout",

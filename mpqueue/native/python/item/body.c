@@ -48,8 +48,8 @@ inline PyObject *bytes_copy(const struct mpq_item *item, const uint8_t *from, si
 PyObject *item_exporter(struct role *role, const struct mpq_item *item)
 {
     const uint8_t *body;
-    /* An empty item may have no segment. A closing handle may unmap its control file at any time.
-     */
+    /* Copy the body instead of mapping it in two cases: the item has no segment because it is
+     * empty, or the handle is closing and may unmap its control file at any time. */
     struct mpq_segment *segment =
         item->segment && !role->handle->closing ? mpq_item_view(role->consumer, item, &body) : NULL;
     return segment ? view_new(role->state, segment, body, item->length)

@@ -34,8 +34,7 @@ static PyObject *settle_on_exit(PyObject *object, PyObject *args)
         else if (item_nack(self, DELAY_FROM_BACKOFF) < 0)
             error_ignore(); /* propagate the block's exception instead */
         self->settled = 1;
-        /* item_nack() sets `rejected`, and itself dead-letters an item that has no attempts
-         * left. */
+        /* If `rejected` is set, item_nack() has already done any dead-lettering. */
         if (failed && !self->rejected)
             item_dead_letter_if_exhausted(self);
         exit_report(self->role, value);

@@ -341,10 +341,10 @@ static PyObject *item_get_id(PyObject *object, void *Py_UNUSED(closure))
                                 (unsigned long long)seq);
 }
 
-/* Converts a stored deduplication key to the key that the producer passed, or to None if it passed
- * none. The two differ only for an imported item. If such an item had no key, the import may have
- * stored the item's ID as its key. If another item had the same key, the import may have stored the
- * ID, a NUL byte and the key. */
+/* Returns the deduplication key that the producer passed, or None if it passed none.
+ *
+ * This is the stored key, unless `mpqueue import` generated one. For an item without a key, the
+ * import may store "ID". For an item whose key another item also had, it may store "ID\0KEY". */
 static PyObject *without_id(PyObject *item, PyObject *stored)
 {
     char *key;
