@@ -23,7 +23,8 @@ _CONFIRM_S = 5.0
 def reconnect_if_closed(handler: Any) -> None:
     """Make the handler use a new connection if the server has closed the current one.
 
-    A half-closed connection is replaced too, because a proxy half-closes when its server is gone.
+    This also applies if the server has closed only its sending side, because a proxy does that when
+    it loses its own server.
     """
     old = _socket(handler)
     state = linux.tcp_state(old)

@@ -35,7 +35,7 @@ class Acks:
     """
 
     def __init__(self, control: Control | None, cursor: Cursor | None) -> None:
-        """Combine both sources. Pass None for `control` if that file is not current."""
+        """Load the acks from the control and cursor files. Pass None for an unusable file."""
         self.window_start = self.window_position = self.committed_mark_number = 0
         self.held_items: int | None = 0
         self._words: dict[int, int] = {}
@@ -62,7 +62,7 @@ class Acks:
 
     @property
     def unread_from(self) -> int:
-        """A sequence number such that no item at or above it is resolved or held."""
+        """An exclusive upper bound on the sequence numbers of all resolved and held items."""
         return max(self.window_start, (max(self._words, default=-1) + 1) << 5)
 
     def resolved(self, seq: int, state: int) -> bool:

@@ -46,8 +46,9 @@ def due_times(
         sizes = words[at + 2].astype(numpy.int64)
         body = at * 8 + layout.FRAME_HEADER + (sizes >> 32 & 0xFFFF)
         ends = numpy.maximum.accumulate((body + (sizes & 0xFFFFFFFF) + 31) & ~31)
-        # Stop at a header whose metadata continues in the next chunk. Also skip any header that is
-        # inside an earlier frame, which happens where a filler frame covers discarded frames.
+        # Leave a frame for the next chunk if this chunk ends inside its metadata. Also ignore a
+        # header that lies inside an earlier frame. Such headers remain when discarded frames are
+        # turned into padding.
         usable = numpy.logical_and.accumulate(body <= len(data))
         usable[1:] &= at[1:] * 8 >= ends[:-1]
         if not usable.any():

@@ -260,7 +260,7 @@ class Inspection:
             yield from self._moved_items(from_seq or 0, seen)
 
     def _found_all(self, found: int) -> bool:
-        """Return whether a scan that found this many unresolved items is known to be complete."""
+        """Return True if finding this many unresolved items proves that the scan missed none."""
         control = self.source.control
         return control is not None and found == control.depth and not self._omitted
 
@@ -273,10 +273,10 @@ class Inspection:
         before, generation = self, 0
         for number in range(_MOVE_PASSES):
             with Inspection(self.path) as later:
-                # Stop if the previous pass cannot have missed an item. That is so if no item was
-                # moved since it began. It is also so if the window start has not passed segment
-                # `generation`, where that pass started, because the consumer then cannot have
-                # reclaimed any of the segments that the pass read.
+                # Stop if the previous pass cannot have missed an item: either no item was moved
+                # since it began, or none of its segments can have been reclaimed. The pass started
+                # at segment `generation`, which cannot be reclaimed before the window start has
+                # passed it.
                 if (
                     later.counters.get("moved_items", 0) == before.counters.get("moved_items", 0)
                     or layout.position_parts(later.acks.window_position)[0] <= generation

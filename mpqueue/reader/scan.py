@@ -77,8 +77,8 @@ class Scan:
         self._source = source
         self._deep = deep
         self._skip_below = 0
-        # How many never-issued sequence numbers _shorten() must still remove from the lost ranges,
-        # or None if they have not been counted yet.
+        # The lost ranges may include sequence numbers that were never issued. This is how many of
+        # them _shorten() has yet to remove, or None before they are counted.
         self._unissued: int | None = None
         self._current: SegmentScan | None = None
         self.segments: list[SegmentFile] = []  # The segments scanned so far, already closed.
@@ -401,9 +401,9 @@ class Scan:
                 resolved = cursor.totals["resolved_items"]
             missing = accepted - resolved - pending if resolved >= 0 else 0
             if cursor is None and resolved >= 0:
-                # Without the cursor, the scan counts acked items in `pending` although `resolved`
-                # includes them too. `missing` is then too low, so also compute it from the sequence
-                # numbers.
+                # If the cursor is lost, an acked item can be counted in both `pending` and
+                # `resolved`, which makes `missing` too low. Compute a second estimate from the
+                # sequence numbers.
                 window = source.meta.window_items
                 missing = max(missing, source.loss_bounds.items_from(expected, window))
             if missing <= 0 and (self._all_segments_missing() or self._newest_segment_missing()):

@@ -133,8 +133,8 @@ class SegmentScan:
         window_at = self._window_at or limit
         while offset + 48 <= limit:
             if offset >= window_at:
-                # A frame always starts at the offset where the ack window starts, so go back if the
-                # scan has skipped that offset.
+                # The window start is known to be the start of a frame. If the scan has jumped past
+                # it, go back to it.
                 if offset > window_at:
                     yield from self._missing(self._source.acks.window_start, hole, window_at)
                     offset = hole = window_at

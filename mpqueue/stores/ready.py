@@ -57,8 +57,7 @@ class ReadyItems:
         # until the item is delivered, so that peeking does not change the delivery order.
         self._ranks: dict[int, int] = {}
         self._next_retry_rank = _FIRST_RETRY_RANK
-        # Retries with this rank or a higher one became due during the current drain(), which
-        # omits them.
+        # drain() skips the retries that become due while it runs. Their ranks start at this value.
         self._pass_end = 0
         # Unread items below this sequence number go before items that have failed repeatedly (I1).
         self._others_end = 0

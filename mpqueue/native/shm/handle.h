@@ -125,7 +125,8 @@ struct mpq_queue {
      * errno plus 1 for failure. */
     _Atomic uint32_t close_flush_result;
     _Atomic uint32_t removed; /* queue files were deleted or replaced, so claims fail */
-    _Atomic bool replaced; /* another queue was last seen at `path`, so each put checks again */
+    /* A different queue was found at `path`. Each put checks whether that is still so. */
+    _Atomic bool replaced;
     _Atomic bool replacement_reported; /* a call has already failed because `replaced` is set */
     _Atomic uint32_t control_truncated; /* set if the control file was truncated; see sigbus.c */
     _Atomic uint32_t active_calls; /* number of blocking calls in progress */

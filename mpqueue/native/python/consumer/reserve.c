@@ -23,8 +23,8 @@
 
 /* ---- waiting --------------------------------------------------------------------------------- */
 
-/* Under gevent, wait_for_items() polls and calls greenlet_sleep() in between. It returns after this
- * many sleeps, which together last about as long as one wait without gevent. */
+/* Under gevent, wait_for_items() alternates between checking for items and sleeping. It returns
+ * after this many sleeps, so that a call takes about as long as it does without gevent. */
 #define GREENLET_ROUNDS 10
 
 #define STALL_CHECK_NS 500000000u

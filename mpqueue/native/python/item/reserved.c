@@ -655,7 +655,7 @@ static PyMemberDef reserved_members[] = {
     {"_data", T_OBJECT_EX, offsetof(struct reserved_object, data), READONLY,
      "The concatenated bodies from _reserve_buffer(), or the frames from _reserve_run()."},
     {"_left_at", T_ULONG, offsetof(struct reserved_object, left_at), 0,
-     "If `break` or `return` ended the last loop, how many items it received. Otherwise 0."},
+     "How many items the last loop received before a `break` or `return`, or 0 if it finished."},
     {"_stride", T_ULONGLONG, offsetof(struct reserved_object, stride), READONLY,
      "The distance in bytes between the starts of consecutive bodies from _reserve_run()."},
     {NULL, 0, 0, 0, NULL},
