@@ -20,6 +20,7 @@ acks the item without repeating the effect.
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 import sys
 import time
@@ -28,15 +29,17 @@ from typing import Any, NamedTuple, Self, TypeVar
 
 from mpqueue._core import retries, unwinding
 from mpqueue._core.consumer import Consumer, Item
+from mpqueue._core.queue import Queue
 from mpqueue._native import BatchLoop, body_of, interrupts
 from mpqueue._sinks import database
-from mpqueue._sinks.database import Connection, TransactionError, WeakDurability
+from mpqueue._sinks.commit_counters import CommitCounters
+from mpqueue._sinks.database import Connection, DatabaseRolledBack, TransactionError, WeakDurability
 from mpqueue._util import log, uncommitted
 from mpqueue._util.yield_check import refuse_yield
 from mpqueue.exceptions import NotAQueue, Poisoned, QueueInUse, StaleItem, UnsettledItem
 from mpqueue.pipeline import _CHECK, _once_id, identity
 
-__all__ = ["Inbox", "TransactionError", "WeakDurability"]
+__all__ = ["DatabaseRolledBack", "Inbox", "TransactionError", "WeakDurability"]
 
 T = TypeVar("T")
 
@@ -102,9 +105,12 @@ class Inbox:
             or a marker left by a consumer that crashed. Such a marker also stays while a duplicate
             of its item is queued. Other markers can be removed sooner.
         allow_weak: Accept database settings under which a power cut can undo a commit. The
-            effect of an acked item can then be lost.
+            effect of an acked item can then be lost, and no rollback is detected under these
+            settings.
 
     Raises:
+        DatabaseRolledBack: The database has lost commits of this queue's items. The message states
+            how to continue. This is not detected for a `StoreQueue`.
         WeakDurability: The database's commits are not durable.
         TransactionError: The table must be created, but a transaction is open.
         TypeError: The connection type is not supported.
@@ -147,7 +153,7 @@ class Inbox:
         # block, such as `with item:`.
         self._enclosed: list[Item[Any]] = []
         name = self._database.table(table)
-        database.require_durable(self._database, allow_weak)
+        durable = database.require_durable(self._database, allow_weak)
         self._table = self._database.create(
             table,
             f"CREATE TABLE IF NOT EXISTS {name} (queue TEXT NOT NULL, id TEXT NOT NULL, "
@@ -156,6 +162,10 @@ class Inbox:
             self._database.index(table, "queue, settled_below"),
             self._database.index(table, "queue, marked_at"),
         )
+        self._counters: CommitCounters | None = None
+        if durable and isinstance(consumer.queue, Queue):
+            self._counters = CommitCounters(self._database, self._table, consumer.queue)
+            self._counters.check()
 
     def durability(self) -> dict[str, str]:
         """Return the database settings that determine whether a commit survives a power cut."""
@@ -176,6 +186,8 @@ class Inbox:
             duplicate has already committed the effect, or a part of it. The block runs either way.
 
         Raises:
+            DatabaseRolledBack: The database has lost earlier commits. The block did not run, and
+                the item stays queued without using up an attempt.
             TransactionError: One of the following happened:
 
                 - A transaction was already open, or the item was already settled.
@@ -202,6 +214,7 @@ class Inbox:
             duplicates within `items` are omitted.
 
         Raises:
+            DatabaseRolledBack: See `once()`.
             TransactionError: See `once()`.
             UnsettledItem: The block left a loop over the items early, or left a put unfinished.
                 Nothing was committed.
@@ -268,7 +281,10 @@ class Inbox:
                         f"{len(pending)}, so the transaction was rolled back and the items stay "
                         "queued; finish the loop before leaving the block"
                     )
-        except BaseException:
+        except BaseException as failure:
+            if isinstance(failure, DatabaseRolledBack):  # The items are not at fault.
+                for item in held:
+                    item._unreserve()
             # Settle the items through an ExitStack. The queue then treats the exception as one that
             # any of them may have caused, and retries an item alone before dead-lettering it.
             with contextlib.ExitStack() as stack:
@@ -287,10 +303,13 @@ class Inbox:
     @contextlib.contextmanager
     def _transaction(self, held: list[Item[T]], fresh: dict[str, Item[T]]) -> Iterator[None]:
         """Run a transaction, and make any ack of its items before the commit raise an error."""
-        with (
-            contextlib.ExitStack() as undo,
-            self._database.transaction(lambda: self._complete(held, fresh)),
-        ):
+        complete = functools.partial(self._complete, held, fresh)
+        transaction = (
+            self._counters.transaction(len(held), complete)
+            if self._counters and held
+            else self._database.transaction(complete)
+        )
+        with contextlib.ExitStack() as undo, transaction:
             undo.callback(_in_block.discard, self._connection_id)
             _in_block.add(self._connection_id)
             for item in held:
@@ -428,6 +447,7 @@ class Inbox:
         is removed.
 
         Raises:
+            DatabaseRolledBack: The database has lost earlier commits.
             TransactionError: The connection is in a transaction.
             MpqueueError: `consumer.checkpoint()` failed.
         """
@@ -438,6 +458,9 @@ class Inbox:
         queue, table = self._consumer.queue._files_uuid, self._table
         cutoff = time.time() - self._keep
         expired = self._expired(cutoff, now.depth)
+        if self._counters:
+            self._counters.sync()
+            self._counters.check()
         self._consumer.checkpoint()
         # A marker is deleted once all items below the sequence number in its `settled_below` column
         # are resolved. Normally that covers every item now in the queue, because one may be a copy

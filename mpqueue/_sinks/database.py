@@ -57,6 +57,10 @@ class TransactionError(MpqueueError, RuntimeError):
     """A transaction was unexpectedly open, missing or ended, or an item was settled too early."""
 
 
+class DatabaseRolledBack(MpqueueError):
+    """The database lacks transactions that an inbox committed, as after a restore or a failover."""
+
+
 class Database(Protocol):
     """A database connection. SQL statements use `?` as the parameter placeholder."""
 
@@ -129,6 +133,9 @@ class Database(Protocol):
     def settings(self) -> tuple[dict[str, str], str]:
         """Return the durability settings and a description of their weakness ("" if none)."""
 
+    def address(self) -> str:
+        """Return text that distinguishes this database from others that are in use."""
+
 
 def wrap(connection: Connection) -> Database:
     """Return the adapter for a connection. Raise TypeError if its type is not supported."""
@@ -158,8 +165,8 @@ def _index_name(table: str, columns: str) -> str:
     return f'"{table.rpartition(".")[2]}_{re.sub("[^a-z]+", "_", columns)}"'
 
 
-def require_durable(database: Database, allow_weak: bool) -> None:
-    """Raise WeakDurability if commits are not durable, unless `allow_weak` is set."""
+def require_durable(database: Database, allow_weak: bool) -> bool:
+    """Return whether commits are durable. If not, raise WeakDurability unless `allow_weak`."""
     settings, weakness = database.settings()
     if weakness and not allow_weak:
         raise WeakDurability(
@@ -167,6 +174,7 @@ def require_durable(database: Database, allow_weak: bool) -> None:
             "allow_weak=True to accept the risk",
             settings,
         )
+    return not weakness
 
 
 def text(value: Any) -> str:
@@ -392,6 +400,10 @@ class Sqlite:
                 for statement in statements:
                     self.run(statement)
         return self.table(table)
+
+    def address(self) -> str:
+        """Implement `Database.address`."""
+        return self._file()
 
     def _file(self) -> str:
         return next(
@@ -654,6 +666,11 @@ class Postgres:
             problem = "is off; enable it" if len(weak) == 1 else "are off; enable them"
             return found, f"{' and '.join(weak)} {problem} with SET or in postgresql.conf"
         return found, ""
+
+    def address(self) -> str:
+        """Include the user in the address, because a pooler may choose the server by that name."""
+        info = self._connection.info
+        return f"{info.user}@{info.host}:{info.port}/{info.dbname}"
 
 
 def _formatted(sql: str) -> str:

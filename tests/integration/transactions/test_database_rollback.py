@@ -1,0 +1,229 @@
+"""An inbox raises DatabaseRolledBack if, and only if, its database has lost commits."""
+
+from __future__ import annotations
+
+import errno
+import random
+import re
+import shutil
+import sqlite3
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+
+import mpqueue
+from conftest import OpenQueue
+from databases import Backend, Server
+from instruments import size
+from mpqueue.inbox import DatabaseRolledBack, Inbox
+
+EVENTS = [
+    *("commit", "overlap", "crash", "power cut", "retry", "dead letter", "plain", "purge"),
+    *("prune", "reopen", "back up", "restore"),
+]
+
+
+def _process(inbox: Inbox, consumer: Any, items: int = 1) -> None:
+    consumer.queue.put_many([b"job"] * items)
+    with inbox.once_many(consumer.reserve_many(items)):
+        pass
+
+
+def _dump(backend: Backend) -> list[Any]:
+    rows = backend.admin.execute("SELECT * FROM mpqueue_inbox").fetchall()
+    backend.admin.rollback()
+    return list(rows)
+
+
+def _restore(backend: Backend, rows: list[Any]) -> None:
+    values = ", ".join(["?" if backend.kind == "sqlite" else "%s"] * 5)
+    backend.admin.execute("DELETE FROM mpqueue_inbox")
+    backend.admin.cursor().executemany(f"INSERT INTO mpqueue_inbox VALUES ({values})", rows)
+    backend.admin.commit()
+
+
+def _accept(error: Exception) -> None:
+    Path(re.findall(r"deleting (\S+),", str(error))[0]).unlink()
+
+
+def test_random_histories(backend: Backend, open_queue: OpenQueue, seed: int) -> None:
+    """Compare the commits that the database has with those that the queue has recorded."""
+    rng, q = random.Random(seed), open_queue()
+    connection, other = backend.connect(), backend.connect()
+    stored: set[int] = set()
+    recorded: set[int] = set()
+    backups: list[tuple[list[Any], set[int]]] = [([], set())]
+    with q.consumer() as c:
+        inbox = Inbox(connection, c)
+        for step, event in enumerate(rng.choices(EVENTS, k=size(150, full=3000))):
+            q.put(b"job", delay=rng.choice([0, 1e-6]))
+            if event in ("commit", "overlap"):
+                with inbox.once(c.reserve()):
+                    if event == "overlap" and backend.kind == "postgres":
+                        _process(Inbox(other, c), c)
+                stored.add(step)
+                recorded.add(step)
+            elif event == "crash":  # The commit is recorded only when its item is redelivered.
+                crash = mock.patch("os.pwrite", side_effect=LookupError)
+                with suppress(LookupError), crash, inbox.once(c.reserve()):
+                    pass
+                with inbox.once(c.reserve()):
+                    pass
+                stored.add(step)
+                recorded.add(step)
+            elif event == "power cut":
+                for file in Path(q.path).glob("inbox-*"):
+                    file.write_bytes(rng.choice([b"", bytes(512), file.read_bytes()[:100]]))
+                recorded.clear()
+            elif event == "retry":
+                with suppress(LookupError), inbox.once(c.reserve()):
+                    raise LookupError
+            elif event == "dead letter":
+                c.reserve().dead_letter()
+            elif event == "plain":
+                c.take()
+            elif event == "purge":
+                c.skip()
+            elif event == "prune":
+                inbox.prune()
+            elif event == "reopen":
+                inbox = Inbox(connection, c)
+            elif event == "back up":
+                backups.append((_dump(backend), set(stored)))
+            else:
+                rows, commits = rng.choice(backups[-3:])
+                _restore(backend, rows)
+                stored = set(commits)
+                if recorded - stored:
+                    with pytest.raises(DatabaseRolledBack) as caught:
+                        Inbox(connection, c)
+                    _accept(caught.value)
+                    recorded.clear()
+            Inbox(connection, c)
+
+
+@pytest.mark.parametrize("kept", [0, 2])
+def test_a_running_inbox_stops_until_the_loss_is_accepted(
+    backend: Backend, open_queue: OpenQueue, kept: int
+) -> None:
+    q = open_queue()
+    with q.consumer() as c, Inbox(backend.connect(), c) as inbox:
+        for _ in range(kept):
+            _process(inbox, c)
+        rows = _dump(backend)
+        with mock.patch("time.time_ns", return_value=10**9):  # The clock is set back.
+            _process(inbox, c, 3)
+        _restore(backend, rows)
+        q.put(b"job")
+        attempts = set()
+        for _ in range(3):
+            attempts.add((item := c.reserve(0)).attempts)
+            with pytest.raises(DatabaseRolledBack, match="least 3 items"), item, inbox.once(item):
+                pytest.fail("the block ran")
+        assert len(attempts) == len(q) == 1
+        with pytest.raises(DatabaseRolledBack, match="least 3 items") as caught:
+            inbox.close()
+        _accept(caught.value)
+        _process(inbox, c)
+
+
+def test_a_backup_at_another_path_is_recognized(
+    sqlite: Backend, open_queue: OpenQueue, tmp_path: Path
+) -> None:
+    with open_queue().consumer() as c, closing(sqlite3.connect(tmp_path / "copy")) as copy:
+        _process(inbox := Inbox(sqlite.connect(), c), c)
+        sqlite.admin.backup(copy)
+        _process(inbox, c)
+        with pytest.raises(DatabaseRolledBack, match="1 item processed between"):
+            Inbox(copy, c)
+        sqlite.admin.backup(copy)
+        _process(Inbox(copy, c), c)
+
+
+@pytest.mark.exhaustive
+def test_a_promoted_standby_is_recognized(
+    postgres: Backend, server: Server, open_queue: OpenQueue
+) -> None:
+    import psycopg
+
+    with open_queue().consumer() as c, ExitStack() as stack:
+        _process(inbox := Inbox(postgres.connect(), c), c)
+        stack.callback((standby := Server(server._bin_dir, primary=server)).stop)
+        place = postgres.place.replace(server.conninfo, standby.conninfo)
+        promoted = stack.enter_context(psycopg.connect(place, autocommit=True))
+        promoted.execute("SELECT pg_promote()")
+        Inbox(promoted, c)
+        _process(inbox, c, 2)
+        with pytest.raises(DatabaseRolledBack, match="2 items"):
+            Inbox(promoted, c)
+
+
+@pytest.mark.parametrize("database_too", [False, True])
+def test_a_restored_queue_is_accepted(sqlite: Backend, spool: Path, database_too: bool) -> None:
+    with mpqueue.Queue(spool) as q, q.consumer() as c, Inbox(sqlite.connect(), c) as inbox:
+        _process(inbox, c)
+        mpqueue.backup(spool, backup := spool.with_name("backup"))
+        rows = _dump(sqlite)
+        _process(inbox, c)
+    shutil.copytree(backup, spool, dirs_exist_ok=True)
+    if database_too:
+        _restore(sqlite, rows)
+    with mpqueue.Queue(spool) as q, q.consumer() as c, Inbox(sqlite.connect(), c) as inbox:
+        _process(inbox, c)
+    mpqueue.destroy(spool)
+    assert not list(spool.glob("inbox-*"))
+
+
+@pytest.mark.parametrize("level", ["repeatable read", "serializable"])
+def test_concurrent_transactions_do_not_conflict(
+    postgres: Backend, open_queue: OpenQueue, level: str
+) -> None:
+    connections = [postgres.connect(autocommit=True) for _ in range(2)]
+    for connection in connections:
+        connection.execute(f"SET default_transaction_isolation = '{level}'")
+    with open_queue().consumer() as c:
+        first, second = (Inbox(connection, c) for connection in connections)
+        for _ in range(2):
+            c.queue.put(b"job")
+            with first.once(c.reserve()):
+                _process(second, c)
+
+
+def test_an_old_snapshot_is_not_a_rollback(sqlite: Backend, open_queue: OpenQueue) -> None:
+    with open_queue().consumer() as c, Inbox(sqlite.connect(), c) as inbox:
+        unfinished = sqlite.admin.execute("SELECT * FROM sqlite_master")
+        with closing(unfinished):
+            _process(inbox, c)
+            Inbox(sqlite.admin, c)
+            sqlite.admin.execute("BEGIN")
+            Inbox(sqlite.admin, c)
+
+
+def test_a_transaction_needs_no_flush_or_free_space_in_the_queue(
+    sqlite: Backend, open_queue: OpenQueue, caplog: pytest.LogCaptureFixture
+) -> None:
+    q = open_queue()
+    with q.consumer() as c, Inbox(sqlite.connect(), c) as inbox:
+        with mock.patch.multiple("os", fsync=None, fdatasync=None):
+            _process(inbox, c)
+        with mock.patch("os.pwrite", side_effect=OSError(errno.ENOSPC, "full")):
+            _process(inbox, c)
+    assert len(q) == 0
+    assert "may not detect a rollback" in caplog.text
+
+
+def test_a_rollback_of_one_of_two_databases_keeps_the_item_queued(
+    sqlite: Backend, postgres: Backend, open_queue: OpenQueue
+) -> None:
+    with open_queue().consumer() as c:
+        outer, inner = Inbox(postgres.connect(), c), Inbox(sqlite.connect(), c)
+        _process(inner, c)
+        _restore(sqlite, [])
+        c.queue.put(b"job")
+        with pytest.raises(DatabaseRolledBack), outer.once(item := c.reserve()), inner.once(item):
+            pass
+        with outer.once(c.reserve(0)) as fresh:
+            assert fresh
