@@ -35,7 +35,7 @@ from typing_extensions import Buffer
 from mpqueue._native import body_of
 from mpqueue._util.extras import library
 from mpqueue.codecs.base import Base, Codec
-from mpqueue.codecs.keys import KEY_BYTES, KeyRing, read_keys
+from mpqueue.codecs.keys import KEY_BYTES, KeyRing, ProducerKey, read_keys
 
 
 class _Keys(TypedDict, total=False):
@@ -122,6 +122,10 @@ class Aes(Base, Generic[T]):
         """
         return _Bound(self.name, self.inner, self.ring, uuid)
 
+    def _bind_to_queue(self, queue: Any) -> Codec[T]:
+        """Like bind(), but the result also notices the key rotations of the open `queue`."""
+        return _Bound(self.name, self.inner, self.ring, queue._files_uuid, queue)
+
     def encode(self, value: T, /) -> Buffer:
         """Raise TypeError. Only a codec that is bound to a queue can encrypt. See `bind`."""
         raise TypeError("Aes is not bound to a queue; pass it to Queue(codec=...) or call bind()")
@@ -150,8 +154,9 @@ class Aes(Base, Generic[T]):
 class _Session:
     """A derived key for up to SESSION items, and the header bytes that those items share."""
 
-    def __init__(self, pid: int, head: bytes, cipher: Any) -> None:
+    def __init__(self, pid: int, key_id: int, head: bytes, cipher: Any) -> None:
         self.pid = pid
+        self.key_id = key_id
         self.head = head
         self.cipher = cipher
         # The number of items that this key may still encrypt. Concurrent threads may exceed the
@@ -163,11 +168,14 @@ class _Session:
 class _Bound(Generic[T]):
     """An `Aes` codec that is bound to one queue. It is thread-safe."""
 
-    def __init__(self, name: str, inner: Codec[T], ring: KeyRing, uuid: str) -> None:
+    def __init__(
+        self, name: str, inner: Codec[T], ring: KeyRing, uuid: str, queue: Any = None
+    ) -> None:
         aead = library("cryptography.hazmat.primitives.ciphers.aead", "crypto")
         self.name = name
         self._inner = inner
         self._ring = ring
+        self._key = ProducerKey(ring, queue)
         self._uuid = bytes.fromhex(uuid)
         self._context = self._uuid + name.encode()
         self._cipher_of = aead.AESGCM
@@ -181,13 +189,18 @@ class _Bound(Generic[T]):
 
     def plaintext(self, value: T) -> bytes:
         """Encode `value` without encrypting it. Raise KeyMismatch if the current key is retired."""
-        self._ring.require_current()
+        self._key.refresh()
         return body_of(self._inner.encode(value))
 
     def encrypt(self, plain: bytes) -> bytes:
         """Encrypt the output of the inner codec. The result is different each time."""
         session = self._session
-        if session is None or session.left <= 0 or session.pid != os.getpid():
+        if (
+            session is None
+            or session.left <= 0
+            or session.pid != os.getpid()
+            or session.key_id != self._key.id
+        ):
             session = self._session = self._new_session()
         session.left -= 1
         nonce = os.urandom(NONCE_BYTES)
@@ -219,9 +232,9 @@ class _Bound(Generic[T]):
 
     def _new_session(self) -> _Session:
         salt = os.urandom(SALT_BYTES)
-        id = self._ring.current
+        id = self._key.id
         head = HEAD.pack(FORMAT_VERSION, id, salt, b"")[:-NONCE_BYTES]
-        return _Session(os.getpid(), head, self._cipher(id, salt))
+        return _Session(os.getpid(), id, head, self._cipher(id, salt))
 
     def _cipher(self, id: int, salt: bytes) -> Any:
         key = self._ring.derive(id, self._uuid + salt, b"mpqueue aes-256-gcm 1", KEY_BYTES)

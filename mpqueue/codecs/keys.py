@@ -25,9 +25,9 @@ import time
 from collections.abc import Mapping
 from typing import NoReturn
 
-from mpqueue._native import Queue
+from mpqueue._native import Queue, read_meta
 from mpqueue._util.extras import library
-from mpqueue.exceptions import KeyMismatch
+from mpqueue.exceptions import KeyMismatch, MpqueueError
 
 KeyState = tuple[str, str, tuple[tuple[int, bytes], ...], bytes]
 """What a queue stores about its encryption keys.
@@ -70,7 +70,7 @@ class KeyRing(_Unpicklable):
 
         `file` is the key file, which is read again whenever a key is missing.
         """
-        self._file, self._checked_at = file, time.monotonic()
+        self._file = file
         self._hashes = library("cryptography.hazmat.primitives.hashes", "crypto")
         self._hkdf = library("cryptography.hazmat.primitives.kdf.hkdf", "crypto").HKDF
         if not keys:
@@ -106,21 +106,6 @@ class KeyRing(_Unpicklable):
             with contextlib.suppress(OSError, ValueError):
                 return read_keys(self._file)
         return self
-
-    def require_current(self) -> None:
-        """Raise KeyMismatch if the current key has been removed from the key file or replaced.
-
-        After a successful check, the file is not checked again for a second. A file that is
-        unreadable or invalid passes the check.
-        """
-        if self._file and (now := time.monotonic()) - self._checked_at >= _FILE_CHECK_S:
-            if self.reloaded()._keys.get(self.current) != self._keys[self.current]:
-                raise KeyMismatch(
-                    f"{self._file}: this process encrypts with key {self.current}, which is no "
-                    "longer in the file, so the item was not put. Restart the process to use the "
-                    "new key"
-                )
-            self._checked_at = now
 
     def is_outdated(self, id: int, key_state: KeyState) -> bool:
         """Return whether the queue has an encryption key `id` that this KeyRing does not have.
@@ -196,6 +181,60 @@ class KeyRing(_Unpicklable):
                 "it, open the queue once with both keys, with the new key as the current one"
             )
         return any(id == self.current for id, _ in recorded)
+
+
+class ProducerKey:
+    """Choose the key for a queue's new items, so that a retired key is not used.
+
+    The key file shows whether a key is retired. A process may have no key file, or be unable to
+    read it after dropping privileges. Such a process follows the queue's key rotations instead,
+    because every process that opens the queue has the newest key (K3).
+    """
+
+    def __init__(self, ring: KeyRing, queue: object = None) -> None:
+        self.id = ring.current
+        self._ring = ring
+        self._checked_at = time.monotonic()
+        self._path = ""
+        if isinstance(queue, Queue):  # No other process can rotate the keys of an open StoreQueue.
+            self._path = os.path.abspath(queue.path)
+            self._uuid, _, self._recorded, _ = queue._keys()
+
+    def refresh(self) -> None:
+        """Update `id`, or raise KeyMismatch if this process has no key that is safe to use.
+
+        After a successful check, this does nothing for a second.
+        """
+        if (now := time.monotonic()) - self._checked_at < _FILE_CHECK_S:
+            return
+        ring = self._ring
+        if (in_file := ring.reloaded()) is ring:
+            self._follow_rotation()
+        elif in_file._keys.get(self.id) != ring._keys[self.id]:
+            raise KeyMismatch(
+                f"{ring._file}: this process encrypts with key {self.id}, which is no longer in "
+                "the file, so the item was not put. Restart the process to use the new key"
+            )
+        self._checked_at = now
+
+    def _follow_rotation(self) -> None:
+        if not self._path:
+            return
+        try:
+            # Do not use the queue's handle. After a fork, it could wait beyond the put's timeout.
+            uuid, _, recorded, _ = read_meta(os.fsencode(self._path))
+        except (MpqueueError, OSError):
+            return
+        if uuid != self._uuid or not recorded or recorded == self._recorded:
+            return
+        newest, check = recorded[-1]
+        if newest not in self._ring._keys or self._ring.check(newest, uuid) != check:
+            raise KeyMismatch(
+                f"{self._path}: the queue now uses key {newest}, which this process does not have. "
+                f"Key {self.id} may have been retired, so the item was not put. Restart the "
+                "process with the new key"
+            )
+        self.id, self._recorded = newest, recorded
 
 
 def register_keys(queue: Queue[object], ring: KeyRing) -> KeyState:

@@ -169,7 +169,7 @@ def bind(codec: Codec[Any], queue: Queue[Any]) -> Codec[Any]:
     if not isinstance(codec, Aes):
         return codec
     queue._cipher = FieldCipher(codec.ring, register_keys(queue, codec.ring))
-    return codec.bind(queue._files_uuid)
+    return codec._bind_to_queue(queue)
 
 
 def require_key(queue: Any, body: bytes) -> None:

@@ -104,6 +104,30 @@ def test_a_producer_does_not_encrypt_with_a_removed_key(
         assert (len(q), len(q.dead)) == (1, 1)
 
 
+@pytest.mark.parametrize("has_new_key", [False, True])
+@pytest.mark.parametrize("had_file", [False, True])
+def test_a_producer_without_a_readable_key_file_follows_the_queue(
+    spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_new_key: bool, had_file: bool
+) -> None:
+    monkeypatch.setattr("mpqueue.codecs.keys._FILE_CHECK_S", 0)
+    keys, file = {2: NEW, 1: OLD} if has_new_key else {1: OLD}, tmp_path / "keys"
+    file.write_text("".join(f"{id} {key.hex()}\n" for id, key in keys.items()))
+    codec = Aes(key_file=file) if had_file else Aes(keys=keys, current=1)
+    file.unlink()
+    with mpqueue.Queue(spool, codec=codec) as q:
+        q.put(b"before")
+        _put_with_new_key(spool)
+        q.purge()
+        q.unseal()
+        if has_new_key:
+            q.put(b"after")
+        else:
+            with pytest.raises(mpqueue.KeyMismatch, match="now uses key 2"):
+                q.put(b"after")
+    with mpqueue.Queue(spool, codec=Aes(keys={2: NEW})) as q, q.consumer() as consumer:
+        assert [item.value for item in consumer.drain(ack="on_read")] == [b"after"] * has_new_key
+
+
 @pytest.mark.parametrize("removed", [False, True])
 def test_a_reason_is_encrypted_with_the_current_key_of_the_file(
     spool: Path, tmp_path: Path, removed: bool
