@@ -146,6 +146,18 @@ def _refuse_second_table(database: Database, table: str) -> None:
         )
 
 
+# Returns a row if row-level security applies, unless the policies allow reading every row.
+_HIDDEN = """
+    SELECT 1 FROM to_regclass(?) AS outbox WHERE row_security_active(outbox) AND (
+        SELECT bool_or(polpermissive AND allows_all) AND bool_and(polpermissive OR allows_all)
+        FROM pg_policy, LATERAL (SELECT pg_get_expr(polqual, polrelid) = 'true' AS allows_all) AS p
+        WHERE polrelid = outbox AND polcmd IN ('r', '*') AND EXISTS (
+            SELECT FROM unnest(polroles) AS role WHERE role = 0 OR pg_has_role(role, 'USAGE')
+        )
+    ) IS NOT TRUE
+"""
+
+
 class Outbox:
     """Write items to an outbox table as part of the connection's current transaction.
 
@@ -526,14 +538,15 @@ class Relay:
         Raises:
             ValueError: `timeout` is negative.
             TransactionError: The connection is in a transaction. Nothing was put.
-            MpqueueError: A put or the flush failed, or a watched table has had no triggers for 60
-                seconds.
+            MpqueueError: A put or the flush failed, a watched table has had no triggers for 60
+                seconds, or a policy or trigger keeps the relay from reading or deleting rows.
         """
         # Check the timeout here. A ValueError from the put would mark the row as refused.
         _check("timeout", timeout)
         # Inside a transaction, the relay could read and put rows that are later rolled back.
         self._database.require_idle()
         if time.monotonic() >= self._next_check:
+            self._require_visible()
             self._check_triggers(_MIGRATION_S)
         self._blocked = None
         with self._database.relay_step(self._table) as has_lock:
@@ -577,6 +590,15 @@ class Relay:
             raise
         self._finish(done, refused)
         return len(done) + len(refused)
+
+    def _require_visible(self) -> None:
+        """Raise if row-level security may hide rows, because they would never be relayed."""
+        if self._database.kind == "postgres" and self._database.read(_HIDDEN, [self._table]):
+            raise MpqueueError(
+                f"outbox {self._table}: row-level security may hide rows from the relay. Give its "
+                f"role access to all rows with `CREATE POLICY relay ON {self._table} TO <role> "
+                "USING (true)` and exempt it from any restrictive policy, or use BYPASSRLS"
+            )
 
     def _check_triggers(self, grace: float) -> None:
         """Warn of missing triggers. Raise if a table has had no triggers for `grace` seconds."""
@@ -632,11 +654,23 @@ class Relay:
                 self._database.run(f"DELETE FROM {self._table} WHERE id IN ({numbers})")
             sql = f"UPDATE {self._table} SET refused = ? WHERE id = ?"
             self._database.run_many(sql, refused)
+            self._require_finished([row[0] for row in done] + [row[1] for row in refused])
         self._put.difference_update(done)
         for reason, number in refused:
             self.refused += 1
             log.warn(
                 "outbox %s: the queue permanently rejected row %d: %s", self._table, number, reason
+            )
+
+    def _require_finished(self, numbers: list[int]) -> None:
+        """Raise if any of these rows is still pending, because it would be relayed forever."""
+        ids = ", ".join(f"{number:d}" for number in numbers)
+        query = f"SELECT id FROM {self._table} WHERE refused IS NULL AND id IN ({ids})"
+        if left := self._database.read(query):
+            raise MpqueueError(
+                f"outbox {self._table}: the database did not delete or update row {left[0][0]}, so "
+                "the relay stopped instead of repeating it. Change the row-level security policy, "
+                "trigger or rule that prevents the change"
             )
 
     def run(

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
 
 from conftest import OpenQueue
 from databases import Backend
+from mpqueue import MpqueueError
 from mpqueue.inbox import Inbox
 from mpqueue.outbox import Outbox, Relay
 
@@ -118,3 +120,34 @@ def test_a_trigger_of_an_earlier_version_still_captures_changes(postgres: Backen
         "EXECUTE FUNCTION mpqueue_outbox_watch(); INSERT INTO orders VALUES (1)"
     )
     assert postgres.count("mpqueue_outbox") == 1
+
+
+@pytest.mark.parametrize(
+    ("policies", "error", "items"),
+    [
+        ([], "may hide rows", 0),
+        (["USING (id > 1)"], "may hide rows", 0),
+        (["TO pg_monitor USING (true)"], "may hide rows", 0),
+        (["USING (true)", "AS RESTRICTIVE USING (id > 1)"], "may hide rows", 0),
+        (["FOR SELECT USING (true)"], "did not delete", 1),
+        (["USING (id > 1)", "TO pg_signal_backend USING (true)"], None, 1),
+    ],
+)
+def test_row_level_security_neither_hides_nor_repeats_rows(
+    postgres: Backend, open_queue: OpenQueue, policies: list[str], error: str | None, items: int
+) -> None:
+    role = "pg_signal_backend"  # A predefined role needs no cleanup.
+    Outbox(connection := postgres.connect()).add(b"row")
+    schema = connection.execute("SELECT current_schema()").fetchone()[0]
+    for number, policy in enumerate(policies):
+        connection.execute(f"CREATE POLICY p{number} ON mpqueue_outbox {policy}")
+    connection.execute(
+        f"GRANT USAGE ON SCHEMA {schema} TO {role}; GRANT ALL ON mpqueue_outbox TO {role}; "
+        f"ALTER TABLE mpqueue_outbox ENABLE ROW LEVEL SECURITY; SET ROLE {role}"
+    )
+    connection.commit()
+    with Relay(connection, q := open_queue()) as relay:
+        for _ in range(2):
+            with pytest.raises(MpqueueError, match=error) if error else nullcontext():
+                relay.step()
+    assert len(q) == items
