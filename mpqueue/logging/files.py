@@ -2,50 +2,80 @@
 
 from __future__ import annotations
 
+import contextlib
 import io
 import logging
 import logging.handlers
 import os
+import time
 from collections.abc import Callable
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 from mpqueue._native import file_status
 from mpqueue._util import linux
 
+_TIMED = logging.handlers.TimedRotatingFileHandler
 
-def resuming_rollover(output: Any, handle: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Wrap a RotatingFileHandler's `handle` so that a failed rollover is resumed, not restarted.
 
-    A rollover renumbers the backups and then renames the current file. If the rename fails, only
-    the rename is retried, because each renumbering deletes the oldest backup. `output` is the
-    listener's state for the handler.
+def roll_over(handler: Any, call: Callable[[], Any]) -> Any:
+    """Run `call`, which is a handler's doRollover(), so that it is safe to retry after a failure.
+
+    Each standard rollover deletes a backup: the oldest numbered one, or the one with the same date.
+    A failed rollover is therefore undone if the log file is still in place, and otherwise counts as
+    complete. The retry needs no saved state, so another listener can make it.
     """
-    handler, shifted = output.handler, False
-
-    def write(record: Any) -> Any:
-        nonlocal shifted
-        path, errors = handler.baseFilename, output.errors
-        backup = handler.rotation_filename(f"{path}.1")
-        with handler.lock:
-            if shifted and handler.stream is None and _inode_if_filled(path):
-                Path(backup).unlink(missing_ok=True)
-                handler.rotate(path, backup)
-            shifted, before = False, _inode_if_filled(backup)
-            emitted = handle(record)
-            if errors and handler.stream is None and _inode_if_filled(path):
-                shifted = _inode_if_filled(backup) != before
-        return emitted
-
-    return write
-
-
-def _inode_if_filled(path: str) -> int:
-    """Return the inode number of a file, or 0 if it is missing or empty."""
+    path, due = handler.baseFilename, getattr(handler, "rolloverAt", None)
+    before, names = _status(path), []
+    if isinstance(handler, logging.handlers.RotatingFileHandler):
+        # Older versions of Python rotate an empty file on each retry of a record above maxBytes.
+        standard = type(handler).doRollover is logging.handlers.RotatingFileHandler.doRollover
+        if standard and not _has_data(path) and handler.stream and not handler.stream.tell():
+            return None
+        # A subclass with its own naming scheme may reject these names or have a huge backupCount.
+        with contextlib.suppress(Exception):
+            count = handler.backupCount if standard else min(handler.backupCount, 1000)
+            names = [handler.rotation_filename(f"{path}.{i + 1}") for i in range(count)]
+    backups = [(old, new, status) for old, new in pairwise(names) if (status := _status(old))]
     try:
-        return status.st_ino if (status := os.stat(path)).st_size else 0
+        return call()
+    except BaseException:
+        if _is_intact(path, before):
+            for old, new, status in backups:
+                if _is_intact(new, status) and not os.path.lexists(old):
+                    os.rename(new, old)
+        elif isinstance(handler, _TIMED) and handler.rolloverAt == due:
+            handler.rolloverAt = handler.computeRollover(int(time.time()))
+        raise
+
+
+def rotate(call: Callable[[str, str], Any], source: str, dest: str) -> Any:
+    """Run `call`, which is a handler's rotate(), and delete its incomplete copy if it fails."""
+    before, existed = _status(source), os.path.lexists(dest)
+    try:
+        return call(source, dest)
+    except BaseException:
+        if not existed and _is_intact(source, before):
+            Path(dest).unlink(missing_ok=True)
+        raise
+
+
+def _status(path: str) -> os.stat_result | None:
+    try:
+        return os.stat(path)
     except OSError:
-        return 0
+        return None
+
+
+def _is_intact(path: str, before: os.stat_result | None) -> bool:
+    """Return whether `path` is the file that had the status `before`, and has not shrunk."""
+    now = _status(path)
+    return bool(before and now and os.path.samestat(before, now) and now.st_size >= before.st_size)
+
+
+def _has_data(path: str) -> bool:
+    return bool((status := _status(path)) and status.st_size)
 
 
 def start_line(handler: Any) -> None:
@@ -57,7 +87,7 @@ def start_line(handler: Any) -> None:
         elif (
             getattr(type(handler), "_open", None) is logging.FileHandler._open
             and "a" in handler.mode
-            and _inode_if_filled(handler.baseFilename)
+            and _has_data(handler.baseFilename)
         ):
             with handler._open() as stream:
                 _terminate(stream, handler.terminator)
@@ -72,7 +102,7 @@ def _terminate(stream: Any, terminator: str) -> None:
         return
     stream.flush()  # The buffer may hold the rest of the line.
     path = linux.descriptor_link(stream.fileno())  # The stream itself is not open for reading.
-    if not (terminator and _inode_if_filled(path)):
+    if not (terminator and _has_data(path)):
         return
     end = terminator[-1].encode(stream.encoding).removeprefix("".encode(stream.encoding))
     try:

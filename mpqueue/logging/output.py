@@ -14,7 +14,6 @@ import logging.handlers
 import os
 import threading
 import types
-import weakref
 from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Literal
@@ -30,7 +29,6 @@ if TYPE_CHECKING:
 # failure. To avoid those duplicates, a handler whose flush() is cheap is flushed after each record.
 FlushPolicy = Literal["never", "record", "batch"]
 _IDENTITY = ("name", "baseFilename", "address", "host", "url")
-_SHIFTING_ROLLOVER = logging.handlers.RotatingFileHandler.doRollover
 
 listeners: dict[int, Watch] = {}  # The running listeners, by thread ID.
 os.register_at_fork(after_in_child=listeners.clear)
@@ -140,8 +138,7 @@ class Output:
         self._buffered: list[object] = []
         self._filters_first = getattr(handle, "__func__", None) is logging.Handler.handle
         self._is_file = isinstance(handler, logging.FileHandler)
-        shifts = getattr(type(handler), "doRollover", None) is _SHIFTING_ROLLOVER
-        self._handle = files.resuming_rollover(weakref.proxy(self), handle) if shifts else handle
+        self._handle = handle
         self._may_have_fragment = isinstance(handler, logging.StreamHandler)
 
     def add(self, write: Write) -> None:

@@ -20,7 +20,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from mpqueue.logging import tcp
+from mpqueue.logging import files, tcp
 from mpqueue.logging.output import (
     FlushPolicy,
     Output,
@@ -39,6 +39,7 @@ _FLUSHING_EMITS = (
     logging.handlers.BaseRotatingHandler.emit,
     logging.handlers.WatchedFileHandler.emit,
 )
+_ROTATING = (logging.handlers.RotatingFileHandler, logging.handlers.TimedRotatingFileHandler)
 _CHEAP_FLUSHES = (
     None,
     logging.Handler.flush,
@@ -66,6 +67,8 @@ class Wrapped:
             wrappers["send"] = _checked_send
         if isinstance(handler, logging.handlers.SocketHandler | logging.handlers.SysLogHandler):
             wrappers["emit"] = _checked_emit
+        if isinstance(handler, _ROTATING):
+            wrappers |= {"doRollover": _roll_over, "rotate": _rotate}
         self._wrappers: dict[str, Any] = {
             name: functools.partial(wrapper, handler, name, getattr(handler, name))
             for name, wrapper in wrappers.items()
@@ -319,6 +322,16 @@ def _handle_nested(caller: Output, method: Callable[..., Any], record: Any) -> A
 
 def _call(handler: Any, name: str, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     return check_result(handler, name, method(*args, **kwargs))
+
+
+def _roll_over(handler: Any, name: str, method: Any, *args: Any, **kwargs: Any) -> Any:
+    call = functools.partial(method, *args, **kwargs)
+    return files.roll_over(handler, call) if current() else call()
+
+
+def _rotate(handler: Any, name: str, method: Any, *args: Any, **kwargs: Any) -> Any:
+    standard = len(args) == 2 and not kwargs  # A subclass may define an unrelated rotate().
+    return files.rotate(method, *args) if standard and current() else method(*args, **kwargs)
 
 
 def _handle_error(handler: Any, name: str, method: Callable[..., Any], record: Any) -> None:
