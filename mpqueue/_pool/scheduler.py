@@ -239,7 +239,10 @@ class Scheduler(Supervisor):
             self.stop(KeyMismatch(report.cause))
         elif report.kind == "unwritable":
             self.deliveries.release([item])
-            advice = "unfinished jobs stay queued. Restart the pool when the file can be written"
+            advice = (
+                "unfinished jobs stay queued. Remove any incomplete line from the file, and "
+                "restart the pool when the file can be written"
+            )
             self.stop(OSError(report.errno, f"{report.cause}; {advice}"))
         else:
             self.summary.undecodable += report.kind == "undecodable"
