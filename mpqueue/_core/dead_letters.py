@@ -125,7 +125,12 @@ class DeadLetters(Generic[T]):
         if (cached := owner._dead) is not None and not cached.closed:
             try:
                 cached._check_exists()
-            except QueueRemoved:  # The directory was deleted, and may have been created again.
+                cached._check_path()
+                # Keep the handle if the whole main queue was moved.
+                stale = not os.path.isdir(self.path) and os.path.exists(f"{owner.path}/meta")
+            except QueueRemoved:  # The directory was deleted or replaced.
+                stale = True
+            if stale:
                 with suppress(QueueRemoved):
                     cached.close()
         if owner.closed:

@@ -15,6 +15,7 @@
  *     can cause a duplicate but not a loss. */
 #include "retry/dead_letter.h"
 
+#include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
 #include <pthread.h>
@@ -130,6 +131,24 @@ static bool open_lock_is_held(struct mpq_queue *queue)
     return held;
 }
 
+static void close_dead(struct mpq_dead_letters *dead)
+{
+    if (dead->queue == NULL)
+        return;
+    dead->queue->callbacks->close_child(dead->queue);
+    dead->queue = NULL;
+}
+
+/* Returns true if the open dead-letter queue is still in dead/. The lookup is relative to the main
+ * queue's directory, which may itself have been renamed. */
+static bool is_in_place(struct mpq_queue *queue, const struct mpq_queue *dead)
+{
+    struct stat meta;
+    if (queue->io->stat(queue->io, mpq_dir_fd(queue), MPQ_DEAD_LETTER_DIR "/meta", &meta) != 0)
+        return errno != ENOENT && errno != ENOTDIR;
+    return meta.st_ino == dead->meta_inode;
+}
+
 static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_ASSERT_PTHREAD_LOCKED(&consumer->dead_letters->mutex);
@@ -137,6 +156,8 @@ static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *err
     mpq_io *io = queue->io;
     const struct mpq_call call = {io->monotonic_ns(io) + RETRY_NS, NULL, NULL};
     char name[PATH_MAX + sizeof MPQ_DEAD_LETTER_DIR];
+    if (consumer->dead_letters->queue != NULL && !is_in_place(queue, consumer->dead_letters->queue))
+        close_dead(consumer->dead_letters);
     mpq_status status = mpq_check_files_exist(queue, error);
     if (status != MPQ_OK || consumer->dead_letters->queue != NULL)
         return status;
@@ -179,14 +200,6 @@ static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *err
     opened->stores_dead_letters = true;
     consumer->dead_letters->queue = opened;
     return MPQ_OK;
-}
-
-static void close_dead(struct mpq_dead_letters *dead)
-{
-    if (dead->queue == NULL)
-        return;
-    dead->queue->callbacks->close_child(dead->queue);
-    dead->queue = NULL;
 }
 
 void mpq_dead_letter_close(struct mpq_consumer *consumer)

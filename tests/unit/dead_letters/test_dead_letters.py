@@ -557,3 +557,24 @@ def test_a_subclass_with_its_own_arguments_can_redrive(spool: Path) -> None:
     with Jobs() as q:
         add_dead_letters(q, b"a")
         assert q.dead.redrive() == 1
+
+
+@pytest.mark.parametrize("change", ["moved", "replaced", "deleted"])
+def test_an_open_consumer_uses_the_current_dead_letter_directory(spool: Path, change: str) -> None:
+    archive = spool.with_name("archive")
+    with mpqueue.Queue(spool) as q, q.consumer() as consumer:
+        q.put_many([b"old", b"new"])
+        consumer.reserve().dead_letter()
+        assert len(q.dead) == 1
+        (spool / "dead").rename(archive)
+        if change == "replaced":
+            mpqueue.Queue(spool / "dead").close()
+        elif change == "deleted":
+            shutil.rmtree(archive)
+        assert len(q.dead) == 0
+        consumer.reserve().dead_letter()
+        assert bodies(q) == [b"new"]
+        assert q.dead.purge() == 1
+    if change != "deleted":
+        with mpqueue.Queue(archive) as archived:
+            assert (len(archived), archived.get()) == (1, b"old")
