@@ -40,6 +40,7 @@ class Link(NamedTuple):
     seq: int
     contiguous: bool = False  # Whether a header states that all earlier messages were stored.
     after_seq: int = 0  # A lower bound for the predecessor's stream sequence number.
+    time: str = ""  # When the server stored the message. A republished copy has another time.
 
 
 NextLink = Callable[[int], Awaitable[Link | None]]

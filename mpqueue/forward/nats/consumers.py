@@ -93,6 +93,7 @@ class Baseline(NamedTuple):
     # The ranges of messages that could not be read back since this check. See `nats.readback`.
     unreadable: Sequence[Sequence[int]] = ()
     corrupt: bool = False  # Whether a message was unreadable, but was not listed as removed.
+    anchor: Sequence[Any] = ()  # The fields of a `gaps.Anchor`. Earlier versions saved none.
 
     @property
     def findings(self) -> dict[str, Any]:

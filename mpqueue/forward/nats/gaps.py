@@ -8,9 +8,9 @@ whether the subject is searched, and how much of it is read.
 from __future__ import annotations
 
 from bisect import bisect
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from mpqueue._model.ledger import NO_EVIDENCE
 from mpqueue._model.offset import Offset
@@ -25,6 +25,14 @@ Gap = tuple[Offset, int]
 
 AT_START: Gap = (NO_OFFSET, 0)
 """A gap at the start of the subject, or at an unknown place."""
+
+
+class Anchor(NamedTuple):
+    """A subject's newest message at a check. If it remains, no rollback has gone back further."""
+
+    seq: int
+    time: str
+    item: int  # The check dealt with every gap up to this sequence number of the queue.
 
 
 @dataclass(frozen=True)
@@ -53,14 +61,27 @@ class GapSearch:
         return await find_break(self.messages.scan(self.seen.read), (end, seq))
 
     async def before_copies(
-        self, list_deleted: Callable[[], Awaitable[tuple[int, set[int] | None]]]
+        self,
+        list_deleted: Callable[[], Awaitable[tuple[int, set[int] | None]]],
+        saved_anchor: Sequence[Any],
+        rolled_back: bool,
     ) -> Gap | None:
-        """After a rollback, return the first recent gap that no removal explains.
+        """After a known or possible rollback, return the first gap that no removal explains.
 
         A reader can republish a message that the server has lost. The copy's `Mpq-Whole` header
-        then wrongly states that all earlier messages are stored.
+        then wrongly states that all earlier messages are stored. If the copy also receives the
+        original's sequence number, it hides the rollback itself. The messages after the anchor are
+        therefore read after every restart, and the whole subject if the anchor was replaced.
         """
-        seq = start = max(0, self.last.seq - GAP_SEARCH_LIMIT)
+        if rolled_back:
+            start, checked = max(0, self.last.seq - GAP_SEARCH_LIMIT), 0
+        elif saved_anchor and self.seen.suspect and not self.seen.displaced:
+            anchor = Anchor(*saved_anchor)
+            intact = await self.messages.time_of(anchor.seq) == anchor.time
+            start, checked = (anchor.seq, anchor.item) if intact else (0, 0)
+        else:
+            return None
+        seq = start
         before = await last_between(self.messages.next_link, 0, start + 1)
         links, next_link = [], self.messages.scan(self.seen.read)
         while link := await next_link(seq + 1):
@@ -73,7 +94,7 @@ class GapSearch:
         for link in sorted(links):
             low = max(link.after_seq, 1)  # The predecessor was stored at or after this number.
             untouched = low >= first and bisect(removed, low - 1) >= bisect(removed, link.seq)
-            if link.after > tip[0] and untouched:
+            if link.after > tip[0] and link.after[1] > checked and untouched:
                 return tip
             tip = max(tip, (link.offset, link.seq))
         return None

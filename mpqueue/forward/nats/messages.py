@@ -112,6 +112,11 @@ class Messages:
         """Return the subject's first message at or after a sequence number."""
         return await self.scan()(seq)
 
+    async def time_of(self, seq: int) -> str:
+        """Return when the subject's message with this sequence number was stored, or ""."""
+        link = await self.next_link(seq) if seq else None
+        return link.time if link and link.seq == seq else ""
+
     def scan(self, known: Mapping[int, Link] = {}) -> NextLink:
         """Return a function that reads the next message, and prefetches the ones that follow.
 
@@ -312,4 +317,5 @@ class Messages:
         lines = base64.b64decode(raw.get("hdrs", "")).decode("latin-1").split("\r\n")
         headers = dict(line.partition(": ")[::2] for line in lines)
         offset, (epoch, seq, *bound) = self._offset(headers), map(int, headers[AFTER].split(":"))
-        return Link((epoch, seq), offset, raw["seq"], CONTIGUOUS in headers, *bound[:1])
+        after_seq = bound[0] if bound else 0
+        return Link((epoch, seq), offset, raw["seq"], CONTIGUOUS in headers, after_seq, raw["time"])

@@ -36,7 +36,7 @@ from mpqueue.forward.nats.create import create_stream
 from mpqueue.forward.nats.deliveries import DeliveryCheck, Stream
 from mpqueue.forward.nats.errors import FORBIDDEN, RESTART, check_leader, sink_error
 from mpqueue.forward.nats.evidence import Evidence, Verdict, classify, describe_gap
-from mpqueue.forward.nats.gaps import AT_START, Gap, GapSearch
+from mpqueue.forward.nats.gaps import AT_START, Anchor, Gap, GapSearch
 from mpqueue.forward.nats.losses import Removals
 from mpqueue.forward.nats.messages import NO_OFFSET, Messages
 from mpqueue.forward.nats.optional import OptionalChecks
@@ -424,6 +424,7 @@ class NatsSubject:
         at_end = last and found == self._messages.offset(last) and not self._readers_remove
         self._offset_is_exact = at_end or self._state.messages == self._state.last_seq
         gaps = last and await self._find_older_gaps(last, found or NO_OFFSET, saved, seen)
+        anchor = await self._read_anchor(last, found or NO_OFFSET)
         if await self._read_marker() != current:
             raise SinkUnavailable(f"the stream {self._stream} was changed during a check")
         verdict, reason = classify(seen)
@@ -437,7 +438,8 @@ class NatsSubject:
         leader = "" if gaps or self._leader.endswith(" None") else self._leader
         item = max(end, found or end, self._messages.own_offset(last) or end, self._repair_until)[1]
         baseline = baseline._replace(leader=leader, reason="", replicas=replicas, last_item=item)
-        self._baselines[self._subject] = baseline._replace(unreadable=(), corrupt=False)
+        self._baselines[self._subject] = baseline._replace(anchor=anchor)
+        self._amend(unreadable=(), corrupt=False)
         if not gaps:
             return found, receipt
         self._offset_is_exact = False
@@ -445,6 +447,13 @@ class NatsSubject:
         self._amend(consumers=consumers.without_resent(baseline.consumers, seq))
         self._repair_until = max(self._repair_until, end, found or end, self._messages.offset(last))
         return None if offset == NO_OFFSET else offset, self._receipt_for(seq, offset)
+
+    async def _read_anchor(self, last: Any, found: Offset) -> Anchor:
+        seq, item = last.seq if last else 0, max(found, self._messages.own_offset(last) or found)[1]
+        saved = self._baselines[self._subject].anchor
+        if self._offset_read and saved and Anchor(*saved).seq == seq:  # The message may be large.
+            return Anchor(*saved)._replace(item=item)
+        return Anchor(seq, await self._messages.time_of(seq), item)
 
     async def _read_marker(self) -> str:
         """Return the creation time of the stream's restore marker, or "" if it cannot have one."""
@@ -622,15 +631,18 @@ class NatsSubject:
             due = await self._locate_repair(saved, seen.confirmed)
         elif restarted or seen.unconfirmed_suspect:
             due = await search.among_unconfirmed(self._confirmed)
+        list_deleted = partial(self._removals.deleted, self._state)
         gap = await search.among_all(
-            partial(self._removals.deleted, self._state),
+            list_deleted,
             readers_remove=self._readers_remove,
             elected=restarted and self._baselines[self._subject].leader != self._leader,
             changed=self._removed != saved.removed,
         )
-        rolled_back = self.receipt != NO_EVIDENCE and (found < seen.confirmed or self.receipt < 0)
-        if rolled_back and not (gap or due or self._readers_remove):
-            hidden = await search.before_copies(partial(self._removals.deleted, self._state))
+        rolled_back = found < seen.confirmed or self.receipt < 0
+        searchable = self.receipt != NO_EVIDENCE and not (rolled_back and self._readers_remove)
+        if searchable and not (gap or due):
+            anchor = self._baselines[self._subject].anchor
+            hidden = await search.before_copies(list_deleted, anchor, rolled_back)
             due = hidden if hidden and hidden[0] < found else None
 
         # Record the rollback only after the search, because it can change `seen.suspect`.

@@ -176,3 +176,42 @@ def test_a_republished_message_does_not_hide_a_rollback(
     forward_once(nats.url)
     assert sorted(each.body for each in nats.stored(q.uuid)) == [b"1", b"2", b"3", b"4"]
     assert "0 resent" in forward_once(nats.url)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("checked", "lost"), [(True, False), (False, False), (True, True)])
+def test_a_copy_with_the_original_sequence_number_does_not_hide_a_rollback(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, checked: bool, lost: bool
+) -> None:
+    def interrupt_when_empty() -> None:
+        if not len(q):
+            raise KeyboardInterrupt
+
+    q = open_queue()
+    q.put_many([b"0", b"1"])
+    forward_once(nats.url, "--create")
+    nats.call(lambda js: js.purge_stream("mpq", keep=1))
+    forward_once(nats.url)
+    nats.snapshot()
+    q.put_many([b"2", b"3", b"4"])
+    if checked:
+        forward_once(nats.url)
+    else:
+        with pytest.raises(KeyboardInterrupt):
+            Forwarder(q, open_sink(nats.url)).run(heartbeat=interrupt_when_empty)
+    copy = nats.call(lambda js: js.get_msg("mpq", 5))
+    nats.roll_back()
+    for _ in range(2):
+        nats.call(lambda js: js.publish("mpq.other", b""))
+    assert nats.call(lambda js: js.publish(copy.subject, copy.data, headers=copy.headers)).seq == 5
+    if lost:
+        with mock.patch("mpqueue.forward.history.missing_records", return_value=(x for x in ())):
+            assert "at most 3 lost" in forward_once(nats.url, code=5)
+    else:
+        forward_once(nats.url)
+        assert sorted(each.body for each in nats.stored(q.uuid)) == [b"1", b"2", b"3", b"4"]
+    q.put(b"5")
+    forward_once(nats.url)
+    nats.kill()
+    nats.start()
+    assert "0 resent, 0 lost" in forward_once(nats.url)
