@@ -2,12 +2,12 @@
 
 An entry that is added with `XADD KEY *` receives the id of the queue's next item, so that item
 appears to be stored. Each write therefore records its last id in a second key. If that key cannot
-show who wrote the stream's newest entry, the entry is compared with the item.
+show who wrote the stream's newest entry, no queued item is acked on the evidence of that entry. If
+its item is already acked, the two are compared.
 """
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import Any
 
 from redis import exceptions as errors
@@ -19,7 +19,7 @@ from mpqueue.forward.redis import scripts
 from mpqueue.forward.sink import SinkRefused
 
 _RECOVERY = (
-    "Make that writer use another stream. To resend the acked items, RENAME this stream and run "
+    "Other writers must use another stream. To resend the acked items, RENAME this stream and run "
     "the forwarder again. If the server has lost none, you can instead forward under another "
     "--name with --acked skip"
 )
@@ -34,57 +34,59 @@ def entry_offset(entry_id: bytes) -> Offset | None:
 class LastWrite:
     """The key that records the last id that the forwarder wrote to a stream."""
 
-    def __init__(self, client: Any, stream: str, source: Source, maintained: bool) -> None:
+    def __init__(self, client: Any, stream: str, source: Source) -> None:
         self._client, self._stream, self._source = client, stream, source
         self._key = f"mpq-omitted:{{{stream}}}:last"
-        self.maintained = maintained
-        """Whether every write has updated the key since a check found it to be current. A user
-        without permission does not update it, and neither does an earlier version of mpqueue."""
         self.unverified: list[str] = []
         self.script_keys = [stream.encode(), self._key.encode()]
         try:
             client.register_script(scripts.PROBE)(keys=self.script_keys[::-1])
         except errors.NoPermissionError:
-            self.script_keys.pop()
+            raise SinkRefused(
+                f"the user cannot read and write {self._key}, which is needed to detect entries "
+                "from other clients; permit the keys mpq-omitted:*"
+            ) from None
         except errors.ResponseError as error:
             if "Invalid stream ID" not in str(error):
                 raise
 
-    def check(self, found: Offset | None, newest: Any, changed: bool) -> Offset | None:
+    def check(self, found: Offset | None, newest: Any, known: int, changed: bool) -> Offset | None:
         """Return the sink offset, or raise SinkRefused if another client has moved it.
 
         `found` is the offset of the stream's last id, and `newest` is its newest remaining entry.
         `changed` is whether either can differ from what the forwarder last wrote or checked.
+        `known` is the sequence number of the stream's last id at that time.
         """
-        entry = None
-        with suppress(errors.NoPermissionError):
-            if self._client.exists(self._key):
-                entry = self._client.xinfo_stream(self._key)["last-entry"]
+        exists = self._client.exists(self._key)
+        entry = exists and self._client.xinfo_stream(self._key)["last-entry"]
         written = entry_offset(entry[1][b"id"]) if entry else None
-        if self.maintained and written and found and written[0] == found[0] and written < found:
+        if written and found and written[0] == found[0] and written < found:
             if self._source.inherited:
                 return written  # The queue's next items go to another stream.
             raise SinkRefused(
                 f"another writer has added {count(found[1] - written[1], 'item')} to "
                 f"{self._stream} under the IDs that the queue's next items need. {_RECOVERY}. If "
-                f"you restored those entries from a copy of this stream, run DEL {self._key} "
-                "instead"
+                "you restored those entries from a copy of this stream, or an earlier version of "
+                f"mpqueue wrote them, run DEL {self._key} instead"
             )
         self.unverified = []
         if written != found:
             if changed and newest:
                 self._compare(*newest)
-            self.unverified.append(
-                f"whether another client added entries, because {self._key} is missing, outdated "
-                "or not permitted"
-            )
-        outdated = written and found and written < found
-        self.maintained = len(self.script_keys) > 1 and not outdated
+            reason = f"because {self._key} is missing or does not match the stream"
+            if found and self._is_unconfirmed(found[1], known):
+                raise SinkRefused(
+                    f"cannot tell whether item {found[1]} was stored in {self._stream} or another "
+                    f"writer has added an entry under its ID, {reason}. {_RECOVERY}"
+                )
+            self.unverified.append(f"whether another client added entries, {reason}")
         return found
 
-    def reset(self) -> None:
-        """Note that the stream does not exist, so that no earlier write matters."""
-        self.maintained = len(self.script_keys) > 1
+    def _is_unconfirmed(self, seq: int, known: int) -> bool:
+        """Return whether a sink offset of `seq` would confirm an item for the first time."""
+        source = self._source
+        confirmed = max(known, source.confirmed[1] if source.confirmed else 0)
+        return not source.inherited and seq > confirmed and bool(source.sent(seq - 1, seq))
 
     def _compare(self, entry_id: bytes, fields: dict[bytes, bytes]) -> None:
         offset = entry_offset(entry_id)

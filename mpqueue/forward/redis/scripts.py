@@ -7,7 +7,7 @@ The script first checks that the stream ends at the expected id. Behind a proxy,
 stay open during a failover to a server that has lost entries. Without the check, the next write
 would move the last id past those entries, and their loss would go unnoticed.
 
-If the script is given a second key, it records the batch's last id there. See `redis.foreign`.
+The script records the batch's last id in its second key. See `redis.foreign`.
 """
 
 ADD = """
@@ -25,9 +25,7 @@ end
 if last ~= ARGV[1] then
     return redis.error_reply('ERR the stream ends at ' .. last .. ' instead of ' .. ARGV[1])
 end
-if KEYS[2] then
-    redis.call('XADD', KEYS[2], 'MAXLEN', 1, '*', 'id', ARGV[#ARGV - 2])
-end
+redis.call('XADD', KEYS[2], 'MAXLEN', 1, '*', 'id', ARGV[#ARGV - 2])
 for i = 2, #ARGV, 3 do
     if ARGV[i + 2] == '' then
         redis.call('XADD', KEYS[1], ARGV[i], 'd', ARGV[i + 1])

@@ -81,13 +81,12 @@ class RedisStream:
         self.write_timeout = self._primary.timeout_s
         self._client: Any = None
         self._script = b""  # The SHA-1 digest of the Lua script that adds a batch.
-        self._maintained: dict[str, bool] = {}  # `LastWrite.maintained` for each stream.
         self.unverified: list[str] = []
         self._warned = self._warned_of_groups = self._in_doubt = False
         self._receipt = Receipt()
         self._acked: Callable[[], str | None]
         self._sent: Sent
-        self._key = self._rollback_risk = self._version = ""
+        self._key = self._rollback_risk = ""
         self._last_id = _NO_ID
         self._server = 0  # A hash of the server's run ID, which changes at every restart.
         self._term = 0  # A hash that changes at every restart and every promotion.
@@ -99,8 +98,7 @@ class RedisStream:
 
     @property
     def _notes(self) -> str:
-        notes = {"redis": self._deficits, "redis_groups": self._histories}
-        return json.dumps({**notes, "redis_last": self._maintained})
+        return json.dumps({"redis": self._deficits, "redis_groups": self._histories})
 
     @property
     def receipt(self) -> int:
@@ -122,8 +120,6 @@ class RedisStream:
         self._deficits = saved | self._deficits | {self._key: saved.get(self._key, (0, {}))}
         loaded = {key: History.load(*each) for key, each in notes.get("redis_groups", {}).items()}
         self._histories = loaded | self._histories | {self._key: loaded.get(self._key, History())}
-        maintained = notes.get("redis_last", {})
-        self._maintained = maintained | self._maintained
         try:
             self._client = self._primary.connect(self._key)
             with suppress(errors.ResponseError):  # The name is optional, and may be denied.
@@ -134,9 +130,7 @@ class RedisStream:
             self._primary.reached = True
             self._check_writable()
             self._script = self._client.script_load(scripts.ADD).encode()
-            self._last_write = LastWrite(
-                self._client, self._key, source, maintained.get(self._key, False)
-            )
+            self._last_write = LastWrite(self._client, self._key, source)
         except FAILURES as error:
             raise sink_error(error, self._primary.reached, self._key) from None
 
@@ -157,8 +151,6 @@ class RedisStream:
                 self._last_id, self._in_doubt = _NO_ID, False
                 self._deficits[self._key] = self._term, {}
                 self._histories[self._key] = History(self._term, original=original)
-                self._last_write.reset()
-                self._maintained[self._key] = self._last_write.maintained
                 return None
             raise sink_error(error, self._primary.reached, self._key) from None
         self._last_id = _last_id(found)
@@ -194,9 +186,6 @@ class RedisStream:
         except FAILURES as error:
             if "the stream ends at" in str(error):
                 raise WriteConflict(str(error)) from None
-            if isinstance(error, errors.NoPermissionError) and len(keys) > 1:
-                # The second key is optional. The next connection checks the permissions again.
-                raise SinkUnavailable(f"the user's permissions have changed: {error}") from None
             if type(error) is errors.ConnectionError and sum(map(len, entries)) > _LOWEST_LIMIT:
                 raise SinkUnavailable(
                     f"{str(sink_error(error, reached=True)).rstrip('.')}; if this repeats, check "
@@ -236,20 +225,10 @@ class RedisStream:
         behind = expected - current
         return f"{count(behind, 'replica')} did not confirm them" if behind > 0 else ""
 
-    def _load_omissions(self) -> str | None:
+    def _load_omissions(self) -> str:
         key = _OMITTED % self._key
         try:
             entry = self._client.exists(key) and self._client.xinfo_stream(key)["last-entry"]
-        except errors.NoPermissionError:
-            # Without access, lost items cannot be added to the list. If access is granted later,
-            # the list is incomplete. Only the stream's count of added entries reveals that, and
-            # Redis 6 has no such count.
-            if self._version.startswith("6.") and not self._options.allow_weak:
-                raise SinkRefused(
-                    f"the user cannot access {key}, which is needed to detect missing items on "
-                    f"Redis {self._version}; permit the keys mpq-omitted:*, or pass --allow-weak"
-                ) from None
-            return None
         except FAILURES as error:
             raise sink_error(error, reached=True, key=key) from None
         if not entry:
@@ -270,17 +249,6 @@ class RedisStream:
                 offset = _offset(entry_id) or (0, 0)
                 yield offset
             end = b"%d-%d" % offset
-
-    def _read_back(self, first: Offset) -> Iterator[Offset]:
-        try:
-            yield from self._offsets_between(self._last_id, b"%d-%d" % (first[0], first[1] + 1))
-        except errors.NoPermissionError:
-            self._options.on_warning(
-                f"{self.name}: the last items before the reboot cannot be verified, so they may "
-                "be sent twice; permit the keys mpq-omitted:* or the command XREVRANGE"
-            )
-        except FAILURES as error:
-            raise sink_error(error, reached=True, key=self._key) from None
 
     def _check_writable(self) -> None:
         try:
@@ -309,9 +277,9 @@ class RedisStream:
     def _check_last_writer(self, stream: dict[str, Any]) -> Offset | None:
         """Return the sink offset, or raise SinkRefused if another client has moved it."""
         last_id, term = _last_id(stream), self._histories[self._key].term
-        changed = (_seq(last_id), self._term) != (self._receipt.seq, term)
-        last = self._last_write.check(_offset(last_id), stream["last-entry"], changed)
-        self._maintained[self._key] = self._last_write.maintained
+        known = self._receipt.seq
+        changed = (_seq(last_id), self._term) != (known, term)
+        last = self._last_write.check(_offset(last_id), stream["last-entry"], known, changed)
         self.unverified += self._last_write.unverified
         return last
 
@@ -670,7 +638,6 @@ class RedisStream:
         with _if_permitted():
             info = self._client.info()  # Managed servers often forbid CONFIG but allow INFO.
         self._check_role(info)
-        self._version = str(info.get("redis_version", ""))
         self._server = _native.xxh64(str(info.get("run_id")).encode()) >> 48 or 1
         # A promotion sets master_replid2. Unlike master_replid, it is not changed by a backup.
         term = f"{info.get('run_id')} {info.get('master_replid2')}"

@@ -31,13 +31,15 @@ def permit(server: Redis, keys: str) -> str:
 
 
 @pytest.mark.parametrize("keys", ["~mpq:*", "~mpq:* %R~*", "~mpq:* %W~*"])
-def test_optional_keys_can_be_revoked_and_permitted_again(
+def test_forwarding_stops_while_the_auxiliary_keys_are_denied(
     server: Redis, open_queue: OpenQueue, forward_once: ForwardOnce, keys: str
 ) -> None:
     q, url = open_queue(), permit(server, "~*")
     q.put_many([b"1", b"2"])
     with after_the_first_batch(partial(permit, server, keys)):
-        forward_once(url, "--batch=1")
+        forward_once(url, "--batch=1", code=7)
+    assert "permit the keys mpq-omitted:*" in forward_once(url, "--allow-weak", code=7)
+    assert len(q) == 1
     permit(server, "~*")
     forward_once(url)
     q.put(b"3")
@@ -48,38 +50,46 @@ def test_optional_keys_can_be_revoked_and_permitted_again(
     assert "another writer has added 1 item" in forward_once(url, code=7)
 
 
-@pytest.mark.parametrize("keys", ["~mpq:*", "~*"])
+@pytest.mark.parametrize("recorded", [False, True])
+@pytest.mark.parametrize("trimmed", [False, True])
 def test_another_name_avoids_a_foreign_entry(
-    server: Redis, open_queue: OpenQueue, forward_once: ForwardOnce, keys: str
+    server: Redis, open_queue: OpenQueue, forward_once: ForwardOnce, recorded: bool, trimmed: bool
 ) -> None:
-    q, url = open_queue(), permit(server, keys)
+    q, url = open_queue(), server.url
     q.put(b"sent")
     forward_once(url)
     q.put(b"unsent")
     with mock.patch("mpqueue.forward.redis.sink.RedisStream.write", side_effect=SinkRefused("cut")):
         forward_once(url, code=7)
     with server.client() as client:
-        client.xadd(f"mpq:spool:{q.uuid}", {"d": "sent"})
-    assert "another writer has added" in forward_once(url, code=7)
+        client.xadd(key := f"mpq:spool:{q.uuid}", {"d": "sent"})
+        if trimmed:
+            client.xtrim(key, 0, approximate=False)
+        if not recorded:
+            client.delete(f"mpq-omitted:{{{key}}}:last")
+    for _ in range(2):
+        assert "another writer has added" in forward_once(url, code=7)
     assert "1 sent, 0 skipped, 0 resent, 0 lost" in forward_once(url, "--name=new", "--acked=skip")
     forward_once(url)
 
 
-@pytest.mark.parametrize("keys", ["~mpq:*", "~*"])
+@pytest.mark.parametrize("recorded", [False, True])
 @pytest.mark.parametrize("added", [1, 2])
 def test_foreign_entries_do_not_hide_a_rollback(
-    server: Redis, open_queue: OpenQueue, forward_once: ForwardOnce, keys: str, added: int
+    server: Redis, open_queue: OpenQueue, forward_once: ForwardOnce, recorded: bool, added: int
 ) -> None:
-    q, url = open_queue(), permit(server, keys)
+    q, url = open_queue(), server.url
     q.put(b"1")
     forward_once(url)
     server.snapshot()
     q.put_many([b"2", b"3"])
-    forward_once(permit(server, keys))
+    forward_once(url)
     server.roll_back()
     with server.client() as client:
         for _ in range(added):
-            client.xadd(f"mpq:spool:{q.uuid}", {"d": "1"})
-    assert "another writer has added" in forward_once(permit(server, keys), code=7)
-    if keys == "~*":
+            client.xadd(key := f"mpq:spool:{q.uuid}", {"d": "1"})
+        if not recorded:
+            client.delete(f"mpq-omitted:{{{key}}}:last")
+    assert "another writer has added" in forward_once(url, code=7)
+    if recorded:
         assert "2 resent, 0 lost" in forward_once(url, "--name=new", "--acked=skip")

@@ -98,40 +98,35 @@ def test_only_messages_that_were_removed_are_repeated_after_a_power_cut(
     assert bodies(broker, q) == (values[520:] + values[:520] if purged else values)
 
 
-@pytest.mark.parametrize(
-    ("rule", "stored"), [("~mpq-omitted:*", 601), ("", 601), ("-xrevrange", 601 + 88)]
-)
+@pytest.mark.parametrize("rule", ["+@all", "+@all -xrevrange"])
 @pytest.mark.parametrize("broker", ["redis"], indirect=True)
 def test_a_restricted_redis_user_loses_nothing_to_a_disk_snapshot(
-    broker: Redis, open_queue: OpenQueue, forward_once: ForwardOnce, rule: str, stored: int
+    broker: Redis, open_queue: OpenQueue, forward_once: ForwardOnce, rule: str
 ) -> None:
     q, url = open_queue(segment_size=16 << 20), broker.url.replace("//", "//narrow:word@")
     q.put_many([b"x"] * 600 + [bytes(broker.too_large), b"x"])
     snapshot = Path(q.path).with_name("snapshot")
     with broker.client() as client:
-        client.execute_command(f"ACL SETUSER narrow reset on >word ~mpq:* +@all {rule}")
+        client.execute_command(f"ACL SETUSER narrow reset on >word ~mpq:* ~mpq-omitted:* {rule}")
         with after_the_first_batch(lambda: shutil.copytree(q.path, snapshot)):
             forward_once(url, code=9)
         assert len(client.keys(f"mpq:*{q.uuid}*")) == 1
-    assert ("permit the key" in forward_once(url, path=snapshot, code=9)) == (stored > 601)
+    assert "permit the key" not in forward_once(url, path=snapshot, code=9)
     mpqueue.destroy(snapshot)
-    assert bodies(broker, q) == [b"x"] * stored
+    assert bodies(broker, q) == [b"x"] * 601
 
 
 @pytest.mark.parametrize("broker", ["redis"], indirect=True)
-def test_late_access_to_the_omissions_does_not_ack_an_unsent_item(
+def test_a_missing_list_of_omissions_does_not_ack_an_unsent_item(
     broker: Redis, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:
-    q, url = open_queue(), broker.url.replace("//", "//narrow:word@")
+    q, url = open_queue(), broker.url
     q.put_many([b"x"] * 600 + [bytes(broker.too_large), b"x"], atomic=False)
     snapshot = Path(q.path).with_name("snapshot")
-    with broker.client() as client:
-        client.execute_command("ACL SETUSER narrow reset on >word ~mpq:* +@all")
-        old_server = client.info() | {"redis_version": "6.2.14"}
-    with mock.patch("redis.Redis.info", return_value=old_server):
-        assert "permit the keys mpq-omitted:*" in forward_once(url, code=7)
     with after_the_first_batch(lambda: shutil.copytree(q.path, snapshot)):
         forward_once(url, code=9)
+    with broker.client() as client:
+        assert client.delete(f"mpq-omitted:{{mpq:spool:{q.uuid}}}")
     assert "never added" in forward_once(broker.url, path=snapshot, code=7)
     mpqueue.destroy(snapshot)
 

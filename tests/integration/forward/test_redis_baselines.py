@@ -390,7 +390,7 @@ def test_a_denied_check_of_the_groups_is_reported_and_repeated(
     server: Any, client: Any, forward_once: ForwardOnce, processed: int, code: int
 ) -> None:
     commands = "+info +script|load +evalsha +exists +xinfo|stream +xadd"
-    client.execute_command(f"ACL SETUSER minimal reset on >word ~mpq:* {commands}")
+    client.execute_command(f"ACL SETUSER minimal reset on >word ~mpq:* ~mpq-omitted:* {commands}")
     url = server.url.replace("//", "//minimal:word@")
     forward_once(url)
     key, _ = read(client, processed)

@@ -75,6 +75,7 @@ class Deployment:
         for _ in range(number):
             self.last += 1
             self.client.xadd(KEY, {"d": "x"}, entry_id(self.last))
+            self.client.xadd(f"mpq-omitted:{{{KEY}}}:last", {"id": entry_id(self.last)}, maxlen=1)
 
     def create(self, name: str, seq: int) -> None:
         self.destroy(name)

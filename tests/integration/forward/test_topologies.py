@@ -352,7 +352,7 @@ def test_redis_user_needs_only_the_documented_commands(
     q, commands = open_queue(), "+info +script|load +evalsha +exists +xinfo|stream +xadd"
     for redis in run_server("redis"):
         with redis.client() as client:
-            client.execute_command(f"ACL SETUSER minimal on >word ~mpq:* {commands}")
+            client.execute_command(f"ACL SETUSER minimal on >word ~mpq:* ~mpq-omitted:* {commands}")
         for _ in range(2):
             q.put(b"item")
             assert "1 sent" in forward_once(redis.url.replace("//", "//minimal:word@"))
