@@ -438,3 +438,37 @@ def test_a_new_consumer_explains_only_the_removals_that_it_can_have_received(
     stream = Stream(nats, open_queue(), "limits")
     nats.call(read_and_purge, timeout=60)
     stream.check("missed at least 2" if purged_first else "")
+
+
+@pytest.mark.parametrize("checked_between", [False, True])
+def test_a_recreated_consumer_need_not_receive_what_its_predecessor_acked(
+    nats: Nats, open_queue: OpenQueue, checked_between: bool
+) -> None:
+    stream = Stream(nats, open_queue(), "limits")
+    stream.read("aaah")
+    stream.check()
+    nats.call(lambda js: js.delete_consumer("mpq", "reader"))
+    if checked_between:
+        stream.check()
+    stream.read("")
+    if not checked_between:
+        stream.check()
+    for keep, error in (8, ""), (6, ""), (5, "reader missed at least 1"):
+        nats.call(lambda js, keep=keep: js.purge_stream("mpq", keep=keep))
+        stream.sink = open_sink(nats.url)
+        stream.check(error)
+
+
+def test_an_ack_does_not_apply_to_a_message_that_is_resent_after_a_rollback(
+    nats: Nats, open_queue: OpenQueue
+) -> None:
+    stream = Stream(nats, open_queue(), "limits")
+    nats.snapshot()
+    stream.q.put(b"x")
+    stream.check()
+    stream.read("a" * 10)
+    stream.check()
+    nats.roll_back()
+    stream.check()
+    nats.call(lambda js: js.purge_stream("mpq"))
+    stream.check("reader missed")
