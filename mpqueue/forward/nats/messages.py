@@ -14,6 +14,7 @@ import asyncio
 import base64
 import json
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
@@ -40,15 +41,62 @@ _UNSYNCED = timedelta(minutes=5)  # NATS syncs every two minutes by default, and
 _PIPELINE_BYTES, _PIPELINE_BYTES_MAX = 1 << 18, 1 << 25
 
 
+class _Requests:
+    """Sends groups of requests for messages, one group at a time.
+
+    The client's `request()` needs a task and a random subject for each request. Those would take
+    most of the time of a long read.
+    """
+
+    def __init__(self, client: Any, stream: str) -> None:
+        self.client, self._address = client, f"$JS.API.STREAM.MSG.GET.{stream}"
+        self._inbox = self._prefix = ""
+        self._group = self._wanted = 0
+        self._replies: dict[str, bytes] = {}
+        self._answered = asyncio.Event()
+
+    async def fetch(self, subject: str, numbers: range) -> dict[int, Any]:
+        """Return the subject's first raw message at or after each sequence number, or None."""
+        if not self._inbox:
+            self._inbox = self.client.new_inbox()
+            await self.client.subscribe(f"{self._inbox}.*.*", cb=self._note_reply)
+        self._group += 1
+        self._prefix = prefix = f"{self._inbox}.{self._group}."
+        self._replies, self._wanted = {}, len(numbers)
+        self._answered.clear()
+        quoted = json.dumps(subject).encode()
+        for seq in numbers:
+            body = b'{"seq":%d,"next_by_subj":%b}' % (seq, quoted)
+            await self.client.publish(self._address, body, reply=f"{prefix}{seq}")
+        await self._answered.wait()
+        return {seq: self._parse(self._replies[f"{prefix}{seq}"]) for seq in numbers}
+
+    async def _note_reply(self, reply: Any) -> None:
+        if reply.subject.startswith(self._prefix):  # Ignore the replies to an abandoned group.
+            self._replies.setdefault(reply.subject, reply.data)
+            if len(self._replies) == self._wanted:
+                self._answered.set()
+
+    @staticmethod
+    def _parse(data: bytes) -> Any:
+        if not data:  # The status "no responders" has no body.
+            raise js_errors.ServiceUnavailableError
+        if "error" in (response := json.loads(data.decode())):
+            with suppress(js_errors.NotFoundError):
+                raise js_errors.APIError.from_error(response["error"])
+            return None
+        return response["message"]
+
+
 class _Reader:
     """A reader that sends its requests in advance, to save round trips.
 
     It keeps the responses to the last group of requests, so use a new reader for each search.
     """
 
-    def __init__(self, client: Any, stream: str, subject: str, timeout_s: float) -> None:
-        self._client, self._manager, self._timeout_s = client, client.jsm(), timeout_s
-        self._address, self._subject = f"$JS.API.STREAM.MSG.GET.{stream}", subject
+    def __init__(self, requests: _Requests, subject: str, timeout_s: float) -> None:
+        self._client, self._requests = requests.client, requests
+        self._subject, self._timeout_s = subject, timeout_s
         self._responses: dict[int, Any] = {}
         self._used = self._count_max = 0
 
@@ -60,22 +108,12 @@ class _Reader:
             # how many of the previous responses were used.
             count = min(4 * self._used, 2 * len(self._responses), self._count_max)
             client, numbers = self._client, range(seq, seq + max(1, count))
-            before = client.stats["in_bytes"]
-            self._responses = await unless_stalled(client, self._fetch(numbers), self._timeout_s)
+            before, work = client.stats["in_bytes"], self._requests.fetch(self._subject, numbers)
+            self._responses = await unless_stalled(client, work, self._timeout_s)
             fitting = len(numbers) * _PIPELINE_BYTES // (client.stats["in_bytes"] - before)
             self._used, self._count_max = 0, min(fitting, _PIPELINE_BYTES_MAX // client.max_payload)
         self._used += 1
         return self._responses[seq]
-
-    async def _fetch(self, numbers: range) -> dict[int, Any]:
-        return dict(zip(numbers, await asyncio.gather(*map(self._request, numbers)), strict=True))
-
-    async def _request(self, seq: int) -> Any:
-        body = json.dumps({"seq": seq, "next_by_subj": self._subject}).encode()
-        try:
-            return (await self._manager._api_request(self._address, body, timeout=None))["message"]
-        except js_errors.NotFoundError:
-            return None
 
 
 class Messages:
@@ -86,6 +124,7 @@ class Messages:
         self._stream = stream
         self._subject = subject
         self._uuid = uuid
+        self._requests = _Requests(client, stream)
         self._timeout_s = timeout_s
 
     async def get(self, **which: Any) -> Any:
@@ -309,7 +348,7 @@ class Messages:
         return self.offset(message) if message.subject == self._subject else NO_OFFSET
 
     def _reader(self, subject: str) -> _Reader:
-        return _Reader(self._client, self._stream, subject, self._timeout_s)
+        return _Reader(self._requests, subject, self._timeout_s)
 
     def _link(self, raw: Any) -> Link | None:
         if raw is None:

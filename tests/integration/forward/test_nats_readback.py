@@ -8,6 +8,7 @@ import signal
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -65,7 +66,7 @@ def replicas(
                 os.kill(os.getpid(), signal.SIGTERM)
                 await asyncio.Event().wait()
             if seq == state.discarded:
-                await reader._manager.purge_stream("mpq", seq=2)
+                await reader._client.jsm().purge_stream("mpq", seq=2)
             seq += seq == state.unreadable and state.running[0] == "c2"
         return await original_read(reader, seq)
 
@@ -234,3 +235,21 @@ def test_a_skipped_message_that_the_server_lists_as_lost_on_reading_is_reported(
     monkeypatch.setattr("mpqueue.forward.nats.losses._lost", lambda _: lost)
     replicas.hooks[9] = lambda: lost.append(9)
     assert "cannot read some" in forward_once(nats.url, code=7)
+
+
+def test_a_read_back_does_not_create_a_task_for_each_message(nats: Nats) -> None:
+    from mpqueue.forward.nats.messages import Messages
+
+    async def read(js: Any) -> None:
+        for _ in range(200):
+            await js.publish("mpq.a", b"")
+        await js.delete_msg("mpq", 100)
+        loop, missing = asyncio.get_running_loop(), list[range]()
+        messages = Messages(js._nc, "mpq", "mpq.a", "", 60)
+        with mock.patch.object(loop, "create_task", wraps=loop.create_task) as create_task:
+            await messages.find_unreadable(1, 201, lambda _: False, missing.append, recent=False)
+        assert missing == [range(100, 101), range(201, 202)]
+        assert create_task.call_count < 100
+
+    create_stream(nats)
+    nats.call(read)
