@@ -8,8 +8,9 @@ from unittest import mock
 import pytest
 
 from brokers import Nats
+from clusters import nats_version
 from conftest import OpenQueue
-from forward_rig import ForwardOnce, forward_once
+from forward_rig import ForwardOnce, forward_once, run_server
 from mpqueue.cli import main
 from test_nats_removals import nats, server
 from test_refusals import Schema, postgres, schema
@@ -61,6 +62,24 @@ def test_a_missing_privilege_fails_the_check(
     assert main(["forward", q.path, url, "--check"]) == 7
 
 
+def test_a_user_who_cannot_lock_the_table_fails_the_check(
+    schema: Schema, capfd: pytest.CaptureFixture[str]
+) -> None:
+    """Privileges on columns are enough to insert rows, but not to lock their table."""
+    q, url, client = schema
+    user = f"of_{q.uuid}"
+    client.execute(
+        f"CREATE USER {user}; GRANT USAGE ON SCHEMA {user} TO {user}; "
+        f"GRANT ALL ON mpq_source TO {user}; GRANT SELECT, "
+        f"INSERT (queue, epoch, seq, payload, headers, enqueued_at) ON mpq_message TO {user}"
+    )
+    command = ["forward", q.path, url.replace("user=tester", f"user={user}"), "--check"]
+    assert main(command) == 7
+    assert "permission denied for table mpq_message" in capfd.readouterr().err
+    client.execute(f"GRANT INSERT ON mpq_message TO {user}")
+    assert main(command) == 0
+
+
 def test_a_full_stream_is_reported(
     nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -71,6 +90,32 @@ def test_a_full_stream_is_reported(
         forward_once(nats.url)
         assert main(["forward", q.path, nats.url, "--check"]) == 0
         assert ("it is full (max_msgs=2)" in capfd.readouterr().err) == full
+
+
+@pytest.mark.parametrize("limit", ["max_bytes", "the account's storage limit"])
+def test_a_nats_size_limit_that_may_reject_the_next_item_is_reported(
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    capfd: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    limit: str,
+) -> None:
+    size = Nats.too_large + 1000
+    max_bytes, max_file = (size, -1) if limit == "max_bytes" else (-1, size)
+    account = f"jetstream: {{max_file: {max_file}}}, users: [{{user: me, password: x}}]"
+    monkeypatch.setattr(Nats, "settings", f"accounts {{main {{{account}}}}}")
+    monkeypatch.setattr(Nats, "credentials", "me:x")
+    q, config = open_queue(), {"subjects": ["mpq.>"], "discard": "new", "max_bytes": max_bytes}
+    for broker in run_server("nats"):
+        broker.call(lambda js: js.add_stream(name="mpq", **config))
+        arguments = [broker.url.replace("//", "//me:x@")]
+        if limit == "max_bytes" and nats_version() < (2, 11):
+            arguments.append("--allow-weak")  # The forwarder refuses max_bytes on an old server.
+        for full in False, True:
+            q.put(bytes(500))
+            forward_once(*arguments)
+            assert main(["forward", q.path, *arguments, "--check"]) == 0
+            assert (f"because {limit} leaves" in capfd.readouterr().err) == full
 
 
 def test_a_full_file_system_is_reported(
