@@ -276,8 +276,10 @@ def sink_error(error: BaseException, reached: bool, key: str = "the stream's key
         return LoginFailed("the server requires a password; add :PASSWORD@ before the URL's host")
     if isinstance(error, errors.AuthenticationError):
         return LoginFailed(f"{text.rstrip('.')}; check the user name and password in the URL")
-    denied = "ACL failure" in text or "The user executing the script" in text
-    if isinstance(error, _DENIED) or denied or text.startswith(_REFUSALS):
+    if "ACL failure" in text or "The user executing the script" in text:
+        # Some versions of Redis do not name the command that a script was denied.
+        return SinkRefused(f"{text.rstrip('.')}; permit XADD, EXISTS and XINFO STREAM for {key}")
+    if isinstance(error, _DENIED) or text.startswith(_REFUSALS):
         return SinkRefused(text)
     if "SELECT is not allowed in cluster mode" in text:
         return SinkRefused(IS_CLUSTER)

@@ -93,3 +93,13 @@ def test_foreign_entries_do_not_hide_a_rollback(
     assert "another writer has added" in forward_once(url, code=7)
     if recorded:
         assert "2 resent, 0 lost" in forward_once(url, "--name=new", "--acked=skip")
+
+
+@pytest.mark.parametrize("running", [False, True])
+def test_a_denied_xadd_is_named(
+    server: Redis, open_queue: OpenQueue, forward_once: ForwardOnce, running: bool
+) -> None:
+    open_queue().put_many([b"1", b"2"])
+    url = permit(server, "~*" if running else "~* -xadd")
+    with after_the_first_batch(partial(permit, server, "~* -xadd")):
+        assert "XADD" in forward_once(url, "--batch=1", code=7)
