@@ -45,6 +45,7 @@ T = TypeVar("T")
 
 _KEEP_S = 7 * 86400.0
 _PRUNE_EVERY = 1000
+_ROLLBACK_PAUSE_S = 1.0
 # An item's row in the inbox table has this `seq` until the item's once() block has finished.
 _INCOMPLETE = -1
 _IDS_PER_DELETE = 500
@@ -162,6 +163,7 @@ class Inbox:
             self._database.index(table, "queue, settled_below"),
             self._database.index(table, "queue, marked_at"),
         )
+        self._reported_rollback = False
         self._counters: CommitCounters | None = None
         if durable and isinstance(consumer.queue, Queue):
             self._counters = CommitCounters(self._database, self._table, consumer.queue)
@@ -187,7 +189,8 @@ class Inbox:
 
         Raises:
             DatabaseRolledBack: The database has lost earlier commits. The block did not run, and
-                the item stays queued without using up an attempt.
+                the item stays queued without using up an attempt. Later calls wait for one second
+                before they raise this error again.
             TransactionError: One of the following happened:
 
                 - A transaction was already open, or the item was already settled.
@@ -285,6 +288,9 @@ class Inbox:
             if isinstance(failure, DatabaseRolledBack):  # The items are not at fault.
                 for item in held:
                     item._unreserve()
+                if self._reported_rollback:  # Keep a loop that catches the error from spinning.
+                    time.sleep(_ROLLBACK_PAUSE_S)
+                self._reported_rollback = True
             # Settle the items through an ExitStack. The queue then treats the exception as one that
             # any of them may have caused, and retries an item alone before dead-lettering it.
             with contextlib.ExitStack() as stack:

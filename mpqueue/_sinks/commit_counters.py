@@ -11,6 +11,9 @@ I3  Concurrent transactions use different counters. A shared row would make them
     other, or fail under PostgreSQL's stricter isolation levels.
 I4  The file is named after the address at which the table was first used, and the rows store that
     name. The file is therefore found if the database has moved, or if it has lost all of the rows.
+I5  A row's ID is the counter's ID followed by its time, so it changes with each commit. While a
+    snapshot is open, as during pg_dump, PostgreSQL visits every row version that has had the
+    requested key. A constant key would make each transaction slower than the previous one.
 """
 
 from __future__ import annotations
@@ -32,7 +35,10 @@ from mpqueue._util import descriptors, log, sector_record
 from mpqueue._util.plural import count
 from mpqueue._util.queue_files import open_file, read_file
 
-# The owner of each counter that a transaction is using, by row ID. Other processes need not be
+# The `marked_at` of a counter is in the year 9999, so that deleting old markers does not remove it.
+_MARKED_AT = 253_400_000_000
+
+# The owner of each counter that a transaction is using, by counter ID. Other processes need not be
 # excluded, because a queue has only one consumer.
 _owners: dict[str, object] = {}
 
@@ -43,6 +49,9 @@ class _Counter(NamedTuple):
     # back. Unlike `items`, it also orders the commits of two databases that have diverged.
     time: int = 0
 
+    def advanced(self, items: int) -> _Counter:
+        return _Counter(self.items + items, max(self.time + 1, time.time_ns() // 1000))
+
 
 class CommitCounters:
     """The commit counters of one queue in one inbox table."""
@@ -51,9 +60,13 @@ class CommitCounters:
         self._database, self._table, self._directory = database, table, Path(queue.path)
         # A restored backup has a new UUID, so it ignores the files that the original left behind.
         self._key = f"commits/{queue.uuid}"
+        self._insert = (
+            f"INSERT INTO {table} (queue, id, seq, settled_below, marked_at) "
+            f"VALUES (?, ?, ?, ?, {_MARKED_AT})"
+        )
         address = os.fsencode(f"{queue.uuid} {database.address()} {table}")
         # There are several names only if the first connections used different addresses.
-        names = {row_id.partition("/")[0] for row_id in self._read_rows()}
+        names = {counter_id.partition("/")[0] for counter_id in self._read_rows()}
         self._names = sorted(names) or [f"inbox-{xxh64(address):016x}"]
 
     def check(self) -> None:
@@ -79,13 +92,16 @@ class CommitCounters:
         """Run `Database.transaction()`, and add the number `items` to a counter."""
         owner = object()
         for number in itertools.count():
-            row_id = f"{self._names[0]}/{number}"
-            if _owners.setdefault(row_id, owner) is owner:
+            counter_id = f"{self._names[0]}/{number}"
+            if _owners.setdefault(counter_id, owner) is owner:
                 break
         try:
             copies = self._read_copies()
+            if (last := copies.get(counter_id)) is None:
+                self._database.require_idle()
+                last = self._read_rows().get(counter_id, _Counter())
             with self._database.transaction(before_commit):
-                counter = self._advance(row_id, items, copies)
+                counter = self._advance(counter_id, last, items, copies)
                 yield
             path, meta = self._directory / self._names[0], self._directory / "meta"
             with (
@@ -95,7 +111,7 @@ class CommitCounters:
                 sector = sector_record.pack(counter._asdict())
                 os.pwrite(file.fileno(), sector, number * sector_record.SIZE)
         finally:
-            del _owners[row_id]
+            del _owners[counter_id]
 
     def sync(self) -> None:
         """Make the copies durable."""
@@ -105,36 +121,39 @@ class CommitCounters:
             with descriptors.directory(self._directory) as directory:
                 os.fsync(directory)
 
-    def _advance(self, row_id: str, items: int, copies: dict[str, _Counter]) -> _Counter:
-        """Advance a counter and return it, or raise DatabaseRolledBack.
-
-        A row that is older than its copy keeps its time, and a lost row gets the time 0. PostgreSQL
-        must not read the row with SELECT, which would make serializable transactions conflict.
-        """
-        least, now = copies.get(row_id, _Counter()).time, time.time_ns() // 1000
-        sql = (
-            f"INSERT INTO {self._table} AS counter (queue, id, seq, marked_at, settled_below) "
-            "VALUES (?, ?, ?, 0, ?) ON CONFLICT (queue, id) DO UPDATE "
-            "SET seq = counter.seq + excluded.seq, settled_below = CASE "
-            "WHEN counter.settled_below < ? THEN counter.settled_below "
-            "WHEN counter.settled_below < ? THEN ? ELSE counter.settled_below + 1 END"
-        )
-        arguments = [self._key, row_id, items, 0 if least else now, least, now, now]
-        if self._database.kind == "postgres":
-            [row] = self._database.read(f"{sql} RETURNING seq, settled_below", arguments)
-            counter = _Counter(*row)
-        else:  # RETURNING would require SQLite 3.35.
-            self._database.run(sql, arguments)
-            counter = self._read_rows()[row_id]
-        if counter.time < least:
-            rows = {**self._read_rows(), row_id: _Counter(counter.items - items, counter.time)}
-            if error := self._find_loss(copies, rows):
+    def _advance(
+        self, counter_id: str, last: _Counter, items: int, copies: dict[str, _Counter]
+    ) -> _Counter:
+        """Advance and return a counter that is probably at `last`, or raise DatabaseRolledBack."""
+        if last.time:
+            if self._replace(counter_id, last, counter := last.advanced(items)):
+                return counter
+            if error := self._find_loss(copies, rows := self._read_rows()):
                 raise error
+            last = rows.get(counter_id, last)  # The copy was out of date (I1).
+            sql = f"DELETE FROM {self._table} WHERE queue = ? AND id LIKE ?"
+            self._database.run(sql, [self._key, f"{counter_id}/%"])
+        counter = last.advanced(items)
+        self._database.run(self._insert, [self._key, f"{counter_id}/{counter.time}", *counter])
         return counter
 
+    def _replace(self, counter_id: str, old: _Counter, new: _Counter) -> bool:
+        """Change a counter from `old` to `new`. Return False if its value is not `old`."""
+        key, values = [self._key, f"{counter_id}/{old.time}"], [f"{counter_id}/{new.time}", *new]
+        change = "SET id = ?, seq = ?, settled_below = ?"
+        if self._database.kind == "sqlite":
+            sql = f"UPDATE {self._table} {change} WHERE queue = ? AND id = ?"
+            return self._database.run(sql, values + key) == 1
+        # A SELECT or a plain UPDATE would make serializable transactions conflict. If the row is
+        # missing, this statement inserts one with the time 0, which the caller removes.
+        sql = f"{self._insert} ON CONFLICT (queue, id) DO UPDATE {change} RETURNING settled_below"
+        return bool(self._database.read(sql, [*key, *_Counter(), *values])[0][0])
+
     def _read_rows(self) -> dict[str, _Counter]:
+        """Return the newest row of each counter, by counter ID."""
         sql = f"SELECT id, seq, settled_below FROM {self._table} WHERE queue = ?"
-        return {text(row[0]): _Counter(*row[1:]) for row in self._database.read(sql, [self._key])}
+        rows = self._database.read(f"{sql} ORDER BY settled_below", [self._key])
+        return {text(row[0]).rpartition("/")[0]: _Counter(*row[1:]) for row in rows}
 
     def _read_copies(self) -> dict[str, _Counter]:
         copies, size = {}, sector_record.SIZE
@@ -164,7 +183,7 @@ class CommitCounters:
     def _find_loss(
         self, copies: dict[str, _Counter], rows: dict[str, _Counter]
     ) -> DatabaseRolledBack | None:
-        pairs = [(copy, rows.get(row_id, _Counter())) for row_id, copy in copies.items()]
+        pairs = [(copy, rows.get(counter_id, _Counter())) for counter_id, copy in copies.items()]
         if not (lost := [(copy, row) for copy, row in pairs if row.time < copy.time]):
             return None
         items = sum(max(1, copy.items - row.items) for copy, row in lost)

@@ -7,6 +7,7 @@ import random
 import re
 import shutil
 import sqlite3
+import time
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Any
@@ -103,12 +104,14 @@ def test_random_histories(backend: Backend, open_queue: OpenQueue, seed: int) ->
                     _accept(caught.value)
                     recorded.clear()
             Inbox(connection, c)
+    assert sum(row[0].startswith("commits/") for row in _dump(backend)) <= 2
 
 
 @pytest.mark.parametrize("kept", [0, 2])
 def test_a_running_inbox_stops_until_the_loss_is_accepted(
-    backend: Backend, open_queue: OpenQueue, kept: int
+    backend: Backend, open_queue: OpenQueue, kept: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("mpqueue.inbox.time", clock := mock.Mock(time=time.time))
     q = open_queue()
     with q.consumer() as c, Inbox(backend.connect(), c) as inbox:
         for _ in range(kept):
@@ -124,6 +127,7 @@ def test_a_running_inbox_stops_until_the_loss_is_accepted(
             with pytest.raises(DatabaseRolledBack, match="least 3 items"), item, inbox.once(item):
                 pytest.fail("the block ran")
         assert len(attempts) == len(q) == 1
+        assert clock.sleep.call_count == 2  # A loop that catches the error does not spin.
         with pytest.raises(DatabaseRolledBack, match="least 3 items") as caught:
             inbox.close()
         _accept(caught.value)
@@ -190,6 +194,31 @@ def test_concurrent_transactions_do_not_conflict(
             c.queue.put(b"job")
             with first.once(c.reserve()):
                 _process(second, c)
+
+
+def test_an_open_snapshot_does_not_slow_down_the_counter(
+    postgres: Backend, open_queue: OpenQueue
+) -> None:
+    """While a snapshot is open, a lookup visits every row version that has had the same key."""
+    postgres.connect(autocommit=True).execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+    connection, visited = postgres.connect(autocommit=True), []
+    sql = "SELECT pg_stat_get_xact_tuples_returned('mpqueue_inbox_pkey'::regclass)"
+    with open_queue().consumer() as c, Inbox(connection, c) as inbox:
+        c.queue.put_many([b"job"] * 20)
+        for item in c.drain():
+            [(before,)] = connection.execute(sql)
+            with inbox.once(item):
+                [(after,)] = connection.execute(sql)
+            visited.append(after - before)
+    assert max(visited) < 5
+
+
+def test_deleting_old_markers_is_not_a_rollback(sqlite: Backend, open_queue: OpenQueue) -> None:
+    with open_queue().consumer() as c, Inbox(sqlite.connect(), c) as inbox:
+        _process(inbox, c)
+        sqlite.admin.execute("DELETE FROM mpqueue_inbox WHERE marked_at < ?", [time.time()])
+        sqlite.admin.commit()
+        _process(inbox, c)
 
 
 def test_an_old_snapshot_is_not_a_rollback(sqlite: Backend, open_queue: OpenQueue) -> None:
