@@ -445,11 +445,15 @@ class Tasks(FastTasks):
             for item, puts in items_of_task.items() if len(items_of_task) == 1 else ():
                 if value is ... or value is item.value:
                     uncommitted.refuse_uncommitted(puts)
+        if in_callback and executors.has_rejected():  # SystemExit would strand the pending futures.
+            found = unwinding.interruption()
+        if executors.has_rejected() and (found is None or issubclass(found.kind, Exception)):
+            with self._lock:
+                self._merge_fast_path()
+            executors.refuse_rejected(self._puts_started.get(get_ident(), 0))
         with self._lock:
             self._merge_fast_path()
             sole, thread = self._sole, get_ident()
-            if found is None or issubclass(found.kind, Exception):
-                executors.refuse_rejected(self._puts_started.get(thread, 0))
             simple = sole and sole[1] == thread and found is None
             # Refuse to finish the item while a put is unfinished, but only if this thread has
             # exactly one item. With several items, the put may belong to another one.

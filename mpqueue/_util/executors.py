@@ -15,16 +15,18 @@ import functools
 import importlib
 import sys
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
 from mpqueue._native import count_put
-from mpqueue.exceptions import UnsettledItem
+from mpqueue._util import log
 
 OWN_THREAD_PREFIX = "mpqueue-aio"
 """Identifies the executor of AsyncQueue, which runs rejected calls by other means."""
 
+_PAUSE_S = 1.0
 _this_thread = threading.local()
 
 
@@ -71,14 +73,33 @@ def _recording(submit: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
-def refuse_rejected(before: int) -> None:
-    """Raise UnsettledItem if an executor has rejected this thread's work since it got its item.
+def has_rejected() -> bool:
+    """Return whether an executor has rejected any of this thread's work."""
+    return hasattr(_this_thread, "rejected_at")
 
-    `before` is the value that `puts_started()` returned when the item was received.
+
+def refuse_rejected(before: int) -> None:
+    """Raise SystemExit if an executor has rejected this thread's work since it got its item.
+
+    A worker could catch an ordinary exception and continue. It would then fail every item until
+    that became a dead letter, or keep the process alive forever.
+
+    `before` is the value that `puts_started()` returned when the item was received. The caller must
+    hold no lock.
     """
-    if getattr(_this_thread, "rejected_at", 0) > before:
-        raise UnsettledItem(
-            "an executor rejected work from this thread because the main thread has ended, so the "
-            "item may be unprocessed. Nothing was acked. Join the worker threads before the main "
-            "thread returns or calls sys.exit()"
-        )
+    if getattr(_this_thread, "rejected_at", 0) <= before:
+        return
+    if getattr(_this_thread, "stopped", False):
+        time.sleep(_PAUSE_S)  # Keep a loop that also catches SystemExit from spinning.
+    # An executor's own thread also catches SystemExit, but it has a finite number of jobs left.
+    pooled = getattr(sys.modules.get("concurrent.futures.thread"), "_threads_queues", ())
+    _this_thread.stopped = threading.current_thread() not in pooled
+    log.warn_rarely(
+        "an executor rejected work from the thread %s because the main thread has ended, so the "
+        "current item may be unprocessed. It was not acked, and the thread will exit. Join the "
+        "worker threads before the main thread returns or calls sys.exit()",
+        threading.current_thread().name,
+    )
+    error = SystemExit()
+    vars(error)["_mpqueue_reported"] = True  # See blame.report_exit().
+    raise error

@@ -322,9 +322,9 @@ class StoreItem(Generic[T]):
                 return
             try:
                 uncommitted.refuse_uncommitted(self._puts_started)
-            except UnsettledItem as refusal:
+            except (UnsettledItem, SystemExit) as refusal:
                 self._consumer._raised_blocks += 1
-                self._fail_block(UnsettledItem, refusal)
+                self._fail_block(type(refusal), refusal)
                 raise
             self.ack()
         elif kind is None:

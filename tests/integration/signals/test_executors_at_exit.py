@@ -48,6 +48,12 @@ def block():
             with item:
                 job(item.value)
 
+def catching():
+    with q.consumer() as consumer:
+        for item in consumer.drain():
+            with suppress(Exception), item:
+                job(item.value)
+
 def late_consumer():
     outlive_main()
     block()
@@ -66,7 +72,7 @@ threading.Thread(target=globals()[sys.argv[2]]).start()
 started.wait()
 signal.raise_signal(signal.SIGTERM)
 """
-WORKERS = ["task_done", "pairs", "block", "late_consumer", "event_loop"]
+WORKERS = ["task_done", "pairs", "block", "catching", "late_consumer", "event_loop"]
 
 
 def run(spool: Path, worker: str, executor: str) -> tuple[list[bytes], str]:
@@ -85,7 +91,8 @@ def run(spool: Path, worker: str, executor: str) -> tuple[list[bytes], str]:
 def test_rejected_jobs_stay_queued(spool: Path, worker: str, executor: str) -> None:
     remaining, errors = run(spool, worker, executor)
     assert remaining == [b"2", b"3", b"4", b"5"]
-    assert "UnsettledItem: an executor rejected" in errors
+    assert errors.count("an executor rejected") == 1
+    assert "sys.exit() was called" not in errors
 
 
 @pytest.mark.parametrize("worker", ["task_done", "block", "event_loop"])
