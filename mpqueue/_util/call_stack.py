@@ -249,8 +249,9 @@ def _trio_task(frames: list[FrameType]) -> Any:
 def _awaiting_task(future: Any, timeout: float) -> Any:
     """Return the asyncio task that awaits an executor's future, or None.
 
-    The executor can start the call before the task has begun to await the future, so wait up to
-    `timeout` seconds for that to happen.
+    The executor can start the call before the task awaits the future, so this function waits up to
+    `timeout` seconds for the task. However, it returns None immediately if asyncio has not wrapped
+    the future and the current thread does not belong to asyncio's default executor.
     """
     deadline = time.monotonic() + timeout
     while (wrapper := _wrapper(future)) is None:

@@ -66,7 +66,8 @@ def _recording(submit: Callable[..., Any]) -> Callable[..., Any]:
             return submit(self, *args, **kwargs)
         except RuntimeError:
             if getattr(self, "_thread_name_prefix", None) != OWN_THREAD_PREFIX:
-                # The C code checks for unfinished work only if the count of puts has changed.
+                # Count the rejection as a put, because a `with item:` block calls refuse_rejected()
+                # only if puts_started() has changed during the block.
                 _this_thread.rejected_at = count_put()
             raise
 

@@ -268,8 +268,9 @@ class QueueListener(logging.handlers.QueueListener):
     def _limit_backlogs(self, busy: bool) -> None:
         """Handle a failing handler that has accumulated too many unwritten records.
 
-        Report the problem once per outage. If it keeps working handlers from receiving new records,
-        dead-letter the unwritten ones. `busy` is true if new records are still being read.
+        This method reports the problem once per outage. If the unwritten records prevent the other
+        handlers from receiving new ones, it dead-letters them. `busy` is true if the listener is
+        still reading new records.
         """
         failed = [x for x in self._outputs() if x.backlog and x.failures >= self._max_attempts]
         queue, paused = self._consumer.queue, len(self._unsettled) >= BACKLOG_RECORDS

@@ -650,7 +650,8 @@ class NatsSubject:
             seen.displaced = f"the subject ends at message {last.seq}, but had reached {saved.seq}"
         weak = self._options.allow_weak and not self._in_doubt
         seen.replicas_in_doubt = self._clustered and seen.distrusted and not weak
-        if seen.replicas_in_doubt and not gap:  # The other replicas may still have a gap.
+        # The stream's leader has every message, but the other replicas may lack some.
+        if seen.replicas_in_doubt and not gap:
             gap, seen.leader_is_intact = AT_START, True
 
         resume_after = min(seen.confirmed, due[0]) if due else seen.confirmed
