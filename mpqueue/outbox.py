@@ -546,7 +546,7 @@ class Relay:
         # Inside a transaction, the relay could read and put rows that are later rolled back.
         self._database.require_idle()
         if time.monotonic() >= self._next_check:
-            self._require_visible()
+            self._require_access()
             self._check_triggers(_MIGRATION_S)
         self._blocked = None
         with self._database.relay_step(self._table) as has_lock:
@@ -591,9 +591,13 @@ class Relay:
         self._finish(done, refused)
         return len(done) + len(refused)
 
-    def _require_visible(self) -> None:
-        """Raise if row-level security may hide rows, because they would never be relayed."""
-        if self._database.kind == "postgres" and self._database.read(_HIDDEN, [self._table]):
+    def _require_access(self) -> None:
+        """Raise before anything is put if PostgreSQL may hide rows or refuses to delete them."""
+        if self._database.kind != "postgres":
+            return
+        # This fails on a standby, and for a role without the DELETE privilege.
+        self._database.read(f"DELETE FROM {self._table} WHERE false RETURNING id")
+        if self._database.read(_HIDDEN, [self._table]):
             raise MpqueueError(
                 f"outbox {self._table}: row-level security may hide rows from the relay. Give its "
                 f"role access to all rows with `CREATE POLICY relay ON {self._table} TO <role> "
@@ -651,7 +655,13 @@ class Relay:
         self._queue.flush()
         with self._database.transaction():
             if numbers := ", ".join(f"{number:d}" for number, _ in done):
-                self._database.run(f"DELETE FROM {self._table} WHERE id IN ({numbers})")
+                deleted = self._database.run(f"DELETE FROM {self._table} WHERE id IN ({numbers})")
+                if deleted > len(done):
+                    raise MpqueueError(
+                        f"outbox {self._table}: several rows share an id between {done[0][0]} and "
+                        f"{done[-1][0]}, so no row was deleted. Give each row its own id, and "
+                        "restart the column's sequence above the highest one"
+                    )
             sql = f"UPDATE {self._table} SET refused = ? WHERE id = ?"
             self._database.run_many(sql, refused)
             self._require_finished([row[0] for row in done] + [row[1] for row in refused])

@@ -594,8 +594,10 @@ class Postgres:
     def create(self, table: str, *statements: str) -> str:
         """Create the table only if it is missing, since the user may lack the CREATE privilege."""
         query = (
-            "SELECT relpersistence::text, format('%s.%I', relnamespace::regnamespace, relname) "
-            "FROM pg_class WHERE oid = to_regclass(?)"
+            "SELECT (SELECT max(relpersistence::text) FROM pg_class WHERE oid = ANY (c.oid || "
+            "ARRAY(SELECT relid::oid FROM pg_partition_tree(c.oid)))), "
+            "format('%s.%I', relnamespace::regnamespace, relname) "
+            "FROM pg_class AS c WHERE oid = to_regclass(?)"
         )
         if not (found := self.read(query, [self.table(table)])):
             with self.transaction():
@@ -607,7 +609,8 @@ class Postgres:
         persistence, name = map(text, found[0])
         if persistence != "p":
             raise WeakDurability(
-                f"{table} is UNLOGGED or TEMPORARY, so a crash would empty it; use a regular table"
+                f"{table} or one of its partitions is UNLOGGED or TEMPORARY, so a crash would "
+                "empty it; use a regular table"
             )
         return name
 

@@ -151,3 +151,36 @@ def test_row_level_security_neither_hides_nor_repeats_rows(
             with pytest.raises(MpqueueError, match=error) if error else nullcontext():
                 relay.step()
     assert len(q) == items
+
+
+def test_a_row_with_a_repeated_id_is_not_deleted(postgres: Backend, open_queue: OpenQueue) -> None:
+    Outbox(connection := postgres.connect()).add(b"first")
+    connection.execute(
+        "ALTER TABLE mpqueue_outbox DROP CONSTRAINT mpqueue_outbox_pkey; "
+        "INSERT INTO mpqueue_outbox (id, body) OVERRIDING SYSTEM VALUE VALUES (1, 'second')"
+    )
+    connection.commit()
+    with Relay(connection, open_queue(), batch=1) as relay:
+        with pytest.raises(MpqueueError, match="share an id"):
+            relay.step()
+        assert relay.pending() == 2
+
+
+def test_a_read_only_relay_puts_nothing(postgres: Backend, open_queue: OpenQueue) -> None:
+    Outbox(connection := postgres.connect()).add(b"row")
+    connection.commit()
+    connection.read_only = True
+    with Relay(connection, q := open_queue()) as relay, pytest.raises(Exception, match="read-only"):
+        relay.step()
+    assert len(q) == 0
+
+
+def test_an_unlogged_partition_is_refused(postgres: Backend) -> None:
+    Outbox(connection := postgres.connect())
+    connection.execute(
+        "CREATE TABLE split (LIKE mpqueue_outbox) PARTITION BY RANGE (id); "
+        "CREATE UNLOGGED TABLE part PARTITION OF split DEFAULT"
+    )
+    connection.commit()
+    with pytest.raises(MpqueueError, match="UNLOGGED"):
+        Outbox(connection, table="split")
