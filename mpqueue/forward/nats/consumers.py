@@ -94,9 +94,6 @@ class Baseline(NamedTuple):
     unreadable: Sequence[Sequence[int]] = ()
     corrupt: bool = False  # Whether a message was unreadable, but was not listed as removed.
     anchor: Sequence[Any] = ()  # The fields of a `gaps.Anchor`. Earlier versions saved none.
-    # The highest `Progress.floor` of any durable consumer, even one that has since been deleted.
-    floor: int = 0
-    above_floor: int = 0  # The number of removed messages after `floor`.
 
     @property
     def findings(self) -> dict[str, Any]:
@@ -268,15 +265,7 @@ def compare(before: Baseline, now: Consumers, stream: Snapshot) -> list[Finding]
             if skip.missed:
                 missed, reset = max(skip.missed, 0 if reset else missed), False
         findings.append(Finding(new.name, acked, plausible, missed, reset, main))
-    if _only_acked_were_removed(before, stream):
-        return [each._replace(missed=0) for each in findings]
     return findings if replaced else _include_new_consumers(findings, pairs, stream)
-
-
-def highest_floor(before: Baseline, now: Consumers) -> int:
-    """Return the sequence number up to which a durable consumer is known to have acked."""
-    floors = (each.floor for each in now.values() if each.durable and not each.skip)
-    return max([before.floor, *floors])
 
 
 def remember_skips(before: Baseline, now: Consumers, stream: Snapshot) -> Consumers:
@@ -378,14 +367,6 @@ def _had_acked(old: Progress, stream: Snapshot) -> bool:
     """Return whether, at the last check, the consumer had acked all messages removed since then."""
     unchanged = stream.deleted is not None and stream.removed_above(old.floor) == old.above_floor
     return old.floor > 0 and (unchanged or old.floor >= stream.end)
-
-
-def _only_acked_were_removed(before: Baseline, stream: Snapshot) -> bool:
-    """Return whether there are new removals, and earlier checks saw all those messages acked."""
-    removed = stream.state.last_seq - stream.state.messages
-    if not before.floor or stream.deleted is None or removed != stream.removed_after:
-        return False
-    return removed > before.removed and stream.removed_above(before.floor) == before.above_floor
 
 
 def _adds_up(old: Progress | None, new: Progress, workqueue: bool) -> bool:

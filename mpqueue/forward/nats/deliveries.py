@@ -89,8 +89,6 @@ class DeliveryCheck:
         weak = retention.may_discard(settings, stream.version)
         seen.elected = changed and stream.new_leader and not (weak or seen.suspect)
 
-        if seen.suspect or not stream.valid_receipt or stream.state.last_seq < before.last_seq:
-            before = before._replace(floor=0)  # A rollback reuses the numbers of acked messages.
         before, counts = await self._count_subject(before)
         if (listed := await self.list_consumers(seen.elected)) is None:
             if changed:
@@ -119,13 +117,8 @@ class DeliveryCheck:
                     "it was reset; the stream may still have them, so read them before purging it"
                 )
 
-        if seen.consumers:
-            now = consumers.remember_skips(before, now, snapshot)
-        floor = consumers.highest_floor(before, now)
         return Baseline(
-            consumers=now,
-            floor=floor,
-            above_floor=snapshot.removed_above(floor),
+            consumers=consumers.remember_skips(before, now, snapshot) if seen.consumers else now,
             last_seq=stream.state.last_seq,
             removed=stream.removed,
             oldest=stream.times[0],

@@ -440,23 +440,22 @@ def test_a_new_consumer_explains_only_the_removals_that_it_can_have_received(
     stream.check("missed at least 2" if purged_first else "")
 
 
-@pytest.mark.parametrize("checked_between", [False, True])
-def test_a_recreated_consumer_need_not_receive_what_its_predecessor_acked(
-    nats: Nats, open_queue: OpenQueue, checked_between: bool
+def test_the_ack_floor_of_a_deleted_consumer_does_not_hide_a_purge(
+    nats: Nats, open_queue: OpenQueue
 ) -> None:
-    stream = Stream(nats, open_queue(), "limits")
-    stream.read("aaah")
+    async def pass_over_the_subject(js: Any) -> None:
+        await js.publish("mpq.other", b"")
+        other = await js.pull_subscribe("mpq.other", "other")
+        await (await other.fetch(timeout=60))[0].ack_sync(60)
+        await js.add_consumer("mpq", (await other.consumer_info()).config, filter_subject="mpq.>")
+
+    stream = Stream(nats, open_queue(), "limits", "mpq.>")
+    nats.call(pass_over_the_subject)
     stream.check()
-    nats.call(lambda js: js.delete_consumer("mpq", "reader"))
-    if checked_between:
-        stream.check()
-    stream.read("")
-    if not checked_between:
-        stream.check()
-    for keep, error in (8, ""), (6, ""), (5, "reader missed at least 1"):
-        nats.call(lambda js, keep=keep: js.purge_stream("mpq", keep=keep))
-        stream.sink = open_sink(nats.url)
-        stream.check(error)
+    nats.call(lambda js: js.delete_consumer("mpq", "other"))
+    stream.check()
+    nats.call(lambda js: js.purge_stream("mpq"))
+    stream.check("reader missed at least 9")
 
 
 def test_an_ack_does_not_apply_to_a_message_that_is_resent_after_a_rollback(
