@@ -43,6 +43,7 @@ from typing import Any
 from mpqueue._core.queue import Queue
 from mpqueue._model.forward_file import (
     NAME,
+    PLACEHOLDER,
     PROGRESS_NAME,
     UNSAVED,
     State,
@@ -134,7 +135,7 @@ class StateFile:
         self.departures: Departures = {}
         self.notes = ""
         self.questions: frozenset[int] = frozenset()
-        self.corrupt = found is None and bool(os.pread(self._fileno(), 1, 0))
+        self.corrupt = found is None and os.pread(self._fileno(), 2, 0) not in (b"", PLACEHOLDER)
         self._size = self._replay(state.size)
         intact = self._size == state.size and state.running in (0, queue.stats().epoch)
         self.incomplete = not intact
@@ -282,6 +283,10 @@ class StateFile:
         self._saved = state
         if self.name == NAME:
             self._write_progress(header)
+        elif self._unsaved and state.sent and not os.fstat(self._fileno()).st_size:
+            with contextlib.suppress(OSError):  # Some file systems need space even for a hole.
+                os.ftruncate(self._fileno(), len(PLACEHOLDER))
+                os.fsync(self._fileno())
 
     def _write_progress(self, header: bytes) -> None:
         """Copy the state to the file `progress`, unless the disk is full.

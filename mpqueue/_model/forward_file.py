@@ -22,6 +22,8 @@ NAMES = (NAME, LOGD_NAME)
 """The state files, which have the same format. Each is named after the subcommand that owns it."""
 PROGRESS_NAME = "progress"
 """The file that holds a copy of the header of `forward`, followed by the UUID of its writer."""
+PLACEHOLDER = b"\0"
+"""The contents of `logd` if records were written, but the disk had no space for the header."""
 UNSAVED = -1
 ALL_NAMES = 1
 _OUTDATED = -2

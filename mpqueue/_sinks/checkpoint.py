@@ -102,6 +102,10 @@ class CheckpointFile:
             return True
         return os.pread(fd, len(slot), offset) != slot
 
+    def modified_ns(self) -> int:
+        """Return the file's modification time."""
+        return os.fstat(self.file.fileno()).st_mtime_ns
+
     def read(self, warn: Callable[[str], object]) -> Checkpoint | None:
         """Return the current checkpoint, or None if the file is empty or corrupt."""
         saved = read_newest(self.file.fileno())

@@ -40,6 +40,7 @@ class CopySearch(NamedTuple):
     size: int
     tail_hash: int
     lines: int
+    saved_ns: int  # The modification time of the checkpoint file.
     position_of: Callable[[bytes], Position | None] | None
     flush: Callable[[int], None]  # Makes a copy durable before the writer relies on it.
 
@@ -83,8 +84,11 @@ class CopySearch(NamedTuple):
                 if name == self.path:
                     return Fate.IN_PLACE
                 # If entries do not contain their positions, unrelated files can have the same first
-                # line. A file without the tail then counts as a copy only if it is shorter.
-                if self.position_of or found.size < self.size or found.lines < self.lines:
+                # line. A file without the tail then counts as a copy only if it is shorter, or was
+                # modified after the checkpoint.
+                shorter = found.size < self.size or found.lines < self.lines
+                newer = (status := stat_first(name)) and status.st_mtime_ns >= self.saved_ns
+                if self.position_of or shorter or newer:
                     return found
         return None
 

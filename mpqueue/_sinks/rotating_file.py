@@ -35,7 +35,7 @@ an older copy. P is then moved back, so that those entries can be written again:
   still has its first line but no complete entry, P returns to its value from before that line. If
   `line_audit` finds that earlier entries are gone, the caller decides whether to reset P.
 - If entries do not contain their positions, the loss is detected because F has the same first line
-  as before but fewer lines. The caller computes P from the number of lost lines.
+  as before but fewer lines, or other bytes before S. The caller computes P from what remains.
 
 If another program rotates F, the rotated file is checked for lost entries in the same way (see
 `rotated_copies`). If no rotated file is found, the outcome depends on the state of F:
@@ -70,7 +70,7 @@ from mpqueue._util.linux import boot_id, inode_generation
 from mpqueue._util.plural import count
 from mpqueue._util.queue_files import refuse_queue_file
 
-Rewind = Callable[[Position, int, bytes, Position], Position]
+Rewind = Callable[[Position, line_files.Damage], Position]
 
 
 class RotatingFile:
@@ -88,7 +88,7 @@ class RotatingFile:
         private: bool = False,
         position_of: Callable[[bytes], Position | None] | None = None,
         rewind: Rewind | None = None,
-        locate: Callable[[Position, bytes], Position] | None = None,
+        locate: Callable[[Position, bytes, bool], Position] | None = None,
         resume: Callable[[str, Position], Position] | None = None,
         audit: Audit | None = None,
         on_missing: Callable[[bool], bool] | None = None,
@@ -110,11 +110,10 @@ class RotatingFile:
             position_of: Returns the position in a line, or None if the line is not a complete
                 entry. It is needed to detect that the file was replaced by an older copy.
             rewind: Replaces `position_of` if entries do not contain their positions. It receives
-                the last position, the number of lost lines, the last bytes that remain, and the
-                position up to which lines were already rewritten once. It returns the new position.
+                the last position and a description of the change, and returns the new position.
             locate: Is used with `rewind` if the file was replaced by one with other data, and no
-                rotated copy is found. It receives the last position and the last bytes of the new
-                file, and returns the new position.
+                rotated copy is found. It receives the last position, the last bytes of the new
+                file, and whether that file predates the checkpoint. It returns the new position.
             resume: Receives the UUID and the position in the checkpoint, or "" and (0, 0) if there
                 is none, and returns the position to use. It is called before `rewind`.
             audit: Compares a changed file with the ledger. It requires `on_missing`.
@@ -345,7 +344,16 @@ class RotatingFile:
             before = self._position
             self._follow()
             self._require_position(before)
+        if self._rewind is not None:
+            # Also commit any lines that another program appended just before this batch.
+            extra = os.lseek(self._fd, 0, os.SEEK_CUR) - len(data) - self._size
+            if extra > 0 and self._has_tail(self._fd):
+                data = os.pread(self._fd, extra, self._size) + data
         self._commit(data, last)
+
+    def _has_tail(self, fd: int) -> bool:
+        """Return whether a file has the last committed bytes at the committed offset."""
+        return _native.xxh64(bytes_before(fd, self._end[0])) == self._end[1]
 
     def _try_append(self, data: bytes) -> bool:
         """Append and flush `data`. Return False if another program has rotated the file."""
@@ -425,8 +433,10 @@ class RotatingFile:
         named = descriptors.stat_first(self.path)
         if named is None or named.st_ino != self._inode:
             self._open()
-        elif named.st_size != self._size or (
-            self._audit and self._audit.mtime != named.st_mtime_ns
+        elif (
+            named.st_size != self._size
+            or (self._audit and self._audit.mtime != named.st_mtime_ns)
+            or (self._rewind and not self._has_tail(self._fd))
         ):
             self._check_changes()
             self._adopt(named.st_size, same_inode=True)
@@ -496,7 +506,8 @@ class RotatingFile:
             self._flush(copy)
             self._flush_directory()
 
-        return CopySearch(self.path, self._head, *self._end, self._lines, self._position_of, flush)
+        saved = *self._end, self._lines, self._checkpoints.modified_ns()
+        return CopySearch(self.path, self._head, *saved, self._position_of, flush)
 
     def _forget_lines(self) -> None:
         """Treat the file at `path` as a new one, even if it starts with the same line."""
@@ -506,12 +517,16 @@ class RotatingFile:
         """Move the resume point back to the last entry of an incomplete rotated copy."""
         if self._position_of is not None:
             self._position = min(self._position, copy.last or self._start)
-        elif self._rewind is not None and (missing := self._lines - copy.lines) > 0:
-            self._warn(
-                f"{self.path}: the rotated copy ends {count(missing, 'line')} early, which is "
-                "normal with logrotate's copytruncate; restoring the rest from the queue"
-            )
-            self._move_back(self._rewind(self._position, missing, copy.ending, (0, 0)))
+        elif self._rewind is not None and self._lines:
+            if (missing := self._lines - copy.lines) > 0:
+                self._warn(
+                    f"{self.path}: the rotated copy ends {count(missing, 'line')} early, which is "
+                    "normal with logrotate's copytruncate; restoring the rest from the queue"
+                )
+            size = self._end[0] - copy.size
+            copied = min(missing, size) > 0 and rotated_copies.is_current(self.path, self._file)
+            damage = line_files.Damage(self._lines, missing, size, copy.ending, copied)
+            self._move_back(self._rewind(self._position, damage))
 
     def _handle_missing_copy(self, *, known_loss: bool) -> None:
         """Decide whether lines that are in no file were erased or were rotated to another place.
@@ -531,7 +546,9 @@ class RotatingFile:
             if erased:
                 self._rewind_emptied(self._rewind)
             if ending and self._locate is not None:  # The file may be an older log.
-                self._move_back(self._locate(self._position, ending))
+                found, saved_ns = descriptors.stat_first(path), self._checkpoints.modified_ns()
+                older = found is not None and line_files.is_backdated(found, saved_ns)
+                self._move_back(self._locate(self._position, ending, older))
         elif erased and not known_loss and self._audit and self._audit.was_copied_empty():
             # copytruncate copied the file before its first entry, so rewrite all its entries.
             self._position = min(self._position, self._start)
@@ -585,7 +602,7 @@ class RotatingFile:
             "count as missing; to prevent this, rotate the file by renaming it"
         )
         last, repeated = self._position, self._start
-        self._compare_lines(0, self._head, b"", rewind, repeated)
+        self._handle_damage(0, 0, b"", rewind, repeated)
         self._start = max(last, repeated)
 
     def _move_back(self, position: Position) -> None:
@@ -641,20 +658,27 @@ class RotatingFile:
         start, lines = (self._size, self._lines) if intact and size >= self._size else (0, 0)
         for at in range(start, size, CHUNK):
             lines += os.pread(fd, min(CHUNK, size - at), at).count(b"\n")
-        self._compare_lines(lines, read_head(fd), bytes_before(fd, size, CHUNK), rewind)
-
-    def _compare_lines(
-        self, lines: int, head: Head, ending: bytes, rewind: Rewind, repeated: Position = (0, 0)
-    ) -> None:
-        if self._head.matches(head) and (lost := self._lines - lines) > 0:
-            self._warn(f"{self.path}: the file has lost {count(lost, 'line')}")
-            self._move_back(rewind(self._position, lost, ending, repeated))
+        head, ending = read_head(fd), bytes_before(fd, size, CHUNK)
+        changed = lines < self._lines or not (start or self._has_tail(fd))
+        if changed and self._head.matches(head):
+            self._handle_damage(lines, size, ending, rewind)
         self._lines, self._head = lines, head
+
+    def _handle_damage(
+        self, lines: int, size: int, ending: bytes, rewind: Rewind, repeated: Position = (0, 0)
+    ) -> None:
+        """Arrange to rewrite what a file lacks, given the lines and bytes that it has now."""
+        if (lost := self._lines - lines) > 0:
+            self._warn(f"{self.path}: the file has lost {count(lost, 'line')}")
+        if self._lines:
+            damage = line_files.Damage(self._lines, lost, self._end[0] - size, ending)
+            self._move_back(rewind(self._position, damage._replace(repeated=repeated)))
+        self._lines, self._end = lines, (size, _native.xxh64(ending[-TAIL:]))
 
     # ---- The checkpoint file
 
     def _recover(self) -> None:
-        saved = self._checkpoints.read(self._warn)
+        saved, changed = self._checkpoints.read(self._warn), None
         if self._audit:
             self._audit.load(self._checkpoints.file.fileno(), saved)
         queue, position = (saved.queue, (saved.epoch, saved.seq)) if saved else ("", (0, 0))
@@ -672,10 +696,14 @@ class RotatingFile:
             self._lines = saved.lines if self._rewind or self._audit else 0
             if self._rewind is not None and self._position != position:
                 self._start = (0, 0)
-            self._find_interrupted_batch(saved)
+            changed = self._find_interrupted_batch(saved)
             self._resuming = self._resuming and queue == self._queue and not self._has_gap()
-        if not self._resuming:
-            self._open()
+        try:
+            if not self._resuming:
+                self._open()
+        finally:
+            if changed:  # Warn only after the checks, because stderr may be this file.
+                self._warn(f"{changed}: the file was changed by another program or by a power cut")
         if saved is None and self._position_of is not None:
             last = line_files.last_position(self._fd, self._size, self._position_of)
             if last is None:
@@ -693,33 +721,32 @@ class RotatingFile:
         self._write_checkpoint()
         os.fdatasync(self._checkpoints.file.fileno())
 
-    def _find_interrupted_batch(self, saved: Checkpoint) -> None:
+    def _find_interrupted_batch(self, saved: Checkpoint) -> str | None:
         """Open the data file that `saved` describes, and check for an interrupted batch.
 
-        Set `_resuming` if the bytes after the saved size may belong to such a batch. Warn if the
-        file no longer matches the checkpoint.
+        Set `_resuming` if the bytes after the saved size may belong to such a batch. Return the
+        file's path if neither it nor a copy matches the checkpoint.
         """
         path = line_files.find_inode(self.path, saved.inode)
         if path is None:
-            return
+            return None
         # If the file was rotated and made read-only, write the batch again to the new file.
         writable = path == self.path or os.access(path, os.R_OK | os.W_OK, effective_ids=True)
         if not (writable or os.access(path, os.R_OK, effective_ids=True)):
-            return
+            return None
         fd = os.open(path, (os.O_RDWR | os.O_APPEND if writable else os.O_RDONLY) | os.O_CLOEXEC)
         self._generation = inode_generation(fd)
         if saved.generation and self._generation not in (0, saved.generation):
             os.close(fd)  # The file was deleted, and a new one has reused its inode number.
-            return
+            return None
         self._file = descriptors.Descriptor(fd, path)
         self._inode, self._size, self._tail = saved.inode, saved.size, bytes_before(fd, saved.size)
         size = os.fstat(fd).st_size
         rebooted = saved.boot not in (self._boot, boot_id())
         if size < saved.size or _native.xxh64(self._tail) != saved.tail:
-            if not self._copy_search().has_complete_copy():
-                self._warn(f"{path}: the file was changed by another program or by a power cut")
             self._inode = 0  # The saved line count does not describe this file.
-        elif size > saved.size:
+            return None if self._copy_search().has_complete_copy() else path
+        if size > saved.size:
             if rebooted and not saved.synced:
                 self._warn(f"{path}: lines may be duplicated or missing after a power cut")
             else:
@@ -730,6 +757,7 @@ class RotatingFile:
                 last = self._position_of and line_files.last_position(fd, size, self._position_of)
                 outdated = last is not None and last > self._position
                 self._resuming = writable and (saved.appending or rebooted or outdated)
+        return None
 
     def _write_checkpoint(self, *, intent: bool = False) -> None:
         """Write the checkpoint to the next slot of the checkpoint file.

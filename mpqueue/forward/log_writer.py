@@ -7,14 +7,14 @@ stopping the log.
 
 The log file has a checkpoint, which stores the position of the last record that was written.
 
-I1  The ledger lists only records that were written to the current log. When a log is opened,
-    `LogWriter._resume` decides from its checkpoint whether it is the log that the ledger describes.
-    If so, the ledger's records after the checkpoint's position are missing. Otherwise the ledger is
-    cleared, and every queued item is written.
-I2  If the file has lost its last N lines, the last N records in the ledger are treated as missing.
-    The forwarder writes them again, or counts them as lost if it cannot. If these records have
-    fewer than N lines in total, the remaining lines are counted as lost. If the file still ends
-    with the last record, the missing lines cannot be identified, and all N are counted as lost.
+I1  The ledger covers every acked record that may have been written to the current log. Its records
+    after the checkpoint's position are missing. The forwarder writes them again, or counts them as
+    lost if it cannot. The ledger starts empty only for a log that it does not describe. If it is
+    lost or outdated, the acked items that it lacks are added as possibly written.
+I2  If the file's committed bytes have changed, writing resumes after the last record that is found
+    in the file. The number of lost lines is only a lower bound, because other programs can append
+    lines. If no record is found, all records of the file are missing, with the exceptions in
+    `LogWriter._count_suffices`. Lines that are missing before the resume point are counted as lost.
 I3  If the checkpoint is gone but the path is the same, or if an unknown file has replaced the log,
     the end of the log is compared with the records that the queue still stores. The records after
     the one that matches are missing. If none matches, every record is missing, unless the unknown
@@ -27,12 +27,12 @@ from __future__ import annotations
 
 import errno
 import os
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from itertools import takewhile
 from operator import attrgetter, itemgetter
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, BinaryIO
 
 from mpqueue._core.consumer import Item
 from mpqueue._core.forward_state import StateFile, name_of
@@ -41,9 +41,10 @@ from mpqueue._model.forward_file import LOGD_NAME
 from mpqueue._model.ledger import Change, Ledger, Position, offset_of, position_of
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.checkpoint import read_rotated
-from mpqueue._sinks.line_files import CHUNK, endings, names_of, read, summarize
+from mpqueue._sinks.line_files import CHUNK, Damage, endings, names_of, read, summarize
 from mpqueue._sinks.offsets import Offsets
 from mpqueue._sinks.rotating_file import Rewind, RotatingFile
+from mpqueue._util.descriptors import stat_first
 from mpqueue._util.plural import count
 from mpqueue.codecs.registry import require_key
 from mpqueue.exceptions import CodecError
@@ -57,6 +58,7 @@ from mpqueue.forward.sink import RecordRefused, SinkChanged, SinkRefused
 from mpqueue.pipeline import ONCE_ID
 
 _RUN = 8  # The number of consecutive records that are compared with the end of a log.
+_MIXED = "mixed"  # The ledger's notes if its records may have been written in several formats.
 _ENTRY, _BODY = itemgetter(0, 1), attrgetter("body")
 
 _UNIDENTIFIED = "that could not be rewritten, because the missing lines cannot be identified"
@@ -69,8 +71,7 @@ _EMPTIED_TWICE = (
 class LogFile:
     """A `Sink` that appends the bodies of records to a file. It stays open until `release()`."""
 
-    # If the log loses N lines, it is assumed to have lost N records. That can be too many, because
-    # a record can have several lines.
+    # Lines have no IDs, so the offset of a log that has lost lines can be too low.
     _offset_is_exact = False
 
     def __init__(self, path: str, uuid: str, **options: Any) -> None:
@@ -90,7 +91,7 @@ class LogFile:
         self,
         resume: Callable[[str, Offset], Offset],
         rewind: Rewind,
-        locate: Callable[[Offset, bytes], Offset],
+        locate: Callable[[Offset, bytes, bool], Offset],
     ) -> RotatingFile:
         """Open and lock the file. The arguments are passed to `RotatingFile`."""
         self.release()
@@ -168,11 +169,29 @@ class _Lines(Records):
         return records
 
 
+class _Ending:
+    """The last bytes of a log, in which records can be followed by other programs' lines."""
+
+    def __init__(self, data: bytes) -> None:
+        self.text = b"\n" + data
+        self._lines = set(data.split(b"\n"))
+
+    def end_of(self, body: bytes) -> int:
+        """Return the offset in `text` after the last occurrence of a record, or 0."""
+        part = (b"\n" + body)[-CHUNK // 2 :]
+        _, is_whole, line = part[:-1].rpartition(b"\n")
+        if (is_whole and line not in self._lines) or (at := self.text.rfind(part)) < 0:
+            return 0
+        return at + len(part)
+
+
 class LogWriter(Forwarder):
     """Forward a queue with any codec to a `LogFile`. `line` formats an item."""
 
     undecodable = False
     """Whether an item could not be decoded."""
+    style = "default"
+    """Identifies the format of `line`. Records that were written in another one cannot be found."""
 
     _state: StateFile
     _needs_bytes = False
@@ -185,6 +204,7 @@ class LogWriter(Forwarder):
         self._line = line
         self._records = _Lines(queue, self._offsets, line)
         self._start_over = False
+        self._state_size: int | None = None  # The size of the file `logd`, if it existed.
         self._resumed_at: Position = 0
         self._reached = True  # Also retry if the file changes during the first connection.
 
@@ -210,6 +230,8 @@ class LogWriter(Forwarder):
         return "skip"
 
     def _open_state(self) -> StateFile:
+        found = stat_first(os.path.join(self._queue.path, LOGD_NAME))
+        self._state_size = found.st_size if found else None
         self._state = StateFile(self._queue, LOGD_NAME)
         if self._start_over:
             self._clear_ledger()
@@ -251,7 +273,17 @@ class LogWriter(Forwarder):
         # The original queue may never have written them.
         if file.state.origin < origin:
             file.apply(Change(ledger.confirmed, ledger.end))
-        same_path = file.state.sink == address and ledger.confirmed > 0
+        ancestors = dict(self._offsets.ancestors)
+        if uuid in ancestors:  # The later epochs of the original queue have other items.
+            position = min(position, position_of((ancestors[uuid] + 1, 0)) - 1)
+        related = uuid == self._queue.uuid or uuid in ancestors
+        # A first run has no ledger either, so a lost ledger requires evidence of an earlier run. A
+        # run that wrote no record can leave an empty file and a checkpoint without a position.
+        has_run = self._state_size or (related and (position or self._state_size is None))
+        forgotten = bool(has_run) and not file.state.sink
+        if forgotten or (uuid == self._queue.uuid and not ledger.explains(position)):
+            position = self._extend_ledger(position if related else 0)
+        same_path = (forgotten or file.state.sink == address) and ledger.confirmed > 0
         if same_path and not uuid:  # The log's .mark file is missing or corrupt.
             ends = endings(self._file.address)
             if (first := next(ends, None)) is None:
@@ -269,27 +301,55 @@ class LogWriter(Forwarder):
                 if position < ledger.confirmed:
                     file.state = file.state._replace(receipt=-1)
                     self.lost_is_exact &= bool(found)
-        # Decide whether the ledger describes this log. If `position` is after the last confirmed
-        # record, the ledger must list it, and the checkpoint must name this queue. Otherwise the
-        # rules are looser: an unchanged path is enough even if the ledger does not list `position`,
-        # and the checkpoint may name a queue that this one was restored from.
-        recorded = ledger.kind_at(position) is not None
         own = uuid == self._queue.uuid
-        related = own or any(uuid == ancestor for ancestor, _ in self._offsets.ancestors)
-        if position <= ledger.confirmed:
-            explained = related and (recorded or same_path)
+        related |= own
+        recorded = ledger.kind_at(position) is not None
+        if related and position <= ledger.confirmed:
+            explained = recorded or same_path
+        elif own and recorded:  # The last batch was written, but not confirmed.
+            explained = True
         else:
-            explained = own and recorded
+            # Another queue or a copy of this one wrote last, so its position does not show which
+            # queued items the log has. The ledger is still needed to detect a later loss.
+            explained = (related or same_path) and file.state.receipt >= 0
+            position = ledger.confirmed
+            file.apply(Change(position, ledger.end))
         if not explained:
             rejected = file.state.rejected
             self._clear_ledger()
             file.state = file.state._replace(rejected=rejected)
+        same_style = not forgotten and file.notes in ("", self.style)
+        file.annotate(self.style if same_style or not ledger.end else _MIXED)
         # Save the current paths of the log file and the queue. If either has moved, the reconciler
         # would otherwise treat the file as a different sink.
         file.save(file.state._replace(sink=address, name=name_of(self._queue.path), origin=origin))
         file.sync()
         self._resumed_at = position if explained else 0
         return offset_of(self._resumed_at)
+
+    def _extend_ledger(self, position: Position) -> Position:
+        """Add the acked items that a lost or outdated ledger lacks, as possibly written.
+
+        `position` is the position in the log's checkpoint. Return the position to resume after.
+        """
+        file, after = self._state, self._state.ledger.confirmed
+        epoch, seq = offset_of(history.newest_resolved(self._queue))
+        if seq <= offset_of(after)[1]:
+            return position
+        if seq <= offset_of(position)[1]:  # The epoch is only an upper bound.
+            epoch = min(epoch, offset_of(position)[0])
+        elif position:
+            self._warn(
+                f"{self._file.name}: the queue's `{LOGD_NAME}` file does not show whether the "
+                "items that were acked after the log's last record belong in the log, so they "
+                "count as missing"
+            )
+        until = position_of((epoch, seq))
+        spans = history.possibly_sent(self._queue, after, until)
+        file.apply(Change(after, max(until, file.ledger.end), spans))
+        file.ledger.advance(until)
+        file.state = file.state._replace(epoch=epoch, seq=seq, offered_time=0)
+        return min(position, until)
 
     def _rotated_position(self) -> Position:
         """Return the position in a rotated checkpoint file of this queue, or 0 if there is none.
@@ -311,30 +371,30 @@ class LogWriter(Forwarder):
         file.clear()
         self._count_as_lost(lost)
 
-    def _rewind(self, last: Offset, lines: int, ending: bytes, repeated: Offset) -> Offset:
-        """Return the offset after which to resume writing to a log that has lost `lines` lines.
+    def _rewind(self, last: Offset, damage: Damage) -> Offset:
+        """Return the offset after which to resume writing to a log that was changed (I2).
 
-        `last` is the offset of the last record written, and `ending` has the log's last bytes.
-        Missing records up to the offset `repeated` were already rewritten once, so they are counted
-        as lost instead.
+        `last` is the offset of the last record written. Missing records that were already rewritten
+        once are counted as lost instead.
         """
         file, end = self._state, position_of(last)
-        # Each record has at least one line, so no more than `lines` records were lost.
-        start = file.ledger.rewind(end, lines)
-
-        def is_at_end(record: Record) -> bool:
-            return (b"\n" + ending).endswith((b"\n" + record.body)[-CHUNK:])
-
-        # If the file still ends with the last record, the lost lines cannot be identified, so
-        # rewrite nothing. That does not apply if an earlier record also matches the file's end,
-        # because the file may have been cut after that record.
-        final, earlier = self._stored(end - 1, end), self._stored(start - 1, end - 1)
-        if any(map(is_at_end, final)) and not any(map(is_at_end, earlier)):
-            start = end
-        unexplained = lines - self._count_records(start, end)
-        if unexplained > 0:
-            unexplained -= sum(each.body.count(b"\n") - 1 for each in self._stored(start, end))
-        first, start = start, max(start, min(position_of(repeated), end))
+        # Each record has at least one line, so these are the estimates for the net loss of lines
+        # and for the loss of the whole file.
+        counted = file.ledger.rewind(end, max(0, damage.lines))
+        oldest = file.ledger.rewind(end, damage.expected)
+        start, trailing = self._last_remaining(end, damage)
+        if not start:
+            start = counted if self._count_suffices(counted, end, damage) else oldest
+            unexplained = damage.lines - self._count_lines(start, end)
+        elif start == end and not trailing:
+            unexplained = damage.lines
+        elif (unexplained := damage.lines + trailing - self._count_lines(start, end)) > 0:
+            # These lines either came from another program or were removed from the middle.
+            if counted < start and not self._stores_all(counted - 1, start):
+                start = counted  # A record that is no longer stored may have had the same text.
+            absent = 0 if damage.copytruncate else self._count_absent(oldest, start)
+            unexplained = min(unexplained, absent)
+        first, start = start, max(start, min(position_of(damage.repeated), end))
         if start < file.ledger.confirmed:
             file.state = file.state._replace(receipt=-1)
         self._count_as_lost(max(0, unexplained))
@@ -342,13 +402,68 @@ class LogWriter(Forwarder):
             self._count_as_lost(self._count_records(first, start), _EMPTIED_TWICE)
         return offset_of(start)
 
-    def _locate(self, last: Offset, ending: bytes) -> Offset:
+    def _last_remaining(self, end: Position, damage: Damage) -> tuple[Position, int]:
+        """Return the position of a changed log's last record, or 0, and the lines that follow it.
+
+        If several records have the same text, select the earliest one that the line count allows.
+        """
+        ledger, ending = self._state.ledger, _Ending(damage.ending)
+        first = ledger.rewind(end, max(0, damage.lines) + damage.ending.count(b"\n"))
+        best, matches = 0, list[Position]()
+        for record in self._stored(first - 1, end) if damage.ending else ():
+            if (at := ending.end_of(record.body)) > best:
+                best, matches = at, []
+            if at == best > 0:
+                matches.append(position_of(record.offset))
+        if not matches:
+            return 0, 0
+        trailing = ending.text.count(b"\n", best)
+        lowest = ledger.rewind(end, max(0, damage.lines + (0 if damage.copytruncate else trailing)))
+        return next((each for each in matches if each >= lowest), matches[-1]), trailing
+
+    def _count_suffices(self, start: Position, end: Position, damage: Damage) -> bool:
+        """Return whether to accept that a log with no known record lacks only (start, end].
+
+        That is so after copytruncate, because no program appends to the copy. Otherwise the record
+        at `start` must be unavailable for comparison, and the later ones must either have the size
+        that the file has lost, or include one that will be reported as lost.
+        """
+        if damage.copytruncate or not damage.ending:
+            return True
+        if damage.lines <= 0 or any(self._stored(start - 1, start)):
+            return False
+        sizes = [len(each.body) for each in self._stored(start, end)]
+        return sum(sizes) == damage.size or len(sizes) < self._count_records(start, end)
+
+    def _count_lines(self, after: Position, until: Position) -> int:
+        """Count the lines of the records in (after, until], assuming one if a record is gone."""
+        extra = sum(each.body.count(b"\n") - 1 for each in self._stored(after, until))
+        return self._count_records(after, until) + extra
+
+    def _count_absent(self, after: Position, until: Position) -> int:
+        """Count the lines of the records in (after, until] that the two newest files may lack."""
+        gone, wanted = self._count_records(after, until), Counter[int]()
+        for batch in self._in_batches(self._stored(after, until)):
+            gone -= len(batch)
+            wanted.update(hash(line) for each in batch for line in each.body[:-1].split(b"\n"))
+
+        def subtract(file: BinaryIO) -> None:
+            wanted.subtract(key for line in file if (key := hash(line[:-1])) in wanted)
+
+        for name in names_of(self._file.address)[:2]:
+            read(name, subtract)
+        return gone + (+wanted).total()
+
+    def _locate(self, last: Offset, ending: bytes, backdated: bool) -> Offset:
         """Return the offset after which to resume writing if an unknown file replaced the log."""
         file, end = self._state, position_of(last)
         found = self._find(ending)
         if not found:
             is_header = b"\n" not in ending[:-1]
-            if is_header or self._stores_all(end):
+            # The search proves that the file has no record only if it covered the whole file, and
+            # every record in the format in which it was written.
+            comparable = len(ending) < CHUNK and file.notes != _MIXED
+            if not backdated and (is_header or (comparable and self._stores_all(0, end))):
                 return last
             self.lost_is_exact = False
         if found >= end:
@@ -362,38 +477,32 @@ class LogWriter(Forwarder):
     def _find(self, ending: bytes) -> Position:
         """Return the position of the last record in a file that ends with `ending`, or 0.
 
-        If several records have the text of the file's last line, the records before each one are
-        compared with the preceding lines, and the longest match wins. In a tie, the earliest record
-        wins, so that records are repeated instead of skipped.
+        Lines after the last known record are ignored. If several records have its text, the records
+        before each one are compared with the preceding lines, and the longest match wins. In a tie,
+        the earliest record wins, so that records are repeated instead of skipped.
 
         If the queue no longer stores all confirmed records, the last line may belong to one that is
         gone. A match then counts only if the preceding stored record, if any, matches too, or if
         the file contains nothing else.
         """
-        ledger, text = self._state.ledger, b"\n" + ending
+        ledger, log = self._state.ledger, _Ending(ending)
         recent: deque[bytes] = deque(maxlen=_RUN)
-        best = found = 0
-        convincing = False
+        best, found, convincing = (0, 0), 0, False
         for record in self._stored(0, ledger.end) if ending else ():
             recent.append(record.body)
-            position, run, matched = position_of(record.offset), b"", 0
-            for body in reversed(recent):
+            at, run, matched = log.end_of(record.body), b"", 0
+            for body in reversed(recent) if at else ():
                 run = body + run
-                if not text.endswith((b"\n" + run)[-CHUNK:]):
+                if not log.text.endswith((b"\n" + run)[len(log.text) - at - CHUNK :], 0, at):
                     break
                 matched += 1
-            if matched > best:
-                best, found = matched, position
+            if matched and (at, matched) > best:
+                best, found = (at, matched), position_of(record.offset)
                 convincing = matched >= min(2, len(recent)) or record.body == ending
-            elif not best and position == ledger.confirmed and b"\n" + record.body in text:
-                # The last confirmed record is in the file, but is followed by a partly written
-                # record or by another program's line.
-                found = position
-                convincing = b"".join(list(recent)[-2:]) in text
-        return found if convincing or self._stores_all(ledger.confirmed) else 0
+        return found if convincing or self._stores_all(0, ledger.confirmed) else 0
 
-    def _stores_all(self, until: Position) -> bool:
-        return sum(1 for _ in self._stored(0, until)) >= self._count_records(0, until)
+    def _stores_all(self, after: Position, until: Position) -> bool:
+        return sum(1 for _ in self._stored(after, until)) >= self._count_records(after, until)
 
     def _stored(self, after: Position, until: Position) -> Iterable[Record]:
         """Return the formatted records in (after, until] that the queue still stores."""

@@ -2,7 +2,14 @@
 
 from pathlib import Path
 
-from mpqueue._model.forward_file import LOGD_NAME, NAME, NAMES, parse_journal, unpack_header
+from mpqueue._model.forward_file import (
+    LOGD_NAME,
+    NAME,
+    NAMES,
+    PLACEHOLDER,
+    parse_journal,
+    unpack_header,
+)
 from mpqueue._util import sector_record
 from mpqueue._util.plural import count
 from mpqueue._util.queue_files import read_file
@@ -13,7 +20,7 @@ _READ_ATTEMPTS = 3  # A read can be torn if a running forwarder updates the file
 _LEDGER_LOST = {
     NAME: "so the forwarder cannot tell which acked items were sent; the next "
     "`mpqueue forward` requires --acked resend or --acked skip",
-    LOGD_NAME: "so `mpqueue logd` may repeat its last batch and cannot rewrite earlier lines",
+    LOGD_NAME: "so `mpqueue logd` may repeat records, or write items that another consumer acked",
 }
 
 
@@ -40,7 +47,7 @@ def _check_file(directory: Path, queue: str, name: str) -> list[Finding]:
 
 
 def _check_contents(data: bytes, queue: str, name: str) -> list[Finding]:
-    if not data:  # The file stays empty until the forwarder's first successful connection.
+    if data in (b"", PLACEHOLDER):  # The header needs a successful connection and free space.
         return []
     state = unpack_header(data)
     if state is None:

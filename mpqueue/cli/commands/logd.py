@@ -12,6 +12,7 @@ import logging
 import os
 import signal
 import sys
+import time
 from collections.abc import Callable, Iterator
 
 import mpqueue
@@ -87,6 +88,8 @@ def run(args: argparse.Namespace) -> int:
             on_warning=output.report,
         )
         writer = LogWriter(queue, file, line, batch=BATCH, wait=args.wait, on_warning=output.report)
+        zone = time.timezone if "asctime" in args.format and not (args.raw or args.jsonl) else 0
+        writer.style = ascii((args.format, args.raw, args.jsonl, args.one_line, zone))
         writer._reported_after = (exit_codes.Terminated,)
         writer._before_reporting = _finalize_status
         try:

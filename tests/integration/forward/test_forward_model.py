@@ -2,17 +2,14 @@
 
 Hypothesis runs the real forwarder on a real queue against an in-memory broker. It combines broker
 rollbacks, outages, kills, power cuts, restored backups, option changes, changes of the address or
-name, and the loss or rollback of the state file. A second model runs the writer of logd on a real
-file.
+name, and the loss or rollback of the state file.
 """
 
 from __future__ import annotations
 
 import contextlib
-import gzip
 import itertools
 import os
-import shutil
 import tempfile
 from collections.abc import Iterator, Sequence
 from functools import partial
@@ -21,7 +18,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from hypothesis import Phase, example, given, settings
+from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
 import mpqueue
@@ -41,7 +38,6 @@ from mpqueue.forward import (
     SinkUnavailable,
     Source,
 )
-from mpqueue.forward.log_writer import LogFile, LogWriter
 
 SMALL = {"segment_size": 1 << 16}
 RETAINED = [{"retain": 3600}, {**SMALL, "retain": 3600}]
@@ -676,111 +672,4 @@ def test_a_dead_letter_that_is_presumed_sent_is_not_reported_as_an_exact_loss() 
     with simulation({"retain": 3600}) as world:
         world.put(["far", "now", "bad", "now"], 20_000)
         world.power_cut(10, 1, "header", undo_acks=True, records=0)
-        world.verify()
-
-
-class LogWorld(World):
-    """A queue that retains its items and the file to which logd writes them."""
-
-    copied = False
-
-    @property
-    def state_file(self) -> Path:
-        return self.paths[-1] / forward_file.LOGD_NAME
-
-    @property
-    def log(self) -> Path:
-        return self.directory / "log"
-
-    def lines(self) -> list[bytes]:
-        return [line for line in self.log.read_bytes().split() if len(line) == LABEL]
-
-    def write(self, kill_at: int = 0) -> None:
-        self.faults, self.steps = {kill_at: "kill"}, 0
-        file = LogFile(str(self.log), self.queue.uuid, synced=False)
-        writer = LogWriter(self.queue, file, lambda item: item.value + b"\n", batch=3)
-        try:
-            writer.run(once=True)
-        except Killed:
-            self.state_file.write_bytes(self.at_kill)
-        # A copy's ledger cannot identify lost lines if the original wrote to the file last.
-        # No ledger can identify a torn line that is lost later.
-        assert self.copied or not writer.lost or not self.exact
-        self.lost += writer.lost
-
-    def shorten(self, size: int, replace: bool) -> None:
-        """Truncate the file or replace it with an older copy. Its first line remains."""
-        self.write()
-        text = self.log.read_bytes()
-        self.exact &= size % (LABEL + 1) == 0  # A torn line is later counted as a record.
-        if replace:
-            self.log.unlink()
-        self.log.write_bytes(text[: LABEL + 1 + size])
-
-    def rotate(self) -> None:
-        self.write()
-        self.consumed.update(self.lines())
-        self.log.rename(self.directory / "moved")
-
-    def empty(self, with_mark: bool) -> None:
-        """Remove all lines without leaving a copy."""
-        self.write()
-        self.log.write_bytes(b"")
-        if with_mark and not self.copied:  # The ledger of a copy does not list the earlier lines.
-            for path in self.directory.glob("log*"):
-                path.unlink()
-
-    def copy_and_truncate(self) -> None:
-        """Rotate to a compressed copy that lacks the lines written during the rotation."""
-        self.write()
-        self.consumed.update(self.lines())
-        (self.directory / "log.1.gz").write_bytes(gzip.compress(self.log.read_bytes()))
-        self.put(["now"] * 2, 0)
-        self.write()
-        self.log.write_bytes(b"")
-
-    def use_copy(self, size: int, kill_at: int) -> None:
-        """Switch to a copy of the queue after the original has written lines that were lost."""
-        self.put(["now"] * 3, 0)
-        self.queue.close()
-        copy = shutil.copytree(self.paths[-1], self.directory / f"copy{len(self.paths)}")
-        self.queue = mpqueue.Queue(self.paths[-1])
-        self.write()
-        os.truncate(self.log, max(LABEL + 1, self.log.stat().st_size - size))
-        self.queue.close()
-        self.paths.append(copy)
-        self.queue = mpqueue.Queue(copy)
-        self.exact, self.copied = False, True
-        self.write(kill_at)
-
-    def verify(self) -> None:
-        self.write()
-        lines = self.lines()
-        written = {*lines, *self.consumed}
-        assert written <= set(self.accepted)
-        assert len(set(self.accepted) - written) <= self.lost
-        assert not self.exact or len(lines) == len(set(lines))
-
-
-LOG_EVENT = st.one_of(
-    event("write", st.integers(1, 6)),
-    event("shorten", st.sampled_from([0, 4, 9, 27]), st.booleans()),
-    event("use_copy", st.sampled_from([13, 27, 90]), st.integers(0, 3)),
-    event("rotate"),
-    event("empty", st.booleans()),
-    event("copy_and_truncate"),
-    event("reboot"),
-)
-
-
-@settings(max_examples=10, phases=[Phase.explicit, Phase.generate])
-@given(st.lists(LOG_EVENT, min_size=2, max_size=4))
-@example([("use_copy", 27, 2)])
-@example([("copy_and_truncate",)])
-@example([("shorten", 9, True), ("use_copy", 90, 0)])
-def test_logd_writes_every_item(events: list[tuple[Any, ...]]) -> None:
-    with simulation({**SMALL, "retain": 3600}, LogWorld) as world:
-        for name, *arguments in events:
-            world.put(["now"] * 4, 0)
-            getattr(world, name)(*arguments)
         world.verify()

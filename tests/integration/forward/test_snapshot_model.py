@@ -28,11 +28,11 @@ from test_forward_model import (
     ROUND,
     SMALL,
     Broker,
-    LogWorld,
     World,
     event,
     simulation,
 )
+from test_logd_model import LogWorld
 
 
 class RecordingBroker(Broker):

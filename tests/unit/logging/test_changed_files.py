@@ -383,3 +383,31 @@ def test_logd_explains_a_copytruncate_that_loses_nothing(
     assert "rotated copy ends 2 lines early" in stderr
     assert "will be written again" in stderr
     assert "2 records were written again" in stderr and "possibly lost" not in stderr
+
+
+@pytest.mark.parametrize(("left", "expected"), [("0234#", "0234#5"), ("023", "02345")])
+def test_a_change_at_the_end_does_not_hide_a_gap(
+    spool: Path, out: Path, left: str, expected: str
+) -> None:
+    _write(spool, out, "01234")
+    out.write_text("\n".join(left) + "\n")
+    assert (_write(spool, out, "5"), _text(out)) == (exit_codes.CORRUPT, expected)
+
+
+def test_lines_from_before_a_deleted_ledger_are_rewritten(spool: Path, out: Path) -> None:
+    _write(spool, out, "012")
+    (spool / "logd").unlink()
+    _write(spool, out, "3")
+    os.truncate(out, 2)
+    assert (_write(spool, out, "4"), _text(out)) == (exit_codes.OK, "01234")
+
+
+def test_a_line_that_is_appended_just_before_a_batch_is_not_damage(
+    out: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with RotatingFile(out, "q", synced=False, rewind=lambda *_: pytest.fail("rewound")) as file:
+        write = file._write_all
+        monkeypatch.setattr(file, "_write_all", lambda data: write(b"other\n" + data))
+        for seq in (1, 2):
+            file.write([((1, seq), b"%d\n" % seq)])
+            file.refresh()

@@ -490,7 +490,7 @@ def test_lost_lines_are_rewritten(spool: Path, tmp_path: Path, loss: str, change
     assert list(_lines(logs / "out")) == list("01234")
 
 
-@pytest.mark.parametrize("change", ["another log", "ledger deleted", "another queue"])
+@pytest.mark.parametrize("change", ["another log", "another queue"])
 def test_lost_lines_that_are_not_in_the_ledger_are_counted(
     spool: Path, tmp_path: Path, change: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -498,8 +498,6 @@ def test_lost_lines_that_are_not_in_the_ledger_are_counted(
     _write(spool, file, "012")
     if change == "another log":
         _write(spool, tmp_path / "other", "abc")
-    elif change == "ledger deleted":
-        (spool / "logd").unlink()
     else:
         spool = tmp_path / "second"
     _write(spool, file, "3")

@@ -389,7 +389,7 @@ def test_a_rotated_copy_is_recognized_by_its_first_line(
 ) -> None:
     methods = {
         "position_of": lambda line: (1, int(line)) if line else None,
-        "rewind": lambda last, lines, ending, repeated: (1, last[1] - lines),
+        "rewind": lambda last, damage: (1, last[1] - damage.lines),
     }
     path, options = tmp_path / "out", {method: methods[method]}
     file = _open(path, **options)
