@@ -620,8 +620,8 @@ class RotatingFile:
         replaced = self._saved is None or self._saved.is_replaced_by(self._fd)
         older = self._saved and line_files.is_backdated(os.fstat(self._fd), self._saved.mtime)
         self.was_restored |= replaced and is_copy
-        if self._rewind is not None:
-            self._count_lines(self._fd, size, same_inode, self._rewind)
+        if self._rewind and not self._count_lines(self._fd, size, same_inode, self._rewind):
+            return  # Keep the old state, so that the next check looks for a rotated copy.
         self._size, self._head, self._tail = size, head, tail
         if self._tail and not self._tail.endswith(b"\n"):
             self._write_all(b"\n")
@@ -652,17 +652,21 @@ class RotatingFile:
         self._position = min(self._position, last or (self._start if is_copy else self._position))
         return last is not None
 
-    def _count_lines(self, fd: int, size: int, same_inode: bool, rewind: Rewind) -> None:
-        """Count the lines in the first `size` bytes, and arrange to rewrite any lost ones."""
+    def _count_lines(self, fd: int, size: int, same_inode: bool, rewind: Rewind) -> bool:
+        """Count the lines and handle a loss. Return False if the file has just been emptied."""
         intact = same_inode and self._lines and bytes_before(fd, self._size) == self._tail
         start, lines = (self._size, self._lines) if intact and size >= self._size else (0, 0)
         for at in range(start, size, CHUNK):
             lines += os.pread(fd, min(CHUNK, size - at), at).count(b"\n")
-        head, ending = read_head(fd), bytes_before(fd, size, CHUNK)
+        ending = bytes_before(fd, size, CHUNK)
         changed = lines < self._lines or not (start or self._has_tail(fd))
+        head = read_head(fd)  # Read this last, so that it reveals a truncation during the count.
+        if same_inode and self._lines and self.position and not self._head.matches(head):
+            return False
         if changed and self._head.matches(head):
             self._handle_damage(lines, size, ending, rewind)
         self._lines, self._head = lines, head
+        return True
 
     def _handle_damage(
         self, lines: int, size: int, ending: bytes, rewind: Rewind, repeated: Position = (0, 0)

@@ -411,3 +411,20 @@ def test_a_line_that_is_appended_just_before_a_batch_is_not_damage(
         for seq in (1, 2):
             file.write([((1, seq), b"%d\n" % seq)])
             file.refresh()
+
+
+def test_logd_notices_a_copytruncate_while_it_counts_appended_lines(
+    spool: Path, out: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def empty_and_count(*arguments: Any) -> bool:
+        monkeypatch.setattr(RotatingFile, "_count_lines", count_lines)
+        os.truncate(out, 0)
+        return count_lines(*arguments)
+
+    count_lines = RotatingFile._count_lines
+    _write(spool, out, "01")
+    shutil.copy(out, f"{out}.1")
+    _write(spool, out, "23")
+    out.write_text(out.read_text() + "#\n")
+    monkeypatch.setattr(RotatingFile, "_count_lines", empty_and_count)
+    assert (_write(spool, out, "4"), _text(out)) == (exit_codes.OK, "234")
