@@ -388,6 +388,8 @@ class LogWriter(Forwarder):
             unexplained = damage.lines - self._count_lines(start, end)
         elif start == end and not trailing:
             unexplained = damage.lines
+            if damage.copytruncate:  # The copy may lack only the lines of another program.
+                unexplained = min(unexplained, self._count_absent(oldest, end, files=3))
         elif (unexplained := damage.lines + trailing - self._count_lines(start, end)) > 0:
             # These lines either came from another program or were removed from the middle.
             if counted < start and not self._stores_all(counted - 1, start):
@@ -440,8 +442,8 @@ class LogWriter(Forwarder):
         extra = sum(each.body.count(b"\n") - 1 for each in self._stored(after, until))
         return self._count_records(after, until) + extra
 
-    def _count_absent(self, after: Position, until: Position) -> int:
-        """Count the lines of the records in (after, until] that the two newest files may lack."""
+    def _count_absent(self, after: Position, until: Position, files: int = 2) -> int:
+        """Count the lines of the records in (after, until] that the newest files may lack."""
         gone, wanted = self._count_records(after, until), Counter[int]()
         for batch in self._in_batches(self._stored(after, until)):
             gone -= len(batch)
@@ -450,7 +452,7 @@ class LogWriter(Forwarder):
         def subtract(file: BinaryIO) -> None:
             wanted.subtract(key for line in file if (key := hash(line[:-1])) in wanted)
 
-        for name in names_of(self._file.address)[:2]:
+        for name in names_of(self._file.address)[:files]:
             read(name, subtract)
         return gone + (+wanted).total()
 
@@ -463,7 +465,8 @@ class LogWriter(Forwarder):
             # The search proves that the file has no record only if it covered the whole file, and
             # every record in the format in which it was written.
             comparable = len(ending) < CHUNK and file.notes != _MIXED
-            if not backdated and (is_header or (comparable and self._stores_all(0, end))):
+            may_be_new = not backdated and b"\n" in ending  # A fragment can be a torn record.
+            if may_be_new and (is_header or (comparable and self._stores_all(0, end))):
                 return last
             self.lost_is_exact = False
         if found >= end:

@@ -225,6 +225,7 @@ def _play(events: list[tuple[Any, ...]], noisy: bool) -> int:
 @given(st.lists(LOG_EVENT, min_size=2, max_size=4), st.booleans())
 @example([("use_copy", 27, 2)], False)
 @example([("copy_and_truncate",)], False)
+@example([("use_rotated", True, 0), ("empty", False), ("shorten", 0, True)], False)
 @example([("shorten", 9, True), ("use_copy", 90, 0)], False)
 def test_logd_writes_every_item(events: list[tuple[Any, ...]], noisy: bool) -> None:
     _play(events, noisy)

@@ -428,3 +428,15 @@ def test_logd_notices_a_copytruncate_while_it_counts_appended_lines(
     out.write_text(out.read_text() + "#\n")
     monkeypatch.setattr(RotatingFile, "_count_lines", empty_and_count)
     assert (_write(spool, out, "4"), _text(out)) == (exit_codes.OK, "234")
+
+
+@pytest.mark.parametrize(("copy", "code"), [("0\n1\n2\n", 0), ("0\n2\n", exit_codes.CORRUPT)])
+def test_copytruncate_may_drop_the_lines_of_another_program(
+    spool: Path, out: Path, copy: str, code: int
+) -> None:
+    _write(spool, out, "012")
+    Path(f"{out}.1").write_text(copy)
+    out.write_text(out.read_text() + "#\n")
+    _write(spool, out, "")
+    os.truncate(out, 0)
+    assert (_write(spool, out, "3"), _text(out)) == (code, "3")
