@@ -87,6 +87,8 @@ class Span(NamedTuple):
         if first > last:
             return []
         width = (last - first & _SEQ_MASK) + 1
+        if first & _SEQ_MASK == (last & _SEQ_MASK) + 1:
+            width = 0  # The part crosses an epoch boundary, but contains no sequence number.
         return [Span(first, last, min(self.records, width), self.kind)]
 
 

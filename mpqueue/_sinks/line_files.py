@@ -112,11 +112,12 @@ class Contents(NamedTuple):
 class Damage(NamedTuple):
     """How a file differs from its checkpoint. Appended lines can make the differences negative."""
 
+    head: Head
     expected: int  # The number of lines in the checkpoint.
     lines: int  # The net number of lines that the file has lost.
     size: int  # The net number of bytes that the file has lost.
     ending: bytes  # The last CHUNK bytes of the file.
-    copytruncate: bool = False  # Whether the file is a short copy of one that was then emptied.
+    copytruncate: bool = False  # Whether the file is a copy of one that was then emptied.
     repeated: Position = (0, 0)  # The entries up to this position were already rewritten once.
 
 

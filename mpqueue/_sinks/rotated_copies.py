@@ -57,7 +57,7 @@ class CopySearch(NamedTuple):
             return self._search_directory() or Fate.DELETED
         if has_start:
             return Fate.ROTATED if has_all or self.has_complete_copy() else Fate.IN_PLACE
-        return self._search_directory() or Fate.NOT_FOUND
+        return self._search_directory(emptied=is_current(self.path, file)) or Fate.NOT_FOUND
 
     def has_complete_copy(self) -> bool:
         """Return whether a rotated file has the first line and the tail."""
@@ -73,7 +73,7 @@ class CopySearch(NamedTuple):
         tail = line_files.bytes_before(file.fileno(), self.size)
         return True, _native.xxh64(tail) == self.tail_hash
 
-    def _search_directory(self) -> Fate | Contents | None:
+    def _search_directory(self, *, emptied: bool = False) -> Fate | Contents | None:
         """Look for a complete copy, and otherwise for the newest file that has the first line."""
         for _ in range(2):  # A copy can be renamed or compressed during the first search.
             if self.has_complete_copy():
@@ -85,10 +85,10 @@ class CopySearch(NamedTuple):
                     return Fate.IN_PLACE
                 # If entries do not contain their positions, unrelated files can have the same first
                 # line. A file without the tail then counts as a copy only if it is shorter, or was
-                # modified after the checkpoint.
+                # modified after the checkpoint, or the original was emptied as by copytruncate.
                 shorter = found.size < self.size or found.lines < self.lines
                 newer = (status := stat_first(name)) and status.st_mtime_ns >= self.saved_ns
-                if self.position_of or shorter or newer:
+                if self.position_of or shorter or newer or emptied:
                     return found
         return None
 

@@ -439,7 +439,7 @@ class RotatingFile:
             or (self._rewind and not self._has_tail(self._fd))
         ):
             self._check_changes()
-            self._adopt(named.st_size, same_inode=True)
+            self._adopt(os.fstat(self._fd).st_size, same_inode=True)
         else:
             return
         self._write_checkpoint()
@@ -524,8 +524,8 @@ class RotatingFile:
                     "normal with logrotate's copytruncate; restoring the rest from the queue"
                 )
             size = self._end[0] - copy.size
-            copied = min(missing, size) > 0 and rotated_copies.is_current(self.path, self._file)
-            damage = line_files.Damage(self._lines, missing, size, copy.ending, copied)
+            copied = rotated_copies.is_current(self.path, self._file)
+            damage = line_files.Damage(self._head, self._lines, missing, size, copy.ending, copied)
             self._move_back(self._rewind(self._position, damage))
 
     def _handle_missing_copy(self, *, known_loss: bool) -> None:
@@ -675,7 +675,7 @@ class RotatingFile:
         if (lost := self._lines - lines) > 0:
             self._warn(f"{self.path}: the file has lost {count(lost, 'line')}")
         if self._lines:
-            damage = line_files.Damage(self._lines, lost, self._end[0] - size, ending)
+            damage = line_files.Damage(self._head, self._lines, lost, self._end[0] - size, ending)
             self._move_back(rewind(self._position, damage._replace(repeated=repeated)))
         self._lines, self._end = lines, (size, _native.xxh64(ending[-TAIL:]))
 

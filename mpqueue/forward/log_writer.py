@@ -41,7 +41,7 @@ from mpqueue._model.forward_file import LOGD_NAME
 from mpqueue._model.ledger import Change, Ledger, Position, offset_of, position_of
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.checkpoint import read_rotated
-from mpqueue._sinks.line_files import CHUNK, Damage, endings, names_of, read, summarize
+from mpqueue._sinks.line_files import CHUNK, Damage, endings, head_of, names_of, read, summarize
 from mpqueue._sinks.offsets import Offsets
 from mpqueue._sinks.rotating_file import Rewind, RotatingFile
 from mpqueue._util.descriptors import stat_first
@@ -385,16 +385,19 @@ class LogWriter(Forwarder):
         start, trailing = self._last_remaining(end, damage)
         if not start:
             start = counted if self._count_suffices(counted, end, damage) else oldest
+            if damage.copytruncate and start > oldest:
+                # The copy can end with lines that were appended just before the last batch.
+                start = file.ledger.rewind(start, self._count_absent(oldest, start, damage)[0])
             unexplained = damage.lines - self._count_lines(start, end)
         elif start == end and not trailing:
             unexplained = damage.lines
             if damage.copytruncate:  # The copy may lack only the lines of another program.
-                unexplained = min(unexplained, self._count_absent(oldest, end, files=3))
+                unexplained = min(unexplained, sum(self._count_absent(oldest, end, damage)))
         elif (unexplained := damage.lines + trailing - self._count_lines(start, end)) > 0:
             # These lines either came from another program or were removed from the middle.
             if counted < start and not self._stores_all(counted - 1, start):
                 start = counted  # A record that is no longer stored may have had the same text.
-            absent = 0 if damage.copytruncate else self._count_absent(oldest, start)
+            absent = 0 if damage.copytruncate else sum(self._count_absent(oldest, start, damage))
             unexplained = min(unexplained, absent)
         first, start = start, max(start, min(position_of(damage.repeated), end))
         if start < file.ledger.confirmed:
@@ -420,17 +423,17 @@ class LogWriter(Forwarder):
         if not matches:
             return 0, 0
         trailing = ending.text.count(b"\n", best)
-        lowest = ledger.rewind(end, max(0, damage.lines + (0 if damage.copytruncate else trailing)))
+        lowest = ledger.rewind(end, max(0, damage.lines + trailing))
         return next((each for each in matches if each >= lowest), matches[-1]), trailing
 
     def _count_suffices(self, start: Position, end: Position, damage: Damage) -> bool:
         """Return whether to accept that a log with no known record lacks only (start, end].
 
-        That is so after copytruncate, because no program appends to the copy. Otherwise the record
+        That is so for a short copy by copytruncate, which the caller checks. Otherwise the record
         at `start` must be unavailable for comparison, and the later ones must either have the size
         that the file has lost, or include one that will be reported as lost.
         """
-        if damage.copytruncate or not damage.ending:
+        if (damage.copytruncate and damage.lines > 0) or not damage.ending:
             return True
         if damage.lines <= 0 or any(self._stored(start - 1, start)):
             return False
@@ -442,19 +445,26 @@ class LogWriter(Forwarder):
         extra = sum(each.body.count(b"\n") - 1 for each in self._stored(after, until))
         return self._count_records(after, until) + extra
 
-    def _count_absent(self, after: Position, until: Position, files: int = 2) -> int:
-        """Count the lines of the records in (after, until] that the newest files may lack."""
+    def _count_absent(self, after: Position, until: Position, damage: Damage) -> tuple[int, int]:
+        """Search the newest files for the records in (after, until].
+
+        Return the number of lines that are absent, and of records that the queue no longer stores.
+        """
         gone, wanted = self._count_records(after, until), Counter[int]()
+        started = False
         for batch in self._in_batches(self._stored(after, until)):
             gone -= len(batch)
-            wanted.update(hash(line) for each in batch for line in each.body[:-1].split(b"\n"))
+            for each in batch:
+                if not started and (started := damage.head.matches(head_of(each.body))):
+                    wanted.clear()  # The earlier records belong to an older file.
+                wanted.update(map(hash, each.body[:-1].split(b"\n")))
 
         def subtract(file: BinaryIO) -> None:
             wanted.subtract(key for line in file if (key := hash(line[:-1])) in wanted)
 
-        for name in names_of(self._file.address)[:files]:
+        for name in names_of(self._file.address)[: 3 if damage.copytruncate else 2]:
             read(name, subtract)
-        return gone + (+wanted).total()
+        return (+wanted).total(), gone
 
     def _locate(self, last: Offset, ending: bytes, backdated: bool) -> Offset:
         """Return the offset after which to resume writing if an unknown file replaced the log."""

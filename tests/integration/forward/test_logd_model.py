@@ -28,7 +28,7 @@ class LogWorld(World):
     """A queue that retains its items and the file to which logd writes them."""
 
     copied = emptied = False
-    erased = 0  # The lines from other programs that were erased together with every record.
+    erased = 0  # The lines from other programs that logd may count as lost records.
     foreign = 0  # The number of lines from other programs.
     noisy = False  # Whether the warnings go to the log, as with `2>>log`.
     suffix = b"\n"  # The format of the lines.
@@ -81,7 +81,7 @@ class LogWorld(World):
         if replace:
             self.log.unlink()
         self.log.write_bytes(text[: LABEL + 1 + size])
-        self.erased += 0 if self.lines() else text.count(b"-")
+        self.erased += 0 if self.lines() and not self.consumed else text.count(b"-")
 
     def rotate(self) -> None:
         self.write()
@@ -224,7 +224,9 @@ def _play(events: list[tuple[Any, ...]], noisy: bool) -> int:
 @settings(max_examples=size(20, full=300), phases=[Phase.explicit, Phase.generate])
 @given(st.lists(LOG_EVENT, min_size=2, max_size=4), st.booleans())
 @example([("use_copy", 27, 2)], False)
+@example([("reboot",), ("revert_log", "corrupt", False), ("shorten", 27, True)], False)
 @example([("copy_and_truncate",)], False)
+@example([("rotate",), ("hide_loss", 9, False), ("shorten", 0, False)], False)
 @example([("use_rotated", True, 0), ("empty", False), ("shorten", 0, True)], False)
 @example([("shorten", 9, True), ("use_copy", 90, 0)], False)
 def test_logd_writes_every_item(events: list[tuple[Any, ...]], noisy: bool) -> None:

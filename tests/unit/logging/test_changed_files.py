@@ -440,3 +440,16 @@ def test_copytruncate_may_drop_the_lines_of_another_program(
     _write(spool, out, "")
     os.truncate(out, 0)
     assert (_write(spool, out, "3"), _text(out)) == (code, "3")
+
+
+@pytest.mark.parametrize("others", [1, 4])
+def test_uncounted_lines_in_a_copy_do_not_replace_a_batch(
+    spool: Path, out: Path, others: int
+) -> None:
+    """Lines are appended and copied just before a batch, which is then erased."""
+    out.write_text("#\n")
+    _write(spool, out, "012")
+    Path(f"{out}.1").write_text("#\n" + "+\n" * others)
+    os.utime(f"{out}.1", (0, 0))
+    os.truncate(out, 0)
+    assert (_write(spool, out, "3"), _text(out)) == (exit_codes.OK, "0123")
