@@ -32,7 +32,7 @@ from mpqueue._core.consumer import Consumer, Item
 from mpqueue._core.queue import Queue
 from mpqueue._native import BatchLoop, body_of, interrupts
 from mpqueue._sinks import database
-from mpqueue._sinks.commit_counters import CommitCounters
+from mpqueue._sinks.commit_counters import CommitCounters, counter_table_definition
 from mpqueue._sinks.database import Connection, DatabaseRolledBack, TransactionError, WeakDurability
 from mpqueue._util import log, uncommitted
 from mpqueue._util.yield_check import refuse_yield
@@ -101,7 +101,9 @@ class Inbox:
     Args:
         connection: A sqlite3 or synchronous psycopg 3 connection that is not in a transaction.
         consumer: The consumer that reserves the items.
-        table: The marker table, which is created if necessary.
+        table: The marker table, which is created if necessary. A second table, whose name has the
+            suffix `_commit_counters`, is used to detect a rollback of the database. If the inbox
+            cannot create or use that table, it logs a warning and works without detection.
         keep: The minimum number of seconds to keep the marker of an item with a `once-id` header,
             or a marker left by a consumer that crashed. Such a marker also stays while a duplicate
             of its item is queued. Other markers can be removed sooner.
@@ -162,6 +164,7 @@ class Inbox:
             "PRIMARY KEY (queue, id))",
             self._database.index(table, "queue, settled_below"),
             self._database.index(table, "queue, marked_at"),
+            counter_table_definition(name),
         )
         self._reported_rollback = False
         self._counters: CommitCounters | None = None

@@ -1,19 +1,24 @@
 """Detect that the database of an inbox has lost committed transactions.
 
-Each transaction advances a *commit counter*, which is a row of the inbox table. After the commit,
-the counter is copied to a file in the queue directory. The forwarder's ledger does not apply here,
-because it requires a sink that stores items in order, whereas an inbox commits them in any order.
+Each transaction advances a *commit counter*, which is a row of the *counter table*. After the
+commit, the counter is copied to a file in the queue directory. The forwarder's ledger does not
+apply here, because it requires a sink that stores items in order, whereas an inbox commits them in
+any order. The counters are not in the inbox table, because an application may have given that table
+partitions, policies or privileges that suit only markers.
 
 I1  A copy is written only after its commit. A crash or a restore of the queue can make the copy
     older or invalid, but never newer. A row that is older than its copy therefore proves a loss.
 I2  A row that is older than its copy is never advanced, so later commits cannot hide the loss.
 I3  Concurrent transactions use different counters. A shared row would make them wait for each
     other, or fail under PostgreSQL's stricter isolation levels.
-I4  The file is named after the address at which the table was first used, and the rows store that
-    name. The file is therefore found if the database has moved, or if it has lost all of the rows.
-I5  A row's ID is the counter's ID followed by its time, so it changes with each commit. While a
+I4  The file is named after the `Database.address()` at which the table was first used, and the rows
+    store that name. The file is therefore found if the database has moved, or if it has lost all of
+    the rows. A missing table counts as an empty one.
+I5  A row's primary key includes the counter's time, so it changes with each commit. While a
     snapshot is open, as during pg_dump, PostgreSQL visits every row version that has had the
     requested key. A constant key would make each transaction slower than the previous one.
+I6  An inbox that cannot create or fully use the table stops using both the rows and the copies. Its
+    commits therefore neither look like a loss to other inboxes nor hide one from them.
 """
 
 from __future__ import annotations
@@ -35,12 +40,19 @@ from mpqueue._util import descriptors, log, sector_record
 from mpqueue._util.plural import count
 from mpqueue._util.queue_files import open_file, read_file
 
-# The `marked_at` of a counter is in the year 9999, so that deleting old markers does not remove it.
-_MARKED_AT = 253_400_000_000
+# An inbox table's name has at most 31 characters, so the result fits PostgreSQL's limit of 63.
+_SUFFIX = "_commit_counters"
+_PRIVILEGES = ("SELECT", "INSERT", "UPDATE", "DELETE")
 
 # The owner of each counter that a transaction is using, by counter ID. Other processes need not be
 # excluded, because a queue has only one consumer.
 _owners: dict[str, object] = {}
+# The database address and the name of each unusable counter table that was reported in a warning.
+_reported: set[tuple[str, str]] = set()
+
+
+class _Unusable(Exception):
+    """The current role does not have full access to the counter table."""
 
 
 class _Counter(NamedTuple):
@@ -53,21 +65,48 @@ class _Counter(NamedTuple):
         return _Counter(self.items + items, max(self.time + 1, time.time_ns() // 1000))
 
 
-class CommitCounters:
-    """The commit counters of one queue in one inbox table."""
+def _counter_table(inbox_table: str) -> str:
+    """Append the suffix to the SQL name of an inbox table, inside the quotes if it has any."""
+    return f'{inbox_table[:-1]}{_SUFFIX}"' if inbox_table.endswith('"') else inbox_table + _SUFFIX
 
-    def __init__(self, database: Database, table: str, queue: Queue[Any]) -> None:
-        self._database, self._table, self._directory = database, table, Path(queue.path)
+
+def counter_table_definition(inbox_table: str) -> str:
+    """Return the statement that creates the counter table for an inbox table."""
+    return (
+        f"CREATE TABLE IF NOT EXISTS {_counter_table(inbox_table)} (queue TEXT NOT NULL, "
+        "id TEXT NOT NULL, items BIGINT NOT NULL, advanced_at_us BIGINT NOT NULL, "
+        "PRIMARY KEY (queue, id, advanced_at_us))"
+    )
+
+
+def _is_refusal(error: Exception) -> bool:
+    """Return whether an error means that the table is missing or that access to it is denied."""
+    return (
+        isinstance(error, _Unusable)
+        or getattr(error, "sqlite_errorcode", 0) in (sqlite3.SQLITE_ERROR, sqlite3.SQLITE_AUTH)
+        # Class 42 is an access rule violation, and class P0 is an error that a trigger raised.
+        or str(getattr(error, "sqlstate", "")).startswith(("42", "P0"))
+    )
+
+
+class CommitCounters:
+    """The commit counters of one queue for one inbox table."""
+
+    def __init__(self, database: Database, inbox_table: str, queue: Queue[Any]) -> None:
+        self._database, self._directory = database, Path(queue.path)
+        self._inbox_table, self._table = inbox_table, _counter_table(inbox_table)
         # A restored backup has a new UUID, so it ignores the files that the original left behind.
-        self._key = f"commits/{queue.uuid}"
+        self._key = queue.uuid
         self._insert = (
-            f"INSERT INTO {table} (queue, id, seq, settled_below, marked_at) "
-            f"VALUES (?, ?, ?, ?, {_MARKED_AT})"
+            f"INSERT INTO {self._table} (queue, id, items, advanced_at_us) VALUES (?, ?, ?, ?)"
         )
-        address = os.fsencode(f"{queue.uuid} {database.address()} {table}")
-        # There are several names only if the first connections used different addresses.
-        names = {counter_id.partition("/")[0] for counter_id in self._read_rows()}
-        self._names = sorted(names) or [f"inbox-{xxh64(address):016x}"]
+        self._enabled = True
+        address = os.fsencode(f"{queue.uuid} {database.address()} {inbox_table}")
+        self._names = [f"inbox-{xxh64(address):016x}"]
+        with self._disabling_if_refused():
+            # There are several names only if the first connections used different addresses.
+            if names := {counter_id.partition("/")[0] for counter_id in self._read_rows()}:
+                self._names = sorted(names)
 
     def check(self) -> None:
         """Raise DatabaseRolledBack if any counter is older than its copy.
@@ -75,13 +114,13 @@ class CommitCounters:
         If the connection cannot begin a transaction now, a loss is left for a later call (I2).
         """
         copies = self._read_copies()  # Read them first, because other threads may be committing.
-        if self._find_loss(copies, self._read_rows()) is None:
+        if self._current_loss(copies) is None:
             return
         # The connection may have read an old snapshot. A new transaction that has written cannot.
         try:
             with contextlib.suppress(TransactionError), self._database.transaction():
-                self._database.run(f"DELETE FROM {self._table} WHERE 0 = 1")
-                if error := self._find_loss(copies, self._read_rows()):
+                self._database.run(f"DELETE FROM {self._inbox_table} WHERE 0 = 1")
+                if error := self._current_loss(copies):
                     raise error
         except sqlite3.OperationalError as failure:
             if not is_locked(failure):
@@ -89,7 +128,24 @@ class CommitCounters:
 
     @contextlib.contextmanager
     def transaction(self, items: int, before_commit: Callable[[], None]) -> Iterator[None]:
-        """Run `Database.transaction()`, and add the number `items` to a counter."""
+        """Run `Database.transaction()`, and add the positive number `items` to a counter."""
+        if self._enabled:
+            entered = False
+            try:
+                with self._counted_transaction(items, before_commit):
+                    entered = True
+                    yield
+                return
+            except Exception as error:
+                if entered or not _is_refusal(error):
+                    raise
+                self.check()  # A restore may have removed the table.
+                self._disable(error)
+        with self._database.transaction(before_commit):
+            yield
+
+    @contextlib.contextmanager
+    def _counted_transaction(self, items: int, before_commit: Callable[[], None]) -> Iterator[None]:
         owner = object()
         for number in itertools.count():
             counter_id = f"{self._names[0]}/{number}"
@@ -99,6 +155,7 @@ class CommitCounters:
             copies = self._read_copies()
             if (last := copies.get(counter_id)) is None:
                 self._database.require_idle()
+                self._create_table()
                 last = self._read_rows().get(counter_id, _Counter())
             with self._database.transaction(before_commit):
                 counter = self._advance(counter_id, last, items, copies)
@@ -121,6 +178,68 @@ class CommitCounters:
             with descriptors.directory(self._directory) as directory:
                 os.fsync(directory)
 
+    def _create_table(self) -> None:
+        """Add the counter table to an existing inbox table if necessary.
+
+        The constructor cannot do this, because the application may have a transaction open then.
+        """
+        if not self._table_exists():
+            with self._database.transaction():
+                if self._database.kind == "postgres":  # Concurrent CREATE statements can fail.
+                    sql = "SELECT pg_advisory_xact_lock(hashtext(?))"
+                    self._database.run(sql, [f"mpqueue {self._table}"])
+                self._database.run(counter_table_definition(self._inbox_table))
+
+    def _table_exists(self) -> bool:
+        """Return whether the counter table exists. Raise _Unusable if access to it is limited.
+
+        Trying a statement instead could abort the application's transaction, and would not reveal
+        that row-level security hides rows.
+        """
+        if self._database.kind == "sqlite":
+            sql = "SELECT 1 FROM main.sqlite_master WHERE name = ? COLLATE NOCASE"
+            return bool(self._database.read(sql, [self._table.split('"')[1]]))
+        granted = " AND ".join(f"has_table_privilege(t, '{name}')" for name in _PRIVILEGES)
+        sql = (
+            f"SELECT {granted}, row_security_active(t) FROM to_regclass(?) AS t WHERE t IS NOT NULL"
+        )
+        for permitted, filtered in (found := self._database.read(sql, [self._table])):
+            if filtered:
+                raise _Unusable("row-level security applies to the role")
+            if not permitted:
+                raise _Unusable("the role lacks a privilege")
+        return bool(found)
+
+    @contextlib.contextmanager
+    def _disabling_if_refused(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            if not _is_refusal(error):
+                raise
+            self._disable(error)
+
+    def _disable(self, reason: Exception) -> None:
+        """Turn detection off (I6). Warn once per process, which may create many inboxes."""
+        self._enabled = False
+        if (key := (self._database.address(), self._table)) not in _reported:
+            _reported.add(key)
+            log.warn(
+                "the inbox cannot create or use the table %s (%s), so it will not detect a "
+                "rollback of the database. To enable detection, run `%s`, grant the consumer %s on "
+                "that table without row-level security, and restart the consumer",
+                self._table,
+                str(reason).partition("\n")[0],
+                counter_table_definition(self._inbox_table),
+                ", ".join(_PRIVILEGES),
+            )
+
+    def _current_loss(self, copies: dict[str, _Counter]) -> DatabaseRolledBack | None:
+        if self._enabled:
+            with self._disabling_if_refused():
+                return self._find_loss(copies, self._read_rows())
+        return None
+
     def _advance(
         self, counter_id: str, last: _Counter, items: int, copies: dict[str, _Counter]
     ) -> _Counter:
@@ -131,29 +250,30 @@ class CommitCounters:
             if error := self._find_loss(copies, rows := self._read_rows()):
                 raise error
             last = rows.get(counter_id, last)  # The copy was out of date (I1).
-            sql = f"DELETE FROM {self._table} WHERE queue = ? AND id LIKE ?"
-            self._database.run(sql, [self._key, f"{counter_id}/%"])
+            sql = f"DELETE FROM {self._table} WHERE queue = ? AND id = ?"
+            self._database.run(sql, [self._key, counter_id])
         counter = last.advanced(items)
-        self._database.run(self._insert, [self._key, f"{counter_id}/{counter.time}", *counter])
+        self._database.run(self._insert, [self._key, counter_id, *counter])
         return counter
 
     def _replace(self, counter_id: str, old: _Counter, new: _Counter) -> bool:
         """Change a counter from `old` to `new`. Return False if its value is not `old`."""
-        key, values = [self._key, f"{counter_id}/{old.time}"], [f"{counter_id}/{new.time}", *new]
-        change = "SET id = ?, seq = ?, settled_below = ?"
+        key, change = [self._key, counter_id], "SET items = ?, advanced_at_us = ?"
         if self._database.kind == "sqlite":
-            sql = f"UPDATE {self._table} {change} WHERE queue = ? AND id = ?"
-            return self._database.run(sql, values + key) == 1
+            sql = f"UPDATE {self._table} {change} WHERE queue = ? AND id = ? AND advanced_at_us = ?"
+            return self._database.run(sql, [*new, *key, old.time]) == 1
         # A SELECT or a plain UPDATE would make serializable transactions conflict. If the row is
-        # missing, this statement inserts one with the time 0, which the caller removes.
-        sql = f"{self._insert} ON CONFLICT (queue, id) DO UPDATE {change} RETURNING settled_below"
-        return bool(self._database.read(sql, [*key, *_Counter(), *values])[0][0])
+        # missing, this statement inserts a placeholder with 0 items, which the caller removes.
+        sql = f"{self._insert} ON CONFLICT (queue, id, advanced_at_us) DO UPDATE {change}"
+        return bool(self._database.read(f"{sql} RETURNING items", [*key, 0, old.time, *new])[0][0])
 
     def _read_rows(self) -> dict[str, _Counter]:
-        """Return the newest row of each counter, by counter ID."""
-        sql = f"SELECT id, seq, settled_below FROM {self._table} WHERE queue = ?"
-        rows = self._database.read(f"{sql} ORDER BY settled_below", [self._key])
-        return {text(row[0]).rpartition("/")[0]: _Counter(*row[1:]) for row in rows}
+        """Return the newest row of each counter, by counter ID. Placeholders are ignored."""
+        if not self._table_exists():
+            return {}
+        sql = f"SELECT id, items, advanced_at_us FROM {self._table} WHERE queue = ? AND items > 0"
+        rows = self._database.read(f"{sql} ORDER BY advanced_at_us", [self._key])
+        return {text(row[0]): _Counter(*row[1:]) for row in rows}
 
     def _read_copies(self) -> dict[str, _Counter]:
         copies, size = {}, sector_record.SIZE
@@ -191,10 +311,11 @@ class CommitCounters:
         period = f"between {_format(start)} and" if start else "up to"
         files = " and ".join(str(self._directory / name) for name in self._names)
         return DatabaseRolledBack(
-            f"the database of the inbox table {self._table} was rolled back or replaced: it lacks "
-            f"the commits of at least {count(items, 'item')} processed {period} {_format(end)}, "
-            "and acked items are not redelivered. Connect to a database that has these commits, or "
-            f"accept the loss by deleting {files}, and then put the lost items again"
+            f"the database of the inbox table {self._inbox_table} was rolled back or replaced: it "
+            f"lacks the commits of at least {count(items, 'item')} processed {period} "
+            f"{_format(end)}, and acked items are not redelivered. Connect to a database that has "
+            f"these commits, or accept the loss by deleting {files}, and then put the lost items "
+            "again"
         )
 
 

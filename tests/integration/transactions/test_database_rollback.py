@@ -21,6 +21,8 @@ from databases import Backend, Server
 from instruments import size
 from mpqueue.inbox import DatabaseRolledBack, Inbox
 
+COUNTERS = "mpqueue_inbox_commit_counters"
+TABLES = ["mpqueue_inbox", COUNTERS]
 EVENTS = [
     *("commit", "overlap", "crash", "power cut", "retry", "dead letter", "plain", "purge"),
     *("prune", "reopen", "back up", "restore"),
@@ -34,16 +36,36 @@ def _process(inbox: Inbox, consumer: Any, items: int = 1) -> None:
 
 
 def _dump(backend: Backend) -> list[Any]:
-    rows = backend.admin.execute("SELECT * FROM mpqueue_inbox").fetchall()
+    rows = [
+        (name, row) for name in TABLES for row in backend.admin.execute(f"SELECT * FROM {name}")
+    ]
     backend.admin.rollback()
-    return list(rows)
+    return rows
 
 
 def _restore(backend: Backend, rows: list[Any]) -> None:
-    values = ", ".join(["?" if backend.kind == "sqlite" else "%s"] * 5)
-    backend.admin.execute("DELETE FROM mpqueue_inbox")
-    backend.admin.cursor().executemany(f"INSERT INTO mpqueue_inbox VALUES ({values})", rows)
+    for name in TABLES:
+        backend.admin.execute(f"DELETE FROM {name}")
+    for name, row in rows:
+        values = ", ".join(["?" if backend.kind == "sqlite" else "%s"] * len(row))
+        backend.admin.execute(f"INSERT INTO {name} VALUES ({values})", row)
     backend.admin.commit()
+
+
+def _administer(backend: Backend, sql: str) -> None:
+    backend.admin.execute(sql)
+    backend.admin.commit()
+
+
+def _create_role(postgres: Backend) -> str:
+    """Return a role that can use the existing tables, but cannot create any."""
+    [(name,)] = postgres.admin.execute("SELECT current_schema()")
+    _administer(
+        postgres,
+        f"CREATE ROLE {name}; GRANT USAGE ON SCHEMA {name} TO {name}; "
+        f"GRANT ALL ON ALL TABLES IN SCHEMA {name} TO {name}",
+    )
+    return str(name)
 
 
 def _accept(error: Exception) -> None:
@@ -104,7 +126,7 @@ def test_random_histories(backend: Backend, open_queue: OpenQueue, seed: int) ->
                     _accept(caught.value)
                     recorded.clear()
             Inbox(connection, c)
-    assert sum(row[0].startswith("commits/") for row in _dump(backend)) <= 2
+    assert backend.count(COUNTERS) <= 2
 
 
 @pytest.mark.parametrize("kept", [0, 2])
@@ -202,7 +224,7 @@ def test_an_open_snapshot_does_not_slow_down_the_counter(
     """While a snapshot is open, a lookup visits every row version that has had the same key."""
     postgres.connect(autocommit=True).execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
     connection, visited = postgres.connect(autocommit=True), []
-    sql = "SELECT pg_stat_get_xact_tuples_returned('mpqueue_inbox_pkey'::regclass)"
+    sql = f"SELECT pg_stat_get_xact_tuples_returned('{COUNTERS}_pkey'::regclass)"
     with open_queue().consumer() as c, Inbox(connection, c) as inbox:
         c.queue.put_many([b"job"] * 20)
         for item in c.drain():
@@ -256,3 +278,96 @@ def test_a_rollback_of_one_of_two_databases_keeps_the_item_queued(
             pass
         with outer.once(c.reserve(0)) as fresh:
             assert fresh
+
+
+def test_a_partitioned_inbox_table_gets_a_counter_table_in_its_schema(
+    postgres: Backend, open_queue: OpenQueue
+) -> None:
+    q, name = open_queue(), "N" * 31
+    _administer(
+        postgres,
+        f'CREATE TABLE "{name}" (queue TEXT, id TEXT, seq BIGINT, marked_at FLOAT8, '
+        "settled_below BIGINT, PRIMARY KEY (queue, id)) PARTITION BY LIST (queue); "
+        f"CREATE TABLE part PARTITION OF \"{name}\" FOR VALUES IN ('{q.uuid}')",
+    )
+    connection = postgres.connect(autocommit=True)
+    with q.consumer() as c, Inbox(connection, c, table=name) as inbox:
+        connection.execute("SET search_path = public")
+        _process(inbox, c)
+        _process(inbox, c)
+    assert postgres.count(f'"{name}_commit_counters"') == 1
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("first_call", ["Inbox", "once", "prune"])
+@pytest.mark.parametrize("limit", ["SELECT", "INSERT", "UPDATE", "DELETE", "policy"])
+def test_a_role_with_limited_access_works_without_detection(
+    postgres: Backend,
+    open_queue: OpenQueue,
+    caplog: pytest.LogCaptureFixture,
+    limit: str,
+    first_call: str,
+) -> None:
+    connection = postgres.connect(autocommit=True)
+    with open_queue().consumer() as c:
+        _process(inbox := Inbox(connection, c), c)
+        connection.execute(f"SET ROLE {(role := _create_role(postgres))}")
+        if limit == "policy":
+            _administer(postgres, f"ALTER TABLE {COUNTERS} ENABLE ROW LEVEL SECURITY")
+        else:
+            _administer(postgres, f"REVOKE {limit} ON {COUNTERS} FROM {role}")
+        if first_call == "Inbox":
+            with connection.transaction():
+                inbox = Inbox(connection, c)
+                connection.execute("SELECT 1")  # The transaction was not aborted.
+        elif first_call == "prune":
+            inbox.prune()
+        _process(inbox, c)
+        inbox.close()
+        _process(Inbox(connection, c), c)
+        _process(Inbox(postgres.admin, c), c)
+        assert len(c.queue) == 0
+    [warning] = caplog.messages
+    assert "will not detect a rollback" in warning
+
+
+def test_a_role_that_cannot_create_the_counter_table(
+    postgres: Backend, open_queue: OpenQueue, caplog: pytest.LogCaptureFixture
+) -> None:
+    connection = postgres.connect(autocommit=True)
+    with open_queue().consumer() as c:
+        Inbox(connection, c)
+        _administer(postgres, f"DROP TABLE {COUNTERS}")
+        connection.execute(f"SET ROLE {(role := _create_role(postgres))}")
+        with Inbox(connection, c) as inbox:
+            _process(inbox, c)
+        [warning] = caplog.messages
+        _administer(postgres, f"{warning.split('`')[1]}; GRANT ALL ON {COUNTERS} TO {role}")
+        _process(Inbox(connection, c), c)
+        _administer(postgres, f"DROP TABLE {COUNTERS}")
+        with pytest.raises(DatabaseRolledBack, match="1 item"):
+            Inbox(connection, c)
+
+
+def test_a_restore_to_before_the_counter_table_existed(
+    backend: Backend, open_queue: OpenQueue, caplog: pytest.LogCaptureFixture
+) -> None:
+    connection = backend.connect()
+    with open_queue().consumer() as c:
+        Inbox(connection, c)
+        _administer(backend, f"DROP TABLE {COUNTERS}")
+        connection.execute("INSERT INTO effects VALUES (1)")
+        inbox = Inbox(connection, c)  # An open transaction only postpones the table's creation.
+        assert backend.effects() == []
+        connection.commit()
+        assert backend.effects() == [1]
+        _process(inbox, c, 2)
+        _administer(backend, f"DROP TABLE {COUNTERS}")
+        with pytest.raises(DatabaseRolledBack, match="2 items"):
+            Inbox(connection, c)
+        with pytest.raises(DatabaseRolledBack, match="2 items") as caught:
+            _process(inbox, c)
+        _accept(caught.value)
+        _process(inbox, c)
+    assert backend.count(COUNTERS) == 1
+    assert not caplog.messages

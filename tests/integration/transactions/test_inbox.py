@@ -25,8 +25,6 @@ from mpqueue import inbox as module
 from mpqueue.aio import AsyncQueue
 from mpqueue.inbox import Inbox, TransactionError
 
-ONLY_MARKERS = "WHERE queue NOT LIKE 'commits/%'"
-MARKERS = f"mpqueue_inbox {ONLY_MARKERS}"
 SQLITE_MODES: list[dict[str, Any]] = [
     {},
     {"isolation_level": None},
@@ -260,16 +258,16 @@ def test_inbox_rows_are_pruned_after_all_items_queued_at_the_time_are_acked(
             with inbox.once(item):
                 _effect(connection, item)
         inbox.prune()
-        assert backend.count(MARKERS) == 2, "an earlier item is still unacked"
+        assert backend.count("mpqueue_inbox") == 2, "an earlier item is still unacked"
         assert held is not None
         held.ack()
         inbox.prune()
-        assert backend.count(MARKERS) == 2, "a later item is still unacked"
+        assert backend.count("mpqueue_inbox") == 2, "a later item is still unacked"
         with mock.patch("time.time", return_value=time.time() + 30 * 86400):
             inbox.prune()
-        assert backend.count(MARKERS) == 2, "the later item may be a copy, however old"
+        assert backend.count("mpqueue_inbox") == 2, "the later item may be a copy, however old"
         assert _drain(connection, c, inbox) == [True]
-    assert backend.count(MARKERS) == 0
+    assert backend.count("mpqueue_inbox") == 0
     assert inbox.pruned == 3
 
 
@@ -285,9 +283,9 @@ def test_a_delayed_item_does_not_make_inbox_rows_accumulate(
         q.put(b"2", headers={"once-id": "two"})
         assert _drain(connection, c, inbox) == [True, True]
         inbox.prune()
-        assert backend.count(MARKERS) == 1
+        assert backend.count("mpqueue_inbox") == 1
         now += 101
-    assert backend.count(MARKERS) == 0
+    assert backend.count("mpqueue_inbox") == 0
 
 
 def test_inbox_rows_are_kept_if_the_checkpoint_fails(
@@ -307,9 +305,9 @@ def test_inbox_rows_are_kept_if_the_checkpoint_fails(
             patched.setattr(mpqueue.Consumer, "checkpoint", fail)
             with pytest.raises(mpqueue.Poisoned):
                 inbox.prune()
-        assert sqlite.count(MARKERS) == 1
+        assert sqlite.count("mpqueue_inbox") == 1
         inbox.prune()
-        assert sqlite.count(MARKERS) == 0
+        assert sqlite.count("mpqueue_inbox") == 0
 
 
 def test_poisoned_queue_can_be_drained_although_pruning_fails(
@@ -327,9 +325,9 @@ def test_poisoned_queue_can_be_drained_although_pruning_fails(
             for item in c.drain():
                 with inbox.once(item):
                     pass
-        assert (len(q), sqlite.count(MARKERS)) == (0, 3)
+        assert (len(q), sqlite.count("mpqueue_inbox")) == (0, 3)
         inbox.close()
-    assert sqlite.count(MARKERS) == 0
+    assert sqlite.count("mpqueue_inbox") == 0
 
 
 def test_exception_from_the_block_propagates_even_if_the_nack_fails(
@@ -364,13 +362,13 @@ def test_inbox_rows_that_may_still_be_needed_are_kept_for_the_keep_period(
                 pass
         now += 99
         inbox.prune()
-        assert backend.count(MARKERS) == 2
+        assert backend.count("mpqueue_inbox") == 2
         now += 2
         inbox.prune()
-        assert backend.count(MARKERS) == 1, "the second item is still unacked"
+        assert backend.count("mpqueue_inbox") == 1, "the second item is still unacked"
         second.nack()
         assert _drain(connection, c, inbox) == [False]
-    assert backend.count(MARKERS) == 0
+    assert backend.count("mpqueue_inbox") == 0
 
 
 @pytest.mark.parametrize("state", ["ready", "in flight", "moved"])
@@ -388,11 +386,11 @@ def test_a_marker_does_not_expire_while_a_duplicate_is_queued(
         duplicate = c.reserve() if state == "in flight" else None
         with mock.patch("time.time", return_value=time.time() + 30 * 86400):
             inbox.prune()
-            assert backend.count(MARKERS) == 1
+            assert backend.count("mpqueue_inbox") == 1
             with inbox.once(duplicate or c.reserve()) as fresh:
                 assert not fresh
             inbox.prune()
-        assert backend.count(MARKERS) == 0
+        assert backend.count("mpqueue_inbox") == 0
 
 
 def test_pruning_is_automatic(
@@ -405,7 +403,7 @@ def test_pruning_is_automatic(
         for number in range(11):
             q.put(b"%d" % number)
             assert _drain(connection, c, inbox) == [True]
-            assert 0 < sqlite.count(MARKERS) <= 6
+            assert 0 < sqlite.count("mpqueue_inbox") <= 6
     assert inbox.pruned >= 5
     assert sqlite.effects() == list(range(11))
 
@@ -430,7 +428,7 @@ def test_table_name_may_include_a_schema(postgres: Backend, q: mpqueue.Queue) ->
     q.put(b"1")
     with q.consumer() as c, Inbox(connection, c, table=f"{schema}.marks") as inbox:
         assert _drain(connection, c, inbox) == [True]
-        assert postgres.count(f"{schema}.marks {ONLY_MARKERS}") == 1
+        assert postgres.count(f"{schema}.marks") == 1
 
 
 @pytest.mark.parametrize("how", ["nack", "release", "dead_letter", "park", "requeue"])
