@@ -6,32 +6,43 @@ import contextlib
 import io
 import logging
 import logging.handlers
+import math
 import os
+import sys
 import time
 from collections.abc import Callable
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
+from traceback import walk_tb
 from typing import Any
 
 from mpqueue._native import file_status
 from mpqueue._util import linux
 
+_SIZED = logging.handlers.RotatingFileHandler
 _TIMED = logging.handlers.TimedRotatingFileHandler
+# The handler's attribute for the file sizes at which, and the time until which, it skips rollovers.
+_POSTPONED = "mpqueue_postponed"
 
 
-def roll_over(handler: Any, call: Callable[[], Any]) -> Any:
+def roll_over(handler: Any, call: partial[Any]) -> Any:
     """Run `call`, which is a handler's doRollover(), so that it is safe to retry after a failure.
 
-    Each standard rollover deletes a backup: the oldest numbered one, or the one with the same date.
-    A failed rollover is therefore undone if the log file is still in place, and otherwise counts as
-    complete. The retry needs no saved state, so another listener can make it.
+    Each rollover can delete a backup, even if it fails. A failed rollover is therefore repeated
+    only if it was undone. Otherwise, the handler appends to its file until the next one is due.
     """
     path, due = handler.baseFilename, getattr(handler, "rolloverAt", None)
+    if postponed := getattr(handler, _POSTPONED, None):
+        sizes, until = postponed
+        if _size(path) in sizes and time.time() < until:
+            return None
+        delattr(handler, _POSTPONED)
     before, names = _status(path), []
-    if isinstance(handler, logging.handlers.RotatingFileHandler):
+    standard = getattr(call.func, "__func__", None) in (_SIZED.doRollover, _TIMED.doRollover)
+    if isinstance(handler, _SIZED):
         # Older versions of Python rotate an empty file on each retry of a record above maxBytes.
-        standard = type(handler).doRollover is logging.handlers.RotatingFileHandler.doRollover
-        if standard and not _has_data(path) and handler.stream and not handler.stream.tell():
+        if standard and not _size(path) and handler.stream and not handler.stream.tell():
             return None
         # A subclass with its own naming scheme may reject these names or have a huge backupCount.
         with contextlib.suppress(Exception):
@@ -41,13 +52,43 @@ def roll_over(handler: Any, call: Callable[[], Any]) -> Any:
     try:
         return call()
     except BaseException:
-        if _is_intact(path, before):
-            for old, new, status in backups:
-                if _is_intact(new, status) and not os.path.lexists(old):
-                    os.rename(new, old)
-        elif isinstance(handler, _TIMED) and handler.rolloverAt == due:
-            handler.rolloverAt = handler.computeRollover(int(time.time()))
+        # Custom code can keep backups anywhere. Their names are known only if it renumbered them.
+        names_known = standard and not handler.rotator and type(handler).rotate is _SIZED.rotate
+        if in_place := _is_intact(path, before):
+            with contextlib.suppress(OSError):
+                for old, new, status in backups:
+                    if _is_intact(new, status) and not os.path.lexists(old):
+                        os.rename(new, old)
+                        names_known = True
+        if not (in_place and names_known and all(_is_intact(old, x) for old, _, x in backups)):
+            _postpone(handler, due, in_place)
         raise
+
+
+def _postpone(handler: Any, due: float | None, in_place: bool) -> None:
+    """Skip a handler's rollovers for as long as a successful one would have made them unnecessary.
+
+    `due` is the time of the failed rollover, and `in_place` is whether it left the log file intact.
+    """
+    size = _size(handler.baseFilename)
+    growth, until = size, math.inf  # If the handler's limit is unknown, use the file's size.
+    if isinstance(handler, _TIMED):
+        if handler.rolloverAt == due:
+            handler.rolloverAt = handler.computeRollover(int(time.time()))
+        growth, until = sys.maxsize, handler.rolloverAt
+    growth = int(getattr(handler, "maxBytes", 0) or growth) if in_place else 0
+    setattr(handler, _POSTPONED, (range(size, size + max(growth, 1)), until))
+    with contextlib.suppress(Exception):  # The stream may be closed, or belong to a moved file.
+        if "a" not in handler.mode:  # The handler would truncate the file if it reopened it.
+            reopen(handler)
+        elif stream := handler.stream:
+            handler.stream = None
+            stream.close()
+
+
+def is_rollover_error(error: BaseException) -> bool:
+    """Return whether a handler's doRollover() raised `error`."""
+    return any(frame.f_code is roll_over.__code__ for frame, _ in walk_tb(error.__traceback__))
 
 
 def rotate(call: Callable[[str, str], Any], source: str, dest: str) -> Any:
@@ -74,8 +115,8 @@ def _is_intact(path: str, before: os.stat_result | None) -> bool:
     return bool(before and now and os.path.samestat(before, now) and now.st_size >= before.st_size)
 
 
-def _has_data(path: str) -> bool:
-    return bool((status := _status(path)) and status.st_size)
+def _size(path: str) -> int:
+    return status.st_size if (status := _status(path)) else 0
 
 
 def start_line(handler: Any) -> None:
@@ -87,7 +128,7 @@ def start_line(handler: Any) -> None:
         elif (
             getattr(type(handler), "_open", None) is logging.FileHandler._open
             and "a" in handler.mode
-            and _has_data(handler.baseFilename)
+            and _size(handler.baseFilename)
         ):
             with handler._open() as stream:
                 _terminate(stream, handler.terminator)
@@ -102,7 +143,7 @@ def _terminate(stream: Any, terminator: str) -> None:
         return
     stream.flush()  # The buffer may hold the rest of the line.
     path = linux.descriptor_link(stream.fileno())  # The stream itself is not open for reading.
-    if not (terminator and _has_data(path)):
+    if not (terminator and _size(path)):
         return
     end = terminator[-1].encode(stream.encoding).removeprefix("".encode(stream.encoding))
     try:
@@ -134,8 +175,9 @@ def reopen(handler: Any) -> None:
     mode = handler.mode
     try:
         handler.mode = mode.replace("w", "a").replace("x", "a")
-        deleted, handler.stream = handler.stream, handler._open()
-        deleted.close()
+        previous, handler.stream = handler.stream, handler._open()
+        if previous is not None:
+            previous.close()
     finally:
         handler.mode = mode
         handler.release()

@@ -31,8 +31,8 @@ from mpqueue._core.queue import Path
 from mpqueue._util.descriptors import inherit_access
 from mpqueue._util.queue_files import read_file
 from mpqueue.codecs.registry import require_key
+from mpqueue.logging import files, watch, wrappers
 from mpqueue.logging import record as records
-from mpqueue.logging import watch, wrappers
 from mpqueue.logging.output import (
     AsynchronousMethod,
     Delivery,
@@ -559,6 +559,8 @@ def _resolve(output: Output, error: BaseException) -> bool:
             return False
         if any(output.attempt(output.backlog.popleft(), alone=True) for _ in range(rounds)):
             return True
+        if files.is_rollover_error(output.errors[0]):
+            return False
     output.finish(output.backlog.popleft(), error)
     return True
 
@@ -568,9 +570,11 @@ def _is_available(output: Output, error: BaseException) -> bool:
 
     Try a test message with the same attributes. A working handler may reject that message too, for
     example because an attribute caused the failure. Up to two later records are therefore tried as
-    well, unless the error indicates a failed connection. If the error indicates a full disk or a
-    full queue, return False without trying anything.
+    well, unless the error indicates a failed connection. If the error indicates a full disk, a full
+    queue or a failed rollover, return False without trying, because a shorter message may fit.
     """
+    if files.is_rollover_error(error):
+        return False
     if isinstance(error, Full) or (isinstance(error, OSError) and error.errno in _DISK_FULL):
         return False
     backlog, first = output.backlog, output.backlog[0]

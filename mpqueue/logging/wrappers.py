@@ -39,7 +39,7 @@ _FLUSHING_EMITS = (
     logging.handlers.BaseRotatingHandler.emit,
     logging.handlers.WatchedFileHandler.emit,
 )
-_ROTATING = (logging.handlers.RotatingFileHandler, logging.handlers.TimedRotatingFileHandler)
+_ROTATING = logging.handlers.BaseRotatingHandler
 _CHEAP_FLUSHES = (
     None,
     logging.Handler.flush,
@@ -67,7 +67,7 @@ class Wrapped:
             wrappers["send"] = _checked_send
         if isinstance(handler, logging.handlers.SocketHandler | logging.handlers.SysLogHandler):
             wrappers["emit"] = _checked_emit
-        if isinstance(handler, _ROTATING):
+        if isinstance(handler, _ROTATING) and hasattr(handler, "doRollover"):
             wrappers |= {"doRollover": _roll_over, "rotate": _rotate}
         self._wrappers: dict[str, Any] = {
             name: functools.partial(wrapper, handler, name, getattr(handler, name))
@@ -326,7 +326,8 @@ def _call(handler: Any, name: str, method: Callable[..., Any], *args: Any, **kwa
 
 def _roll_over(handler: Any, name: str, method: Any, *args: Any, **kwargs: Any) -> Any:
     call = functools.partial(method, *args, **kwargs)
-    return files.roll_over(handler, call) if current() else call()
+    has_file = hasattr(handler, "baseFilename")  # A subclass may roll over before __init__().
+    return files.roll_over(handler, call) if current() and has_file else call()
 
 
 def _rotate(handler: Any, name: str, method: Any, *args: Any, **kwargs: Any) -> Any:

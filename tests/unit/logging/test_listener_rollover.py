@@ -1,4 +1,4 @@
-"""Retrying the rollover of a standard rotating handler does not delete its backups."""
+"""Retrying the rollover of a rotating handler does not delete its backups."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import logging
 import os
 import time
 from collections.abc import Callable
-from logging.handlers import RotatingFileHandler, TimedRotatingFileHandler
+from logging.handlers import BaseRotatingHandler, RotatingFileHandler, TimedRotatingFileHandler
 from pathlib import Path
 from typing import Any
 
@@ -110,3 +110,68 @@ def test_a_failed_rotator_has_moved_the_only_copy(q: mpqueue.Queue, tmp_path: Pa
     with contextlib.closing(handler), QueueListener(q, handler):
         q.join()
     assert _contents(tmp_path) == ["new", *"012"]
+
+
+def _log(q: mpqueue.Queue, message: str) -> None:
+    QueueHandler(q).handle(logging.makeLogRecord({"name": "app", "msg": message, "levelno": 40}))
+
+
+def _shift_and_fail(directory: Path) -> None:
+    for number in 3, 2, 1:
+        (directory / f"log.{number}").replace(directory / f"log.{number + 1}")
+    _write_partly("", str(directory / "log.1"))
+
+
+@pytest.mark.parametrize("hook", ["doRollover", "rotator", "timed", "base"])
+@pytest.mark.parametrize("folder", [".", "archive"])
+def test_a_rollover_that_cannot_be_undone_is_not_retried(
+    q: mpqueue.Queue, tmp_path: Path, hook: str, folder: str
+) -> None:
+    def fail(*_: str) -> None:
+        if handler.stream:
+            handler.stream.close()
+        _shift_and_fail(backups)
+
+    (backups := tmp_path / folder).mkdir(exist_ok=True)
+    path = _create(backups, 4).rename(tmp_path / "log")
+    handler: Any
+    if hook == "timed":
+        handler = TimedRotatingFileHandler(path, "D")
+    elif hook == "base":
+        handler = BaseRotatingHandler(path, "a")
+    else:
+        handler = RotatingFileHandler(path, maxBytes=5, backupCount=4)
+    handler.shouldRollover = lambda record: True
+    if hook == "rotator":
+        handler.namer, handler.rotator = "{}.unused".format, fail
+    else:
+        handler.doRollover = fail
+    with contextlib.closing(handler), QueueListener(q, handler):
+        pass
+    assert _contents(backups)[-4:] == ["partial", *"123"]
+    assert path.read_text() == "0\nnew\n"
+
+
+def test_a_postponed_rollover_runs_after_max_bytes(q: mpqueue.Queue, tmp_path: Path) -> None:
+    handler: Any = RotatingFileHandler(_create(tmp_path, 1), maxBytes=5, backupCount=3)
+    handler.doRollover = _failing(handler.doRollover, 0)
+    for message in "abcd":
+        _log(q, message)
+    with contextlib.closing(handler), QueueListener(q, handler):
+        q.join()
+    assert _contents(tmp_path) == ["d", "b\nc", "0\nnew\na", "1"]
+
+
+def test_a_failing_rollover_is_an_outage(
+    q: mpqueue.Queue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(source: str, target: str) -> None:
+        raise PermissionError(errno.EACCES, "denied", source)
+
+    # The listener's test message fits in the file, but this record needs a rollover.
+    _log(q, "x" * 998)
+    handler = RotatingFileHandler(tmp_path / "log", maxBytes=1000, backupCount=3)
+    monkeypatch.setattr(os, "rename", refuse)
+    with contextlib.closing(handler), QueueListener(q, handler):
+        pass
+    assert (len(q), len(q.dead), _contents(tmp_path)) == (1, 0, ["new"])
