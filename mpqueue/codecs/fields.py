@@ -10,6 +10,7 @@ Reasons are encrypted like bodies and stored as text, because the core expects U
 from __future__ import annotations
 
 import base64
+import contextlib
 from typing import Any
 
 from mpqueue._util.extras import library
@@ -29,17 +30,18 @@ _FIXED_REASONS = ("parked", "rejected", "cannot be decoded", "attempts")
 class FieldCipher:
     """Encrypts and decrypts the deduplication keys and failure reasons of a queue. Thread-safe."""
 
-    def __init__(self, ring: KeyRing, key_state: KeyState) -> None:
+    def __init__(self, ring: KeyRing, key_state: KeyState, queue: object = None) -> None:
         """Derive the ciphers from the user's encryption keys in `ring`.
 
         `key_state` is the queue's record of its keys. The caller must have verified `ring` with it.
+        If the open `queue` is given, the encryption of reasons follows its key rotations.
         """
         aead = library("cryptography.hazmat.primitives.ciphers.aead", "crypto")
         self._invalid = library("cryptography.exceptions", "crypto").InvalidTag
         self._dedup = aead.AESSIV(ring.dedup_key(key_state))
         # Use the codec name "reason". The authentication tag covers the name, so an encrypted
         # reason cannot be passed off as a body.
-        self._reasons: _Bound[Any] = _Bound("reason", Bytes(), ring, key_state[0])
+        self._reasons: _Bound[Any] = _Bound("reason", Bytes(), ring, key_state[0], queue)
         self._writer, self._uuid = self._reasons, key_state[0]
 
     def encrypt_key(self, key: bytes) -> bytes:
@@ -62,9 +64,11 @@ class FieldCipher:
             return reason
         data = reason.encode("utf-8", "backslashreplace")[:REASON_MAX]
         # The keys may have been rotated since this consumer started, so read the key file again and
-        # encrypt with its current key.
+        # encrypt with its current key. Without a key file, follow the queue as a producer does.
         if (ring := self._writer._ring.reloaded()) != self._writer._ring:
             self._writer = _Bound("reason", Bytes(), ring, self._uuid)
+        with contextlib.suppress(KeyMismatch):  # A missing key must not prevent a nack.
+            self._writer._key.refresh()
         return PREFIX + base64.b64encode(self._writer.encrypt(data)).decode()
 
     def decrypt_reason(self, stored: str) -> str:

@@ -168,7 +168,7 @@ def bind(codec: Codec[Any], queue: Queue[Any]) -> Codec[Any]:
     """Verify the keys of an `Aes` codec and bind it to `queue`. Return other codecs unchanged."""
     if not isinstance(codec, Aes):
         return codec
-    queue._cipher = FieldCipher(codec.ring, register_keys(queue, codec.ring))
+    queue._cipher = FieldCipher(codec.ring, register_keys(queue, codec.ring), queue)
     return codec._bind_to_queue(queue)
 
 

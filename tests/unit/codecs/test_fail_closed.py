@@ -165,3 +165,16 @@ def test_decrypted_files_are_private_and_marked(
         monkeypatch.setattr("sys.stdin", stdin)
         assert main(["import", "plain"]) == 2
     assert not Path("plain").exists()
+
+
+@pytest.mark.parametrize("ids", [(2, 1), (1,)], ids=["with the new key", "without it"])
+def test_failure_reasons_follow_a_rotation_without_a_key_file(
+    spool: Path, monkeypatch: pytest.MonkeyPatch, ids: tuple[int, ...]
+) -> None:
+    monkeypatch.setattr("mpqueue.codecs.keys._FILE_CHECK_S", 0)
+    with mpqueue.Queue(spool, codec=aes(*ids)) as old, old.consumer() as consumer:
+        with mpqueue.Queue(spool, codec=aes(1, 2)) as new:
+            new.put(b"item")
+        consumer.reserve().dead_letter(MARKER)
+    with mpqueue.Queue(spool, codec=aes(ids[0], 2)) as queue:
+        assert [letter.reason for letter in queue.dead] == [MARKER]
