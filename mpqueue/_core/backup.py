@@ -36,13 +36,14 @@ from uuid import uuid4
 from mpqueue._core import forward_state
 from mpqueue._core.dead_letters import DIRECTORY
 from mpqueue._core.queue import Path as AnyPath
-from mpqueue._core.queue import Queue
+from mpqueue._core.queue import Queue, _is_dead_letter_queue
 from mpqueue._core.salvage import intact_meta_slots, pack_meta_slot
 from mpqueue._model import forward_file, layout, mark
 from mpqueue._model.stats import Backup
 from mpqueue._native import xxh64
-from mpqueue._util import descriptors, linux, progress
+from mpqueue._util import descriptors, linux, log, progress
 from mpqueue._util.queue_files import SEGMENT_NAME, open_file, read_file
+from mpqueue.codecs.encrypted import SUFFIX as _AES
 from mpqueue.exceptions import InternalError, MpqueueError
 from mpqueue.reader.acks import Acks
 from mpqueue.reader.control import Control, is_kept, read_control, read_tail
@@ -69,6 +70,16 @@ def create_backup(path: AnyPath, destination: AnyPath) -> Backup:
         if target.resolve().is_relative_to(Path(queue.path).resolve()):
             text = "the destination is inside the queue; choose a path outside it"
             raise FileExistsError(errno.EEXIST, text, str(target))
+        source = os.path.realpath(queue.path)
+        if _is_dead_letter_queue(source) and queue.options.codec.endswith(_AES):
+            log.warn(
+                "%s: this backup cannot be decrypted until it is restored to %s, because dead "
+                "letters are encrypted for their queue; for a self-contained copy, back up %s "
+                "instead",
+                target,
+                source,
+                os.path.dirname(source),
+            )
         stack.enter_context(_explaining_file_limit())
         snapshot, letters = _take_snapshots(queue, stack)
         with _naming(target), _staging_directory(target) as directory:

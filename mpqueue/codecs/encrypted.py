@@ -54,6 +54,10 @@ TAG_BYTES = 16
 HEAD = struct.Struct(f"<II{SALT_BYTES}s{NONCE_BYTES}s")
 SESSION = 1 << 20
 _CACHE_SIZE = 256
+DEAD_LETTER_ADVICE = (
+    "Dead letters can be decrypted only inside their original queue or a backup of it, so return "
+    "a copied or moved dead-letter queue to QUEUE/dead and read it with `mpqueue export`"
+)
 
 
 class Aes(Base, Generic[T]):
@@ -226,7 +230,7 @@ class _Bound(Generic[T]):
         except self._invalid:
             raise ValueError(
                 "authentication failed: the item was modified, or was not encrypted with key "
-                f"{id} for this queue"
+                f"{id} for this queue. {DEAD_LETTER_ADVICE}"
             ) from None
         return self._inner.decode(plain)
 

@@ -222,3 +222,21 @@ def test_peek_and_export_report_undecryptable_items_and_continue(
 def test_an_empty_key_variable_does_not_disable_encryption(run: Run, path: str) -> None:
     run("put", path, stdin=b"secret\n", code=2, MPQUEUE_KEY_FILE="")
     assert not Path(path).exists()
+
+
+def test_dead_letters_outside_their_queue(run: Run, path: str, keys: str, tmp_path: Path) -> None:
+    with mpqueue.Queue(path, codec=codecs.Aes(key_file=keys)) as q, q.consumer() as consumer:
+        q.put(b"secret")
+        consumer.reserve().dead_letter("failed")
+    assert not run("backup", path, "whole").stderr
+    assert f"back up {path} instead" in run("backup", f"{path}/dead/", "copy").stderr.decode()
+    Path(path, "dead").rename(tmp_path / "moved")
+    for name in "copy", "moved":
+        error = run("export", name, "--key-file", keys, code=8).stderr
+        assert b"QUEUE/dead" in error and b"modified" not in error
+    with mpqueue.Queue(tmp_path / "moved", codec=codecs.Aes(key_file=keys)) as moved:
+        with pytest.raises(mpqueue.CodecError, match="QUEUE/dead") as caught:
+            moved.get()
+        caught.value.item.release()
+    (tmp_path / "copy").rename(f"{path}/dead")
+    assert b"secret" in run("export", f"{path}/dead", "--key-file", keys).stdout

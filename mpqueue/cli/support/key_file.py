@@ -17,6 +17,7 @@ from mpqueue import _native
 from mpqueue._model import extension, layout
 from mpqueue.cli.support import arguments, exit_codes, output, queues
 from mpqueue.codecs import Aes, Bytes, Codec
+from mpqueue.codecs.encrypted import DEAD_LETTER_ADVICE
 from mpqueue.codecs.encrypted import SUFFIX as _AES
 from mpqueue.codecs.fields import FieldCipher
 from mpqueue.exceptions import CodecError, KeyMismatch
@@ -170,6 +171,7 @@ class Decryptor(NamedTuple):
 
     bodies: Codec[bytes]
     fields: FieldCipher
+    keys_recorded: bool  # This is false for a dead-letter queue that is outside its queue.
 
 
 def reader(view: Inspection, key_file: str | None) -> Decryptor | None:
@@ -194,7 +196,8 @@ def reader(view: Inspection, key_file: str | None) -> Decryptor | None:
     aes = codec(name, key_file)
     key_state = (meta.files_uuid, name, meta.encryption_keys, meta.dedup_mask)
     aes.ring.verify(key_state, path)
-    return Decryptor(aes.bind(meta.files_uuid), FieldCipher(aes.ring, key_state))
+    fields = FieldCipher(aes.ring, key_state)
+    return Decryptor(aes.bind(meta.files_uuid), fields, bool(meta.encryption_keys))
 
 
 def codec_field(codec: str) -> dict[str, str]:
@@ -232,7 +235,9 @@ def decrypted_body(record: QueueRecord, decryptor: Decryptor | None) -> bytes:
     try:
         return decryptor.bodies.decode(record.body)
     except (ValueError, KeyMismatch) as error:
-        raise CodecError(f"item {record.id} cannot be decrypted: {error}") from None
+        moved = f"the directory has no encryption keys of its own. {DEAD_LETTER_ADVICE}"
+        cause = str(error) if decryptor.keys_recorded else moved
+        raise CodecError(f"item {record.id} cannot be decrypted: {cause}") from None
 
 
 def decrypted(record: QueueRecord, decryptor: Decryptor | None) -> QueueRecord:
