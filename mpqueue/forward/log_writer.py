@@ -281,7 +281,8 @@ class LogWriter(Forwarder):
         # run that wrote no record can leave an empty file and a checkpoint without a position.
         has_run = self._state_size or (related and (position or self._state_size is None))
         forgotten = bool(has_run) and not file.state.sink
-        if forgotten or (uuid == self._queue.uuid and not ledger.explains(position)):
+        outdated = file.state.sink == address and not ledger.explains(position)
+        if forgotten or (uuid == self._queue.uuid and outdated):
             position = self._extend_ledger(position if related else 0)
         same_path = (forgotten or file.state.sink == address) and ledger.confirmed > 0
         if same_path and not uuid:  # The log's .mark file is missing or corrupt.

@@ -453,3 +453,10 @@ def test_uncounted_lines_in_a_copy_do_not_replace_a_batch(
     os.utime(f"{out}.1", (0, 0))
     os.truncate(out, 0)
     assert (_write(spool, out, "3"), _text(out)) == (exit_codes.OK, "0123")
+
+
+def test_returning_to_a_log_does_not_repeat_the_records_of_another(spool: Path, out: Path) -> None:
+    _write(spool, out, "01")
+    _write(spool, out.with_name("second"), "ab")
+    _write(spool, out.with_name("unused"), "")
+    assert (_write(spool, out, "2"), _text(out)) == (exit_codes.OK, "012")
