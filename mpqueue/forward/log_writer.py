@@ -59,6 +59,7 @@ from mpqueue.pipeline import ONCE_ID
 
 _RUN = 8  # The number of consecutive records that are compared with the end of a log.
 _MIXED = "mixed"  # The ledger's notes if its records may have been written in several formats.
+_SHARED = " shared"  # Ends the ledger's notes if another queue has also written to the log.
 _ENTRY, _BODY = itemgetter(0, 1), attrgetter("body")
 
 _UNIDENTIFIED = "that could not be rewritten, because the missing lines cannot be identified"
@@ -305,6 +306,7 @@ class LogWriter(Forwarder):
         own = uuid == self._queue.uuid
         related |= own
         recorded = ledger.kind_at(position) is not None
+        shared = file.notes.endswith(_SHARED)
         if related and position <= ledger.confirmed:
             explained = recorded or same_path
         elif own and recorded:  # The last batch was written, but not confirmed.
@@ -313,14 +315,15 @@ class LogWriter(Forwarder):
             # Another queue or a copy of this one wrote last, so its position does not show which
             # queued items the log has. The ledger is still needed to detect a later loss.
             explained = (related or same_path) and file.state.receipt >= 0
-            position = ledger.confirmed
+            position, shared = ledger.confirmed, True
             file.apply(Change(position, ledger.end))
         if not explained:
             rejected = file.state.rejected
             self._clear_ledger()
             file.state = file.state._replace(rejected=rejected)
-        same_style = not forgotten and file.notes in ("", self.style)
-        file.annotate(self.style if same_style or not ledger.end else _MIXED)
+        same_style = not forgotten and file.notes.removesuffix(_SHARED) in ("", self.style)
+        notes = (self.style if same_style else _MIXED) + (_SHARED if shared else "")
+        file.annotate(notes if ledger.end else self.style)
         # Save the current paths of the log file and the queue. If either has moved, the reconciler
         # would otherwise treat the file as a different sink.
         file.save(file.state._replace(sink=address, name=name_of(self._queue.path), origin=origin))
@@ -399,6 +402,8 @@ class LogWriter(Forwarder):
             if counted < start and not self._stores_all(counted - 1, start):
                 start = counted  # A record that is no longer stored may have had the same text.
             absent = 0 if damage.copytruncate else sum(self._count_absent(oldest, start, damage))
+            if file.notes.endswith(_SHARED) and not damage.copytruncate:
+                absent = max(absent, unexplained - trailing)  # They may be another queue's records.
             unexplained = min(unexplained, absent)
         first, start = start, max(start, min(position_of(damage.repeated), end))
         if start < file.ledger.confirmed:
@@ -475,7 +480,7 @@ class LogWriter(Forwarder):
             is_header = b"\n" not in ending[:-1]
             # The search proves that the file has no record only if it covered the whole file, and
             # every record in the format in which it was written.
-            comparable = len(ending) < CHUNK and file.notes != _MIXED
+            comparable = len(ending) < CHUNK and not file.notes.startswith(_MIXED)
             may_be_new = not backdated and b"\n" in ending  # A fragment can be a torn record.
             if may_be_new and (is_header or (comparable and self._stores_all(0, end))):
                 return last

@@ -460,3 +460,18 @@ def test_returning_to_a_log_does_not_repeat_the_records_of_another(spool: Path, 
     _write(spool, out.with_name("second"), "ab")
     _write(spool, out.with_name("unused"), "")
     assert (_write(spool, out, "2"), _text(out)) == (exit_codes.OK, "012")
+
+
+@pytest.mark.parametrize("runs", [0, 2])
+def test_lost_records_of_the_original_queue_are_reported(
+    spool: Path, out: Path, tmp_path: Path, runs: int
+) -> None:
+    _write(spool, out, "01")
+    with mpqueue.Queue(spool) as q:
+        q.put(b"2")
+    mpqueue.backup(spool, backup := tmp_path / "backup")
+    _write(spool, out, "345")
+    for _ in range(runs):
+        assert _write(backup, out, "") == exit_codes.OK
+    os.truncate(out, 8)
+    assert _write(backup, out, "6") == exit_codes.CORRUPT
