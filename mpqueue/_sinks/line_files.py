@@ -119,6 +119,7 @@ class Damage(NamedTuple):
     ending: bytes  # The last CHUNK bytes of the file.
     copytruncate: bool = False  # Whether the file is a copy of one that was then emptied.
     repeated: Position = (0, 0)  # The entries up to this position were already rewritten once.
+    same_tail: bool = False  # Whether the file still ends with the last committed bytes.
 
 
 def read(name: str, function: Callable[[BinaryIO], T]) -> T | None:

@@ -674,10 +674,12 @@ class RotatingFile:
         """Arrange to rewrite what a file lacks, given the lines and bytes that it has now."""
         if (lost := self._lines - lines) > 0:
             self._warn(f"{self.path}: the file has lost {count(lost, 'line')}")
+        tail = _native.xxh64(ending[-TAIL:])
         if self._lines:
             damage = line_files.Damage(self._head, self._lines, lost, self._end[0] - size, ending)
-            self._move_back(rewind(self._position, damage._replace(repeated=repeated)))
-        self._lines, self._end = lines, (size, _native.xxh64(ending[-TAIL:]))
+            damage = damage._replace(repeated=repeated, same_tail=tail == self._end[1])
+            self._move_back(rewind(self._position, damage))
+        self._lines, self._end = lines, (size, tail)
 
     # ---- The checkpoint file
 

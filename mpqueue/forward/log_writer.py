@@ -438,9 +438,17 @@ class LogWriter(Forwarder):
         That is so for a short copy by copytruncate, which the caller checks. Otherwise the record
         at `start` must be unavailable for comparison, and the later ones must either have the size
         that the file has lost, or include one that will be reported as lost.
+
+        A log with an unchanged number of lines was only edited if its last bytes are unchanged too.
+        The same is assumed if the only alternative is that another program has appended at least
+        CHUNK bytes, in exactly as many lines as were lost.
         """
         if (damage.copytruncate and damage.lines > 0) or not damage.ending:
             return True
+        if not (damage.lines or damage.copytruncate):
+            comparable = len(damage.ending) == CHUNK and self._state.notes == self.style
+            first = self._state.ledger.rewind(end, damage.ending.count(b"\n"))
+            return damage.same_tail or (comparable and first < end and self._stores_all(first, end))
         if damage.lines <= 0 or any(self._stored(start - 1, start)):
             return False
         sizes = [len(each.body) for each in self._stored(start, end)]

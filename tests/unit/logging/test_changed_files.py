@@ -475,3 +475,21 @@ def test_lost_records_of_the_original_queue_are_reported(
         assert _write(backup, out, "") == exit_codes.OK
     os.truncate(out, 8)
     assert _write(backup, out, "6") == exit_codes.CORRUPT
+
+
+def test_an_edit_of_a_reclaimed_record_is_not_a_loss(
+    spool: Path, out: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _write(spool, out, "0s" + "123456789" * 4)
+    monkeypatch.setenv("MPQ_BOOT_ID", "rebooted")
+    _write(spool, out, "")
+    out.write_text(edited := out.read_text().replace("s", "redacted"))
+    assert (_write(spool, out, "a"), out.read_text()) == (exit_codes.OK, edited + "a\n")
+
+
+def test_an_edit_throughout_a_large_log_does_not_repeat_it(spool: Path, out: Path) -> None:
+    with mpqueue.Queue(spool) as q:
+        q.put_many([b"started", *(b"%01000d secret" % n for n in range(100))])
+    _write(spool, out, "")
+    out.write_text(out.read_text().replace("secret", "redacted"))
+    assert (_write(spool, out, "a"), out.read_text().count("secret")) == (exit_codes.OK, 0)
