@@ -393,7 +393,7 @@ class LogWriter(Forwarder):
                 # The copy can end with lines that were appended just before the last batch.
                 start = file.ledger.rewind(start, self._count_absent(oldest, start, damage)[0])
             unexplained = damage.lines - self._count_lines(start, end)
-        elif start == end and not trailing:
+        elif start == end and (not trailing or (damage.same_tail and not damage.lines)):
             unexplained = damage.lines
             if damage.copytruncate:  # The copy may lack only the lines of another program.
                 unexplained = min(unexplained, sum(self._count_absent(oldest, end, damage)))

@@ -493,3 +493,11 @@ def test_an_edit_throughout_a_large_log_does_not_repeat_it(spool: Path, out: Pat
     _write(spool, out, "")
     out.write_text(out.read_text().replace("secret", "redacted"))
     assert (_write(spool, out, "a"), out.read_text().count("secret")) == (exit_codes.OK, 0)
+
+
+def test_an_edit_before_the_lines_of_another_program_is_not_a_loss(spool: Path, out: Path) -> None:
+    _write(spool, out, "0s2")
+    out.write_text(out.read_text() + "#" * 80 + "\n")
+    _write(spool, out, "")
+    out.write_text(edited := out.read_text().replace("s", "redacted"))
+    assert (_write(spool, out, "3"), out.read_text()) == (exit_codes.OK, edited + "3\n")
