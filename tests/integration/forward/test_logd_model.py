@@ -27,8 +27,9 @@ from test_forward_model import LABEL, SMALL, Killed, World, event, simulation
 class LogWorld(World):
     """A queue that retains its items and the file to which logd writes them."""
 
-    copied = emptied = False
-    erased = 0  # The lines from other programs that logd may count as lost records.
+    copied = False
+    emptied: frozenset[bytes] = frozenset()  # The records that were in the log when it was emptied.
+    erased = 0  # The lines that logd may count as lost: foreign ones, and those erased twice.
     foreign = 0  # The number of lines from other programs.
     noisy = False  # Whether the warnings go to the log, as with `2>>log`.
     suffix = b"\n"  # The format of the lines.
@@ -93,8 +94,8 @@ class LogWorld(World):
         self.write()
         if not with_mark:
             self.erased += self.log.read_bytes().count(b"-")
-            self.exact &= not self.emptied  # A line that is erased twice is counted as lost.
-            self.emptied = True
+            self.erased += len(self.emptied.intersection(self.lines()))
+            self.emptied = self.emptied.union(self.lines())
         self.log.write_bytes(b"")
         if with_mark and not self.copied:  # The ledger of a copy does not list the earlier lines.
             for path in self.directory.glob("log*"):
@@ -225,6 +226,7 @@ def _play(events: list[tuple[Any, ...]], noisy: bool) -> int:
 @given(st.lists(LOG_EVENT, min_size=2, max_size=4), st.booleans())
 @example([("use_copy", 27, 2)], False)
 @example([("reboot",), ("revert_log", "corrupt", False), ("shorten", 27, True)], False)
+@example([("empty", False), ("empty", False)], False)
 @example([("copy_and_truncate",)], False)
 @example([("rotate",), ("hide_loss", 9, False), ("shorten", 0, False)], False)
 @example([("use_rotated", True, 0), ("empty", False), ("shorten", 0, True)], False)
