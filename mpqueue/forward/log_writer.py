@@ -291,7 +291,13 @@ class LogWriter(Forwarder):
             if (first := next(ends, None)) is None:
                 self._warn(f"{self._file.name}: the log and its .mark file have disappeared")
                 uuid = self._queue.uuid
-            elif file.state.receipt >= 0:  # _clear_ledger() handles a negative receipt (a loss).
+            elif file.state.receipt < 0:
+                self._warn(
+                    f"{self._file.name}: the .mark file was lost while missing records were being "
+                    "rewritten, so every record counts as missing"
+                )
+                uuid, position, self.lost_is_exact = self._queue.uuid, 0, False
+            else:
                 self._warn(
                     f"{self._file.name}: the .mark file is missing or corrupt, so the log is "
                     "compared with the records in the queue"

@@ -227,6 +227,7 @@ def _play(events: list[tuple[Any, ...]], noisy: bool) -> int:
 @example([("use_copy", 27, 2)], False)
 @example([("reboot",), ("revert_log", "corrupt", False), ("shorten", 27, True)], False)
 @example([("empty", False), ("empty", False)], False)
+@example([("empty", True), ("write", 1), ("write", 1)], True)
 @example([("copy_and_truncate",)], False)
 @example([("rotate",), ("hide_loss", 9, False), ("shorten", 0, False)], False)
 @example([("use_rotated", True, 0), ("empty", False), ("shorten", 0, True)], False)
