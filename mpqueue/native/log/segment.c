@@ -498,7 +498,7 @@ mpq_status mpq_fail_ring_full(struct mpq_queue *queue, uint64_t generation, uint
                  (unsigned long long)bytes);
     mpq_fail(error, MPQ_FULL,
              "%s: the queue is full: max_segments is %u (1 spare for the consumer, %llu in use, "
-             "%llu preallocated)%s; consume and ack items, or increase max_segments",
+             "%llu preallocated)%s; consume and ack items, or raise max_segments",
              queue->path, mpq_load(queue->control->max_segments),
              (unsigned long long)mpq_ring_used(queue, tail),
              (unsigned long long)(generation > tail ? generation - tail - 1 : 0), detail);
