@@ -27,15 +27,21 @@ import time
 from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple, Self, TypeVar
 
-from mpqueue._core import retries, unwinding
+from mpqueue._checks import uncommitted, unwinding
+from mpqueue._checks.yield_check import refuse_yield
+from mpqueue._core import retries
 from mpqueue._core.consumer import Consumer, Item
 from mpqueue._core.queue import Queue
 from mpqueue._native import BatchLoop, body_of, interrupts
-from mpqueue._sinks import database
-from mpqueue._sinks.commit_counters import CommitCounters, counter_table_definition
-from mpqueue._sinks.database import Connection, DatabaseRolledBack, TransactionError, WeakDurability
-from mpqueue._util import log, uncommitted
-from mpqueue._util.yield_check import refuse_yield
+from mpqueue._sinks.sql import database
+from mpqueue._sinks.sql.commit_counters import CommitCounters, counter_table_definition
+from mpqueue._sinks.sql.database import (
+    Connection,
+    DatabaseRolledBack,
+    TransactionError,
+    WeakDurability,
+)
+from mpqueue._util import log
 from mpqueue.exceptions import NotAQueue, Poisoned, QueueInUse, StaleItem, UnsettledItem
 from mpqueue.pipeline import _CHECK, _once_id, identity
 

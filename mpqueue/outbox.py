@@ -21,13 +21,14 @@ from collections.abc import Callable, Mapping
 from typing import Any, Self
 
 from mpqueue import _native
+from mpqueue._checks import uncommitted
 from mpqueue._core.queue import Queue, require_queue
 from mpqueue._core.stall import Stall
 from mpqueue._model import extension
-from mpqueue._sinks import database as _database
-from mpqueue._sinks import sqlite_triggers
-from mpqueue._sinks.database import Connection, Database, TransactionError, WeakDurability
-from mpqueue._util import log, uncommitted
+from mpqueue._sinks.sql import database as _database
+from mpqueue._sinks.sql import sqlite_triggers
+from mpqueue._sinks.sql.database import Connection, Database, TransactionError, WeakDurability
+from mpqueue._util import log
 from mpqueue._util.plural import count
 from mpqueue.codecs import registry
 from mpqueue.codecs.plain import check_json_keys

@@ -21,9 +21,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from mpqueue import _native
+from mpqueue._checks import uncommitted
 from mpqueue._core.consumer import Item
 from mpqueue._core.queue import Queue
-from mpqueue._util import log, uncommitted
+from mpqueue._util import log
 from mpqueue.codecs.encrypted import _Bound
 from mpqueue.exceptions import StaleItem
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import mpqueue
-import mpqueue._util.interrupts  # A lazy import could discard _Stop in a callback of importlib.
+import mpqueue._checks.interrupts  # A lazy import could discard _Stop in a callback of importlib.
 import payload
 from encoding import open_queue
 from ledger import Ledger

@@ -17,9 +17,9 @@ import pytest
 
 import forked
 import mpqueue
+from mpqueue._checks import uncommitted
 from mpqueue._core import semaphore
 from mpqueue._model import layout
-from mpqueue._util import uncommitted
 
 # Shells start background jobs with SIGINT ignored, and subprocesses would inherit that setting.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:

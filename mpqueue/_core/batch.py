@@ -15,8 +15,8 @@ from typing_extensions import Buffer, TypeVar
 
 import mpqueue
 from mpqueue import _native
+from mpqueue._checks.uncommitted import puts_started, record_append
 from mpqueue._core.stdlib_compat import check_delay
-from mpqueue._util.uncommitted import puts_started, record_append
 from mpqueue.exceptions import Closed, LockTimeout, Poisoned, TooLarge
 
 T = TypeVar("T", default=bytes)

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, Self
 
 from typing_extensions import TypeVar
 
+from mpqueue._checks.loop_variable import is_loop_variable
 from mpqueue._native import Item
 from mpqueue._util import log
-from mpqueue._util.loop_variable import is_loop_variable
 from mpqueue.exceptions import Closed, CodecError, MpqueueError, Sealed, StaleItem, UnsettledItem
 
 AckMode = Literal["manual", "on_read"]

@@ -3,7 +3,7 @@
 import sys
 
 from mpqueue import _native
-from mpqueue._util.loop_variable import is_in_loop_header
+from mpqueue._checks.loop_variable import is_in_loop_header
 from mpqueue._util.numpy_types import Array
 
 

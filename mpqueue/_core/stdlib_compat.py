@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Generic
 
 from typing_extensions import TypeVar
 
-from mpqueue._core import unwinding
+from mpqueue._checks import unwinding
 from mpqueue._core.ready_count import ReadyCount
 from mpqueue._core.stall import NO_PROGRESS_S
 from mpqueue._core.tasks import SLOW_WARN_SECONDS, STALL_WARN_SECONDS, TOO_MANY, Tasks

@@ -33,13 +33,13 @@ from types import CodeType
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakSet
 
-from mpqueue._core import unwinding
+from mpqueue._checks import blame, call_stack, executors, task_groups, uncommitted, unwinding
+from mpqueue._checks.task_flow import TaskFlow, Verdict
 from mpqueue._core.iteration import ack_on_read, release_if_interrupted
 from mpqueue._core.stall import item_due_soon
-from mpqueue._core.task_flow import TaskFlow, Verdict
 from mpqueue._core.task_matching import Call, Delivery, choose, failed_items, reason_for
 from mpqueue._native import FastTasks, interrupts, is_exiting_after_ctrl_c
-from mpqueue._util import blame, call_stack, executors, log, task_groups, uncommitted
+from mpqueue._util import log
 from mpqueue._util.plural import count
 from mpqueue.exceptions import Empty, MpqueueError, Sealed, StaleItem, UnfinishedTasks
 

@@ -24,8 +24,9 @@ from threading import Thread
 from types import FunctionType, GeneratorType
 from typing import TYPE_CHECKING, Any
 
+from mpqueue._checks import uncommitted
 from mpqueue._pool import stray_errors
-from mpqueue._util import child_status, uncommitted
+from mpqueue._util import child_status
 from mpqueue.exceptions import Reject, Retry
 
 if TYPE_CHECKING:

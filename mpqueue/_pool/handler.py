@@ -17,11 +17,11 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from mpqueue._checks import uncommitted
 from mpqueue._core import retries, stdlib_compat
 from mpqueue._pool import completion, fork_signals, job, output, stray_errors
 from mpqueue._pool.channel import Kind, Report, WorkerEnd
 from mpqueue._pool.shutdown import TERMINATING
-from mpqueue._util import uncommitted
 from mpqueue._util.signals import keep_exit_statuses
 from mpqueue.codecs.registry import require_key
 from mpqueue.exceptions import KeyMismatch, Reject, Retry

@@ -18,11 +18,11 @@ from typing import Any, Generic, Self, TypeAlias, overload
 
 from typing_extensions import TypeVar
 
+from mpqueue._checks.blame import is_shutdown_since
 from mpqueue._core.consumer import Consumer, Item
 from mpqueue._core.iteration import LoopState
 from mpqueue._core.queue import Queue
 from mpqueue._native import is_shutdown, signals_handled
-from mpqueue._util.blame import is_shutdown_since
 from mpqueue.aio.executor import CloseJob, ThreadPool, deadline_of, next_wait
 from mpqueue.aio.throttle import RESERVES_PER_ITERATION, Throttle
 from mpqueue.exceptions import Closed, ConsumerBusy, Corrupt, MpqueueError, Sealed

@@ -13,9 +13,9 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import ParamSpec, TypeVar
 
+from mpqueue._checks.executors import OWN_THREAD_PREFIX
 from mpqueue._core.stdlib_compat import check_timeout
 from mpqueue._native import getpid
-from mpqueue._util.executors import OWN_THREAD_PREFIX
 from mpqueue.exceptions import Closed
 
 P = ParamSpec("P")

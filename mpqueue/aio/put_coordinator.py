@@ -18,10 +18,10 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any
 
+from mpqueue._checks.uncommitted import current_block, put_caller
 from mpqueue._core.queue import Queue
 from mpqueue._core.stall import item_due_soon
 from mpqueue._core.stdlib_compat import consuming_handles
-from mpqueue._util.uncommitted import current_block, put_caller
 from mpqueue.aio.executor import ThreadPool
 from mpqueue.exceptions import Full, LockTimeout
 

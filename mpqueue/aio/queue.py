@@ -18,10 +18,10 @@ from typing import Any, Generic, Self, Unpack, overload
 from typing_extensions import Buffer, TypeVar
 
 from mpqueue import _native
+from mpqueue._checks import uncommitted
 from mpqueue._core import retries
 from mpqueue._core.queue import Queue, require_queue
 from mpqueue._model.options import PutOptions
-from mpqueue._util import uncommitted
 from mpqueue.aio.consumer import AsyncConsumer
 from mpqueue.aio.executor import CloseJob, ThreadPool, deadline_of, next_wait
 from mpqueue.aio.put_coordinator import PutCoordinator, Turn

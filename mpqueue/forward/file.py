@@ -1,6 +1,6 @@
 """The `file:/PATH?max_bytes=N&backups=N` sink, which appends one JSON line per record.
 
-See `mpqueue._sinks.rotating_file` for crash recovery and rotation.
+See `mpqueue._sinks.files.rotating_file` for crash recovery and rotation.
 
 The receipt has two parts. Its low 31 bits are the value of `Audit.identity` at the last successful
 check. That value changes whenever the files may have been restored. The high bits are a checksum of
@@ -18,10 +18,10 @@ from pathlib import Path
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from mpqueue._model.offset import Offset
-from mpqueue._sinks.checkpoint import source_uuid
-from mpqueue._sinks.line_audit import Audit, FileVanished, checksum
-from mpqueue._sinks.line_files import newest_position
-from mpqueue._sinks.rotating_file import RotatingFile
+from mpqueue._sinks.files.checkpoint import source_uuid
+from mpqueue._sinks.files.line_audit import Audit, FileVanished, checksum
+from mpqueue._sinks.files.line_files import newest_position
+from mpqueue._sinks.files.rotating_file import RotatingFile
 from mpqueue._util import linux
 from mpqueue._util.plural import count
 from mpqueue._util.queue_files import refuse_queue_file

@@ -40,10 +40,18 @@ from mpqueue._core.queue import Queue
 from mpqueue._model.forward_file import LOGD_NAME
 from mpqueue._model.ledger import Change, Ledger, Position, offset_of, position_of
 from mpqueue._model.offset import Offset
-from mpqueue._sinks.checkpoint import read_rotated
-from mpqueue._sinks.line_files import CHUNK, Damage, endings, head_of, names_of, read, summarize
+from mpqueue._sinks.files.checkpoint import read_rotated
+from mpqueue._sinks.files.line_files import (
+    CHUNK,
+    Damage,
+    endings,
+    head_of,
+    names_of,
+    read,
+    summarize,
+)
+from mpqueue._sinks.files.rotating_file import Rewind, RotatingFile
 from mpqueue._sinks.offsets import Offsets
-from mpqueue._sinks.rotating_file import Rewind, RotatingFile
 from mpqueue._util.descriptors import stat_first
 from mpqueue._util.plural import count
 from mpqueue.codecs.registry import require_key

@@ -12,11 +12,11 @@ from typing import Any, Generic, NoReturn, cast
 
 from typing_extensions import TypeVar
 
+from mpqueue._checks import blame
+from mpqueue._checks.interrupts import defer_signals
 from mpqueue._core.iteration import IterationMixin, ack_on_read
 from mpqueue._core.stdlib_compat import check_timeout
 from mpqueue._native import is_shutdown
-from mpqueue._util import blame
-from mpqueue._util.interrupts import defer_signals
 from mpqueue.exceptions import NoSpace, Sealed
 from mpqueue.stores import attempts
 from mpqueue.stores import entry as entries

@@ -21,7 +21,7 @@ from typing import Any, Generic, NoReturn
 from typing_extensions import TypeVar
 
 from mpqueue import stores
-from mpqueue._util.interrupts import defer_signals
+from mpqueue._checks.interrupts import defer_signals
 from mpqueue.exceptions import Closed, StaleItem
 from mpqueue.stores import attempts
 from mpqueue.stores.isolation import Isolation

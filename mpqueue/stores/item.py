@@ -12,12 +12,12 @@ from typing import Any, Generic, Self
 from typing_extensions import TypeVar
 
 from mpqueue import stores
-from mpqueue._core import retries, unwinding
+from mpqueue._checks import blame, uncommitted, unwinding
+from mpqueue._checks.call_stack import task_cancellations
+from mpqueue._checks.yield_check import refuse_yield
+from mpqueue._core import retries
 from mpqueue._model import extension, layout
 from mpqueue._native import interrupts, signals_handled
-from mpqueue._util import blame, uncommitted
-from mpqueue._util.call_stack import task_cancellations
-from mpqueue._util.yield_check import refuse_yield
 from mpqueue.exceptions import Closed, StaleItem, UnsettledItem
 from mpqueue.stores.entry import Entry
 

@@ -19,12 +19,12 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, Unpack, cast, overload
 from typing_extensions import TypeVar
 
 from mpqueue import _native
+from mpqueue._checks.interrupts import Condition, defer_signals
 from mpqueue._core import retries
 from mpqueue._core.batch import Batch
 from mpqueue._core.stdlib_compat import StdlibMixin, check_timeout
 from mpqueue._model import extension, layout
 from mpqueue._model.options import PutOptions
-from mpqueue._util.interrupts import Condition, defer_signals
 from mpqueue._util.plural import count
 from mpqueue.exceptions import (
     Closed,

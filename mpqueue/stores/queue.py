@@ -24,11 +24,11 @@ from weakref import WeakValueDictionary, finalize, proxy, ref
 
 from typing_extensions import TypeVar
 
+from mpqueue._checks.interrupts import Condition, defer_signals
 from mpqueue._core.stdlib_compat import check_timeout
 from mpqueue._core.tasks import Tasks
 from mpqueue._model.options import to_native
 from mpqueue._model.stats import Stats
-from mpqueue._util.interrupts import Condition, defer_signals
 from mpqueue.codecs import Aes, Codec, registry
 from mpqueue.codecs.keys import KeyState
 from mpqueue.exceptions import Closed, ConsumerBusy, OptionsMismatch, QueueInUse

@@ -11,11 +11,11 @@ from typing import Any, Generic
 from typing_extensions import TypeVar
 
 from mpqueue import stores
+from mpqueue._checks import blame, uncommitted
+from mpqueue._checks.interrupts import defer_signals
 from mpqueue._core.dead_letters import PARKED, Select, parked
 from mpqueue._core.stdlib_compat import check_delay
 from mpqueue._model import extension, layout
-from mpqueue._util import blame, uncommitted
-from mpqueue._util.interrupts import defer_signals
 from mpqueue._util.log import warn
 from mpqueue.exceptions import NoSpace, OutOfRange, StaleItem
 from mpqueue.stores import attempts

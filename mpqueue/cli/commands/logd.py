@@ -1,7 +1,7 @@
 """`mpqueue logd`: write queued log records to a rotating file, each exactly once.
 
 The records usually come from `mpqueue.logging.QueueHandler`. See `mpqueue.forward.log_writer` and
-`mpqueue._sinks.rotating_file` for crash recovery.
+`mpqueue._sinks.files.rotating_file` for crash recovery.
 """
 
 from __future__ import annotations

@@ -52,8 +52,8 @@ from psycopg import errors, pq, sql
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from mpqueue._model.offset import Offset
-from mpqueue._sinks.database import Postgres, WeakDurability
-from mpqueue._sinks.database import text as as_text
+from mpqueue._sinks.sql.database import Postgres, WeakDurability
+from mpqueue._sinks.sql.database import text as as_text
 from mpqueue.forward.postgres import requirements
 from mpqueue.forward.postgres.copy import COLUMNS, EPOCH_S, Copy
 from mpqueue.forward.postgres.corruption import CORRUPT, read_newest_row

@@ -36,7 +36,7 @@
  * assumes that processing this many ordinary items takes about as long as one slow failure, so the
  * retry is not delayed for long. */
 #define OTHERS_PER_FAILURE 1000u
-#define RELEASE_LOOP 1000u /* must equal the limit in mpqueue/_util/blame.py */
+#define RELEASE_LOOP 1000u /* must equal the limit in mpqueue/_checks/blame.py */
 /* The ranks in the ranges MPQ_RANK_CRASHED and MPQ_RANK_OVERDUE must be unique, so their lowest
  * bits are copied from the item's seq. These constants are the number of copied bits. */
 #define CRASHED_SEQ_BITS 46

@@ -105,7 +105,7 @@ with contextlib.suppress(OSError):
 COMMIT = "handle.commit([(b'k', b'v')], True)"
 HANDLES = {
     "log": (
-        "from mpqueue._sinks.rotating_file import RotatingFile\n"
+        "from mpqueue._sinks.files.rotating_file import RotatingFile\n"
         "handle = RotatingFile(path, 'q', synced=False)",
         "handle.write([((1, 1), b'line')])",
     ),

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
-from mpqueue._sinks.rotating_file import RotatingFile
+from mpqueue._sinks.files.rotating_file import RotatingFile
 from mpqueue.cli.support.output import replace_file
 from rig import assert_unchanged, create_queue
 

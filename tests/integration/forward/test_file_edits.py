@@ -12,7 +12,7 @@ import pytest
 
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once
-from mpqueue._sinks.line_audit import Audit
+from mpqueue._sinks.files.line_audit import Audit
 from mpqueue.cli import main
 from mpqueue.forward import Forwarder
 from mpqueue.forward.file import LinesFile

@@ -12,7 +12,7 @@ import pytest
 
 import mpqueue
 from forward_rig import ForwardOnce, forward_once
-from mpqueue._sinks.checkpoint import SLOT, Checkpoint, CheckpointFile
+from mpqueue._sinks.files.checkpoint import SLOT, Checkpoint, CheckpointFile
 from mpqueue.cli import main
 from test_final_checks import after_the_first_batch
 

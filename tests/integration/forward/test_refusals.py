@@ -21,7 +21,7 @@ import mpqueue
 from brokers import Postgres, Redis
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once, run_server
-from mpqueue._sinks import database
+from mpqueue._sinks.sql import database
 from mpqueue.cli import main
 from mpqueue.forward import Forwarder, Record, SinkRefused, SinkUnavailable, Source, open_sink
 from mpqueue.forward.reconcile import Reconciler

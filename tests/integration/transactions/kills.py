@@ -25,7 +25,7 @@ from typing import Any
 
 import mpqueue
 from mpqueue import inbox, outbox, pipeline
-from mpqueue._sinks import database as _database
+from mpqueue._sinks.sql import database as _database
 
 inbox._PRUNE_EVERY = 1
 WATCHED = {module.__file__ for module in (_database, inbox, outbox, pipeline)} | {__file__}

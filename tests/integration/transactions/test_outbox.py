@@ -21,7 +21,7 @@ import mpqueue
 from conftest import OpenQueue
 from databases import Backend
 from mpqueue._core import stall
-from mpqueue._sinks import database
+from mpqueue._sinks.sql import database
 from mpqueue.inbox import Inbox
 from mpqueue.outbox import Outbox, Relay, TransactionError
 

@@ -2,7 +2,7 @@
 
 import itertools
 
-from mpqueue._util.code_cache import code_cache
+from mpqueue._checks.code_cache import code_cache
 
 
 def test_a_result_is_computed_once_per_code_object_and_arguments():

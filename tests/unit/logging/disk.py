@@ -1,4 +1,4 @@
-"""Simulate a crash or power cut at a chosen system call of `mpqueue._sinks.rotating_file`.
+"""Simulate a crash or power cut at a chosen system call of `mpqueue._sinks.files.rotating_file`.
 
 A `Disk` replaces that module's `os`. It forwards every call to real files and counts the calls that
 modify or flush them. To simulate a kill, it raises `SimulatedCrash` before, during or after the

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 import mpqueue
-from mpqueue._sinks.rotating_file import RotatingFile
+from mpqueue._sinks.files.rotating_file import RotatingFile
 from mpqueue._util import sector_record
 from mpqueue.cli import main
 from mpqueue.cli.support import exit_codes
@@ -156,7 +156,7 @@ def test_a_log_that_was_cut_after_a_repeated_line_is_rewritten(spool: Path, out:
 def test_a_new_log_that_reuses_the_inode_number_was_not_emptied(
     spool: Path, out: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    generation = "mpqueue._sinks.rotating_file.inode_generation"
+    generation = "mpqueue._sinks.files.rotating_file.inode_generation"
     monkeypatch.setattr(generation, lambda fd: 1)
     _write(spool, out, "01")
     os.truncate(out, 0)

@@ -296,12 +296,12 @@ def test_exit_codes(
 def test_busy_queue_or_locked_file_exits_with_busy(
     open_queue: OpenQueue, spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from mpqueue._sinks import rotating_file
+    from mpqueue._sinks.files import rotating_file
 
     q = open_queue()
     with q.consumer():
         assert _run(spool, tmp_path / "out") == exit_codes.BUSY
-    monkeypatch.setattr("mpqueue._sinks.checkpoint._LOCK_WAIT_S", 0.0)
+    monkeypatch.setattr("mpqueue._sinks.files.checkpoint._LOCK_WAIT_S", 0.0)
     with rotating_file.RotatingFile(tmp_path / "out", "another queue", synced=False):
         assert _run(spool, tmp_path / "out") == exit_codes.BUSY
 
@@ -528,7 +528,7 @@ def test_an_unfinished_rewrite_is_counted_after_a_switch(spool: Path, tmp_path: 
     _write(spool, tmp_path / "out", "012")
     os.truncate(tmp_path / "out", 2)
     full = OSError(28, "No space left on device")
-    with mock.patch("mpqueue._sinks.rotating_file.RotatingFile._write_all", side_effect=full):
+    with mock.patch("mpqueue._sinks.files.rotating_file.RotatingFile._write_all", side_effect=full):
         assert _write(spool, tmp_path / "out", "") == exit_codes.IO_ERROR
     assert _write(spool, tmp_path / "other", "") == exit_codes.CORRUPT
 
@@ -547,7 +547,7 @@ def test_a_full_disk_uses_no_attempts(
 
     open_queue(max_attempts=1).put(b"kept")
     with monkeypatch.context() as patch:
-        patch.setattr("mpqueue._sinks.rotating_file.RotatingFile._write_all", full)
+        patch.setattr("mpqueue._sinks.files.rotating_file.RotatingFile._write_all", full)
         assert _run(spool, tmp_path / "out", "--raw") == exit_codes.IO_ERROR
     assert _run(spool, tmp_path / "out", "--raw") == exit_codes.OK
     assert list(_lines(tmp_path / "out")) == ["kept"]

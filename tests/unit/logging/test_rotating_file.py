@@ -18,9 +18,9 @@ from unittest import mock
 import pytest
 
 from disk import Disk, SimulatedCrash
-from mpqueue._sinks import checkpoint, rotating_file
-from mpqueue._sinks.checkpoint import SLOT
-from mpqueue._sinks.rotating_file import RotatingFile
+from mpqueue._sinks.files import checkpoint, rotating_file
+from mpqueue._sinks.files.checkpoint import SLOT
+from mpqueue._sinks.files.rotating_file import RotatingFile
 from mpqueue._util import descriptors
 
 PROOF = os.environ.get("MPQ_PROOF") == "1"

@@ -66,7 +66,7 @@ PyObject *block_exit(PyObject *object, PyObject *args, size_t on_entry, PyCFunct
     if (LIKELY(active_exception_id() == on_entry) ||
         (PyTuple_Size(args) > 0 && PyTuple_GetItem(args, 0) != Py_None))
         return settle(object, args);
-    PyObject *error = function_call("mpqueue._core.unwinding", "hidden_by_close", "(K)",
+    PyObject *error = function_call("mpqueue._checks.unwinding", "hidden_by_close", "(K)",
                                     (unsigned long long)on_entry);
     if (!error)
         return NULL;
@@ -99,7 +99,7 @@ struct block_events block_events(struct state *state)
     if (may_run_loop(state)) {
         block = ++blocks_begun;
         PyObject *begin =
-            function_import(&state->begin_block, "mpqueue._util.uncommitted", "begin_block");
+            function_import(&state->begin_block, "mpqueue._checks.uncommitted", "begin_block");
         Py_XDECREF(begin ? PyObject_CallFunction(begin, "K", block) : NULL);
         error_ignore();
         cancellations = task_cancellations(state);
@@ -121,7 +121,7 @@ int block_is_unfinished(struct state *state, struct block_events before, unsigne
 int refuse_uncommitted(unsigned long long before)
 {
     PyObject *result =
-        function_call("mpqueue._util.uncommitted", "refuse_uncommitted", "(K)", before);
+        function_call("mpqueue._checks.uncommitted", "refuse_uncommitted", "(K)", before);
     Py_XDECREF(result);
     return result ? 0 : -1;
 }

@@ -1,6 +1,6 @@
 /* interrupts.c - Count the signals that interrupt the program, such as Ctrl-C.
  *
- * mpqueue/_util/interrupts.py wraps the Python handlers of all signals and decides which signals
+ * mpqueue/_checks/interrupts.py wraps the Python handlers of all signals and decides which signals
  * are interruptions. The count is kept here because every `with item:` block reads it twice.
  *
  * I1. Every signal still reaches the application's own handler, so the application behaves as it
@@ -61,7 +61,7 @@ void interrupts_watch(void)
 {
     if (LIKELY(atomic_load_explicit(&watching, memory_order_relaxed)) || tried_in == current_pid())
         return;
-    PyObject *module = PyImport_ImportModule("mpqueue._util.interrupts");
+    PyObject *module = PyImport_ImportModule("mpqueue._checks.interrupts");
     error_ignore();
     if (module) {
         bool wrapped = true;

@@ -13,7 +13,7 @@ extern atomic_uint signals_handled;
  * Python code, but it never raises. It is cheap enough to call for every item. */
 void interrupts_watch(void);
 /* Returns how often a signal has interrupted the main thread since interrupts_watch() was first
- * called, for example by raising KeyboardInterrupt. mpqueue/_util/interrupts.py lists the signals
+ * called, for example by raising KeyboardInterrupt. mpqueue/_checks/interrupts.py lists the signals
  * that count. Returns 0 in any other thread. */
 unsigned interrupts_count(void);
 /* Like is_shutdown(), but also treats the cancellation of a task as an orderly shutdown if the

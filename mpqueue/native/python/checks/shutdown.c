@@ -101,7 +101,7 @@ bool is_shutdown(PyObject *error)
 
 bool is_shared_failure(PyObject *error)
 {
-    PyObject *result = function_call("mpqueue._util.blame", "is_shared", "(O)", error);
+    PyObject *result = function_call("mpqueue._checks.blame", "is_shared", "(O)", error);
     const bool shared = result == Py_True;
     error_ignore();
     Py_XDECREF(result);
@@ -113,7 +113,7 @@ void exit_report(struct role *role, PyObject *error)
     if (!PyErr_GivenExceptionMatches(error, PyExc_SystemExit) || role_check(role, NULL) != MPQ_OK)
         return;
     PyObject *path = PyUnicode_DecodeFSDefault(mpq_path(role->handle->queue));
-    PyObject *module = path ? PyImport_ImportModule("mpqueue._util.blame") : NULL;
+    PyObject *module = path ? PyImport_ImportModule("mpqueue._checks.blame") : NULL;
     if (module)
         Py_XDECREF(UNLOCKED(PyObject_CallMethod(module, "report_exit", "OO", path, error)));
     error_ignore();

@@ -1,6 +1,6 @@
 /* yield_check.c - Refuse to enter a `with` block in which a generator yields.
  *
- * mpqueue/_util/yield_check.py explains the rule and inspects the block. This file skips the
+ * mpqueue/_checks/yield_check.py explains the rule and inspects the block. This file skips the
  * inspection for ordinary functions, because calling into Python would double the cost of
  * `with item:`.
  *
@@ -43,7 +43,7 @@ int yield_refuse(struct state *state)
     Py_DECREF(code);
     if (check < 0)
         return -1;
-    PyObject *result = function_call("mpqueue._util.yield_check", "refuse_yield", "()");
+    PyObject *result = function_call("mpqueue._checks.yield_check", "refuse_yield", "()");
     Py_XDECREF(result);
     return result ? 0 : -1;
 }

@@ -20,7 +20,7 @@ static long acks_refused;
 int item_refuse_ack(const struct item_object *item)
 {
     const unsigned long long seq = item->seq;
-    Py_XDECREF(function_call("mpqueue._util.uncommitted", "refuse_ack", "(K)", seq));
+    Py_XDECREF(function_call("mpqueue._checks.uncommitted", "refuse_ack", "(K)", seq));
     return -1;
 }
 

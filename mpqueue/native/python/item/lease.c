@@ -45,7 +45,7 @@ void item_report(struct role *role, const char *name, uint64_t seq)
     if (role_check(role, NULL) != MPQ_OK)
         return;
     PyObject *path = PyUnicode_DecodeFSDefault(mpq_path(role->handle->queue));
-    PyObject *module = path ? PyImport_ImportModule("mpqueue._util.blame") : NULL;
+    PyObject *module = path ? PyImport_ImportModule("mpqueue._checks.blame") : NULL;
     if (module)
         Py_XDECREF(UNLOCKED(PyObject_CallMethod(module, name, "OK", path,
                                                 (unsigned long long)seq)));

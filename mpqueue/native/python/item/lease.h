@@ -6,8 +6,8 @@
 
 PyObject *item_extend_lease(PyObject *object, PyObject *seconds);
 
-/* Calls the function `name` of mpqueue._util.blame to log a warning about an item. This runs Python
- * code, but never raises. */
+/* Calls the function `name` of mpqueue._checks.blame to log a warning about an item. This runs
+ * Python code, but never raises. */
 void item_report(struct role *role, const char *name, uint64_t seq);
 /* Logs a warning if a lease has expired since the previous call, and another the first time that
  * this consumer retries a suspect in isolation. */

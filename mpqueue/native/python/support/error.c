@@ -94,8 +94,8 @@ static int raise_deferred(void *error)
     return -1;
 }
 
-/* Returns true if a signal handler raised `error`. mpqueue/_util/interrupts.py sets an attribute on
- * those exceptions. */
+/* Returns true if a signal handler raised `error`. mpqueue/_checks/interrupts.py sets an attribute
+ * on those exceptions. */
 static bool is_from_signal(PyObject *error)
 {
     PyObject *attributes = PyObject_GenericGetDict(error, NULL);

@@ -22,10 +22,10 @@ from contextvars import ContextVar
 from threading import get_ident
 from typing import Any, TypeVar, cast
 
+from mpqueue._checks import call_stack, executors, task_groups
+from mpqueue._checks.watched_coroutine import WatchedCoroutine
 from mpqueue._native import count_put, is_shutdown
 from mpqueue._native import puts_started as puts_started
-from mpqueue._util import call_stack, executors, task_groups
-from mpqueue._util.watched_coroutine import WatchedCoroutine
 from mpqueue.exceptions import UnsettledItem
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -273,7 +273,7 @@ def refuse_uncommitted(before: int, exempt: Container[int] = ()) -> None:
     `before` is the value that `puts_started()` returned when the item was received. `exempt` has
     the id() of each connection whose transaction will be committed before the ack.
 
-    Also raise if an executor has rejected the caller's work; see `mpqueue._util.executors`.
+    Also raise if an executor has rejected the caller's work; see `mpqueue._checks.executors`.
     """
     if puts_started() == before:
         return

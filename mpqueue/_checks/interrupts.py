@@ -24,8 +24,8 @@ from functools import wraps
 from types import FrameType
 from typing import Any, TypeVar, cast
 
+from mpqueue._checks import executors
 from mpqueue._native import interrupts, note_signal
-from mpqueue._util import executors
 
 _set_handler, _get_handler = _signal.signal, _signal.getsignal
 _COUNTED = (_signal.SIGINT, _signal.SIGTERM)

@@ -28,8 +28,8 @@ from typing import BinaryIO
 
 from mpqueue import _native
 from mpqueue._model.ledger import Kind, Span, offset_of
-from mpqueue._sinks import line_files
-from mpqueue._sinks.checkpoint import Checkpoint
+from mpqueue._sinks.files import line_files
+from mpqueue._sinks.files.checkpoint import Checkpoint
 from mpqueue._util.descriptors import stat_first
 from mpqueue._util.linux import descriptor_link, descriptor_path, inode_generation
 

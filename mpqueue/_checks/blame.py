@@ -10,9 +10,10 @@ from __future__ import annotations
 import sys
 from typing import Any
 
+from mpqueue._checks import task_groups
+from mpqueue._checks.call_stack import running_loop
 from mpqueue._native import interrupts, is_shutdown, signals_handled
-from mpqueue._util import log, task_groups
-from mpqueue._util.call_stack import running_loop
+from mpqueue._util import log
 
 RELEASE_LOOP = 1000  # Releasing one item this many times in a row causes a warning.
 _EXIT_STACKS = ("ExitStack.__exit__", "AsyncExitStack.__aexit__")

@@ -35,7 +35,13 @@ from typing import Any, NamedTuple
 
 from mpqueue._core.queue import Queue
 from mpqueue._native import xxh64
-from mpqueue._sinks.database import Database, DatabaseRolledBack, TransactionError, is_locked, text
+from mpqueue._sinks.sql.database import (
+    Database,
+    DatabaseRolledBack,
+    TransactionError,
+    is_locked,
+    text,
+)
 from mpqueue._util import descriptors, log, sector_record
 from mpqueue._util.plural import count
 from mpqueue._util.queue_files import open_file, read_file

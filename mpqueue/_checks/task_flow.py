@@ -3,10 +3,10 @@
 Two events let a function reach task_done() although the item has not been processed:
 
 - A generator yields the value, or `__next__()` returns it. The caller may request the next value
-  before it has processed this one, as explained in `mpqueue._util.yield_check`.
+  before it has processed this one, as explained in `mpqueue._checks.yield_check`.
 - An `except` clause catches a SystemExit or KeyboardInterrupt that a signal handler raised, or the
   GreenletExit of a killed greenlet. A `finally` clause then calls task_done(). Ctrl-C is also
-  detected directly; see `mpqueue._util.interrupts`.
+  detected directly; see `mpqueue._checks.interrupts`.
 
 Neither event leaves a trace at run time. Each get() therefore records the current bytecode offset
 of its calling functions. task_done() searches their bytecode for a path from a recorded offset to
@@ -19,10 +19,10 @@ import enum
 import inspect
 from types import CodeType, FrameType
 
-from mpqueue._util.call_stack import is_application
-from mpqueue._util.code_cache import code_cache
-from mpqueue._util.control_flow import ControlFlow
-from mpqueue._util.yield_check import follows_yield
+from mpqueue._checks.call_stack import is_application
+from mpqueue._checks.code_cache import code_cache
+from mpqueue._checks.control_flow import ControlFlow
+from mpqueue._checks.yield_check import follows_yield
 from mpqueue.exceptions import UnsettledItem
 
 _GENERATOR = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR

@@ -1,4 +1,4 @@
-"""Find and read the files that `mpqueue._sinks.rotating_file` writes, without changing them."""
+"""Find and read the files that `rotating_file` writes, without changing them."""
 
 from __future__ import annotations
 

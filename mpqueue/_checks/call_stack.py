@@ -21,6 +21,7 @@ from traceback import walk_stack
 from types import AsyncGeneratorType, CodeType, CoroutineType, FrameType
 from typing import Any
 
+_OWN_PACKAGES = ("mpqueue._core", "mpqueue._checks")
 # The packages whose frames do not count as application code. Their event loops and executors run
 # unrelated calls, one after another, in the same thread.
 _RUNNERS = sys.stdlib_module_names | {"mpqueue", "anyio", "trio", "outcome", "uvloop"}
@@ -46,11 +47,11 @@ class Stack:
 def capture(depth: int) -> Stack:
     """Return the current call stack, extended with any coroutines that await this thread.
 
-    The innermost `depth` frames are omitted, as are the frames of `mpqueue._core` that directly
-    called them.
+    The innermost `depth` frames are omitted, as are the frames of `_core` and `_checks` that
+    directly called them.
     """
     frame = sys._getframe(depth).f_back
-    while frame is not None and frame.f_globals.get("__package__") == "mpqueue._core":
+    while frame is not None and frame.f_globals.get("__package__") in _OWN_PACKAGES:
         frame = frame.f_back
     frames = []
     while frame is not None:

@@ -17,7 +17,7 @@ import os
 import time
 from collections.abc import Iterator
 
-from mpqueue._sinks.line_files import DATED, names_of
+from mpqueue._sinks.files.line_files import DATED, names_of
 
 
 def shifts(path: str, backups: int | None) -> Iterator[tuple[str, str]]:

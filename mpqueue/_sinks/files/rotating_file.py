@@ -60,11 +60,11 @@ from collections.abc import Callable, Iterable
 from typing import Self
 
 from mpqueue import _native
-from mpqueue._sinks import line_files, rotated_copies, rotated_names
-from mpqueue._sinks.checkpoint import Checkpoint, CheckpointFile
-from mpqueue._sinks.line_audit import Audit, FileVanished, checksum
-from mpqueue._sinks.line_files import CHUNK, TAIL, Head, Position, bytes_before, head_of, read_head
-from mpqueue._sinks.rotated_copies import CopySearch, Fate
+from mpqueue._sinks.files import line_files, rotated_copies, rotated_names
+from mpqueue._sinks.files.checkpoint import Checkpoint, CheckpointFile
+from mpqueue._sinks.files.line_audit import Audit, FileVanished, checksum
+from mpqueue._sinks.files.line_files import TAIL, Head, Position, bytes_before, head_of, read_head
+from mpqueue._sinks.files.rotated_copies import CopySearch, Fate
 from mpqueue._util import descriptors
 from mpqueue._util.linux import boot_id, inode_generation
 from mpqueue._util.plural import count
@@ -656,9 +656,9 @@ class RotatingFile:
         """Count the lines and handle a loss. Return False if the file has just been emptied."""
         intact = same_inode and self._lines and bytes_before(fd, self._size) == self._tail
         start, lines = (self._size, self._lines) if intact and size >= self._size else (0, 0)
-        for at in range(start, size, CHUNK):
-            lines += os.pread(fd, min(CHUNK, size - at), at).count(b"\n")
-        ending = bytes_before(fd, size, CHUNK)
+        for at in range(start, size, line_files.CHUNK):
+            lines += os.pread(fd, min(line_files.CHUNK, size - at), at).count(b"\n")
+        ending = bytes_before(fd, size, line_files.CHUNK)
         changed = lines < self._lines or not (start or self._has_tail(fd))
         head = read_head(fd)  # Read this last, so that it reveals a truncation during the count.
         if same_inode and self._lines and self.position and not self._head.matches(head):

@@ -1,4 +1,4 @@
-"""Read and write F.mark, the checkpoint file of `mpqueue._sinks.rotating_file`.
+"""Read and write F.mark, the checkpoint file of `mpqueue._sinks.files.rotating_file`.
 
 The file has two slots. The sink's omissions may follow them, as checksummed entries of which
 the last valid one is current. See `mpqueue._model.ledger.Omissions`.
@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from mpqueue._model.forward_file import journal_line
-from mpqueue._sinks import line_files
+from mpqueue._sinks.files import line_files
 from mpqueue._util import descriptors, sector_record
 from mpqueue._util.linux import inode_generation
 

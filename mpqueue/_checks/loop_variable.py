@@ -11,7 +11,7 @@ from __future__ import annotations
 import dis
 from types import CodeType, FrameType
 
-from mpqueue._util.code_cache import code_cache
+from mpqueue._checks.code_cache import code_cache
 
 _STEPS = ("FOR_ITER", "GET_ANEXT")
 _STORES = ("STORE_FAST", "STORE_NAME", "STORE_DEREF")

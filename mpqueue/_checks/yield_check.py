@@ -12,8 +12,8 @@ import dis
 import sys
 from types import CodeType, FrameType
 
-from mpqueue._util.code_cache import code_cache
-from mpqueue._util.control_flow import ControlFlow
+from mpqueue._checks.code_cache import code_cache
+from mpqueue._checks.control_flow import ControlFlow
 from mpqueue.exceptions import UnsettledItem
 
 _ENTER = ("__enter__", "__aenter__")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import re
 
-from mpqueue._sinks import database as _database
-from mpqueue._sinks.database import Database
+from mpqueue._sinks.sql import database as _database
+from mpqueue._sinks.sql.database import Database
 
 # Matches one token of SQLite's SQL. Group 1 is the token, or is empty if the match is a comment.
 _SQL_TOKEN = re.compile(r"""--[^\n]*|/\*.*?\*/|('.*?'|".*?"|`.*?`|\[.*?]|\w+|.)""", re.DOTALL)

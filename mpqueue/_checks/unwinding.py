@@ -14,10 +14,10 @@ from types import CodeType, FrameType, MethodType
 from typing import Any, NamedTuple, TypeVar, cast
 from weakref import WeakKeyDictionary, ref
 
+from mpqueue._checks.call_stack import Stack, calling_task, capture, is_application, running_loop
+from mpqueue._checks.code_cache import code_cache
+from mpqueue._checks.control_flow import ControlFlow
 from mpqueue._native import is_shutdown
-from mpqueue._util.call_stack import Stack, calling_task, capture, is_application, running_loop
-from mpqueue._util.code_cache import code_cache
-from mpqueue._util.control_flow import ControlFlow
 
 F = TypeVar("F", bound=Callable[..., Any])
 _CLOSERS = {"ExitStack.close", "AsyncExitStack.aclose"}

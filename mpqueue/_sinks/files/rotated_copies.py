@@ -5,7 +5,7 @@ be searched for. The copy is named like the file with a number or date added, an
 It is recognized by its first line, and is complete if it also has the last 64 bytes that were
 written (the "tail") at the same offset.
 
-This module changes no file. `mpqueue._sinks.rotating_file` decides which entries to write again.
+This module changes no file. `rotating_file` decides which entries to write again.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from enum import Enum, auto
 from typing import BinaryIO, NamedTuple
 
 from mpqueue import _native
-from mpqueue._sinks import line_files
-from mpqueue._sinks.line_files import TAIL, Contents, Head, Position, head_of, read_head
+from mpqueue._sinks.files import line_files
+from mpqueue._sinks.files.line_files import TAIL, Contents, Head, Position, head_of, read_head
 from mpqueue._util.descriptors import Descriptor, stat_first
 from mpqueue._util.linux import descriptor_path
 

@@ -1,0 +1,15 @@
+"""Checks that keep `with item:`, `task_done()` and loops from acking unfinished work.
+
+An implicit ack is safe only if the work has really ended. Each of these modules looks for one
+reason why it may not have:
+
+- `unwinding`: An exception is propagating, as in a `finally` clause.
+- `interrupts`: The application has caught a Ctrl-C or another signal that interrupted the work.
+- `yield_check` and `task_flow`: A generator has passed the item to its caller.
+- `uncommitted`: A put that the work started is unfinished.
+- `executors`: An executor has rejected the work because Python is exiting.
+
+`blame` decides whether a failure counts against an item. The remaining modules inspect frames,
+bytecode and asyncio tasks for these checks. The C extension calls the checks from
+native/python/checks, and docs/reference/acks.md specifies their effects.
+"""

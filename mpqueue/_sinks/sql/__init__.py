@@ -1,0 +1,1 @@
+"""SQLite and PostgreSQL support for the inbox, the outbox and the PostgreSQL sink."""
