@@ -12,6 +12,7 @@ import pytest
 
 import mpqueue
 from conftest import RunPython
+from mpqueue import _native
 
 HEAVY = {
     *("numpy", "asyncio", "rich", "argparse", "logging", "multiprocessing", "hashlib", "pickle"),
@@ -20,12 +21,14 @@ HEAVY = {
 
 
 def test_import_loads_nothing_before_the_cli_can_handle_signals(run_python: RunPython) -> None:
+    # An editable install keeps the C extension in another directory, which pkgutil must find.
+    editable = Path(_native.__file__).parent != Path(mpqueue.__file__).parent
     run_python(
-        """
-        import importlib, sys
+        f"""
+        import importlib, sys{", pkgutil" if editable else ""}
         before = set(sys.modules)
         import mpqueue
-        assert set(sys.modules) - before == {"mpqueue"}
+        assert set(sys.modules) - before == {{"mpqueue"}}
         """
     )
 
@@ -50,7 +53,7 @@ def test_public_names_are_loaded_on_first_use(run_python: RunPython) -> None:
         "mpqueue.Queue",
         "from mpqueue import Queue",
         "import mpqueue._core.consumer",
-        "import mpqueue._sinks.rotating_file",
+        "import mpqueue._sinks.files.rotating_file",
         "from mpqueue import _native",
     ],
 )
