@@ -22,6 +22,7 @@ import itertools
 import os
 import re
 import time
+import weakref
 from collections.abc import Mapping
 from typing import NoReturn
 
@@ -195,8 +196,9 @@ class ProducerKey:
         self.id = ring.current
         self._ring = ring
         self._checked_at = time.monotonic()
-        self._path = ""
+        self._queue = None
         if isinstance(queue, Queue):  # No other process can rotate the keys of an open StoreQueue.
+            self._queue = weakref.ref(queue)  # A dropped handle must close without a collection.
             self._path = os.path.abspath(queue.path)
             self._uuid, _, self._recorded, _ = queue._keys()
 
@@ -218,14 +220,10 @@ class ProducerKey:
         self._checked_at = now
 
     def _follow_rotation(self) -> None:
-        if not self._path:
+        if self._queue is None or (queue := self._queue()) is None:
             return
-        try:
-            # Do not use the queue's handle. After a fork, it could wait beyond the put's timeout.
-            uuid, _, recorded, _ = read_meta(os.fsencode(self._path))
-        except (MpqueueError, OSError):
-            return
-        if uuid != self._uuid or not recorded or recorded == self._recorded:
+        uuid, _, recorded, _ = self._key_state(queue)
+        if not recorded or recorded == self._recorded:
             return
         newest, check = recorded[-1]
         if newest not in self._ring._keys or self._ring.check(newest, uuid) != check:
@@ -235,6 +233,13 @@ class ProducerKey:
                 "process with the new key"
             )
         self.id, self._recorded = newest, recorded
+
+    def _key_state(self, queue: Queue[object]) -> KeyState:
+        # Prefer the path, because after a fork the handle could wait beyond the put's timeout.
+        with contextlib.suppress(MpqueueError, OSError):
+            if (state := read_meta(os.fsencode(self._path)))[0] == self._uuid:
+                return state
+        return queue._keys()  # The path no longer leads to the queue, as after chroot().
 
 
 def register_keys(queue: Queue[object], ring: KeyRing) -> KeyState:

@@ -128,6 +128,19 @@ def test_a_producer_without_a_readable_key_file_follows_the_queue(
         assert [item.value for item in consumer.drain(ack="on_read")] == [b"after"] * has_new_key
 
 
+def test_a_producer_follows_a_queue_whose_path_has_changed(
+    spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After a rename or a chroot(), only the producer's own handle leads to the queue."""
+    monkeypatch.setattr("mpqueue.codecs.keys._FILE_CHECK_S", 0)
+    with mpqueue.Queue(spool, codec=Aes(keys={1: OLD})) as q:
+        moved = spool.rename(tmp_path / "moved")
+        mpqueue.Queue(moved, codec=Aes(keys={1: OLD, 2: NEW}, current=2)).close()
+        with pytest.raises(mpqueue.KeyMismatch, match="now uses key 2"):
+            q.put(b"after")
+        assert len(q) == 0
+
+
 @pytest.mark.parametrize("removed", [False, True])
 def test_a_reason_is_encrypted_with_the_current_key_of_the_file(
     spool: Path, tmp_path: Path, removed: bool
