@@ -459,7 +459,7 @@ class StdlibMixin(Generic[T]):
 
     def _retry_dead_letters(self) -> None:
         if tasks := self._tasks.get(getpid()):
-            tasks.retry_dead_letters()
+            tasks.kept.retry_dead_letters()
 
     def join_thread(self) -> None:
         """Do nothing. This method exists for compatibility with `multiprocessing.Queue`."""

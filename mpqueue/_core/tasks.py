@@ -25,7 +25,6 @@ import os
 import sys
 import threading
 import time
-from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from threading import get_ident
@@ -36,12 +35,13 @@ from weakref import WeakKeyDictionary, WeakSet
 from mpqueue._checks import blame, call_stack, executors, task_groups, uncommitted, unwinding
 from mpqueue._checks.task_flow import TaskFlow, Verdict
 from mpqueue._core.iteration import ack_on_read, release_if_interrupted
+from mpqueue._core.kept_items import KeptItems
 from mpqueue._core.stall import item_due_soon
 from mpqueue._core.task_matching import Call, Delivery, choose, failed_items, reason_for
 from mpqueue._native import FastTasks, interrupts, is_exiting_after_ctrl_c
 from mpqueue._util import log
 from mpqueue._util.plural import count
-from mpqueue.exceptions import Empty, MpqueueError, Sealed, StaleItem, UnfinishedTasks
+from mpqueue.exceptions import Empty, MpqueueError, Sealed, UnfinishedTasks
 
 if TYPE_CHECKING:
     from mpqueue._core.stdlib_compat import StdlibMixin
@@ -90,7 +90,7 @@ def warn_at_exit() -> None:
     uncaught = getattr(sys, "last_value", None)
     for tasks in list(_instances):
         tasks.ended_by_ctrl_c = isinstance(uncaught, KeyboardInterrupt)
-        tasks.retry_dead_letters()
+        tasks.kept.retry_dead_letters()
         tasks.warn_unacked()
 
 
@@ -137,11 +137,7 @@ class Tasks(FastTasks):
         # For each thread, how many of its deliveries in `_by_value` still lack a task_done() call.
         self._owed: dict[int, int] = {}
         self._this_thread = _PerThread()
-        # Items whose work may have been interrupted, by seq. They stay in flight and are not acked.
-        self._interrupted: dict[int, Any] = {}
-        # The failed items that could not be dead-lettered yet, each with its failure reason.
-        self._failed: dict[Any, str] = {}
-        self._retry_failed_at = 0.0
+        self.kept = KeptItems(self._path, self._lock)
         # The threads that are presumably working on an item, because they got one and have not
         # called get() again. Each maps to the serial number of its get() call.
         self._workers: dict[int, int] = {}
@@ -199,11 +195,11 @@ class Tasks(FastTasks):
         if self._pid != os.getpid():
             return
         self._leave_fast_path()
-        unacked = self._count + len(self._interrupted)
+        unacked = self._count + len(self.kept.by_seq)
         if unacked and sys.exception() is None:
             self._pid = 0  # Warn only once.
-            advice = _INTERRUPTED_ADVICE if self._interrupted else _UNFINISHED_ADVICE
-            advice = _FAILED_ADVICE if self._failed else advice
+            advice = _INTERRUPTED_ADVICE if self.kept.by_seq else _UNFINISHED_ADVICE
+            advice = _FAILED_ADVICE if self.kept.failed else advice
             log.warn_caller(
                 f"{self._path}: closed with {count(unacked, 'unacked item')} from get(), which "
                 f"the next consumer will receive again. {advice}"
@@ -230,7 +226,7 @@ class Tasks(FastTasks):
         Ctrl-C, an exit or a cancellation may have interrupted their work, or they failed and could
         not be dead-lettered.
         """
-        return sum(not item.settled for item in self._interrupted.copy().values())
+        return sum(not item.settled for item in self.kept.by_seq.copy().values())
 
     def get(self, queue: StdlibMixin[Any], timeout: float | None) -> Any:
         """Return the next item's value. Keep the item for task_done(), unless get() must ack it."""
@@ -238,7 +234,7 @@ class Tasks(FastTasks):
         thread, item = get_ident(), None
         self._workers.pop(thread, None)
         try:
-            item = None if self._count or self._interrupted else self.consumer.reserve(0)
+            item = None if self._count or self.kept.by_seq else self.consumer.reserve(0)
             if item is None:
                 item = self._reserve(queue, timeout)
                 if call_stack.discards_result(2):  # _get_failed() returns the item to the queue.
@@ -290,8 +286,8 @@ class Tasks(FastTasks):
             self._workers[thread] = self.delivered = number = self.delivered + 1
             self._puts_started[thread] = uncommitted.puts_started()
             self._store(item, thread, number)
-            if self._interrupted:
-                self._interrupted.pop(item.seq, None)
+            if self.kept.by_seq:
+                self.kept.by_seq.pop(item.seq, None)
 
     def _store(self, item: Any, thread: int, number: int) -> None:
         if self._count == 1:
@@ -310,7 +306,7 @@ class Tasks(FastTasks):
         # In `await to_thread(q.task_done)`, the call runs in an executor's thread. A later call in
         # that thread may come from a coroutine that has failed, and the C code cannot detect that.
         # A coroutine therefore gets the fast path only if it calls both get() and task_done().
-        if self._interrupted or (stack.task and getter is not finisher):
+        if self.kept.by_seq or (stack.task and getter is not finisher):
             return
         if self._nowait and getter and finisher and self._this_thread.failed_get is None:
             seen = self._this_thread.interrupts or 0
@@ -393,8 +389,8 @@ class Tasks(FastTasks):
             self._pause_to_balance(queue, deadline)
         elif self._count >= WARN_ITEMS and not self.finished:
             self._warn("task_done() has never been called")
-        if len(self._interrupted) >= UNACKED_MAX:
-            self._retry_interrupted()
+        if len(self.kept.by_seq) >= UNACKED_MAX:
+            self.kept.nack_all()
         item = None if self._at_limit() else self.consumer.reserve(0)
         if item is None and timeout == 0 and not self._at_limit():
             item = queue._ready_count.reserve(queue, self.consumer)
@@ -474,13 +470,13 @@ class Tasks(FastTasks):
             if found and not items:
                 blame.report_exit(self._path, sys.exception())
             if failed:
-                self._dead_letter(failed)
+                self.kept.dead_letter(failed)
             if len(items) == 1:
                 items[0].ack()
             elif items:
                 self.consumer.ack_many(items)
-            if self._failed and time.monotonic() >= self._retry_failed_at:
-                self.retry_dead_letters()
+            if self.kept.failed and time.monotonic() >= self.kept.retry_at:
+                self.kept.retry_dead_letters()
         finally:
             with self._lock:  # Count the task after the ack, so that join() cannot return early.
                 self.finished += 1
@@ -515,7 +511,7 @@ class Tasks(FastTasks):
             calls.append(call)
             self._reduce_owed(get_ident())
         elif call.interrupted:
-            self._interrupt(self._remove(value))
+            self.kept.interrupt(self._remove(value))
         elif call.failure:
             failed[self._remove(value)] = reason_for(call.failure)
         else:
@@ -524,9 +520,9 @@ class Tasks(FastTasks):
             rest = [each for same in self._by_value.values() for each in same]
             # An interrupted task_done() without an argument could mean any item, so ack none.
             if value is ... and call.interrupted and len(rest) == 1:
-                self._interrupt(rest[0].item)
+                self.kept.interrupt(rest[0].item)
             elif any(each.interrupted for each in calls):
-                self._keep_in_flight([each.item for each in rest])
+                self.kept.keep([each.item for each in rest])
             else:
                 failed |= failed_items(rest, calls)
                 items += [each.item for each in rest if each.item not in failed]
@@ -540,67 +536,6 @@ class Tasks(FastTasks):
                 self._pause_until = 0.0
                 self._balanced.notify_all()
         return items, failed
-
-    def _dead_letter(self, failed: dict[Any, str]) -> None:
-        """Dead-letter failed items, without masking the exception that is propagating.
-
-        They are not nacked, because code written for `queue.Queue` does not expect redelivery, and
-        join() would wait forever for an item that always fails.
-        """
-        outcomes: Counter[tuple[str, str]] = Counter()
-        for item, reason in failed.items():
-            try:
-                item.dead_letter(reason)
-            except (MpqueueError, OSError) as error:
-                with self._lock:
-                    self._keep_in_flight([item])
-                    if not item.settled:
-                        self._failed[item] = reason
-                outcomes["not acked", f"{reason}, and dead-lettering failed: {error}"] += 1
-            else:
-                outcomes["not acked" if item._lost else "dead-lettered", reason] += 1
-        for (outcome, reason), number in outcomes.items():
-            log.warn("%s: %s %s: %s", self._path, count(number, "item", "were"), outcome, reason)
-
-    def retry_dead_letters(self) -> None:
-        """Dead-letter the items that task_done() could not move, and stop at the first failure."""
-        if not self._failed or self._pid != os.getpid():
-            return
-        with self._lock:
-            self._retry_failed_at = time.monotonic() + POLL_SECONDS
-            for item, reason in list(self._failed.items()):
-                try:
-                    with suppress(StaleItem):
-                        item.dead_letter(reason)
-                except (MpqueueError, OSError, ReferenceError):
-                    return
-                self._failed.pop(item, None)
-                if self._interrupted.get(seq := item.seq) is item:
-                    del self._interrupted[seq]
-
-    def _interrupt(self, item: Any) -> None:
-        """Return the item to the queue if its job was canceled, or else keep it in flight."""
-        if unwinding.job_canceled():
-            with suppress(MpqueueError, OSError):  # Do not mask the cancellation.
-                if blame.is_shutdown_since(sys.exception(), item._signals):
-                    item.release()
-                else:
-                    item.nack(reason=type(sys.exception()).__name__)
-        self._keep_in_flight([item])
-
-    def _keep_in_flight(self, items: list[Any]) -> None:
-        """Keep interrupted items unacked. Code for `queue.Queue` would not expect a retry."""
-        self._interrupted.update((item.seq, item) for item in items if not item.settled)
-
-    def _retry_interrupted(self) -> None:
-        if is_exiting_after_ctrl_c():  # A redelivery now would only waste an attempt.
-            return
-        with self._lock:
-            items, self._interrupted = self._interrupted, {}
-            self._failed.clear()
-        for item in items.values():
-            with suppress(StaleItem):
-                item.nack(reason="interrupted before task_done()")
 
     def _remove(self, value: object) -> Any:
         same = self._by_value.get(id(value))
@@ -683,8 +618,8 @@ class Tasks(FastTasks):
         while True:
             left = deadline - time.monotonic()
             self._leave_fast_path()
-            self.retry_dead_letters()
-            if self._count or self._interrupted or queue.is_shutdown:
+            self.kept.retry_dead_letters()
+            if self._count or self.kept.by_seq or queue.is_shutdown:
                 stats = queue.stats()
                 if queue.is_shutdown or stats.sealed:
                     # The first read may have missed a put that came just before the seal.
@@ -693,8 +628,8 @@ class Tasks(FastTasks):
                     if queue._immediate_shutdown or stats.depth <= stats.reserved_items:
                         cause = "it is sealed" if stats.sealed else "this handle was shut down"
                         raise Sealed(f"{queue.path}: the queue has no more items because {cause}")
-                if self._interrupted and _out_of_space(queue):
-                    self._retry_interrupted()
+                if self.kept.by_seq and _out_of_space(queue):
+                    self.kept.nack_all()
                     if (item := self.consumer.reserve(0)) is not None:
                         return item
                 self._check_stall(queue, stats, left, stats.delayed_items > 0)

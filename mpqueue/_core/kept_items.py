@@ -1,0 +1,102 @@
+"""Handle the items that task_done() must not ack, because their work failed or was interrupted.
+
+Code written for `queue.Queue` does not expect an item to be delivered again. A failed item is
+therefore dead-lettered, and an interrupted one stays in flight until the consumer closes.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import time
+from collections import Counter
+from contextlib import suppress
+from typing import Any
+
+from mpqueue._checks import blame, unwinding
+from mpqueue._native import is_exiting_after_ctrl_c
+from mpqueue._util import log
+from mpqueue._util.plural import count
+from mpqueue.exceptions import MpqueueError, StaleItem
+
+_RETRY_SECONDS = 0.1
+
+
+class KeptItems:
+    """The items that stay in flight although task_done() was called for them.
+
+    Args:
+        path: The path of the queue, for messages.
+        lock: The reentrant lock of the `Tasks` object that owns this one.
+    """
+
+    def __init__(self, path: str, lock: threading.RLock) -> None:
+        self._path = path
+        self._lock = lock
+        self._pid = os.getpid()
+        self.by_seq: dict[int, Any] = {}
+        # The kept items that could not be dead-lettered yet, each with its failure reason.
+        self.failed: dict[Any, str] = {}
+        self.retry_at = 0.0  # The monotonic time at which to try dead-lettering them again.
+
+    def keep(self, items: list[Any]) -> None:
+        """Keep the items in flight, unless they are already settled."""
+        self.by_seq.update((item.seq, item) for item in items if not item.settled)
+
+    def interrupt(self, item: Any) -> None:
+        """Return the item to the queue if its job was canceled, or else keep it in flight."""
+        if unwinding.job_canceled():
+            with suppress(MpqueueError, OSError):  # Do not mask the cancellation.
+                if blame.is_shutdown_since(sys.exception(), item._signals):
+                    item.release()
+                else:
+                    item.nack(reason=type(sys.exception()).__name__)
+        self.keep([item])
+
+    def dead_letter(self, failed: dict[Any, str]) -> None:
+        """Dead-letter failed items, without masking the exception that is propagating.
+
+        They are not nacked, because join() would wait forever for an item that always fails.
+        """
+        outcomes: Counter[tuple[str, str]] = Counter()
+        for item, reason in failed.items():
+            try:
+                item.dead_letter(reason)
+            except (MpqueueError, OSError) as error:
+                with self._lock:
+                    self.keep([item])
+                    if not item.settled:
+                        self.failed[item] = reason
+                outcomes["not acked", f"{reason}, and dead-lettering failed: {error}"] += 1
+            else:
+                outcomes["not acked" if item._lost else "dead-lettered", reason] += 1
+        for (outcome, reason), number in outcomes.items():
+            log.warn("%s: %s %s: %s", self._path, count(number, "item", "were"), outcome, reason)
+
+    def retry_dead_letters(self) -> None:
+        """Dead-letter the items that task_done() could not move, and stop at the first failure."""
+        if not self.failed or self._pid != os.getpid():
+            return
+        with self._lock:
+            self.retry_at = time.monotonic() + _RETRY_SECONDS
+            for item, reason in list(self.failed.items()):
+                try:
+                    with suppress(StaleItem):
+                        item.dead_letter(reason)
+                except (MpqueueError, OSError, ReferenceError):
+                    return
+                self.failed.pop(item, None)
+                if self.by_seq.get(seq := item.seq) is item:
+                    del self.by_seq[seq]
+
+    def nack_all(self) -> None:
+        """Return the kept items to the queue, so that they are delivered again."""
+        if is_exiting_after_ctrl_c():  # A redelivery now would only waste an attempt.
+            return
+        with self._lock:
+            items, self.by_seq = self.by_seq, {}
+            self.failed.clear()
+        for item in items.values():
+            with suppress(StaleItem):
+                item.nack(reason="interrupted before task_done()")
