@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import sys
+from typing import BinaryIO
 
 from mpqueue._util.plural import count
 from mpqueue.cli.formats import export_format, framing
@@ -29,6 +30,33 @@ mpqueue export jobs/dead > dead-letters.jsonl
 mpqueue export jobs --frame full | ssh host mpqueue import jobs --frame full
 """
 
+_CHUNK_BYTES = 1 << 16
+_WITHHELD_BYTES = 2  # The closing brace and the newline of a JSON line. Every item is longer.
+
+
+class _Writer:
+    """Writes encoded items so that the output ends inside an item until finish() is called.
+
+    The formats have no end marker, because users filter and concatenate exports. An interrupted
+    export must therefore not end between two items, or it would look complete to its reader.
+    """
+
+    def __init__(self, out: BinaryIO) -> None:
+        self._out = out
+        self._pending = bytearray()
+        self._limit = 0  # Write the first item at once, as an empty export also looks complete.
+
+    def write(self, item: bytes) -> None:
+        self._pending += item
+        if len(self._pending) >= self._limit:
+            chunk, self._pending = self._pending, self._pending[-_WITHHELD_BYTES:]
+            self._out.write(memoryview(chunk)[:-_WITHHELD_BYTES])
+            self._out.flush()
+            self._limit = _CHUNK_BYTES
+
+    def finish(self) -> None:
+        self._out.write(self._pending)
+
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the subcommand's arguments to `parser`."""
@@ -47,7 +75,7 @@ def run(args: argparse.Namespace) -> int:
 
     Return exit code 5 if any item is corrupt, or else 8 if any cannot be decrypted.
     """
-    write = sys.stdout.buffer.write
+    writer = _Writer(sys.stdout.buffer)
     code = exit_codes.OK
     with progress_bar.shown(progress_bar.stdout_is_hidden()), inspect(args.path) as view:
         codec = view.meta.options["codec"]
@@ -75,7 +103,8 @@ def run(args: argparse.Namespace) -> int:
                 output.report(f"{error}; the item was left out")
                 code = exit_codes.UNDECODABLE
                 continue
-            write(encode(record, record.body))
+            writer.write(encode(record, record.body))
+        writer.finish()
         output.sync_stdout()  # Make the export durable, as the user may destroy the queue next.
         # The reader learns the format from a lock that this process holds on the pipe. Exiting
         # releases the lock, so wait until the output has been read.

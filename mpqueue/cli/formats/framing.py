@@ -319,7 +319,8 @@ def _parse_object(line: bytes) -> dict[str, Any]:
     except (ValueError, RecursionError):
         value = None
     if not isinstance(value, dict):
-        raise InvalidEntry("is not a JSON object")
+        is_cut = line.startswith(b"{") and not line.rstrip().endswith(b"}")
+        raise InvalidEntry("is not a JSON object" + " (it appears to be truncated)" * is_cut)
     return value
 
 
