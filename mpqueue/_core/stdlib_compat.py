@@ -83,10 +83,14 @@ def _expects_signal() -> bool:
 
 def _sleeps_alone() -> bool:
     """Return whether no other thread or greenlet can run while the caller is in time.sleep()."""
-    # active_count() omits the threads that other libraries, such as Qt, have started. Greenlets run
-    # only if a library such as gevent has replaced time.sleep().
+    # active_count() omits the threads that other libraries, such as Qt, have started.
     only_thread = threading.active_count() == 1 and len(sys._current_frames()) == 1
-    return only_thread and isinstance(time.sleep, BuiltinFunctionType)
+    return only_thread and not _uses_greenlets()
+
+
+def _uses_greenlets() -> bool:
+    """Return whether a library such as gevent has made time.sleep() run other greenlets."""
+    return not isinstance(time.sleep, BuiltinFunctionType)
 
 
 class StdlibMixin(Generic[T]):
@@ -382,7 +386,8 @@ class StdlibMixin(Generic[T]):
             Closed: The handle was closed.
             QueueRemoved: The queue was deleted or replaced.
             UnfinishedTasks: There is no timeout, this process holds the consumer role, and it has
-                no other thread that could finish the items.
+                no other thread that could finish the items. Also raised after 30 seconds if the
+                worker threads have ended and left both unfinished and ready items.
         """
         check_timeout(timeout)
         deadline = None if timeout is None else time.monotonic() + timeout
@@ -399,7 +404,7 @@ class StdlibMixin(Generic[T]):
             self._check_exists()
             if deadline is None and (now := time.monotonic()) - checked_at >= STALL_WARN_SECONDS:
                 checked_at, before, progress = now, progress, self._join_progress()
-                if progress is None or progress != before:
+                if progress != before:
                     progress_at = now
                 else:
                     self._join_stalled(now - progress_at)
@@ -421,33 +426,43 @@ class StdlibMixin(Generic[T]):
             return tasks.unfinished
         return self._depth_and_unfinished()[1] if self._auto_ack else 0
 
-    def _join_progress(self) -> tuple[int, int] | None:
-        """Return counters that change as items finish, or None if no stall can be detected."""
-        if not ((awaited := self._awaited_calls()) or self._process_consumes()):
-            return None
-        tasks = self._tasks.get(getpid())
-        return self.stats().items_resolved, tasks.finished if tasks else awaited
+    def _join_progress(self) -> tuple[int, int, bool]:
+        """Return values that change when an item finishes or a consumer starts or stops."""
+        tasks, stats = self._tasks.get(getpid()), self.stats()
+        calls = tasks.finished if tasks else self._awaited_calls()
+        return stats.items_resolved, calls, stats.consumer_attached
 
     def _join_stalled(self, seconds: float) -> None:
-        """Warn or raise because the consumer has finished no item for `seconds`."""
+        """Warn or raise because no item has finished for `seconds`."""
         # Check for other threads before counting the items. In the opposite order, the last worker
         # thread could finish its item and exit in between, which would look like a deadlock.
-        alone = _sleeps_alone()
+        alone, tasks = _sleeps_alone(), self._tasks.get(getpid())
+        workers_ended = tasks and not _uses_greenlets() and tasks.workers_have_ended()
         consumes, unfinished = self._process_consumes(), self._awaited_calls()
-        if not ((consumes or unfinished) and (pending := self._pending())):
+        if not (pending := self._pending()):
             return
+        stats = self.stats()
         if unfinished:
             awaited = f"task_done() on {count(unfinished, 'item')} from get()"
             remedy = "Call task_done() once for every get(), including that of a sentinel"
             remedy += ", even with auto_ack=True" if self._auto_ack else ""
-        else:
+        elif consumes:
             awaited = f"the consumer in this process to ack {count(pending, 'item')}"
             remedy = "Keep the workers running until join() returns"
+        elif not stats.consumer_attached:
+            awaited = f"{count(pending, 'item')} while no consumer is running"
+            remedy = "Start a consumer. To use several worker processes, use mpqueue.WorkerPool"
+        else:
+            return
         problem = f"{self.path}: join() is waiting for {awaited}"
         if alone and consumes:
             raise UnfinishedTasks(f"{problem}, but the process has no other thread. {remedy}")
-        overdue = seconds >= SLOW_WARN_SECONDS and not self._warned_in_join
-        if overdue and pending > self.stats().delayed_items:
+        if seconds < SLOW_WARN_SECONDS:
+            return
+        # Without ready items, a thread may have passed its items to others before it ended.
+        if workers_ended and unfinished and stats.ready_items:
+            raise UnfinishedTasks(f"{problem}, but the worker threads have ended. {remedy}")
+        if not self._warned_in_join and pending > stats.delayed_items:
             self._warned_in_join = True
             log.warn(
                 "%s, and no item has finished for %.0f seconds. Unless a job is still running, "

@@ -228,6 +228,12 @@ class Tasks(FastTasks):
         """
         return sum(not item.settled for item in self.kept.by_seq.copy().values())
 
+    def workers_have_ended(self) -> bool:
+        """Return whether every thread that received an item has ended without passing it on."""
+        self._leave_fast_path()
+        workers = self._workers.copy().keys()
+        return bool(workers) and not self._handed_off and workers.isdisjoint(sys._current_frames())
+
     def get(self, queue: StdlibMixin[Any], timeout: float | None) -> Any:
         """Return the next item's value. Keep the item for task_done(), unless get() must ack it."""
         self._leave_fast_path()
@@ -464,10 +470,12 @@ class Tasks(FastTasks):
                     self._enter_fast_path(stack)
             else:
                 items, failed = self._finish(value, found)
+            calls = self._deferred_calls
+            interrupted = found and not items and (not calls or calls[-1].interrupted)
             if thread not in self._workers:
                 self._handed_off = True
         try:
-            if found and not items:
+            if interrupted:
                 blame.report_exit(self._path, sys.exception())
             if failed:
                 self.kept.dead_letter(failed)

@@ -84,8 +84,40 @@ def test_greenlet_can_finish_the_item(q: Any, monkeypatch: pytest.MonkeyPatch) -
     q.task_done()
 
 
-def test_producer_waits_silently(q: Any, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize("ready", [False, True])
+def test_workers_exit_beside_an_unrelated_thread(
+    q: Any, monkeypatch: pytest.MonkeyPatch, ready: bool
+) -> None:
+    """This happens if workers stop at the unacked sentinels of an earlier run."""
+    monkeypatch.setattr(threading, "active_count", lambda: 2)
+    q.put_many([b"left"] * ready)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(q.get).result()
+    with pytest.raises(mpqueue.UnfinishedTasks if ready else StillWaiting):
+        q.join()
+    q.task_done()
+
+
+def test_a_running_worker_is_awaited_beside_ready_items(q: Any) -> None:
+    q.put(b"left")
+    with ThreadPoolExecutor(1) as pool, pytest.raises(StillWaiting):
+        pool.submit(q.get).result()
+        q.join()
+    q.task_done()
+
+
+def test_producer_warns_once_without_a_consumer(q: Any, caplog: pytest.LogCaptureFixture) -> None:
     with pytest.raises(StillWaiting):
+        q.join()
+    assert caplog.text.count("no consumer is running") == 1
+
+
+@pytest.mark.parametrize("q", ["files"], indirect=True)
+def test_producer_waits_silently_for_another_process(
+    q: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(type(q), "_process_consumes", lambda self: False)
+    with q.consumer(), pytest.raises(StillWaiting):
         q.join()
     assert not caplog.text
 

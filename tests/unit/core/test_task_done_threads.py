@@ -131,3 +131,26 @@ def test_join_with_auto_ack_waits_for_another_process_until_it_dies(
     assert len(warnings) == 1 and "task_done() on 1 item" in warnings[0]
     with q.consumer():  # The next consumer does not inherit the count.
         assert q.join(0)
+
+
+@pytest.mark.parametrize("interrupted", [False, True])
+def test_an_exit_is_reported_only_if_it_leaves_items_unacked(
+    open_queue: OpenQueue,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    interrupted: bool,
+) -> None:
+    """Items that are received during the exit, as in a final flush, are not interrupted by it."""
+    for counter in ("interrupts", "signals_handled"):  # Ignore the signals of earlier tests.
+        monkeypatch.setattr(f"mpqueue._checks.blame.{counter}", int)
+    q = open_queue()
+    q.put_many([b"a", b"b"])
+    with pytest.raises(SystemExit):
+        try:
+            batch = [q.get(), q.get()] if interrupted else None
+            raise SystemExit(0)
+        finally:
+            for _ in batch or [q.get(), q.get()]:
+                q.task_done()
+    assert len(q) == 2 * interrupted
+    assert ("the item stays queued" in caplog.text) == interrupted
