@@ -57,7 +57,7 @@ class Summary:
             f"{count(self.dead_lettered, 'dead letter')}"
         )
         if self.dead_lettered > self.failed:
-            text += " (rejecting an item does not count as a failed attempt)"
+            text += " (some items were dead-lettered without a failed attempt)"
         if self.unclean_exits:
             text += f", {count(self.unclean_exits, 'unclean worker exit')}"
         return text

@@ -205,9 +205,9 @@ def _remove_selected(args: argparse.Namespace) -> int:
         code = exit_codes.OK if number else exit_codes.EMPTY
         if letters._found_corrupt or _losses(letters) > losses:
             code = exit_codes.CORRUPT
-    outcome = "put back" if args.action == "retry" else "dropped"
+    outcome = "redriven" if args.action == "retry" else "dropped"
     if args.json:
-        output.print_json({outcome.replace(" ", "_"): number})
+        output.print_json({outcome: number})
     else:
         output.report(f"{number} {outcome}")
     return selection.exit_code(code)

@@ -82,7 +82,7 @@ def test_retry_and_drop(queue_path: Path) -> None:
         run(action, queue_path, "--reason", "unknown", code=exit_codes.EMPTY)
     run("drop", queue_path, "--reason", "rejected", "--older", "1h", code=exit_codes.USAGE)
     run("retry", queue_path, "--all", "--older", "1s", code=exit_codes.USAGE)
-    assert json.loads(run("retry", queue_path, 1, "--json")) == {"put_back": 1}
+    assert json.loads(run("retry", queue_path, 1, "--json")) == {"redriven": 1}
     assert json.loads(run("drop", queue_path, "--keep", 1, "--json")) == {"dropped": 1}
     assert json.loads(run("drop", queue_path, "--older", "1h", "--json", code=1)) == {"dropped": 0}
     with mpqueue.Queue(queue_path) as q:
