@@ -153,25 +153,28 @@ static bool may_retain(struct mpq_queue *queue)
     return mpq_ring_has_space(queue, needed);
 }
 
-/* Returns true if the `retain` option requires a resolved segment to be kept for longer. The
- * retention period starts at the first call, which sets *since. */
-static bool retained(struct mpq_queue *queue, uint64_t *since)
+void mpq_limit_retention(struct mpq_queue *queue, uint64_t wall_ns)
+{
+    mpq_store(queue->retention_limit_ns, wall_ns);
+}
+
+/* Returns the start of a retention period, given the recorded start or 0. The period starts again
+ * if the clock was set back, because it might otherwise never end. */
+static uint64_t period_start(uint64_t since, uint64_t now)
+{
+    return since != 0 && since <= now ? since : now;
+}
+
+/* Returns true if the `retain` option requires a resolved segment to be kept for longer. `since` is
+ * the start of its retention period. */
+static bool retained(struct mpq_queue *queue, uint64_t since)
 {
     if (!may_retain(queue))
         return false;
     const uint64_t now = queue->io->wall_ns(queue->io);
-    if (*since == 0)
-        *since = now;
-    return now - *since < mpq_load(queue->control->retain_ns);
-}
-
-static bool retained_in_ring(struct mpq_queue *queue, uint64_t generation)
-{
-    struct mpq_ring_entry *entry = mpq_ring_at(queue, generation);
-    uint64_t since = mpq_load(entry->freed_at);
-    const bool result = retained(queue, &since);
-    mpq_store(entry->freed_at, since);
-    return result;
+    const uint64_t limit = mpq_load(queue->retention_limit_ns);
+    const uint64_t until = limit != 0 ? mpq_min64(limit, now) : now;
+    return until < since || until - since < mpq_load(queue->control->retain_ns);
 }
 
 static bool is_durably_resolved(const struct mpq_consumer *consumer,
@@ -179,6 +182,36 @@ static bool is_durably_resolved(const struct mpq_consumer *consumer,
 {
     const uint64_t *slots = consumer->slot_committed_mark_number;
     return segment->items == 0 && segment->last_mark_number <= mpq_min64(slots[0], slots[1]);
+}
+
+/* Starts the retention period of each resolved segment in the ring below `end`. The period of a
+ * segment with held items starts only when those items are resolved. */
+static void start_retention(struct mpq_consumer *consumer, uint64_t end)
+{
+    struct mpq_queue *queue = consumer->queue;
+    if (mpq_load(queue->control->retain_ns) == 0)
+        return;
+    const uint64_t now = queue->io->wall_ns(queue->io);
+    mpq_mutex_lock(&consumer->mutex);
+    for (uint64_t generation = mpq_load(queue->control->oldest_generation); generation < end;
+         generation++) {
+        struct mpq_ring_entry *entry = mpq_ring_at(queue, generation);
+        const struct mpq_held_segment *held = mpq_held_segment(consumer, generation);
+        const bool resolved = held == NULL || is_durably_resolved(consumer, held);
+        const uint64_t before = mpq_load(entry->freed_at);
+        const uint64_t since = resolved ? period_start(before, now) : 0;
+        if (since != before) /* Avoid dirtying the page. */
+            mpq_store(entry->freed_at, since);
+    }
+    mpq_mutex_unlock(&consumer->mutex);
+}
+
+/* Returns true if the `retain` option keeps a segment in the ring. A segment with held items is
+ * detached instead, so that it does not delay the segments after it. */
+static bool retained_in_ring(struct mpq_queue *queue, uint64_t generation)
+{
+    const uint64_t since = mpq_load(mpq_ring_at(queue, generation)->freed_at);
+    return since != 0 && retained(queue, since);
 }
 
 /* Returns true if the segment's file must be kept. A file is kept until both cursor slots show that
@@ -226,6 +259,7 @@ static void advance_ring(struct mpq_consumer *consumer, uint64_t end)
     const uint64_t first = mpq_load(control->oldest_generation);
     uint64_t oldest = first;
     struct mpq_error error;
+    start_retention(consumer, end);
     while (oldest < end && !retained_in_ring(queue, oldest)) {
         const bool needed = is_needed(consumer, oldest);
         bool kept = true;
@@ -248,14 +282,18 @@ static void advance_ring(struct mpq_consumer *consumer, uint64_t end)
  * above `after` that can be freed now, or 0. */
 static uint64_t next_to_free(struct mpq_consumer *consumer, uint64_t after)
 {
-    const uint64_t oldest = mpq_load(consumer->queue->control->oldest_generation);
+    struct mpq_queue *queue = consumer->queue;
+    const uint64_t oldest = mpq_load(queue->control->oldest_generation);
     uint64_t found = 0;
     mpq_mutex_lock(&consumer->mutex);
     for (uint32_t i = 0; i < consumer->held.count && found == 0; i++) {
         struct mpq_held_segment *segment = &consumer->held.segments[i];
-        if (segment->generation > after && segment->generation < oldest &&
-            is_durably_resolved(consumer, segment) &&
-            !retained(consumer->queue, &segment->freed_at))
+        if (segment->generation <= after || segment->generation >= oldest ||
+            !is_durably_resolved(consumer, segment))
+            continue;
+        if (mpq_load(queue->control->retain_ns) != 0)
+            segment->freed_at = period_start(segment->freed_at, queue->io->wall_ns(queue->io));
+        if (!retained(queue, segment->freed_at))
             found = segment->generation;
     }
     mpq_mutex_unlock(&consumer->mutex);

@@ -232,6 +232,11 @@ MPQ_CHECKED mpq_status mpq_encryption_key_add(struct mpq_queue *queue,
                                               const uint8_t dedup_mask[MPQ_DEDUP_MASK],
                                               const struct mpq_call *call, struct mpq_error *error);
 
+/* Makes this handle's consumer keep an acked segment unless its `retain` period had ended by
+ * wall_ns, a time in ns since 1970. 0 removes the limit. Segments are still freed early if
+ * producers need the space. This may be called before the consumer is opened. */
+void mpq_limit_retention(struct mpq_queue *queue, uint64_t wall_ns);
+
 /* Durably seals the queue, so that puts return MPQ_SEALED in every process. `undo` unseals it. */
 MPQ_CHECKED mpq_status mpq_seal(struct mpq_queue *queue, bool undo, const struct mpq_call *call,
                                 struct mpq_error *error);

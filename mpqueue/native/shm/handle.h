@@ -136,6 +136,7 @@ struct mpq_queue {
     uint64_t last_put_ticket; /* flush ticket of the latest put; protected by `mutex` */
     uint64_t stamp_ns, stamp_ticks; /* cached wall clock time, and the CPU counter at that time */
     _Atomic uint64_t prepare_after_ns; /* earliest time to retry a failed segment preallocation */
+    _Atomic uint64_t retention_limit_ns; /* see mpq_limit_retention(); 0 if there is no limit */
     struct mpq_stats last_stats;
 
     _Atomic uint32_t events;

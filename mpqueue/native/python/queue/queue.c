@@ -76,6 +76,16 @@ static PyObject *queue_check_path(PyObject *object, PyObject *Py_UNUSED(ignored)
     return none_or_raise(self->state, mpq_check_path(handle->queue, &error), &error);
 }
 
+static PyObject *queue_limit_retention(PyObject *object, PyObject *argument)
+{
+    const uint64_t wall_ns = PyLong_AsUnsignedLongLong(argument);
+    struct handle *handle = PyErr_Occurred() ? NULL : handle_if_open((struct queue_object *)object);
+    if (!handle)
+        return NULL;
+    mpq_limit_retention(handle->queue, wall_ns);
+    Py_RETURN_NONE;
+}
+
 static PyObject *queue_flush(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct queue_object *self = (struct queue_object *)object;
@@ -551,6 +561,8 @@ static PyMethodDef queue_methods[] = {
     {"_members", queue_members, METH_NOARGS, "Return a list with one tuple per member."},
     {"_options", queue_options, METH_NOARGS, "Return the stored options as a dict."},
     {"_set_options", queue_set_options, METH_O, "Change stored options."},
+    {"_limit_retention", queue_limit_retention, METH_O,
+     "Keep the acked items whose `retain` period ends after this time_ns(). 0 removes the limit."},
     {"_keys", queue_encryption_keys, METH_NOARGS,
      "Return (uuid, codec, encryption key records, deduplication mask) from the meta file."},
     {"_add_key", queue_add_encryption_key, METH_VARARGS,
