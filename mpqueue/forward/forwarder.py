@@ -16,6 +16,8 @@ I4  `Sink.last_offset()` runs all of the sink's checks. It is called on every co
 I5  Records that a broker loses in a failover are resent only while a forwarder is running. Before a
     run ends successfully, the forwarder therefore waits for the broker's replicas, and warns if one
     of them may lack records.
+I6  An item's `retain` period ends only when a check of the sink has succeeded after that period.
+    However long an outage lasts, the items that a failover may have lost therefore stay stored.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from typing import Any, Literal
 
-from mpqueue._core.consumer import Item
+from mpqueue._core.consumer import Consumer, Item
 from mpqueue._core.forward_state import SYNC_S, StateFile
 from mpqueue._core.queue import Queue, require_queue
 from mpqueue._model.ledger import offset_of, position_of
@@ -36,7 +38,7 @@ from mpqueue._sinks.offsets import Offsets, Sequencer
 from mpqueue._util import log
 from mpqueue._util.backoff import Backoff
 from mpqueue._util.plural import count
-from mpqueue.exceptions import Corrupt, MpqueueError, Sealed
+from mpqueue.exceptions import Closed, Corrupt, MpqueueError, Sealed
 from mpqueue.forward.feed import Batch, Feed
 from mpqueue.forward.pacer import Pacer
 from mpqueue.forward.reconcile import Reconciler
@@ -57,6 +59,7 @@ from mpqueue.forward.sink import (
 _IDLE_CHECK_S = 5.0
 _BUSY_CHECK_S = 1.0
 _BUSY_CHECK_SHARE = 0.05  # The largest share of the time that checks may take from sending.
+_NEVER_CHECKED_NS = 1  # A time before the end of every retention period.
 _REPLICA_WAIT_S = 1.5  # A Redis replica reports its progress once a second.
 
 _Limit = Callable[[], AbstractContextManager[object]]
@@ -235,7 +238,7 @@ class Forwarder:
         self._heartbeat, self._verified = heartbeat, False
         self._failing_since, self._last_error = None, ""
         self._backoff.reset()
-        with self._queue.consumer(wait=self._wait) as consumer:
+        with self._consumer() as consumer:
             file = self._open_state()
             sequencer = Sequencer(
                 consumer, self._offsets, self._warn, lambda offset: reconciler.is_stored(offset)
@@ -295,8 +298,8 @@ class Forwarder:
                     how = " without --strict" if self._strict else ""
                     self._warn(
                         f"{self._sink.name}: the sink may lack up to "
-                        f"{count(self.missing, 'acked item')}; run again{how} before the queue's "
-                        "retain period ends, to resend them or count them as lost"
+                        f"{count(self.missing, 'acked item')}; run again{how} to resend them or "
+                        "count them as lost"
                     )
 
     def check(self) -> Offset | None:
@@ -318,7 +321,7 @@ class Forwarder:
         """
         if self._acked is not None:
             raise ValueError(f"check() cannot apply acked={self._acked!r}; omit it or call run()")
-        with self._queue.consumer(wait=self._wait), closing(self._sink):
+        with self._consumer(), closing(self._sink):
             with closing(StateFile(self._queue)) as file, _checking(self._sink):
                 reconciler = self._reconciler(file)
                 found, self.missing = reconciler.check(renew=False)
@@ -327,6 +330,22 @@ class Forwarder:
             self._restored, self._lag = found.restored, self._await_replicas(nullcontext)
             inherited = found.bases and found.bases[-1].uuid
             return found.last or (offset_of(found.position) if inherited else None)
+
+    @contextmanager
+    def _consumer(self) -> Iterator[Consumer[Any]]:
+        """Hold the consumer role. No retained item expires until the sink has been checked."""
+        self._queue._limit_retention(_NEVER_CHECKED_NS)
+        try:
+            with self._queue.consumer(wait=self._wait) as consumer:
+                yield consumer
+        finally:
+            with suppress(Closed):
+                self._queue._limit_retention(0)
+
+    def _verify(self, reconciler: Reconciler) -> None:
+        started = time.time_ns()
+        reconciler.verify()
+        self._queue._limit_retention(started)
 
     def _check_before_stopping(self, file: StateFile) -> None:
         """Check the sink once, within a time limit, and save the number of records that it lacks.
@@ -365,7 +384,7 @@ class Forwarder:
         if lag := self._await_replicas(limit):
             self._warn(
                 f"{self._sink.name}: the newest items may not survive a failover, because {lag}; "
-                "after a failover, run the forwarder again before the queue's retain period ends"
+                "after a failover, run the forwarder again"
             )
 
     def _open_state(self) -> StateFile:
@@ -436,7 +455,7 @@ class Forwarder:
                         # would add much to its duration.
                         if time.monotonic() < recent_until:
                             with suppress(SinkUnavailable):
-                                reconciler.verify()
+                                self._verify(reconciler)
                                 return
                     # Only a new connection is sure to reach the broker's current leader.
                     resent = self.resent
@@ -456,7 +475,7 @@ class Forwarder:
         # not retried, because the sink may lose the records every time.
         if self.resent > resent:
             with reconciler.saving_evidence():
-                reconciler.verify()
+                self._verify(reconciler)
 
     def _pump(self, feed: Feed, reconciler: Reconciler, once: bool, interval: float) -> None:
         timeout = 0 if once else min(interval, _IDLE_CHECK_S)
@@ -472,7 +491,7 @@ class Forwarder:
                 continue
             now = time.monotonic()
             if now - checked_at >= (_IDLE_CHECK_S if batch is None else busy_check_s):
-                reconciler.verify()
+                self._verify(reconciler)
                 checked_at = time.monotonic()
                 # Base the interval on the faster of the last two checks. A single slow check may
                 # signal a failover, so it must not delay the next check.
@@ -577,6 +596,7 @@ class Forwarder:
         Records that cannot be resent are counted in `lost`, or raise SinkLost if `strict` is set.
         """
         resent, unreported = self.resent, file.state.unreported - self._removed
+        started = time.time_ns()
         try:
             with self._reporting_choice():
                 reconciler.connect()
@@ -597,6 +617,7 @@ class Forwarder:
                         reconciler.note_rejected_resend()
                     batch = batch[max(1, accepted) :]
             reconciler.write_off()
+            self._queue._limit_retention(started)
         finally:
             self.lost = self._reported_lost + file.state.unreported
             if (lost := file.state.unreported - self._removed - unreported) > 0:

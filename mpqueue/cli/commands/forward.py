@@ -224,7 +224,7 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
     if not forwarder._verified:
         output.report(
             "it is unknown whether the sink has every acked item, because it could not be checked; "
-            "run again before the queue's retain period ends"
+            "run the forwarder again"
         )
         return exit_codes.IO_ERROR
     return exit_codes.DEAD_LETTERS if forwarder.dead and not stopped else exit_codes.OK

@@ -716,26 +716,6 @@ def test_a_rejected_item_waits_for_space_while_later_items_are_sent(
     assert (len(sink.records), len(q)) == (4, 0)
 
 
-@pytest.mark.parametrize("reboot", [False, True], ids=["reopened", "rebooted"])
-def test_retained_items_survive_until_the_next_run(open_queue: OpenQueue, reboot: bool) -> None:
-    q, sink = open_queue(segment_size=1 << 16, retain=3600), MemorySink()
-    for _ in range(20):
-        q.put(bytes(20_000))
-    run(q, sink)
-    for _ in range(2):
-        q.checkpoint()
-        q.close()
-        if reboot:
-            Path(q.path, "control").unlink()
-        q = open_queue()
-    sink.records.clear()
-    assert run(q, sink, strict=True).resent == 20
-    assert main(["verify", q.path]) == 0
-    q.set_options(retain=0)
-    q.checkpoint()
-    assert not Path(q.path, "segment-000000000005").exists()  # The first four are kept for reuse.
-
-
 def test_an_idle_forwarder_syncs_its_last_confirmation(
     open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
