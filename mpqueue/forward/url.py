@@ -49,6 +49,9 @@ def check(url: str) -> None:
     if place.count("[") != place.count("]"):
         raise ValueError("invalid host in the URL; enclose an IPv6 address in [ and ]")
     for host in place.split(","):
+        # The text before the @ is probably a secret, unless the host is a PostgreSQL socket.
+        if "%40" in host and not host.upper().startswith(("%2F", "%40")):
+            raise ValueError("the URL's host contains %40; write the @ before the host literally")
         try:
             host.partition(":")[0].partition("%")[0].encode("idna")
         except UnicodeError:

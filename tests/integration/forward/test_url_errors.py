@@ -20,6 +20,8 @@ __all__ = ["forward_once"]  # a fixture
         ("postgresql://me:a@secret@h/db", "%40"),
         ("postgresql://127.0.0.1:1?password=a@secret", "%40"),
         ("postgresql://h?user=me&password=a@secret/b", "%40"),
+        ("nats://secret%40127.0.0.1:1", "literally"),
+        ("postgresql://me%3Asecret%40h/db", "literally"),
         ("host=h password=secret", "not a URL"),
         ("secret@host:4222", "not a URL"),
         ("secret:x@host", "no sink has the scheme"),
