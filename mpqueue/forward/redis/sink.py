@@ -89,6 +89,7 @@ class RedisStream:
         self._key = self._rollback_risk = ""
         self._last_id = _NO_ID
         self._server = 0  # A hash of the server's run ID, which changes at every restart.
+        self._hides_skips = False  # Whether the server counts trimmed entries as read.
         self._term = 0  # A hash that changes at every restart and every promotion.
         # For each stream, the `_term` of the last check and an upper bound on the number of entries
         # that each consumer group had missed. See _deficit().
@@ -455,9 +456,11 @@ class RedisStream:
                 pending = [(seq - 1, seq) for seq in found]
                 listed = found[-1] if len(found) == _OBSERVED_MAX else last
             # Redis counts trimmed entries as read whenever it recomputes a group's count. That
-            # happens at the group's first read, and can happen after a restart or failover.
+            # happens at the group's first read, can happen after a restart or failover, and always
+            # happens in Redis 8.
             earlier = before.groups.get(name, Progress())
-            trusted = trimmed if before.term == self._term else earlier.position
+            shows_skips = before.term == self._term and not self._hides_skips
+            trusted = trimmed if shows_skips else earlier.position
             doubtful = trusted if earlier.read else 0, trimmed
             read = exclude(clip(progress.read, checked, listed), [skipped[:2], *pending])
             acked[name] = exclude(progress.acked, pending) + exclude(read, [doubtful])
@@ -638,6 +641,7 @@ class RedisStream:
         with _if_permitted():
             info = self._client.info()  # Managed servers often forbid CONFIG but allow INFO.
         self._check_role(info)
+        self._hides_skips = int(str(info.get("redis_version", 0)).partition(".")[0]) >= 8
         self._server = _native.xxh64(str(info.get("run_id")).encode()) >> 48 or 1
         # A promotion sets master_replid2. Unlike master_replid, it is not changed by a backup.
         term = f"{info.get('run_id')} {info.get('master_replid2')}"
@@ -679,7 +683,7 @@ class RedisStream:
             cause, remedy = "no-appendfsync-on-rewrite is yes", "no-appendfsync-on-rewrite no"
         else:
             return
-        self.unverified.append(f"when the server syncs to disk, because {cause}")
+        self.unverified.append(f"whether confirmed entries survive a crash, because {cause}")
         if not self._warned:
             self._warned = True
             self._options.on_warning(

@@ -367,3 +367,13 @@ def test_a_possible_skip_across_a_failover_is_unknown(server: Any, trimmed: int)
         promote(client)
         assert deployment.run(f"ack A 0, trim {trimmed}, process A 10") == 0
         assert deployment.unknown == (trimmed > 2)
+
+
+@pytest.mark.parametrize("version", ["7.4.0", "8.0.0"])
+def test_a_skip_that_the_server_would_hide_is_unknown(server: Any, version: str) -> None:
+    with server.client() as client:
+        info = {**client.info(), "redis_version": version}
+        with mock.patch.object(type(client), "info", return_value=info):
+            deployment = Deployment(server, client)
+            assert deployment.run("create A 0, process A 2, check, process A 10, trim 5") == 0
+        assert deployment.unknown == version.startswith("8")
