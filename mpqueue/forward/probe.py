@@ -67,13 +67,13 @@ from mpqueue.forward.record import Source
 from mpqueue.forward.sink import Sink, SinkError, SinkRefused
 
 _UNKNOWN_OFFSET = (
-    "Either another writer has moved the sink offset (a copy of this queue, an XADD to the Redis "
-    "stream, or an edit of mpq_source in PostgreSQL), or this queue is an old copy or has lost its "
-    "`forward` file"
+    "Either another writer, such as a copy of this queue, has moved the sink offset, or this queue "
+    "is an old copy or has lost its `forward` file"
 )
 _START_OVER = (
-    "Forward under another --name, or to another file for a file sink. Add --acked resend to send "
-    "the acked items there too, or --acked skip to send only the queued items"
+    "This destination cannot be reused, so choose another --name, or another file for a file sink. "
+    "With it, pass --acked resend to include the acked items, or --acked skip to send only the "
+    "queued items"
 )
 _CHOOSE = (
     "Pass --acked resend to send the acked items again and count those that are no longer stored "

@@ -655,8 +655,8 @@ class Reconciler(Prober):
 
     def report_resent(self, resent: int) -> None:
         """Warn that `resent` records were sent again."""
-        why = "lost" if self.offset_is_exact else "possibly lost"
-        why = "missing from the sink" if self._sink_is_new else why
+        certain = self.offset_is_exact or self._sink_is_new
+        why = "missing from the sink" if certain else "possibly missing from the sink"
         self._warn(f"{self._sink.name}: {count(resent, 'item', 'were')} {why} and sent again")
 
     def report_loss(self, lost: int) -> None:

@@ -36,6 +36,8 @@ def describe_rejection(response: Any) -> str:
     text: str = response.get("error", {}).get("description", "a message was not stored")
     if text.startswith(("maximum bytes", "maximum messages", "resource limits exceeded")):
         return f"the stream is full ({text}); remove processed messages or raise the limit"
+    if text.startswith("insufficient resources"):
+        return f"the server's storage is full ({text}); free space or raise its max_file_store"
     return text
 
 

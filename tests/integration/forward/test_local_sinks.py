@@ -254,7 +254,7 @@ def test_backup_takes_over_the_file_only_under_the_original_name(
         restored.put(b"new")
     assert "1 sent, 0 skipped, 0 resent" in forward_once(url, "--trust-backup", path=copy)
     q.put(b"2")
-    assert "or to another file" in forward_once(url, code=7)
+    assert "or another file" in forward_once(url, code=7)
     forward_once(f"{url}2", "--acked", "skip")
     assert [line["body"] for line in lines(tmp_path / "out2")] == ["2"]
 
