@@ -146,7 +146,7 @@ def test_dropping_a_truncated_partition_does_not_hide_its_loss(
         for command in "TRUNCATE one", "DROP TABLE one":
             client.execute(command)
             forward_once(server.url, code=7)
-    assert "2 items were possibly lost" in forward_once(server.url, "--acked=resend")
+    assert "2 items were possibly missing" in forward_once(server.url, "--acked=resend")
     forward_once(server.url)
     assert sorted(row.body for row in server.stored(q.uuid)) == [b"1", b"2"]
 
