@@ -69,10 +69,14 @@ class _Acked(NamedTuple):
 
 
 class _WatchedList(list[T]):
-    """A list that detects an unfinished loop. `reached` is the most elements any loop visited."""
+    """The list that `once_many()` yields. It records whether a loop over it stopped early.
+
+    `reached` is the number of elements that the longest loop received. For example, it is 2 if the
+    only loop stopped at the second of five items. `once_many()` then rolls the transaction back.
+    """
 
     reached = 0
-    _left_at = 0  # BatchLoop sets this if `break` or `return` ended the last loop.
+    _left_at = 0  # If `break` or `return` ended the last loop, the number of elements it received.
 
     def __iter__(self) -> Iterator[T]:
         return BatchLoop(self, self._visit())
@@ -467,8 +471,8 @@ class Inbox:
             MpqueueError: `consumer.checkpoint()` failed.
         """
         self._collect_enclosed()
-        # Examine the queue before the checkpoint, so that the checkpoint makes the ack of every
-        # item that was found to be resolved durable.
+        # Read the queue's state first and call checkpoint() afterward. Every ack that this state
+        # reflects is then durable before the item's marker is deleted.
         now = self._consumer.queue.stats()
         queue, table = self._consumer.queue._files_uuid, self._table
         cutoff = time.time() - self._keep

@@ -117,12 +117,15 @@ class CommitCounters:
     def check(self) -> None:
         """Raise DatabaseRolledBack if any counter is older than its copy.
 
-        If the connection cannot begin a transaction now, a loss is left for a later call (I2).
+        Confirming a loss requires a new transaction. If the connection cannot begin one now, this
+        method returns without raising. A later call can still detect the loss (I2).
         """
         copies = self._read_copies()  # Read them first, because other threads may be committing.
         if self._current_loss(copies) is None:
             return
-        # The connection may have read an old snapshot. A new transaction that has written cannot.
+        # The rows may only appear to be old, because the connection read them from a stale
+        # snapshot. Check again in a new transaction. The DELETE removes no row, but makes this a
+        # write transaction, which sees the latest commits.
         try:
             with contextlib.suppress(TransactionError), self._database.transaction():
                 self._database.run(f"DELETE FROM {self._inbox_table} WHERE 0 = 1")
@@ -249,7 +252,11 @@ class CommitCounters:
     def _advance(
         self, counter_id: str, last: _Counter, items: int, copies: dict[str, _Counter]
     ) -> _Counter:
-        """Advance and return a counter that is probably at `last`, or raise DatabaseRolledBack."""
+        """Add `items` to a counter's row, and return the new value.
+
+        `last` is the value that the row is expected to have. If the row has another value or is
+        missing, compare the rows with `copies`, and raise DatabaseRolledBack if one is older.
+        """
         if last.time:
             if self._replace(counter_id, last, counter := last.advanced(items)):
                 return counter

@@ -1,13 +1,15 @@
 """Detect that a snapshot was restored into a running NATS server.
 
-Before NATS 2.15, a restore may change neither the server's id nor the stream's creation time. If
-other publishers then reuse the lost sequence numbers and a reader purges the stream, the lost
-messages appear to have been consumed.
+Restoring a snapshot discards the messages that were stored after the snapshot was taken. Before
+NATS 2.15, the server's id and the stream's creation time can both stay the same, so they do not
+reveal the restore. If other publishers then reuse the lost sequence numbers and a reader purges the
+stream, the lost messages appear to have been consumed.
 
-The restore marker is an idle consumer that the server keeps only in memory. Snapshots omit it, and
-a stream must be deleted before it is restored, so the marker never survives a restore. The sink
-appends the marker's creation time to the server's id, and so treats a restore like a restart. All
-queues share one marker, which exists before they send anything.
+To detect a restore, the sink creates the *restore marker*, an idle NATS consumer that the server
+keeps only in memory. Snapshots omit it, and a stream must be deleted before it is restored, so the
+marker never survives a restore. The sink appends the marker's creation time to the server's id. A
+new marker therefore changes that id, and the sink checks the stream as it does after a restart. All
+queues that use the stream share one marker, which is created before they send any message.
 """
 
 from __future__ import annotations
@@ -25,8 +27,9 @@ _REVEALS_RESTORES = (2, 15)
 def is_needed(settings: Any, subject: str, version: tuple[int, ...]) -> bool:
     """Return whether a stream on a single server needs the marker.
 
-    An extra consumer would interfere with any retention policy other than `limits`. Such a stream
-    requires --allow-weak if it has other subjects.
+    The marker is needed if the server is older than 2.15 and the stream accepts other subjects than
+    `subject`. It is used only with `limits` retention, because an extra consumer would interfere
+    with the other policies. With those policies, a shared stream requires --allow-weak.
     """
     shared = settings["subjects"] != [subject]
     return shared and settings["retention"] == "limits" and version < _REVEALS_RESTORES

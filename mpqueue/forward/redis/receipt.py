@@ -7,8 +7,8 @@ stream was rebuilt without some of its entries. The difference between that coun
 length is the number of removed entries. The sink can therefore count removals even if the ledger
 does not show exactly which items were sent.
 
-A missing receipt is equivalent to that of an empty stream, so everything that was sent is checked.
-This module performs no I/O.
+If no receipt was saved, the sink uses the counters of an empty stream, and therefore checks every
+item that was sent. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -37,7 +37,8 @@ class Receipt(NamedTuple):
     added: int = 0
     """The number of entries that were ever added, or 0 if the server does not count them."""
     trimmed: int = 0
-    """The sequence number before the first entry. Removals up to this number have been checked."""
+    """The sequence number just before the stream's first entry. The sink has already checked the
+    removal of the entries up to this number."""
     deleted: int = 0
     """The highest sequence number that XDEL has removed, modulo MODULUS."""
     server: int = 0
@@ -48,7 +49,7 @@ class Receipt(NamedTuple):
     receipt of the old format."""
 
     def pack(self) -> int:
-        """Return the receipt as one integer, in which `trimmed` is relative to `seq`."""
+        """Encode the receipt as one integer. The current format stores `seq - trimmed`."""
         if self.removed == UNKNOWN:
             return int.from_bytes(_OLD_TAG + b"".join(map(int.to_bytes, self, _OLD_FIELD_BYTES)))
         distance = min(max(0, self.seq - self.trimmed), _DISTANCE_MAX)
@@ -57,7 +58,11 @@ class Receipt(NamedTuple):
 
     @classmethod
     def unpack(cls, receipt: int) -> Receipt:
-        """Return the fields of a receipt or its complement, or zeros if another sink issued it."""
+        """Decode an integer from `pack()`. Return an empty receipt if the tag is not Redis's.
+
+        The forwarder saves `~receipt` if the sink lacks the confirmed record (see
+        `ledger.invalidated()`). That negative value decodes to the same fields.
+        """
         for tag, sizes in (_TAG, _FIELD_BYTES), (_OLD_TAG, _OLD_FIELD_BYTES):
             data = BytesIO(max(receipt, ~receipt).to_bytes(_SIZE))
             if data.read(len(tag)) == tag:

@@ -18,8 +18,12 @@ uint64_t mpq_cursor_finalize(struct mpq_queue *queue, uint8_t *slot);
 /* Opens and syncs the cursor file. Creates it if it is missing, and extends it if it is short. */
 mpq_status mpq_cursor_open(struct mpq_queue *queue, int *fd, struct mpq_error *error);
 
-/* Returns the disk space that mpq_cursor_open() needs because the file is lost or truncated. */
+/* Returns the number of bytes that mpq_cursor_open() must allocate to recreate a missing cursor
+ * file or to extend a truncated one. Returns 0 if the file has its full size, or if stat() fails
+ * with an error other than ENOENT. */
 uint64_t mpq_cursor_missing_bytes(struct mpq_queue *queue);
+
+/* Opens the cursor file for a new consumer, and reads both slots to find the one to write next. */
 mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *error);
 
 /* Starts or wakes the cursor writer thread if it has new work:
@@ -31,8 +35,9 @@ mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *er
 void mpq_cursor_writer_notify(struct mpq_consumer *consumer);
 void mpq_cursor_writer_stop(struct mpq_consumer *consumer);
 
-/* Starts the consumer's background thread if it already has work: previous consumers left delayed
- * items or segment files to free, or the durability policy is `interval`. */
+/* Starts the cursor writer thread if a new consumer already has work for it. That is the case if
+ * previous consumers left delayed items, if they left segment files that must be freed, or if the
+ * durability policy is `interval`. */
 void mpq_cursor_writer_start(struct mpq_consumer *consumer);
 /* Writes all acks to disk. Updates both of the cursor file's snapshots if that allows consumed
  * segment files to be freed. */
