@@ -2,7 +2,7 @@
 
 Puts write in FIFO order, and only the first one waits for space in a thread. If that put stalls,
 the puts of other tasks that may need less space get to try as well. The C core keeps them from
-starving the first put, as it does between processes (see native/producer/priority.c).
+starving the first put, as it does between processes (see native/producer/starvation.c).
 
 After writing its item, a put may receive a ticket, which is a number that identifies the disk work
 that it must wait for. Each event loop gets its own coordinator, so a put that was abandoned when

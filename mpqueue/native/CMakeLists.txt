@@ -29,8 +29,8 @@ add_library(mpqcore STATIC
   log/quarantine.c log/segment.c log/segment_check.c log/segment_delete.c
   log/segment_prepare.c log/sigterm.c
   log/watermark.c
-  producer/body.c producer/claim.c producer/dedup.c producer/dedup_file.c producer/priority.c
-  producer/put.c
+  producer/body.c producer/claim.c producer/dedup.c producer/dedup_file.c producer/put.c
+  producer/starvation.c
   ack/ack.c ack/attempts.c ack/corruption.c ack/cursor.c ack/failure_history.c ack/heap.c ack/held.c
   ack/held_load.c ack/inflight.c ack/reclaim.c ack/reread.c ack/timer.c ack/view.c
   ack/fairness.c ack/trim.c ack/window.c

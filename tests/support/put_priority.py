@@ -1,4 +1,4 @@
-"""Simulate a put that has priority; see mpqueue/native/producer/priority.c."""
+"""Simulate a put that has priority; see mpqueue/native/producer/starvation.c."""
 
 import struct
 import time

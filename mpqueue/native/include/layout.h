@@ -708,7 +708,7 @@ struct mpq_control {
     /* The monotonic time until which the consumer withholds ready items in order to retry one item
      * alone (see retry/isolation.c), or 0. It is only used for diagnosis. */
     _Atomic uint64_t isolated_until_ns;
-    /* The waiting put that gets free space first (see producer/priority.c). These fields change
+    /* The waiting put that gets free space first (see producer/starvation.c). These fields change
      * only under the header lock, and their times are monotonic. */
     _Atomic uint64_t priority_items; /* 0 if no put has priority */
     _Atomic uint64_t priority_bytes;

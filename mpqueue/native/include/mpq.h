@@ -86,7 +86,7 @@ struct mpq_error {
 /* A special deadline for a caller that must not block its thread, such as a greenlet. The caller
  * first passes a deadline of 0. If the call times out, the caller sleeps outside the core and
  * retries with this value. It acts like 0, with two differences:
- * - A put counts as waiting (see producer/priority.c), and does not increment `full` again.
+ * - A put counts as waiting (see producer/starvation.c), and does not increment `full` again.
  * - mpq_reserve_wait() does its usual work after a sleep, such as flushing overdue items, before it
  *   returns MPQ_TIMEOUT. */
 #define MPQ_DEADLINE_REPEAT UINT64_C(1)
@@ -372,7 +372,7 @@ MPQ_CHECKED mpq_status mpq_flush(struct mpq_queue *queue, const struct mpq_call 
                                  struct mpq_error *error);
 /* Configures this thread's next blocking put. If `repeat` is true, the put is a retry and does not
  * increment the `full` statistic again, but it can still wait for space. If `yields` is true, it
- * leaves free space to a larger put that is waiting (see producer/priority.c). */
+ * leaves free space to a larger put that is waiting (see producer/starvation.c). */
 void mpq_put_set_repeat(bool repeat, bool yields);
 /* Increments the `full` statistic. */
 void mpq_count_full(struct mpq_queue *queue);

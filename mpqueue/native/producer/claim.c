@@ -35,7 +35,7 @@
 #include "log/segment.h"
 #include "producer/body.h"
 #include "producer/dedup.h"
-#include "producer/priority.h"
+#include "producer/starvation.h"
 
 /* How long a clock reading is reused, in CPU ticks (about 10 us). */
 #define STAMP_TICKS (1u << 15)

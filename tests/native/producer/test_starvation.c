@@ -1,4 +1,4 @@
-/* test_priority.c - Test when small puts must leave free space to a larger, waiting put. */
+/* test_starvation.c - Test when small puts must leave free space to a larger, waiting put. */
 #include "shm/handle.h"
 
 #include "fixture.h"

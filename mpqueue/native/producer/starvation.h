@@ -1,6 +1,6 @@
-/* priority.h - Keep smaller puts from starving a larger one while the queue is full. */
-#ifndef MPQ_PRODUCER_PRIORITY_H
-#define MPQ_PRODUCER_PRIORITY_H
+/* starvation.h - Keep smaller puts from starving a larger one while the queue is full. */
+#ifndef MPQ_PRODUCER_STARVATION_H
+#define MPQ_PRODUCER_STARVATION_H
 
 #include "include/mpq.h"
 

@@ -1,4 +1,4 @@
-/* priority.c - Keep smaller puts from starving a larger one while the queue is full.
+/* starvation.c - Keep smaller puts from starving a larger one while the queue is full.
  *
  * Acks free space a little at a time. If small puts took that space at once, there would never be
  * enough for a large put. The control file therefore describes one waiting put, the "priority put".
@@ -10,7 +10,7 @@
  * I2. No put waits for the priority put if acks have stopped, or if only delayed and in-flight
  *     items remain. A put that may never fit thus does not block the others.
  * I3. The priority expires unless the put keeps retrying, so a dead producer needs no cleanup. */
-#include "producer/priority.h"
+#include "producer/starvation.h"
 
 #include "shm/handle.h"
 #include "shm/sigbus.h"
