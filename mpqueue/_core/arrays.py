@@ -12,6 +12,7 @@ from numpy.typing import DTypeLike, NDArray
 
 from mpqueue import _native
 from mpqueue._core.reserved import ReservedArray
+from mpqueue._core.stdlib_compat import check_timeout
 from mpqueue._util.numpy_types import require_array
 from mpqueue.codecs.arrays import Numpy
 
@@ -51,11 +52,35 @@ def reserve(
     kind = _plain_dtype(dtype)
     if n < 1:
         raise ValueError(f"reserve_array() requires n >= 1, not {n}")
-    found = consumer._reserve_run(ReservedArray, min(n, _ROWS_MAX), kind.itemsize, timeout)
+    check_timeout(timeout)
+    try:
+        found = consumer._reserve_run(ReservedArray, min(n, _ROWS_MAX), kind.itemsize, timeout)
+    except ValueError as error:
+        if type(error) is ValueError:  # Subclasses such as Closed do not concern an item.
+            _nack_other_length(consumer, kind.itemsize)
+        raise
     row = numpy.empty(1, kind)  # numpy expands a nested dtype into dimensions.
     shape, strides = (len(found), *row.shape[1:]), (found._stride, *row.strides[1:])
     found._array = numpy.ndarray(shape, row.dtype, found._data, 0, strides)
     return found
+
+
+def _nack_other_length(consumer: _native.Consumer[Any], size: int) -> None:
+    """Nack the next item and raise ValueError, unless its length is `size`.
+
+    The backoff and `max_attempts` then keep that item from blocking the ones after it.
+    """
+    if (item := consumer.reserve(0)) is None:
+        return
+    if len(item.body) == size:  # Another thread has taken the item that had another length.
+        item.release()
+        return
+    problem = f"the next item, seq {item.seq}, has {len(item.body)} bytes, not {size}"
+    item.nack(reason=f"the item has {len(item.body)} bytes, not {size}")
+    raise ValueError(
+        f"{consumer.queue.path}: {problem}, so it was nacked; correct the dtype, or use reserve() "
+        "if the items can have different lengths"
+    ) from None
 
 
 def of_item(item: _native.Item[Any], dtype: DTypeLike | None) -> NDArray[Any]:

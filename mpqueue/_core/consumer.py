@@ -128,7 +128,8 @@ class Consumer(_native.Consumer[T], IterationMixin[T]):
 
         Raises:
             TypeError: The queue has a codec, or `dtype` contains objects or has a size of 0.
-            ValueError: The length of the first item does not match `dtype`, or `n` is less than 1.
+            ValueError: `n` is less than 1, or the length of the first item does not match `dtype`.
+                That item is nacked, so it does not block later items.
         """
         from mpqueue._core import arrays
 

@@ -6,6 +6,7 @@ sizes and sequences of reserve calls.
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import operator
 import threading
@@ -127,7 +128,7 @@ def test_array_ends_at_an_acked_differently_sized_or_corrupt_item(
         assert taken.array["time"].tolist() == [4, 5, 6, 7, 8, 9]
     with pytest.raises(ValueError, match=r"seq 11, has 4 bytes, not 64"):
         c.reserve_array(100, RECORD)
-    assert c.take().attempts == 1  # The failed call did not count as a delivery.
+    assert c.take().attempts == 2
 
     (path,) = spool.glob("segment-*1")
     at = path.read_bytes().index(b"HARM")
@@ -464,3 +465,19 @@ def test_a_concurrent_put_cannot_make_a_batch_exceed_max_bytes(
             assert os.wait()[1] == 0
     """
     run_python(script, tmp_path / "q")
+
+
+@pytest.mark.parametrize("max_attempts", [None, 2])
+def test_an_item_of_another_length_does_not_block_the_rows_after_it(
+    open_queue: OpenQueue, max_attempts: int | None
+) -> None:
+    q = open_queue(max_attempts=max_attempts)
+    q.put(b"short")
+    q.put_array(np.arange(100))
+    rows: list[int] = []
+    with q.consumer() as consumer:
+        for _ in range(5):
+            with contextlib.suppress(ValueError), consumer.reserve_array(100, "i8", timeout=0) as b:
+                rows += b.array.tolist()
+    assert rows == list(range(100))
+    assert (len(q), len(q.dead)) == ((0, 1) if max_attempts else (1, 0))
