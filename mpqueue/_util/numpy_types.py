@@ -20,10 +20,11 @@ def require_array(value: object, user: str) -> None:
     import numpy
 
     if isinstance(value, numpy.ma.MaskedArray):
+        wanted = "a numpy array without a mask"
         remedy = "replace the masked values with filled(), or keep the mask with toflex()"
     elif not isinstance(value, numpy.ndarray):
-        remedy = "convert it with numpy.asarray()"
+        wanted, remedy = "a numpy array", "convert it with numpy.asarray()"
     else:
         return
     kind = type(value).__name__
-    raise TypeError(f"{user} needs a numpy array without a mask, not {kind}; {remedy}")
+    raise TypeError(f"{user} needs {wanted}, not {kind}; {remedy}")

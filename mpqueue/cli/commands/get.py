@@ -156,7 +156,9 @@ def run(args: argparse.Namespace) -> int:
             if not items:
                 if args.count == 0 and (delayed := queue.stats().delayed_items):
                     left = count(delayed, "delayed item", "are")
-                    output.report(f"{args.path}: {left} still queued; `mpqueue export` copies them")
+                    output.report(
+                        f"{args.path}: {left} still queued; `mpqueue export` includes delayed items"
+                    )
                 return writer.end(exit_codes.TIMEOUT if timeout else exit_codes.EMPTY)
             if not writer.write(items):
                 break

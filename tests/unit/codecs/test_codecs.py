@@ -148,7 +148,7 @@ def test_arrays_are_stored_as_npy_and_decoded_without_a_copy() -> None:
     ids=lambda value: f"{type(value).__name__}-{getattr(value, 'dtype', '')}",
 )
 def test_numpy_rejects_values_other_than_plain_arrays(value: Any) -> None:
-    with pytest.raises(TypeError, match=r"array without a mask|objects|item size of zero"):
+    with pytest.raises(TypeError, match=r"needs a numpy array|objects|item size of zero"):
         codecs.Numpy().encode(value)
 
 
