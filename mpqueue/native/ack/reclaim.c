@@ -278,6 +278,24 @@ static void advance_ring(struct mpq_consumer *consumer, uint64_t end)
     }
 }
 
+/* Returns true if the `retain` option keeps a resolved, detached segment, and starts its period if
+ * necessary. The start is stored in the segment's former ring entry, so that short-lived consumers
+ * do not each begin a new period. It is kept only in memory if producers may soon reuse the entry.
+ */
+static bool retained_detached(struct mpq_queue *queue, struct mpq_held_segment *segment)
+{
+    if (mpq_load(queue->control->retain_ns) == 0)
+        return false;
+    const uint64_t tail = MPQ_POSITION_GEN(mpq_tail_position(queue->control));
+    const bool has_entry = tail - segment->generation < MPQ_RING / 2;
+    struct mpq_ring_entry *entry = mpq_ring_at(queue, segment->generation);
+    const uint64_t before = has_entry ? mpq_load(entry->freed_at) : segment->freed_at;
+    segment->freed_at = period_start(before, queue->io->wall_ns(queue->io));
+    if (has_entry && segment->freed_at != before)
+        mpq_store(entry->freed_at, segment->freed_at);
+    return retained(queue, segment->freed_at);
+}
+
 /* Among the old segments that were kept for unresolved items, returns the number of the first one
  * above `after` that can be freed now, or 0. */
 static uint64_t next_to_free(struct mpq_consumer *consumer, uint64_t after)
@@ -288,12 +306,8 @@ static uint64_t next_to_free(struct mpq_consumer *consumer, uint64_t after)
     mpq_mutex_lock(&consumer->mutex);
     for (uint32_t i = 0; i < consumer->held.count && found == 0; i++) {
         struct mpq_held_segment *segment = &consumer->held.segments[i];
-        if (segment->generation <= after || segment->generation >= oldest ||
-            !is_durably_resolved(consumer, segment))
-            continue;
-        if (mpq_load(queue->control->retain_ns) != 0)
-            segment->freed_at = period_start(segment->freed_at, queue->io->wall_ns(queue->io));
-        if (!retained(queue, segment->freed_at))
+        if (segment->generation > after && segment->generation < oldest &&
+            is_durably_resolved(consumer, segment) && !retained_detached(queue, segment))
             found = segment->generation;
     }
     mpq_mutex_unlock(&consumer->mutex);

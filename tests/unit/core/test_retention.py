@@ -51,3 +51,25 @@ def test_the_period_of_a_slow_item_starts_at_its_ack(q: mpqueue.Queue) -> None:
         q.set_options(retain=1e-9)
         consumer.checkpoint()
         assert old_segments(q)[0] == 5
+
+
+@pytest.mark.parametrize("cause", ["slow item", "reboot"])
+def test_the_period_of_a_detached_segment_outlives_the_consumer(
+    q: mpqueue.Queue, open_queue: OpenQueue, cause: str
+) -> None:
+    with q.consumer() as consumer:
+        items = consumer.reserve_many(20)
+        consumer.ack_many(items[1:])
+        consumer.checkpoint()
+        items[0].ack()
+    q.checkpoint()
+    q.close()
+    if cause == "reboot":
+        Path(q.path, "control").unlink()
+    q = open_queue()
+    q.checkpoint()
+    assert old_segments(q) == list(range(1, 20))
+    q._limit_retention(time.time_ns())  # Only periods that have already started can end.
+    q.set_options(retain=1e-9)
+    q.checkpoint()
+    assert old_segments(q) == []
