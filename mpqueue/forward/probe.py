@@ -67,8 +67,9 @@ from mpqueue.forward.record import Source
 from mpqueue.forward.sink import Sink, SinkError, SinkRefused
 
 _UNKNOWN_OFFSET = (
-    "Either another writer, such as a copy of this queue, has moved the sink offset, or this queue "
-    "is an old copy or has lost its `forward` file"
+    "Either another writer has moved the sink offset (a copy of this queue, an XADD to the Redis "
+    "stream, or an edit of mpq_source in PostgreSQL), or this queue is an old copy or has lost its "
+    "`forward` file"
 )
 _START_OVER = (
     "This destination cannot be reused, so choose another --name, or another file for a file sink. "
