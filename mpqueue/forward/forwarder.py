@@ -146,6 +146,7 @@ class Forwarder:
     # Given a time.monotonic() deadline, returns a context manager that raises SinkUnavailable at
     # that time. It limits the last check of the sink during a shutdown.
     _interrupt_at: Callable[[float], AbstractContextManager[object]] = nullcontext
+    _resent_at: float | None = None  # The time.monotonic() of the latest resend.
     _reported_lost = 0  # The number of lost items that earlier calls of run() have reported.
     _removed = 0  # The part of `lost` that was removed from the sink without being read.
     _reported_events = 0  # The number of corruption events that earlier calls have reported.
@@ -345,7 +346,16 @@ class Forwarder:
     def _verify(self, reconciler: Reconciler) -> None:
         started = time.time_ns()
         reconciler.verify()
-        self._queue._limit_retention(started)
+        self._allow_expiry(started)
+
+    def _allow_expiry(self, checked_ns: int) -> None:
+        """Let the items expire whose `retain` period had ended when a successful check began."""
+        # Resent items need a new period, because they have yet to reach the broker's replicas.
+        if self._resent_at is not None:
+            if time.monotonic() - self._resent_at < self._queue.options.retain:
+                return
+            self._resent_at = None
+        self._queue._limit_retention(checked_ns)
 
     def _check_before_stopping(self, file: StateFile) -> None:
         """Check the sink once, within a time limit, and save the number of records that it lacks.
@@ -613,11 +623,12 @@ class Forwarder:
                 while batch:
                     accepted = self._write(reconciler, batch)
                     self.resent += accepted
+                    self._resent_at = time.monotonic()
                     if not accepted:
                         reconciler.note_rejected_resend()
                     batch = batch[max(1, accepted) :]
             reconciler.write_off()
-            self._queue._limit_retention(started)
+            self._allow_expiry(started)
         finally:
             self.lost = self._reported_lost + file.state.unreported
             if (lost := file.state.unreported - self._removed - unreported) > 0:

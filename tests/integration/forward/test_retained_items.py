@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -71,3 +73,15 @@ def test_retained_items_expire_once_they_are_not_needed(open_queue: OpenQueue, t
     assert Path(q.path, "segment-000000000005").exists()
     run(q, sink) if then == "run" else q.checkpoint()
     assert not Path(q.path, "segment-000000000005").exists()
+
+
+def test_resent_items_survive_a_second_rollback(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    q, sink = _forward_and_let_retention_end(open_queue)
+    # Stop the forwarder's clock, so that no time passes after a resend.
+    clock = SimpleNamespace(monotonic=lambda: 0.0, time_ns=time.time_ns)
+    monkeypatch.setattr("mpqueue.forward.forwarder.time", clock)
+    for _ in range(2):
+        sink.records.clear()
+        assert run(q, sink, strict=True).resent == 40
