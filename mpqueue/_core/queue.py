@@ -441,8 +441,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         """Durably discard all ready and delayed items, and reclaim their disk space.
 
         This uses the handle's consumer, or takes the consumer role temporarily. The items are not
-        decoded and are counted in `items_skipped`. Dead letters, deduplication keys, items in
-        flight and puts that have not returned yet are kept.
+        decoded and are counted in `items_skipped`. Their deduplication keys are released, so they
+        can be put again. Dead letters, items in flight and unfinished puts are kept.
 
         Returns:
             The number of items discarded.

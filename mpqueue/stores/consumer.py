@@ -6,6 +6,7 @@ import math
 import os
 import sys
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from itertools import chain, islice, takewhile
 from typing import Any, Generic, NoReturn, cast
@@ -21,7 +22,7 @@ from mpqueue.exceptions import NoSpace, Sealed
 from mpqueue.stores import attempts
 from mpqueue.stores import entry as entries
 from mpqueue.stores.base import Op
-from mpqueue.stores.entry import key_of
+from mpqueue.stores.entry import KEYS, key_of
 from mpqueue.stores.in_flight import POLL_S
 from mpqueue.stores.item import Delivery, StoreItem
 from mpqueue.stores.settle import SettleMixin
@@ -497,7 +498,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
     def discard_until(self, seq: int, /) -> int:
         """Discard the ready and delayed items below `seq`, with the durability of an ack.
 
-        Items in flight are not affected.
+        Their deduplication keys are released. Items in flight are not affected.
 
         Args:
             seq: The first sequence number that is kept.
@@ -515,12 +516,25 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             stored = (each for each, _ in entries.scan(queue.store, queue._prefix, start))
             seqs = chain(read, takewhile(lambda each: each < end, stored))
             while batch := list(islice(seqs, _DISCARD_BATCH)):
-                self._discard(batch)
+                self._discard(batch, self._release_keys(batch))
                 discarded += len(batch)
         return discarded
 
+    def _release_keys(self, seqs: list[int]) -> list[Op]:
+        """Forget the items' deduplication keys, and return the operations that delete the keys."""
+        queue = self.queue
+        if queue._dedup.window is None:
+            return []
+        ops: list[Op] = []
+        for seq in seqs:
+            if (value := queue.store.get(key_of(queue._prefix, seq))) is not None and (
+                released := self._release_key(StoreItem(self, seq, entries.unpack(value), 0, None))
+            ):
+                ops.append((key_of(KEYS, released[1]), None))
+        return ops
+
     @defer_signals()
-    def _discard(self, seqs: list[int]) -> None:
+    def _discard(self, seqs: list[int], also: Sequence[Op] = ()) -> None:
         """Delete ready or delayed items, given in order. The caller holds the reserve lock."""
         with self._lock:
             self._check()
@@ -529,7 +543,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             self._in_flight.update((seq, Delivery(committing=True)) for seq in seqs)
             self._read_seq = max(self._read_seq, seqs[-1] + 1)
         try:
-            self._settle(seqs)
+            self._settle(seqs, also=also)
         finally:
             self._return_all(seqs)
         with self._lock:

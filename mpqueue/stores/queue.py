@@ -292,8 +292,8 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
     def purge(self) -> int:
         """Durably discard all ready and delayed items.
 
-        This uses the open consumer, or opens one temporarily. Dead letters, deduplication keys and
-        items in flight are kept.
+        This uses the open consumer, or opens one temporarily. The deduplication keys of the
+        discarded items are released. Dead letters and items in flight are kept.
 
         Returns:
             The number of items discarded.

@@ -137,7 +137,8 @@ class SettleMixin(InFlight[T], Generic[T]):
                 uncommitted.refuse_ack(seq)
         self._begin_commit(seqs)
 
-    def _settle(self, seqs: Sequence[int], durable: bool = False) -> None:
+    def _settle(self, seqs: Sequence[int], durable: bool = False, also: Sequence[Op] = ()) -> None:
+        """Delete the items, and apply the operations in `also` in the same commit."""
         queue = self.queue
         if not seqs:
             return
@@ -146,7 +147,7 @@ class SettleMixin(InFlight[T], Generic[T]):
             raise copy(queue._poison[0])
         durable = durable or queue.durability == "sync"
         ops = [op for seq in seqs for op in self._removal(seq)]
-        if failure := queue._commit(ops, durable):
+        if failure := queue._commit([*ops, *also], durable):
             self._abort_commit(seqs)
             raise failure
         self._forget(seqs, acked=True)

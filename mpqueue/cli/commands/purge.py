@@ -1,4 +1,4 @@
-"""`mpqueue purge`: discard a queue's items, but keep its dead letters and deduplication keys."""
+"""`mpqueue purge`: discard a queue's items, but keep its dead letters."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from mpqueue._util.plural import count
 from mpqueue.cli.support import arguments, exit_codes, output, progress_bar, queues
 
 EXAMPLES = """
-# Discard all ready and delayed items. Dead letters and deduplication keys are kept.
+# Discard all ready and delayed items. Dead letters are kept.
 mpqueue purge jobs --yes
 """
 
@@ -30,10 +30,4 @@ def run(args: argparse.Namespace) -> int:
         # Without --yes, an item that was put after the check above must not be discarded.
         discarded = queue.purge() if args.yes else 0
         output.report(f"{queue.path}: discarded {count(discarded, 'item')}")
-        if discarded and queue.stats().keys_remembered:
-            output.report(
-                f"{queue.path}: the deduplication keys were kept, so an item that is put again "
-                "with the same key can be skipped as a duplicate; to start over, run "
-                "`mpqueue destroy`"
-            )
     return exit_codes.OK

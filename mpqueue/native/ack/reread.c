@@ -116,6 +116,20 @@ mpq_status mpq_entry_record_loss(struct mpq_consumer *consumer, struct mpq_entry
     return mpq_report_corruption(consumer, generation, offset, 1, extent, error);
 }
 
+void mpq_entry_discard(struct mpq_consumer *consumer, const struct mpq_entry *entry)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    if (consumer->queue->dedup != NULL) {
+        struct mpq_error ignored; /* Without the frame, the key is found by the seq alone. */
+        const struct mpq_segment *segment =
+            mpq_consumer_segment(consumer, MPQ_POSITION_GEN(entry->position), &ignored);
+        mpq_dedup_release_lost(consumer->queue,
+                               mpq_dedup_identify(consumer->queue, segment,
+                                                  MPQ_POSITION_OFF(entry->position), entry->seq));
+    }
+    mpq_resolve(consumer, entry->seq, entry->extent, MPQ_RESOLVE_SKIP);
+}
+
 mpq_status mpq_entry_read_item(struct mpq_consumer *consumer, struct mpq_entry *entry,
                                struct mpq_item *item, struct mpq_error *error)
 {

@@ -46,6 +46,10 @@ mpq_status mpq_entry_read_item(struct mpq_consumer *consumer, struct mpq_entry *
 mpq_status mpq_entry_record_loss(struct mpq_consumer *consumer, struct mpq_entry *entry,
                                  struct mpq_error *error);
 
+/* Removes an item from the queue, counts it as skipped and releases its deduplication key. The
+ * caller must then call mpq_resolve_commit(). */
+void mpq_entry_discard(struct mpq_consumer *consumer, const struct mpq_entry *entry);
+
 /* Reads an in-flight item again. Returns MPQ_STALE if its delivery has ended. If the frame is
  * corrupt, returns MPQ_CORRUPT and, if `record_loss` is true, resolves the item as lost. The caller
  * holds no lock. */

@@ -106,7 +106,7 @@ static uint64_t discard_scanned(struct mpq_consumer *consumer, uint64_t first, u
     for (const struct mpq_entry *entry = mpq_entry_next(consumer, first, false);
          entry != NULL && entry->seq < end; entry = mpq_entry_next(consumer, entry->seq + 1, false))
         if (entry->state == MPQ_ENTRY_READY || entry->state == MPQ_ENTRY_DELAYED) {
-            mpq_resolve(consumer, entry->seq, entry->extent, MPQ_RESOLVE_SKIP);
+            mpq_entry_discard(consumer, entry);
             dropped++;
         }
     mpq_resolve_commit(consumer);

@@ -22,7 +22,7 @@
  * I5. Dead-lettering an item releases its key, so the next put of that key adds a new item. That
  *     holds even if the table has an older entry for the same key. The released entry still counts
  *     toward key_window.
- * I6. The key of a lost item is released in the same way, before the item is resolved. */
+ * I6. The key of a lost or purged item is released in the same way, before the item is resolved. */
 #include "producer/dedup.h"
 
 #include <stdlib.h>
@@ -432,7 +432,7 @@ void mpq_dedup_invalidate(struct mpq_queue *queue, uint64_t seq)
         (void)atomic_compare_exchange_strong(&at->position, &position, MPQ_DEDUP_INVALID);
 }
 
-/* ---- releasing the keys of lost items */
+/* ---- releasing the keys of lost and purged items */
 
 /* Releases key `number` if it belongs to an item in [first, end), and increments dedup->lost so
  * that mpq_dedup_save_lost() saves the change. The counter is incremented even if the key is

@@ -10,7 +10,8 @@
  * I4. When dead-lettering releases a key, the key is written at once with the flag
  *     MPQ_DEDUP_SEQ_RELEASED, as an exception to I2. Otherwise recovery would find the key in the
  *     item's frame, and the next put of that key would be dropped as a duplicate.
- * I5. The released key of a lost item is written before the cursor slot that resolves the item. */
+ * I5. The released key of a lost or purged item is written before the cursor slot that resolves the
+ *     item. */
 #include "producer/dedup_file.h"
 
 #include <errno.h>

@@ -35,6 +35,7 @@
 #include "ack/corruption.h"
 #include "ack/failure_history.h"
 #include "ack/inflight.h"
+#include "ack/reread.h"
 #include "retry/item_copy.h"
 #include "retry/requeue.h"
 
@@ -111,7 +112,7 @@ uint64_t mpq_dead_letter_discard(struct mpq_consumer *consumer, uint64_t end)
         const uint64_t seq = dead->pending[i];
         if (seq >= end)
             continue;
-        mpq_resolve(consumer, seq, mpq_entry_of(consumer, seq)->extent, MPQ_RESOLVE_SKIP);
+        mpq_entry_discard(consumer, mpq_entry_of(consumer, seq));
         dead->pending[i] = dead->pending[--dead->count];
         discarded++;
     }

@@ -45,3 +45,22 @@ def test_purge_requires_the_consumer_role(spool: Path) -> None:
         with pytest.raises(mpqueue.ConsumerBusy):
             q.purge()
         assert len(q) == 1
+
+
+@pytest.mark.parametrize("reboot", [False, True])
+def test_the_keys_of_purged_items_stay_released(
+    spool: Path, monkeypatch: pytest.MonkeyPatch, reboot: bool
+) -> None:
+    keys = [str(number) for number in range(3000)]
+    monkeypatch.setenv("MPQ_BOOT_ID", "first")
+    with mpqueue.Queue(spool, key_window=10_000) as q:
+        q.put_many([b"old"] * len(keys), keys=keys)
+        with q.consumer() as consumer:
+            consumer.ack_many(consumer.reserve_many(1000))
+        assert q.purge() == 2000
+    monkeypatch.setenv("MPQ_BOOT_ID", "second" if reboot else "first")
+    with mpqueue.Queue(spool) as q, q.consumer() as consumer:
+        q.put_many([b"new"] * len(keys), keys=keys)
+        items = consumer.reserve_many(len(keys), timeout=0)
+        assert [item.key for item in items] == [key.encode() for key in keys[1000:]]
+        consumer.ack_many(items)

@@ -44,11 +44,13 @@ def test_key_from_a_line_prefix(keyed: Path) -> None:
     assert run("get", keyed, "-n", "all").stdout == "4:four\n5:five\n"
 
 
-def test_items_skipped_after_a_purge_are_reported(keyed: Path) -> None:
+def test_purged_items_can_be_put_again_but_acked_items_cannot(keyed: Path) -> None:
     assert run("put", keyed, "--key-from", ":", stdin="1:a\n2:b\n").stderr == ""
-    assert "deduplication keys were kept" in run("purge", keyed, "--yes").stderr
+    assert run("get", keyed).stdout == "1:a\n"
+    run("purge", keyed, "--yes")
     done = run("put", keyed, "--key-from", ":", stdin="1:a\n2:b\n3:c\n")
-    assert "2 items were skipped" in done.stderr
+    assert "1 item was skipped" in done.stderr
+    assert run("get", keyed, "-n", "all").stdout == "2:b\n3:c\n"
 
 
 @pytest.mark.parametrize("command", ["put", "import"])

@@ -136,3 +136,22 @@ def test_an_item_that_peek_many_omits_is_not_discarded(open_one: Open, skip: boo
         else:
             assert consumer.discard_until(peeked.seq + 1) == 1
         assert [each.body for each in consumer.queue.dead] == [b"0"]
+
+
+def test_purge_releases_only_the_keys_of_the_discarded_items(open_one: Open) -> None:
+    kept, purged = ["acked", "skipped", "in flight"], ["retried", "requeued", "ready", "delayed"]
+    q = open_one(key_window=100)
+    for key in kept + purged:
+        q.put(b"old", key=key, delay=3600 if key == "delayed" else None)
+    with q.consumer() as consumer:
+        consumer.reserve().ack()
+        consumer.skip()
+        in_flight, retried, requeued = consumer.reserve_many(3)
+        retried.nack(3600)
+        consumer.requeue(requeued)
+        assert q.purge() == len(purged)
+        in_flight.ack()
+    q = open_one(key_window=100)
+    q.put_many([key.encode() for key in kept + purged], keys=kept + purged)
+    with q.consumer() as consumer:
+        assert [item.body.decode() for item in consumer.peek_many(10)] == purged
