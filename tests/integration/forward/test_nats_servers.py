@@ -150,3 +150,22 @@ def test_a_url_must_not_list_independent_servers(
     alias = nats.url.replace("127.0.0.1", "localhost")
     forward_once(f"{nats.url},{alias},nats://127.0.0.1:1", "--create")
     assert bodies(nats, q) == FIVE
+
+
+def test_a_server_whose_storage_is_full_is_reported_and_no_item_is_lost(
+    other: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    def restart(limit: str) -> None:
+        shut_down(other)
+        other.settings = f"jetstream {{ max_file_store: {limit} }}"
+        other.start()
+
+    q, items = open_queue(), [bytes([number]) * 100_000 for number in range(20)]
+    q.put_many(items, atomic=False)
+    restart("1MB")
+    text = forward_once(other.url, "--create", "--retry-timeout", "1s", code=74)
+    assert "storage is full" in text
+    assert 0 < len(q) < len(items)
+    restart("1GB")
+    forward_once(other.url)
+    assert bodies(other, q) == items

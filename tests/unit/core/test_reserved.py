@@ -21,6 +21,7 @@ from hypothesis import strategies as st
 
 import mpqueue
 from conftest import OpenQueue, RunPython
+from mpqueue._core import arrays
 from mpqueue.codecs import Bytes
 
 RECORD = np.dtype([("time", "<u8"), ("place", "<u4"), ("values", "<f4", 13)])  # 64 bytes
@@ -481,3 +482,20 @@ def test_an_item_of_another_length_does_not_block_the_rows_after_it(
                 rows += b.array.tolist()
     assert rows == list(range(100))
     assert (len(q), len(q.dead)) == ((0, 1) if max_attempts else (1, 0))
+
+
+def test_reserve_array_does_not_nack_a_valid_item_after_another_thread_took_the_invalid_one(
+    q: mpqueue.Queue, c: mpqueue.Consumer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    q.put_many([b"odd", b"good"])
+    nack_other_length = arrays._nack_other_length
+
+    def lose_the_race(*args: Any) -> None:
+        c.reserve().ack()
+        nack_other_length(*args)
+
+    monkeypatch.setattr(arrays, "_nack_other_length", lose_the_race)
+    with pytest.raises(ValueError, match="3 bytes"):
+        c.reserve_array(2, "u4")
+    with c.reserve(0) as item:
+        assert (item.body, item.attempts) == (b"good", 1)
