@@ -77,24 +77,32 @@ def finish(
 
 
 def _find_work(result: object) -> list[object]:
-    """Return the objects in `result` that stand for unfinished or failed work."""
+    """Return the objects in `result` that stand for unfinished or failed work.
+
+    An exception inside a dict is data: the function has caught it and built a report. In a list or
+    tuple it is a failure, because gather() can return such a list without the function reading it.
+    """
     work: list[object] = []
     seen: set[int] = set()
-    values = deque([result])
-    while values:
+    # Search the dicts last, so that an exception that also occurs outside them is not skipped.
+    values, in_dicts = deque([result]), deque[object]()
+    while values or (values := in_dicts):
         value: Any = values.popleft()
         kind = type(value)  # isinstance() would evaluate a lazy object to get its __class__.
         if id(value) in seen:
             continue
         seen.add(id(value))
         if issubclass(kind, dict):
-            values.extend(value.values())
+            in_dicts.extend(value.values())
         elif issubclass(kind, list | tuple | set | frozenset):
             values.extend(value)
         elif kind in _CONTAINER_ITERATORS:
             values.extend(copy.copy(value))
         elif value is Retry or value is Reject:
             work.append(value())
+        elif values is in_dicts and issubclass(kind, Exception):
+            if issubclass(kind, Retry | Reject):
+                work.append(value)
         elif _is_work(value, kind):
             work.append(value)
         elif status := _exit_status(value, kind):

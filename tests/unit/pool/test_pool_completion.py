@@ -50,6 +50,21 @@ def test_the_returned_value_decides_the_outcome(rig: Rig) -> None:
         assert name in rig.dead()[index].reason
 
 
+def test_an_exception_inside_a_returned_dict_is_data(rig: Rig) -> None:
+    error = KeyError("broken")
+    results = {
+        "report": lambda: {"ok": 9, "errors": [error]},
+        "async reports": lambda: asyncio.sleep(0, [{"error": error}]),
+        "KeyError": lambda: [{"error": error}, [[error]]],
+        "broken": lambda: asyncio.sleep(0, {"task": fail()}),
+        "unwanted": lambda: {"error": mpqueue.Reject("unwanted")},
+    }
+    rig.put(*results)
+    assert run(rig, lambda value: results[value[2]]()).done == 2
+    for index, name in list(enumerate(results))[2:]:
+        assert name in rig.dead()[index].reason
+
+
 def test_the_tasks_of_a_job_decide_its_outcome(rig: Rig) -> None:
     async def nested(action: str) -> None:
         await asyncio.sleep(0)
