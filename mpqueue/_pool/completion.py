@@ -252,6 +252,7 @@ async def _wait_with_tasks(result: object) -> object:
         if loop.get_task_factory() is create_task:
             loop.set_task_factory(previous)
     for task in filter(_has_unseen_error, tasks):
+        stray_errors.note_unretrieved(task.exception())  # type: ignore[arg-type]
         task.result()
     if pending:
         # Fail the job, but do not cancel the unfinished tasks. One of them may be the background

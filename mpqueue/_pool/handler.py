@@ -206,6 +206,8 @@ def _report(position: int, error: BaseException) -> Report:
             " (only returning acks the item; either return instead of calling sys.exit(), or catch "
             "SystemExit in the handler, or pass standalone_mode=False to a Click command)"
         )
+    if stray_errors.UNRETRIEVED_NOTE in getattr(error, "__notes__", ()):
+        cause += f" ({stray_errors.UNRETRIEVED_NOTE})"
     # List the innermost stack frame first, because a long reason is truncated at its end.
     frames = traceback.extract_tb(error.__traceback__)[:0:-1][:20]
     lines = [f"  in {frame.name} at {frame.filename}:{frame.lineno}" for frame in frames]

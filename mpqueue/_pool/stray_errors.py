@@ -11,6 +11,7 @@ There are five such errors, and each means that some of the job's work was not d
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import gc
 import logging
@@ -26,7 +27,11 @@ _CANCELED = "<canceled>."
 _WARNINGS = (
     rf"coroutine (?!'{_CANCELED}).* was never awaited|.*: a batch was dropped without commit"
 )
-_LOOP_ERRORS = r"\w+ exception was never retrieved|Exception in callback"
+_UNRETRIEVED = r"\w+ exception was never retrieved"
+UNRETRIEVED_NOTE = (
+    "no code retrieved this exception from its asyncio task or future; await that task, or call "
+    "its cancel() method if the job does not need the result"
+)
 _WRITE_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO, errno.EROFS, errno.ESTALE)
 
 errors: list[BaseException] = []
@@ -170,5 +175,17 @@ def _on_log_record(record: logging.LogRecord) -> bool:
 
 
 def _collect(message: object, error: object) -> None:
-    if isinstance(error, Exception) and re.match(_LOOP_ERRORS, str(message)):
+    if not isinstance(error, Exception):
+        return
+    if re.match(_UNRETRIEVED, str(message)):
+        note_unretrieved(error)
         errors.append(error)
+    elif str(message).startswith("Exception in callback"):
+        errors.append(error)
+
+
+def note_unretrieved(error: BaseException) -> None:
+    """Add a note that explains why `error` fails a job whose handler has returned."""
+    if UNRETRIEVED_NOTE not in getattr(error, "__notes__", ()):
+        with contextlib.suppress(AttributeError, TypeError):  # The exception may be immutable.
+            error.add_note(UNRETRIEVED_NOTE)

@@ -85,6 +85,21 @@ def test_the_tasks_of_a_job_decide_its_outcome(rig: Rig) -> None:
     assert (rig.directory / "ok").exists()
 
 
+@pytest.mark.parametrize("own_loop", [True, False])
+def test_a_failed_task_fails_the_job_unless_it_is_canceled(rig: Rig, own_loop: bool) -> None:
+    async def handle(value: list[str]) -> None:
+        winner, loser = asyncio.create_task(asyncio.sleep(0)), asyncio.create_task(fail())
+        await winner
+        assert loser.done()
+        if value[2] == "cancel":
+            loser.cancel()
+
+    rig.put("cancel", "forget")
+    assert run(rig, (lambda value: asyncio.run(handle(value))) if own_loop else handle).done == 1
+    assert "KeyError" in rig.dead()[1].reason
+    assert "cancel()" in rig.dead()[1].reason
+
+
 @pytest.mark.parametrize("first_use", [False, True])
 def test_a_long_lived_task_uses_up_no_attempt(
     rig: Rig, monkeypatch: pytest.MonkeyPatch, first_use: bool
