@@ -223,6 +223,7 @@ async def _wait_with_tasks(result: object) -> object:
     def track(task: Any) -> Any:
         if _job_tasks.get() is tasks:
             tasks.add(task)
+            task._mpqueue_tracked = True  # See stray_errors.on_loop_error().
             task.add_done_callback(forget)
         return task
 

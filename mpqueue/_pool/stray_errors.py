@@ -147,9 +147,10 @@ def on_loop_error(loop: Any, context: dict[str, Any]) -> None:
     count = len(errors)
     loop.default_exception_handler(context)
     del errors[count:]  # _on_log_record() may have collected the error while it was logged.
-    # Ignore an error that comes from a task. completion.finish() already retrieves the errors of
-    # the running job's tasks, so a task that is reported here is not part of that job.
-    if not hasattr(context.get("future"), "get_coro"):
+    # Ignore an error that comes from a task or from a job's executor call. completion.finish()
+    # already retrieves those of the running job, so one that is reported here is not part of it.
+    future = context.get("future")
+    if not (hasattr(future, "get_coro") or hasattr(future, "_mpqueue_tracked")):
         _collect(context.get("message"), context.get("exception"))
 
 

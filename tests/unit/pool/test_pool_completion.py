@@ -263,6 +263,19 @@ def test_a_kept_task_fails_only_the_job_that_started_it(rig: Rig, own_loop: bool
     assert b"bad" in rig.dead()[0].body
 
 
+def test_a_failed_executor_call_fails_only_the_job_that_started_it(rig: Rig) -> None:
+    async def handle(value: list[str]) -> None:
+        started.clear()
+        gc.collect()
+        if value[2] == "bad":
+            loop = asyncio.get_running_loop()
+            started.extend(loop.run_in_executor(None, divmod, 1, 0) for _ in range(2))
+
+    rig.put("bad", "good")
+    assert run(rig, handle).done == 1
+    assert list(rig.dead()) == [0]
+
+
 def test_an_iterator_without_pending_work_is_accepted(rig: Rig) -> None:
     finished = (each for each in "a")
     results = {"harmless": [iter(list(finished)), iter({1: 2}), finished], "": iter([KeyError()])}
