@@ -11,6 +11,7 @@ import gc
 import inspect
 import signal
 import sys
+import time
 import weakref
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
@@ -25,7 +26,7 @@ from types import FunctionType, GeneratorType
 from typing import TYPE_CHECKING, Any
 
 from mpqueue._checks import uncommitted
-from mpqueue._pool import stray_errors
+from mpqueue._pool import job, stray_errors
 from mpqueue._util import child_status
 from mpqueue.exceptions import Reject, Retry
 
@@ -35,6 +36,9 @@ if TYPE_CHECKING:
 # How long a job waits for the asyncio tasks that its handler neither awaited nor returned. The wait
 # needs a limit, because a task such as a keep-alive never ends.
 TASK_WAIT_SECONDS = 10.0
+# The wait also ends after this share of the time that is left until the job's timeout. The timeout
+# would replace the worker, so a client that is created on first use would time out every attempt.
+_TIMEOUT_SHARE = 0.8
 
 # The modules whose iterators do their work only when they are consumed, such as `map`.
 _LAZY_MODULES = ("builtins", "itertools", "multiprocessing.pool")
@@ -244,7 +248,8 @@ async def _wait_with_tasks(result: object) -> object:
     vars(loop)["run_in_executor"] = lambda *args, **named: track(run_in_executor(*args, **named))
     try:
         result = await _wait(result)
-        pending = await _wait_until_idle(tasks, generators)
+        seconds = _wait_limit()
+        pending = await _wait_until_idle(tasks, generators, seconds)
     finally:
         sys.set_asyncgen_hooks(*hooks)
         del vars(loop)["run_in_executor"]
@@ -263,7 +268,7 @@ async def _wait_with_tasks(result: object) -> object:
         if isinstance(task := pending[0], asyncio.Task):
             name = f"the asyncio task {getattr(task.get_coro(), '__qualname__', task.get_name())}"
         raise StillRunning(
-            f"{name} was still running {TASK_WAIT_SECONDS:g} seconds after the job's function "
+            f"{name} was still running {seconds:.3g} seconds after the job's function "
             "returned; await or cancel it. If a client owns it, close the client or create it in "
             "an async initializer"
         )
@@ -271,14 +276,19 @@ async def _wait_with_tasks(result: object) -> object:
     return result
 
 
+def _wait_limit() -> float:
+    """Return the seconds that a job may wait for its tasks after its function has ended."""
+    return max(0.0, min(TASK_WAIT_SECONDS, _TIMEOUT_SHARE * (job.deadline - time.monotonic())))
+
+
 async def _wait_until_idle(
-    tasks: set[asyncio.Future[Any]], generators: weakref.WeakSet[Any]
+    tasks: set[asyncio.Future[Any]], generators: weakref.WeakSet[Any], seconds: float
 ) -> list[asyncio.Future[Any]]:
     """Wait for a job's tasks, ready callbacks and generator cleanup. Return unfinished tasks."""
     import asyncio
 
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + TASK_WAIT_SECONDS
+    deadline = loop.time() + seconds
     while True:
         await asyncio.sleep(0)  # A ready callback may start a task.
         pending = [task for task in tasks if not task.done()]

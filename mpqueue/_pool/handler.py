@@ -12,6 +12,7 @@ import os
 import pkgutil
 import signal
 import sys
+import time
 import traceback
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
@@ -45,6 +46,8 @@ class Application:
     initargs: tuple[Any, ...]
     start_method: str | None
     """The application's default start method, or None for the platform's default."""
+    timeout: float
+    """The seconds after which the supervisor kills a job, or infinity."""
 
 
 def main(
@@ -116,7 +119,7 @@ def _serve(
             and end.is_deadlocked(progress)
         )
         try:
-            _run_jobs(end, application.queue, handler, loop, files)
+            _run_jobs(end, application, handler, loop, files)
         except BaseException:
             if os.getpid() != pid:
                 raise
@@ -130,11 +133,12 @@ def _serve(
 
 def _run_jobs(
     end: WorkerEnd,
-    queue: Queue[Any],
+    application: Application,
     handler: Callable[..., Any],
     loop: _Loop,
     files: output.OpenFiles,
 ) -> None:
+    queue = application.queue
     pid, reported, codec = os.getpid(), "", queue._bound_codec
     for position, fields in end.jobs(loop.run_until_readable):
         value = fields[0]
@@ -154,6 +158,7 @@ def _run_jobs(
                     end.send(Report("undecodable", position, cause, cause))
                 continue
         job.running, report = fields, None
+        job.deadline = time.monotonic() + application.timeout
         stray_errors.errors.clear()
         earlier_failures = len(stray_errors.thread_failures)
         before = uncommitted.puts_started()

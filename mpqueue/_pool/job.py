@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 # The stored body, followed by the fields of Job. Jobs are sent to workers as plain tuples, which
@@ -10,6 +11,8 @@ JobTuple = tuple[bytes, str, int, dict[str, str], float]
 
 # This is a global rather than a context variable, so that threads started by a handler see it too.
 running: JobTuple | None = None
+# The monotonic time at which the running job exceeds the pool's timeout.
+deadline = math.inf
 
 
 @dataclass(frozen=True)

@@ -122,7 +122,9 @@ class WorkerPool(Generic[T]):
         if timeout == 0:
             raise ValueError("timeout must be greater than 0; use None for no limit")
         default = multiprocessing.get_start_method(allow_none=True)
-        self._application = Application(queue, handler, initializer, tuple(initargs), default)
+        self._application = Application(
+            queue, handler, initializer, tuple(initargs), default, timeout or math.inf
+        )
         # A forked worker inherits the state of the application's libraries without their threads
         # and file locks. SQLite, for example, can then lose commits without reporting an error.
         self._options = WorkerOptions(

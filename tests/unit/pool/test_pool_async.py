@@ -85,6 +85,15 @@ def test_a_client_outlives_the_failed_job_that_created_it(rig: Rig, ending: Base
     assert run(rig, handle).done == 1 + isinstance(ending, mpqueue.Retry)
 
 
+def test_a_client_that_is_created_on_first_use_does_not_time_out_every_job(rig: Rig) -> None:
+    async def handle(value: list[str]) -> None:
+        if not kept:
+            kept.append(asyncio.create_task(asyncio.Event().wait()))
+
+    rig.put("first")
+    assert rig.run(handle, processes=1, start_method="fork", timeout=0.5).done == 1
+
+
 def test_a_canceled_executor_call_does_not_block_the_next_job(rig: Rig) -> None:
     barrier = threading.Barrier(2)
 
