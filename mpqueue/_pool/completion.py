@@ -52,17 +52,27 @@ _CONTAINER_ITERATORS = tuple(
 # therefore not mistaken for part of the job.
 _job_tasks: ContextVar[set[asyncio.Future[Any]] | None] = ContextVar("job_tasks", default=None)
 
+# The tasks that outlasted the wait after a failed job, by _name(). While such a task is running,
+# failed jobs do not wait for tasks of the same name. A handler that leaks a keep-alive task on each
+# failure would otherwise stall the worker every time.
+_long_lived: weakref.WeakValueDictionary[str, asyncio.Future[Any]] = weakref.WeakValueDictionary()
+
 
 class StillRunning(RuntimeError):
     """A job left an asyncio task or an executor call running."""
 
 
 def finish(
-    result: object, run: Callable[[Coroutine[Any, Any, Any]], object], *, tasks: bool = True
+    result: object,
+    run: Callable[[Coroutine[Any, Any, Any]], object],
+    *,
+    tasks: bool = True,
+    shared_loop: bool = True,
 ) -> object:
     """Wait for the futures and awaitables in a function's result, and raise the first error.
 
-    `run` is a function that runs a coroutine to completion, like asyncio.run().
+    `run` is a function that runs a coroutine to completion, like asyncio.run(). `shared_loop` is
+    false if `run` cancels the remaining tasks when the coroutine ends.
 
     If `tasks` is true, also wait for the asyncio tasks and executor calls that the awaitables
     start. Return `result`, or its final value if it is an awaitable or a future.
@@ -77,7 +87,7 @@ def finish(
         )
     if not _find_work(result):
         return result
-    return run(_wait_with_tasks(result) if tasks else _wait(result))
+    return run(_wait_with_tasks(result, shared_loop) if tasks else _wait(result))
 
 
 def _find_work(result: object) -> list[object]:
@@ -201,12 +211,8 @@ def _result_or_error(get: Callable[[], object]) -> object:
         return error
 
 
-async def _wait_with_tasks(result: object) -> object:
-    """Wait for `result` and, if it succeeds, for the work that it has started.
-
-    The tasks of a failed job are neither awaited nor canceled. They may belong to a client that the
-    handler creates on first use, and that the next attempt needs.
-    """
+async def _wait_with_tasks(result: object, shared_loop: bool) -> object:
+    """Wait for `result` and for the work that it has started."""
     import asyncio
 
     loop = asyncio.get_running_loop()
@@ -250,6 +256,10 @@ async def _wait_with_tasks(result: object) -> object:
         result = await _wait(result)
         seconds = _wait_limit()
         pending = await _wait_until_idle(tasks, generators, seconds)
+    except Exception:
+        if shared_loop:
+            await _end_failed_job(tasks)
+        raise
     finally:
         sys.set_asyncgen_hooks(*hooks)
         del vars(loop)["run_in_executor"]
@@ -264,16 +274,54 @@ async def _wait_with_tasks(result: object) -> object:
         # Fail the job, but do not cancel the unfinished tasks. One of them may be the background
         # task of a connection that the handler opens on first use and then keeps. If the task keeps
         # running, the next attempt can reuse the connection and succeed.
-        name = "a run_in_executor() call"
-        if isinstance(task := pending[0], asyncio.Task):
-            name = f"the asyncio task {getattr(task.get_coro(), '__qualname__', task.get_name())}"
         raise StillRunning(
-            f"{name} was still running {seconds:.3g} seconds after the job's function "
+            f"{_name(pending[0])} was still running {seconds:.3g} seconds after the job's function "
             "returned; await or cancel it. If a client owns it, close the client or create it in "
             "an async initializer"
         )
     uncommitted.refuse_uncommitted(before)
     return result
+
+
+async def _end_failed_job(tasks: set[asyncio.Future[Any]]) -> None:
+    """Keep the work of a failed job from overlapping its retry.
+
+    Cancel the tasks that a failed gather() has abandoned, and wait a limited time for the others.
+    Those are not canceled, because they may belong to a client that the next attempt needs.
+    """
+    import asyncio
+
+    deadline = time.monotonic() + _wait_limit()
+    skipped = {name for name, task in _long_lived.items() if not task.done()}
+
+    async def wait(is_wanted: Callable[[asyncio.Future[Any]], bool]) -> None:
+        while pending := [each for each in tasks if not each.done() and is_wanted(each)]:
+            if (left := deadline - time.monotonic()) <= 0:
+                _long_lived.update({_name(each): each for each in pending})
+                return
+            await asyncio.wait(pending, timeout=left)
+
+    # Wait for executor calls first, because canceling their tasks would not stop their threads.
+    await wait(lambda each: not isinstance(each, asyncio.Task))
+    for task in list(filter(_is_abandoned, tasks)):
+        task.cancel()
+    await wait(lambda each: _name(each) not in skipped)
+
+
+def _is_abandoned(task: Any) -> bool:
+    """Return whether `task` was created by a gather() that has already raised an exception."""
+    # gather() clears this flag on the tasks that it creates, to which no other code has access.
+    if getattr(task, "_log_destroy_pending", True):
+        return False
+    closures = [getattr(callback, "__closure__", None) for callback, _ in task._callbacks or ()]
+    values = gc.get_referents(*gc.get_referents(*closures))
+    return any(type(each).__name__ == "_GatheringFuture" and each.done() for each in values)
+
+
+def _name(task: Any) -> str:
+    if not hasattr(task, "get_coro"):
+        return "a run_in_executor() call"
+    return f"the asyncio task {getattr(task.get_coro(), '__qualname__', task.get_name())}"
 
 
 def _wait_limit() -> float:

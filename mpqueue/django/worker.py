@@ -117,7 +117,7 @@ def _call(result: TaskResult) -> None:
         # Call the function directly. Task.call() would cancel the asyncio tasks that an `async def`
         # task leaves running.
         value = result.task.func(*context, *result.args, **result.kwargs)
-        value = completion.finish(value, async_to_sync(_await))
+        value = completion.finish(value, async_to_sync(_await), shared_loop=False)
         cleanup.require_committed()
     except BaseException as error:
         if isinstance(completion.unwrap_request(error), Retry):

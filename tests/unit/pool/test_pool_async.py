@@ -6,6 +6,7 @@ import gc
 import signal
 import sys
 import threading
+import time
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -70,7 +71,11 @@ def test_nested_generators_are_closed_without_a_garbage_collection(rig: Rig) -> 
 
 
 @pytest.mark.parametrize("ending", [mpqueue.Retry(delay=0), KeyError(), SystemExit()], ids=repr)
-def test_a_client_outlives_the_failed_job_that_created_it(rig: Rig, ending: BaseException) -> None:
+def test_a_client_outlives_the_failed_job_that_created_it(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch, ending: BaseException
+) -> None:
+    monkeypatch.setattr("mpqueue._pool.completion.TASK_WAIT_SECONDS", 0)
+
     async def fail() -> None:
         raise ending
 
@@ -83,6 +88,51 @@ def test_a_client_outlives_the_failed_job_that_created_it(rig: Rig, ending: Base
 
     rig.put("first", "second")
     assert run(rig, handle).done == 1 + isinstance(ending, mpqueue.Retry)
+
+
+@pytest.mark.parametrize("kind", ["task", "gather", "gathered task", "gathered thread"])
+def test_the_work_of_a_failed_job_ends_before_its_retry(rig: Rig, kind: str) -> None:
+    async def fail() -> None:
+        raise KeyError("broken")
+
+    async def work(seconds: float) -> None:
+        try:
+            await asyncio.sleep(seconds)
+        finally:
+            kept.append(bool(asyncio.current_task().cancelling()))
+
+    def blocking_work() -> None:
+        time.sleep(0.05)
+        kept.append(False)
+
+    async def handle(value: list[str]) -> None:
+        if mpqueue.current_job().attempts > 1:
+            assert kept == [kind == "gather"]
+        elif kind == "task":
+            task = asyncio.create_task(work(0.05))
+            await fail()
+            await task
+        elif kind == "gather":
+            await asyncio.gather(work(3600), fail())
+        elif kind == "gathered task":
+            await asyncio.gather(asyncio.create_task(work(0.05)), fail())
+        else:
+            await asyncio.gather(asyncio.to_thread(blocking_work), fail())
+
+    rig.put("job")
+    assert rig.run(handle, processes=1, start_method="fork") == mpqueue.Summary(done=1, failed=1)
+
+
+def test_failed_jobs_wait_only_once_for_a_task_that_never_ends(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def handle(value: list[str]) -> None:
+        monkeypatch.setattr("mpqueue._pool.completion.TASK_WAIT_SECONDS", 3600 * len(kept))
+        kept.append(asyncio.create_task(asyncio.Event().wait()))
+        raise KeyError("broken")
+
+    rig.put("first", "second")
+    assert run(rig, handle).failed == 2
 
 
 def test_a_client_that_is_created_on_first_use_does_not_time_out_every_job(rig: Rig) -> None:
@@ -139,7 +189,11 @@ def test_background_tasks_run_while_the_worker_is_idle(rig: Rig, event: str) -> 
     assert pool.run() == mpqueue.Summary()
 
 
-def test_the_tasks_of_a_failed_job_run_while_the_worker_is_idle(rig: Rig) -> None:
+def test_the_tasks_of_a_failed_job_run_while_the_worker_is_idle(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("mpqueue._pool.completion.TASK_WAIT_SECONDS", 0)
+
     async def seal() -> None:
         while rig.q.stats().depth:
             await asyncio.sleep(0.001)
