@@ -33,6 +33,7 @@ T = TypeVar("T", default=bytes)
 # Leases that expire within this many seconds of each other count as expiring together. This is far
 # longer than the time between two reserves of a batch.
 _TOGETHER_S = 0.05
+_OBSOLETE_LEASES = 100  # Rebuilding the heap of leases is not worthwhile for fewer entries.
 TEXT_MAX = 1000  # The maximum stored size of a failure reason, in bytes.
 # Waiting threads recheck the queue at this interval, because a finalizer cannot always take
 # the lock to wake them.
@@ -308,6 +309,10 @@ class InFlight(Generic[T]):
     def _lease(self, seq: int, delivery: Delivery, seconds: float) -> None:
         delivery.due = time.monotonic() + seconds
         heapq.heappush(self._leases, (delivery.due, seq))
+        # Drop the entries of settled items, which would otherwise stay for the whole lease.
+        if len(self._leases) > 2 * len(self._in_flight) + _OBSOLETE_LEASES:
+            current = {(each.due, key) for key, each in self._in_flight.items()}
+            self._leases = sorted(current.intersection(self._leases))
         self.queue._items.notify_all()
 
     @defer_signals()

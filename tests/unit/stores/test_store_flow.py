@@ -425,3 +425,15 @@ def test_repeated_failures_take_turns_with_suspects(
         assert consumer.take(0).body == b"0"
         clock.ahead += 4
         assert [consumer.take(0).body for _ in range(3)] == [b"3", b"4", b"1"]
+
+
+def test_the_leases_of_acked_items_do_not_accumulate(clock: Clock) -> None:
+    with StoreQueue(MemoryStore(), lease_timeout=3600) as queue, queue.consumer() as consumer:
+        queue.put_many([b"slow", *[b"fast"] * 500])
+        slow = consumer.reserve()
+        for _ in range(50):
+            consumer.ack_many(consumer.reserve_many(10))
+        assert len(consumer._leases) < 200
+        clock.ahead += 3601
+        with consumer.reserve(0) as again:
+            assert again.seq == slow.seq
