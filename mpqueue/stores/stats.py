@@ -74,9 +74,16 @@ def stats_of(queue: stores.StoreQueue[Any]) -> Stats:
             delayed_items=queue._count_delayed(),
             read_seq=queue._oldest if consumer is None else consumer._read_seq,
         )
+        start = 0
+        # The other items that the consumer has read are delayed. Skipping them one by one could
+        # take a search of the store for each.
+        if consumer is not None and oldest is not None and oldest[0] in queue._delays:
+            start = min([*consumer._in_flight, *consumer._returned, consumer._read_seq])
     if oldest is not None:
         now["floor"] = oldest[0]
         if now["depth"] > now["delayed_items"]:
+            if start:
+                oldest = next(entries.scan(queue.store, queue._prefix, start), None)
             now["oldest_age_ns"] = _oldest_age(queue, oldest)
     now["ready_items"] = max(0, now["depth"] - now["reserved_items"] - now["delayed_items"])
     now["floor_lag_items"] = now["next_seq"] - now["floor"]

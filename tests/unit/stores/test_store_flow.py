@@ -8,6 +8,7 @@ import signal
 import time
 from collections.abc import Sequence
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -437,3 +438,23 @@ def test_the_leases_of_acked_items_do_not_accumulate(clock: Clock) -> None:
         clock.ahead += 3601
         with consumer.reserve(0) as again:
             assert again.seq == slow.seq
+
+
+@pytest.mark.parametrize("state", ["unread", "in flight", "released"])
+def test_stats_do_not_read_every_delayed_item(clock: Clock, state: str) -> None:
+    with StoreQueue(store := MemoryStore()) as queue, queue.consumer() as consumer:
+        for _ in range(50):
+            queue.put(b"delayed", delay=86400)
+            queue.put(b"acked")
+            consumer.reserve().ack()
+        clock.ahead += 1000
+        queue.put(b"oldest")
+        item = None if state == "unread" else consumer.reserve()
+        if state == "released":
+            item.release()
+        clock.ahead += 1000
+        queue.put(b"newest")
+        with mock.patch.object(store, "seek", wraps=store.seek) as seek:
+            stats = queue.stats()
+        assert (stats.floor, stats.oldest_ready_age_seconds // 1000) == (1, 1)
+        assert seek.call_count < 5
