@@ -70,6 +70,9 @@ class RocksdbStore:
         options = rocks.Options(raw_mode=True)
         options.set_write_buffer_size(_WRITE_BUFFER)
         options.set_disable_auto_compactions(True)
+        # By default, the diagnostic file LOG has no size limit, and the last 1000 opens keep one.
+        options.set_max_log_file_size(1 << 20)
+        options.set_keep_log_file_num(2)
         self._compaction_paused = True
         self._headroom = headroom = Headroom(
             self.path,

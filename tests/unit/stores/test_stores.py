@@ -296,3 +296,9 @@ def test_failed_commit_reports_its_errno(cause: Exception) -> None:
             with pytest.raises(expected) as raised:
                 queue.put(b"item")
             assert raised.value.errno == errno.EDQUOT
+
+
+def test_rocksdb_diagnostic_logs_do_not_accumulate(tmp_path: Path) -> None:
+    for _ in range(4):
+        RocksdbStore(tmp_path / "store").close()
+    assert len(list(tmp_path.glob("store/LOG*"))) <= 2
