@@ -286,6 +286,7 @@ class Scheduler(Supervisor):
         self._workers.remove(worker)
         with contextlib.closing(worker):
             code = worker.reap()
+            self.groups.add(worker.pid)
             self._receive(worker)
             cause = self.describe_exit(worker, code)
             if failure := _lost_output(worker, code, cause, failure):

@@ -36,6 +36,7 @@ _ROLE_POLL_S = 0.1
 _STALL_POLL_S = 0.5
 # How often to check whether output has been read. The kernel has no event for data leaving a pipe.
 _DEFERRED_POLL_S = 0.01
+_REAP_INTERVAL_S = 1.0
 _SLEEP_MAX_S = 86_400  # poll() rejects timeouts of more than about 24 days.
 
 
@@ -88,6 +89,9 @@ class Supervisor(ABC):
         self.has_role = False
         self.error: Exception | None = None
         """The first error that stopped the loop. The caller of run() must raise it."""
+        self.groups: set[int] = set()
+        """The process groups to check for orphans. A subclass adds each child that has ended."""
+        self._reap_at = 0.0
         self._grace_ends = math.inf
         self._stall_check_at = 0.0
         self._role_deadline: float | None = None
@@ -164,6 +168,10 @@ class Supervisor(ABC):
             deferred = self._awaits_output(now)
             wake_at = self.monitor.update(self.summary)
             exhausted = not (self.stopping or self.output.full) and self.dispatch()
+        if now >= self._reap_at:
+            self._reap_at = now + _REAP_INTERVAL_S
+            groups = self.groups | {child.pid for child in self.busy()}
+            self.groups = set(filter(_reap_orphans, groups))
         if deferred:
             wake_at = min(wake_at, now + _DEFERRED_POLL_S)
             if now >= self._stall_check_at and (exhausted or self.output.full) and not self.busy():
@@ -332,3 +340,20 @@ class Supervisor(ABC):
             child.deadline = math.inf if kill else now + self.policy.kill_after
             if not terminating:
                 child.timed_out, child.canceled = overdue, not overdue
+
+
+def _reap_orphans(group: int) -> bool:
+    """Reap the exited orphans in a child's process group. Return whether any child is left in it.
+
+    As process 1 of a container, the supervisor inherits the subprocesses that jobs leave behind.
+    Their zombies would eventually use up the container's process IDs. The group's leader and all
+    other groups are left alone, because other code needs their exit statuses.
+    """
+    try:
+        while found := os.waitid(os.P_PGID, group, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+            if found.si_pid == group:
+                break
+            os.waitpid(found.si_pid, os.WNOHANG)
+    except ChildProcessError:
+        return False
+    return True

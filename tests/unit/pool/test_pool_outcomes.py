@@ -7,6 +7,7 @@ import os
 import random
 import re
 import signal
+import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -15,6 +16,7 @@ from typing import Any
 
 import pytest
 
+import forked
 import mpqueue
 import pool_jobs
 from instruments import exhaustive
@@ -310,3 +312,27 @@ def test_retries_of_dead_lettering_do_not_starve_the_supervisor(
     monkeypatch.setattr(Scheduler, "collect", lambda self: failures.append(0) or collect(self))
     assert rig.run().dead_lettered == 1
     assert max(failures) <= 2
+
+
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+@pytest.mark.parametrize("crash", [False, True])
+def test_the_supervisor_reaps_the_orphans_that_it_inherits(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch, crash: bool
+) -> None:
+    monkeypatch.setattr("mpqueue._pool.supervisor._REAP_INTERVAL_S", 0)
+    orphan = rig.directory / "orphan"
+
+    def handle(value: object) -> None:
+        if not orphan.exists():
+            command = ["sh", "-c", "sleep 3600 >/dev/null & echo $!"]
+            orphan.write_bytes(subprocess.check_output(command))
+            if crash:
+                os._exit(1)
+            os.kill(int(orphan.read_text()), signal.SIGKILL)
+        if linux.process(int(orphan.read_text())):
+            raise mpqueue.Retry(delay=0.01)
+
+    rig.put("job")
+    with forked._adopting_orphans(), subprocess.Popen(["false"]) as unrelated:
+        assert rig.run(handle, processes=1, start_method="fork").done == 1
+    assert unrelated.returncode == 1

@@ -306,6 +306,7 @@ class Runner(Supervisor):
         for command in [each for each in self._running.values() if each.has_exited()]:
             code = command.finish()
             del self._running[command.pid]
+            self.groups.add(command.pid)
             self._settle(command, code)
             if command is self._probe:
                 self._probe = None
