@@ -53,6 +53,9 @@ class ReadyItems:
 
     def __init__(self) -> None:
         self._sorted: list[tuple[int, int]] = []
+        # The entries before this index were removed. They are deleted in bulk, because deleting
+        # them one by one would shift the whole list for each delivery.
+        self._head = 0
         # The rank of each item that must let others go first, by sequence number. It is kept
         # until the item is delivered, so that peeking does not change the delivery order.
         self._ranks: dict[int, int] = {}
@@ -63,25 +66,40 @@ class ReadyItems:
         self._others_end = 0
 
     def __len__(self) -> int:
-        return len(self._sorted)
+        return len(self._sorted) - self._head
 
     def __iter__(self) -> Iterator[int]:
-        return (seq for _, seq in self._sorted)
+        return (seq for _, seq in self._sorted[self._head :])
 
     def __contains__(self, seq: int) -> bool:
         key = (self._ranks.get(seq, 0), seq)
-        index = bisect.bisect_left(self._sorted, key)
+        index = self._find(key)
         return self._sorted[index : index + 1] == [key]
+
+    def _find(self, key: tuple[int, int]) -> int:
+        return bisect.bisect_left(self._sorted, key, self._head)
+
+    def _take(self, index: int) -> int:
+        """Remove the entry at an index of `_sorted`, and return its sequence number."""
+        seq = self._sorted[index][1]
+        if index == self._head:
+            self._head += 1
+        else:
+            del self._sorted[index]
+        if self._head > len(self):
+            del self._sorted[: self._head]
+            self._head = 0
+        return seq
 
     def add(self, seq: int) -> None:
         """Insert an item at its place in the delivery order."""
-        bisect.insort(self._sorted, (self._ranks.get(seq, 0), seq))
+        bisect.insort(self._sorted, (self._ranks.get(seq, 0), seq), self._head)
 
     def remove(self, seqs: Iterable[int]) -> None:
         """Remove those of the given items that are present."""
         for seq in seqs:
             if seq in self:
-                del self._sorted[bisect.bisect_left(self._sorted, (self._ranks.get(seq, 0), seq))]
+                self._take(self._find((self._ranks.get(seq, 0), seq)))
 
     def rank_retry(self, seq: int) -> None:
         """Order a repeatedly failed item after all ready items except the deferred ones.
@@ -117,7 +135,7 @@ class ReadyItems:
 
     def count_deferred(self) -> int:
         """Return the number of ready items that rank_deferred() has placed behind all others."""
-        return len(self._sorted) - bisect.bisect_left(self._sorted, (_DEFERRED_RANK, 0))
+        return len(self._sorted) - self._find((_DEFERRED_RANK, 0))
 
     def end_deferral(self) -> None:
         """Move the deferred items from the end of the order to just before repeated failures."""
@@ -150,11 +168,11 @@ class ReadyItems:
             read: Advances the read position, and returns the next ready seq below its argument.
             end: The end of the readable sequence numbers.
         """
-        if not self._sorted or self._sorted[0][0] == _DEFERRED_RANK:
+        if not self or self._sorted[self._head][0] == _DEFERRED_RANK:
             return read(end)
-        if self._sorted[0][0] and (seq := read(self._others_end)) is not None:
+        if self._sorted[self._head][0] and (seq := read(self._others_end)) is not None:
             return seq
-        return self._sorted.pop(0)[1]
+        return self._take(self._head)
 
     def pop_in_pass(self, read: Callable[[int], int | None], seqs: range) -> int | None:
         """Remove and return the next sequence number that drain() should deliver, or None.
@@ -165,12 +183,12 @@ class ReadyItems:
         """
         if seqs.start == 0:
             self._pass_end = self._next_retry_rank
-        index = bisect.bisect_left(self._sorted, (0, seqs.start))
+        index = self._find((0, seqs.start))
         if index < len(self._sorted) and self._sorted[index] < (0, seqs.stop):
-            return self._sorted.pop(index)[1]
+            return self._take(index)
         if (seq := read(seqs.stop)) is not None:
             return seq
-        index = bisect.bisect_left(self._sorted, (1, 0))
+        index = self._find((1, 0))
         if index < len(self._sorted) and self._sorted[index][0] < self._pass_end:
-            return self._sorted.pop(index)[1]
+            return self._take(index)
         return None

@@ -458,3 +458,17 @@ def test_stats_do_not_read_every_delayed_item(clock: Clock, state: str) -> None:
             stats = queue.stats()
         assert (stats.floor, stats.oldest_ready_age_seconds // 1000) == (1, 1)
         assert seek.call_count < 5
+
+
+def test_delivering_due_items_does_not_shift_the_others_each_time(clock: Clock) -> None:
+    with StoreQueue(MemoryStore()) as queue, queue.consumer() as consumer:
+        seqs = queue.put_many([b"item"] * 200, delay=60)
+        assert consumer.reserve(0) is None
+        clock.ahead += 61
+        lengths = set()
+        for seq in seqs:
+            assert consumer.take().seq == seq
+            lengths.add(len(consumer._returned._sorted))
+        assert consumer.reserve(0) is None
+        assert min(lengths) == 0
+        assert len(lengths) < 20
