@@ -20,7 +20,7 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from heapq import heappop, heappush
-from itertools import islice
+from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any, Generic, cast
 
 from typing_extensions import TypeVar
@@ -318,10 +318,19 @@ class DeadLetters(Generic[T]):
         return self._queue.options.dead_retain
 
     def _sweep_quietly(self) -> None:
-        """Delete dead letters older than `dead_retain`, if it is set, and only log a failure."""
+        """Delete dead letters older than `dead_retain`, if it is set, and only log a failure.
+
+        The search ends at the first dead letter that has not expired, so that frequent checkpoints
+        do not read all of them.
+        """
+
+        def oldest(letters: Iterator[DeadLetter]) -> Iterator[int]:
+            before = time.time() - retain
+            return _expired(takewhile(lambda each: each.dead_at < before, letters), before, None)
+
         try:
-            if self._retain() is not None and len(self):
-                self.sweep()
+            if (retain := self._retain() or 0) and len(self):
+                self._process(oldest, None, None)
         except Exception as error:
             log.warn("%s: old dead letters could not be dropped: %s", self.path, error)
 
