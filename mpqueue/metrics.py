@@ -20,6 +20,7 @@ from mpqueue import reader
 from mpqueue._model import forward_file
 from mpqueue._model.stats import NATIVE_NAMES, Histogram
 from mpqueue._util.extras import library
+from mpqueue._util.paths import absolute
 from mpqueue.reader.stats import read_stats
 
 if TYPE_CHECKING:
@@ -235,7 +236,7 @@ def label(path: StrPath) -> str:
     Returns:
         The absolute path, with backslash escapes for bytes that are not valid UTF-8.
     """
-    return os.fsencode(os.path.abspath(os.fsdecode(path))).decode("utf-8", "backslashreplace")
+    return os.fsencode(absolute(path)).decode("utf-8", "backslashreplace")
 
 
 def read(path: StrPath) -> Reading:
@@ -405,7 +406,7 @@ class Collector:
             raise ValueError("Collector() requires at least one queue path")
         self._family: type[Metric] = client.Metric
         # Resolve the paths now, because the working directory may change before a scrape.
-        self._paths = [os.path.abspath(os.fsdecode(path)) for path in paths]
+        self._paths = [absolute(path) for path in paths]
         self._report = report
 
     def describe(self) -> list[Metric]:

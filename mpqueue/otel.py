@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import os
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -27,6 +26,7 @@ import mpqueue
 from mpqueue import metrics
 from mpqueue._model.stats import Histogram
 from mpqueue._util.extras import library
+from mpqueue._util.paths import absolute
 
 library("opentelemetry.trace", "otel", "mpqueue.otel")
 
@@ -417,7 +417,7 @@ def observe(
     if not paths:
         raise ValueError("observe() requires at least one queue path")
     meter = api_metrics.get_meter("mpqueue", str(mpqueue.__version__), meter_provider)
-    cache = _ReadingCache([os.path.abspath(os.fsdecode(path)) for path in paths], report)
+    cache = _ReadingCache([absolute(path) for path in paths], report)
     counter, gauge = meter.create_observable_counter, meter.create_observable_gauge
     for family in metrics.FAMILIES:
         name = f"mpqueue.{family.field}"

@@ -42,6 +42,7 @@ from mpqueue._model import forward_file, layout, mark
 from mpqueue._model.stats import Backup
 from mpqueue._native import xxh64
 from mpqueue._util import descriptors, linux, log, progress
+from mpqueue._util.paths import absolute
 from mpqueue._util.queue_files import SEGMENT_NAME, open_file, read_file
 from mpqueue.codecs.encrypted import SUFFIX as _AES
 from mpqueue.exceptions import InternalError, MpqueueError
@@ -61,7 +62,7 @@ FILES = ("meta", TEMPORARY_META, "cursor", "keys", *forward_file.NAMES)
 
 def create_backup(path: AnyPath, destination: AnyPath) -> Backup:
     """Implement `mpqueue.backup()`."""
-    target = Path(os.path.abspath(os.fsdecode(destination)))
+    target = Path(absolute(destination))
     if target.exists() and not (target.is_dir() and not any(target.iterdir())):
         raise FileExistsError(
             errno.EEXIST, "the destination must be a new or empty directory", str(target)

@@ -38,6 +38,7 @@ from mpqueue._model.stats import Member, Stats, member
 from mpqueue._model.stats import from_native as stats_from_native
 from mpqueue._util import log
 from mpqueue._util.numpy_types import Array
+from mpqueue._util.paths import absolute
 from mpqueue._util.plural import count
 from mpqueue.codecs import Aes, Codec, registry
 from mpqueue.exceptions import Closed, ConsumerBusy, Corrupt, MpqueueError, NotAQueue
@@ -78,10 +79,9 @@ _ROLE_TIMEOUT_S = 10.0  # How long checkpoint() waits for another thread to clos
 
 def absolute_path(path: Path) -> bytes:
     """Return `path` as an absolute path in bytes. Raise ValueError if it is empty."""
-    name = os.fsencode(path)
-    if not name:
+    if not os.fspath(path):
         raise ValueError("path must not be empty; use '.' for the current directory")
-    return os.path.abspath(name)
+    return os.fsencode(absolute(path))
 
 
 def _is_dead_letter_queue(path: str) -> bool:

@@ -34,6 +34,7 @@ from typing_extensions import Buffer
 
 from mpqueue._native import body_of
 from mpqueue._util.extras import library
+from mpqueue._util.paths import absolute
 from mpqueue.codecs.base import Base, Codec
 from mpqueue.codecs.keys import KEY_BYTES, KeyRing, ProducerKey, read_keys
 
@@ -113,7 +114,7 @@ class Aes(Base, Generic[T]):
             )
         self.name = f"{inner.name}{SUFFIX}"
         self.inner = inner
-        self.key_file = None if key_file is None else os.path.abspath(os.fsdecode(key_file))
+        self.key_file = None if key_file is None else absolute(key_file)
         self.ring = KeyRing(keys, current) if keys is not None else read_keys(self.key_file or "")
 
     def bind(self, uuid: str) -> Codec[T]:

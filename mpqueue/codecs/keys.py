@@ -199,7 +199,7 @@ class ProducerKey:
         self._queue = None
         if isinstance(queue, Queue):  # No other process can rotate the keys of an open StoreQueue.
             self._queue = weakref.ref(queue)  # A dropped handle must close without a collection.
-            self._path = os.path.abspath(queue.path)
+            self._path = queue.path
             self._uuid, _, self._recorded, _ = queue._keys()
 
     def refresh(self) -> None:

@@ -22,6 +22,7 @@ from django.utils import timezone
 
 from mpqueue._core.queue import Queue
 from mpqueue._util import descriptors
+from mpqueue._util.paths import absolute
 from mpqueue.django import discovery, validation
 
 # The open queues of this process. They are not kept in Backend objects, because Django creates one
@@ -160,7 +161,7 @@ class Backend(BaseTaskBackend):
         location = self._params["LOCATION"]
         # Check the directory here instead of in Django's system checks, which may run on a build
         # machine that lacks it.
-        if not os.path.isdir(parent := os.path.dirname(os.path.abspath(location))):
+        if not os.path.isdir(parent := os.path.dirname(absolute(location))):
             raise ImproperlyConfigured(
                 f"TASKS[{self.alias!r}]['LOCATION'] is in {parent}, which is not an accessible "
                 "directory; create that directory, or correct the setting"
@@ -185,7 +186,7 @@ class Backend(BaseTaskBackend):
 
 def _create_directory(path: str) -> None:
     """Create a directory durably, because a power cut must not remove the queues in it."""
-    parent = os.path.dirname(os.path.abspath(path))
+    parent = os.path.dirname(absolute(path))
     with contextlib.suppress(FileExistsError):
         os.mkdir(path)
         if os.geteuid() == 0:  # If root creates the directory, give it to the owner of the parent.

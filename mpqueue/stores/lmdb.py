@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any
 
 from mpqueue._util.extras import library
+from mpqueue._util.paths import absolute
 from mpqueue.exceptions import NoSpace
 from mpqueue.stores.base import Op, errno_of, prepare_directory
 from mpqueue.stores.entry import DEAD_LETTERS, ITEMS, META, is_meta
@@ -50,7 +51,7 @@ class LmdbStore:
 
     def __init__(self, path: str | os.PathLike[str], *, map_size: int = 1 << 34) -> None:
         self._lmdb: Any = library("lmdb", "lmdb", "LmdbStore")
-        self.path = os.path.abspath(path)
+        self.path = absolute(path)
         self._size = map_size
         open_env = partial(self._lmdb.open, self.path, map_size=4 * map_size + _SPARE, mode=0o600)
         headroom = Headroom(self.path, os.path.join(self.path, "mpqueue-headroom"), _HEADROOM)

@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 
 import mpqueue
+from mpqueue._util.paths import absolute
 from mpqueue.cli.support import arguments, exit_codes, key_file, output, queues
 from mpqueue.cli.support.sd_notify import Notifier
 from mpqueue.cli.support.signals import Interrupts
@@ -79,7 +80,7 @@ def run(args: argparse.Namespace) -> int:
     notifier = Notifier()
     with _ignore_sighup(), _open(args.path, args.key_file) as queue:
         file = LogFile(
-            os.path.abspath(args.file),
+            absolute(args.file),
             queue.uuid,
             synced=queue.options.durability in ("sync", "group"),
             max_bytes=args.max_bytes,

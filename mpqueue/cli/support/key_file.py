@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import mpqueue
 from mpqueue import _native
 from mpqueue._model import extension, layout
+from mpqueue._util.paths import absolute
 from mpqueue.cli.support import arguments, exit_codes, output, queues
 from mpqueue.codecs import Aes, Bytes, Codec
 from mpqueue.codecs.encrypted import DEAD_LETTER_ADVICE
@@ -115,7 +116,7 @@ def codec(name: str, key_file: str) -> Aes[Any]:
 
 def stored_codec(path: str) -> str:
     """Return the codec name that is stored in the queue at `path`."""
-    return _native.read_meta(os.path.abspath(os.fsencode(path)))[1] or "bytes"
+    return _native.read_meta(os.fsencode(absolute(path)))[1] or "bytes"
 
 
 def _parent_queue(path: str) -> str | None:

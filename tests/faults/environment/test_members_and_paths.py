@@ -209,3 +209,21 @@ def test_symlink_to_the_directory_opens_the_same_queue(tmp_path: Path) -> None:
         assert len(two) == 1
         with one.consumer(), pytest.raises(mpqueue.ConsumerBusy):
             two.consumer()
+
+
+def test_dot_dot_after_a_symbolic_link_is_resolved_as_the_kernel_does(tmp_path: Path) -> None:
+    (tmp_path / "releases" / "v1").mkdir(parents=True)
+    (tmp_path / "current").symlink_to("releases/v1")
+    path = tmp_path / "current" / ".." / "jobs"
+    with mpqueue.Queue(tmp_path / "jobs") as unrelated:
+        unrelated.put(b"unrelated")
+    with mpqueue.Queue(path) as queue:
+        queue.put(b"intended")
+    mpqueue.backup(path, path.with_name("copy"))
+    for each in path, tmp_path / "releases" / "copy":
+        with mpqueue.inspect(each) as view:
+            assert [item.body for item in view.items()] == [b"intended"]
+    mpqueue.destroy(path)
+    assert not (tmp_path / "releases" / "jobs").exists()
+    with mpqueue.inspect(tmp_path / "jobs") as view:
+        assert [item.body for item in view.items()] == [b"unrelated"]

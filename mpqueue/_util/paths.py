@@ -1,0 +1,16 @@
+"""Make a path absolute without changing the file that it refers to."""
+
+import os
+from pathlib import PurePath
+
+
+def absolute(path: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> str:
+    """Like `os.path.abspath()`, but resolve ".." as the kernel does.
+
+    If `current` is a symbolic link, `current/../jobs` is next to the link's target and not next to
+    the link. Links after the last ".." are not resolved, so the result keeps the caller's names.
+    """
+    parts = PurePath(os.fsdecode(path)).parts
+    end = max((index + 1 for index, part in enumerate(parts) if part == ".."), default=0)
+    start = os.path.realpath(PurePath(*parts[:end])) if end else ""
+    return os.path.abspath(os.path.join(start, *parts[end:]))
