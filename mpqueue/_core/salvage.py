@@ -1,8 +1,8 @@
 """Restore a missing or corrupt `meta` file from the snapshot that every segment carries.
 
 Segments are the files that hold the items. A snapshot holds the queue's identity, hash seed, codec
-and options as they were when the segment was created. After `meta` is restored, an ordinary repair
-rebuilds the rest from the segments.
+and options as they were when the segment was created, or at a later rotation of the encryption key.
+After `meta` is restored, an ordinary repair rebuilds the rest from the segments.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def restore_meta(directory: Path, *, dry_run: bool) -> None:
         os.fsync(directory_fd)
     log.warn(
         "%s: restored the file `meta` from %s. Options that were changed after that segment was "
-        "created have their earlier values; check them with `mpqueue stats --all`",
+        "created may have their earlier values; check them with `mpqueue stats --all`",
         directory,
         source.name,
     )

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 import os
 import re
 import time
@@ -178,8 +179,9 @@ class KeyRing(_Unpicklable):
         if recorded and recorded[-1][0] not in self._keys:
             raise KeyMismatch(
                 f"{path}: the queue's newest key is {recorded[-1][0]}, but the keys given are "
-                f"{_format_ids(self._keys)}; nothing was changed. Add the newest key. To replace "
-                "it, open the queue once with both keys, with the new key as the current one"
+                f"{_format_ids(self._keys)}; nothing was changed. Provide key "
+                f"{recorded[-1][0]}. To stop using it, open the queue once with that key and a new "
+                "current key, whose id this queue has never used"
             )
         return any(id == self.current for id, _ in recorded)
 
@@ -201,6 +203,9 @@ class ProducerKey:
             self._queue = weakref.ref(queue)  # A dropped handle must close without a collection.
             self._path = queue.path
             self._uuid, _, self._recorded, _ = queue._keys()
+            if self._recorded and self._recorded[-1][0] != self.id:
+                # The queue was rotated before this process opened it. Check at the first put.
+                self._recorded, self._checked_at = (), -math.inf
 
     def refresh(self) -> None:
         """Update `id`, or raise KeyMismatch if this process has no key that is safe to use.

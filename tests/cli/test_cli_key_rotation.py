@@ -161,7 +161,7 @@ def test_a_reason_is_encrypted_with_the_current_key_of_the_file(
 
 def test_the_remedy_for_an_idle_queue_completes_the_rotation(spool: Path, tmp_path: Path) -> None:
     mpqueue.Queue(spool, codec=Aes(keys={1: OLD})).close()
-    with pytest.raises(mpqueue.KeyMismatch, match="open the queue once with both keys"):
+    with pytest.raises(mpqueue.KeyMismatch, match="open the queue once with that key and a new"):
         mpqueue.Queue(spool, codec=Aes(keys={2: NEW}))
     (tmp_path / "keys").write_text(f"1 {OLD.hex()}\n2 {NEW.hex()}")
     assert run_cli("put", spool, "--key-file", tmp_path / "keys", stdin=b"").returncode == 0

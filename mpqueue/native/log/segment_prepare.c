@@ -28,6 +28,7 @@
 #include "shm/handle.h"
 #include "shm/meta.h"
 #include "shm/sigbus.h"
+#include "log/meta_snapshot.h"
 #include "shm/wait.h"
 #include "log/segment.h"
 
@@ -158,13 +159,11 @@ static int store_header(mpq_io *io, int fd, const struct mpq_segment_header *hea
     /* Disable readahead. It would fill the page cache with the file's unwritten pages, and
      * data_end() would then report them as data, so that a new file would look like a used one. */
     (void)io->advise(io, base, MPQ_SEGMENT_FIRST, MADV_RANDOM);
-    const uint64_t hash = mpq_xxh64(meta, MPQ_META_SNAPSHOT_BYTES, 0);
+    const struct mpq_meta_snapshot snapshot = mpq_meta_snapshot_of(meta);
     uint8_t *const copies[2] = {base + MPQ_SEGMENT_HEADER_A, base + MPQ_SEGMENT_HEADER_B};
     for (int i = 0; i < 2; i++) {
-        uint8_t *snapshot = copies[i] + MPQ_META_SNAPSHOT_OFFSET;
         memcpy(copies[i], header, sizeof *header);
-        memcpy(snapshot, meta, MPQ_META_SNAPSHOT_BYTES);
-        memcpy(snapshot + MPQ_META_SNAPSHOT_BYTES, &hash, sizeof hash);
+        memcpy(copies[i] + MPQ_META_SNAPSHOT_OFFSET, &snapshot, sizeof snapshot);
     }
     int rc = io->msync(io, base, MPQ_SEGMENT_FIRST);
     int saved = errno;

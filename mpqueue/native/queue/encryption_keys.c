@@ -10,6 +10,7 @@
 #include "shm/handle.h"
 #include "shm/member.h"
 #include "shm/meta.h"
+#include "log/meta_snapshot.h"
 #include "queue/open.h"
 
 static void copy(struct mpq_meta_info *info, const struct mpq_meta_slot *meta)
@@ -94,6 +95,9 @@ mpq_status mpq_encryption_key_add(struct mpq_queue *queue, const struct mpq_encr
     status = mpq_check_control(queue, error);
     if (status == MPQ_OK)
         status = mpq_meta_update(queue, add_key, &addition, call, error);
+    /* A restored `meta` without this key would require the previous key, which may be deleted. */
+    if (status == MPQ_OK && !addition.stale)
+        mpq_meta_snapshot_refresh(queue);
     mpq_exit(queue);
     if (status == MPQ_OK && addition.stale)
         status = mpq_fail(error, MPQ_STALE,

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
+from mpqueue.codecs import Aes
 from mpqueue.reader import verify
 
 
@@ -84,3 +85,19 @@ def test_dead_letters_without_meta_are_not_silently_absent(spool: Path) -> None:
             with pytest.raises(mpqueue.MpqueueError, match="mpqueue repair"):
                 read(queue.dead)
     assert [finding.file for finding in verify(spool).findings] == ["dead/meta"]
+
+
+@pytest.mark.parametrize("filled", [0, 40_000], ids=["one segment", "next segment prepared"])
+def test_repair_does_not_undo_a_key_rotation(spool: Path, filled: int) -> None:
+    pytest.importorskip("cryptography")
+    old, new = {1: b"1" * 32}, {2: b"2" * 32}
+    with mpqueue.Queue(spool, codec=Aes(keys=old), key_window=8, segment_size=1 << 16) as queue:
+        first = queue.put(bytes(filled), key="first")
+        queue.consumer().take()
+    with mpqueue.Queue(spool, codec=Aes(keys=old | new, current=2)) as queue:
+        queue.put(b"second")
+    (spool / "meta").unlink()
+    mpqueue.repair(spool)
+    with mpqueue.Queue(spool, codec=Aes(keys=new)) as queue, queue.consumer() as consumer:
+        assert queue.put(b"duplicate", key="first") == first
+        assert consumer.take().value == b"second"

@@ -349,16 +349,16 @@ def test_old_items_are_readable_only_while_the_old_key_is_supplied(
 ) -> None:
     open_queue(codec=aes(1)).put("one")
     open_queue(codec=aes(1, 2)).put("two")
-    open_queue(codec=aes(1, 2, current=1)).put("one again")  # This producer has not rotated yet.
+    open_queue(codec=aes(1, 2, current=1)).put("late")  # This producer follows the rotation.
     q = open_queue(codec=aes(2))
-    assert [struct.unpack_from("<I", body, 4)[0] for body in _bodies(spool)] == [1, 2, 1]
+    assert [struct.unpack_from("<I", body, 4)[0] for body in _bodies(spool)] == [1, 2, 2]
     with q.consumer() as consumer:
         first, second, _ = consumer.reserve_many(3)
         with pytest.raises(mpqueue.CodecError, match=f"item {first.id} .* key 1, .* are 2") as info:
             _ = first.value
         assert isinstance(info.value.__cause__, mpqueue.KeyMismatch)
         assert second.value == "two"
-    assert _values(open_queue(codec=aes(1, 2))) == ["one", "two", "one again"]
+    assert _values(open_queue(codec=aes(1, 2))) == ["one", "two", "late"]
     assert q.stats().lost_items == q.stats().loss_events == 0
 
 

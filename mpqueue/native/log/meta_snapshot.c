@@ -1,0 +1,63 @@
+/* meta_snapshot.c - Keep the copies of `meta` in the newest segments up to date.
+ *
+ * A segment gets two snapshots of `meta` when it is prepared. Repair restores a lost `meta` from
+ * the newest segment, which a quiet queue can keep using for months.
+ *
+ * I1. A refresh writes only the snapshots, which no process reads while the queue is open. */
+#include "log/meta_snapshot.h"
+
+#include <errno.h>
+#include <fcntl.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "base/checksum.h"
+#include "shm/control.h"
+#include "shm/meta.h"
+#include "log/generations.h"
+#include "log/segment.h"
+
+#define REFRESHED 2u /* the segment at the tail, and the one that may be prepared after it */
+
+_Static_assert(sizeof(struct mpq_meta_snapshot) == MPQ_META_SNAPSHOT_BYTES + 8, "no padding");
+
+struct mpq_meta_snapshot mpq_meta_snapshot_of(const struct mpq_meta_slot *meta)
+{
+    struct mpq_meta_snapshot snapshot = {.hash = mpq_xxh64(meta, MPQ_META_SNAPSHOT_BYTES, 0)};
+    memcpy(snapshot.bytes, meta, sizeof snapshot.bytes);
+    return snapshot;
+}
+
+static void overwrite(struct mpq_queue *queue, uint64_t generation,
+                      const struct mpq_meta_snapshot *snapshot)
+{
+    mpq_io *io = queue->io;
+    char name[MPQ_NAME_MAX];
+    mpq_segment_name(generation, name);
+    const int fd = io->open(io, mpq_dir_fd(queue), name, O_RDWR, 0);
+    if (fd < 0)
+        return;
+    struct stat now;
+    if (io->fstat(io, fd, &now) == 0 && now.st_size >= MPQ_SEGMENT_FIRST &&
+        mpq_io_write(io, fd, snapshot, sizeof *snapshot,
+                     MPQ_SEGMENT_HEADER_A + MPQ_META_SNAPSHOT_OFFSET) == 0 &&
+        mpq_io_write(io, fd, snapshot, sizeof *snapshot,
+                     MPQ_SEGMENT_HEADER_B + MPQ_META_SNAPSHOT_OFFSET) == 0 &&
+        io->datasync(io, fd) != 0)
+        mpq_poison(queue, errno, MPQ_STAGE_SEGMENT);
+    io->close(io, fd);
+}
+
+void mpq_meta_snapshot_refresh(struct mpq_queue *queue)
+{
+    struct mpq_generations found = {0};
+    struct mpq_meta_slot meta;
+    struct mpq_error ignored;
+    if (mpq_generations_list(queue, &found, &ignored) == MPQ_OK &&
+        mpq_meta_read(queue, &meta, &ignored) == MPQ_OK) {
+        const struct mpq_meta_snapshot snapshot = mpq_meta_snapshot_of(&meta);
+        for (uint64_t i = mpq_excess(found.count, REFRESHED); i < found.count; i++)
+            overwrite(queue, found.list[i], &snapshot);
+    }
+    free(found.list);
+}

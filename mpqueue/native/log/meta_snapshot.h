@@ -1,0 +1,19 @@
+/* meta_snapshot.h - The copies of `meta` in a segment's header, from which repair restores it. */
+#ifndef MPQ_LOG_META_SNAPSHOT_H
+#define MPQ_LOG_META_SNAPSHOT_H
+
+#include "shm/handle.h"
+
+struct mpq_meta_snapshot {
+    uint8_t bytes[MPQ_META_SNAPSHOT_BYTES];
+    uint64_t hash;
+};
+
+struct mpq_meta_snapshot mpq_meta_snapshot_of(const struct mpq_meta_slot *meta);
+
+/* Writes the current `meta` into the newest segments. Call this after a change that repair must not
+ * undo. The change is already durable in `meta`, so a failed write is ignored. A failed sync
+ * poisons the queue, because the kernel may have discarded unwritten items. */
+void mpq_meta_snapshot_refresh(struct mpq_queue *queue);
+
+#endif
