@@ -51,6 +51,10 @@ T = TypeVar("T")
 
 _KEEP_S = 7 * 86400.0
 _PRUNE_EVERY = 1000
+# An inbox that is interrupted or discarded early never reaches _PRUNE_EVERY acks, so an item whose
+# sequence number is a multiple of this value also triggers pruning. The value is prime, so that an
+# inbox that receives only every nth item still gets such items.
+_PRUNE_SEQ = 997
 _ROLLBACK_PAUSE_S = 1.0
 # An item's row in the inbox table has this `seq` until the item's once() block has finished.
 _INCOMPLETE = -1
@@ -255,7 +259,7 @@ class Inbox:
                     "attempts left; process the next delivery instead of retrying this one"
                 )
             self._collect_enclosed()
-            if len(self._acked) >= _PRUNE_EVERY:
+            if len(self._acked) >= _PRUNE_EVERY or any(item.seq % _PRUNE_SEQ == 0 for item in held):
                 # After a failed flush, acks cannot be made durable. Acked items may then be
                 # redelivered, so their rows must stay in the inbox table.
                 with contextlib.suppress(Poisoned):
@@ -462,8 +466,8 @@ class Inbox:
     def prune(self) -> None:
         """Make all acks durable, and remove the markers that are no longer needed.
 
-        `once()` and `once_many()` call this method after every 1,000 acks. If it fails, no marker
-        is removed.
+        `once()` and `once_many()` call this method about once per 1,000 items. If it fails, no
+        marker is removed.
 
         Raises:
             DatabaseRolledBack: The database has lost earlier commits.

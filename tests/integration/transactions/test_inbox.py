@@ -408,6 +408,21 @@ def test_pruning_is_automatic(
     assert sqlite.effects() == list(range(11))
 
 
+def test_inboxes_that_are_never_closed_remove_expired_markers(
+    sqlite: Backend, q: mpqueue.Queue
+) -> None:
+    connection = sqlite.connect()
+    with q.consumer() as c:
+        for month in range(3):
+            q.put_many([b"1"] * 600)
+            with (
+                mock.patch("time.time", return_value=time.time() + month * 30 * 86400),
+                Inbox(connection, c).once_many(c.reserve_many(600)),
+            ):
+                pass
+    assert sqlite.count("mpqueue_inbox") == 1200
+
+
 def test_invalid_arguments_are_rejected(sqlite: Backend, q: mpqueue.Queue) -> None:
     connection = sqlite.connect()
     with q.consumer() as c:
