@@ -12,7 +12,7 @@ acks the item without repeating the effect.
 #       happened if the item was moved, or was put before this Inbox was created. Its marker is then
 #       kept until all items that were queued at the time of the ack are resolved.
 #     - Markers of items with a `once-id` header, and the last markers of a crashed consumer, are
-#       kept for at least `keep` seconds, and while any queued item has the same identity.
+#       kept for at least `keep` seconds, and while a queued item or dead letter has that identity.
 # I4  A marker is inserted as incomplete and completed just before the commit. A committed
 #     incomplete marker means that the block called commit(), so the effect may be partial. Such a
 #     marker is never pruned, because it has no sequence number to show that its item is resolved.
@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import math
 import sys
 import time
@@ -42,7 +43,14 @@ from mpqueue._sinks.sql.database import (
     WeakDurability,
 )
 from mpqueue._util import log
-from mpqueue.exceptions import NotAQueue, Poisoned, QueueInUse, StaleItem, UnsettledItem
+from mpqueue.exceptions import (
+    MpqueueError,
+    NotAQueue,
+    Poisoned,
+    QueueInUse,
+    StaleItem,
+    UnsettledItem,
+)
 from mpqueue.pipeline import _CHECK, _once_id, identity
 
 __all__ = ["DatabaseRolledBack", "Inbox", "TransactionError", "WeakDurability"]
@@ -119,8 +127,8 @@ class Inbox:
             suffix `_commit_counters`, is used to detect a rollback of the database. If the inbox
             cannot create or use that table, it logs a warning and works without detection.
         keep: The minimum number of seconds to keep the marker of an item with a `once-id` header,
-            or a marker left by a consumer that crashed. Such a marker also stays while a duplicate
-            of its item is queued. Other markers can be removed sooner.
+            or a marker left by a consumer that crashed. Such a marker also stays while its item
+            or a duplicate is queued or is a dead letter. Other markers can be removed sooner.
         allow_weak: Accept database settings under which a power cut can undo a commit. The
             effect of an acked item can then be lost, and no rollback is detected under these
             settings.
@@ -480,7 +488,18 @@ class Inbox:
         now = self._consumer.queue.stats()
         queue, table = self._consumer.queue._files_uuid, self._table
         cutoff = time.time() - self._keep
-        expired = self._expired(cutoff, now.depth)
+        expired = []
+        try:
+            expired = self._expired(cutoff)
+        except (NotAQueue, QueueInUse):
+            pass  # The queue or its items are being moved, so leave the markers for a later call.
+        except (MpqueueError, OSError) as error:  # Unreadable dead letters must not stop the inbox.
+            log.warn_rarely(
+                "%s: the inbox keeps its expired markers, because it cannot read the queue or its "
+                "dead letters (%s); run `mpqueue doctor`",
+                self._consumer.queue.path,
+                error,
+            )
         if self._counters:
             self._counters.sync()
             self._counters.check()
@@ -516,31 +535,33 @@ class Inbox:
         self.pruned += deleted
         self._acked.clear()
 
-    def _expired(self, cutoff: float, depth: int) -> list[str]:
-        """Return the IDs of the inbox rows that are older than `cutoff` and match no queued item.
+    def _expired(self, cutoff: float) -> list[str]:
+        """Return the IDs of the markers before `cutoff` that match no queued item or dead letter.
 
-        Finding them requires reading all `depth` items in the queue. To keep the cost per ack
-        constant, that is done at most once per `depth // 10` acks, and only if more than
-        `depth // 10` rows are old enough. Otherwise, the result is empty.
+        Finding them requires reading all of those items. To keep the cost per ack constant, that is
+        done at most once per `threshold` acks, and only if more than `threshold` markers are old
+        enough. Otherwise, the result is empty.
         """
-        if self._acks_since_expiry < depth // 10:
+        queue = self._consumer.queue
+        dead: Any = ()
+        with contextlib.suppress(ValueError):  # A store's dead-letter queue has no dead letters.
+            dead = queue.dead
+        threshold = (len(queue) + len(dead)) // 10
+        if self._acks_since_expiry < threshold:
             return []
         self._acks_since_expiry = 0
-        queue = self._consumer.queue
         sql = (
             f"SELECT id FROM {self._table} "
             "WHERE queue = ? AND marked_at < ? AND seq >= 0 AND settled_below IS NULL"
         )
         rows = self._database.read(sql, [queue._files_uuid, cutoff])
         expired = {database.text(key) for (key,) in rows}
-        if len(expired) <= depth // 10:
+        if len(expired) <= threshold:
             return []
-        # If the queue or its items are being moved, leave the markers for a later call.
-        with contextlib.suppress(NotAQueue, QueueInUse):
-            for item in queue._unresolved():
-                expired.discard(_once_id(item.body, item.headers) or item.id)
-            return sorted(expired)
-        return []
+        # Read the dead letters twice, because an item can be redriven or dead-lettered meanwhile.
+        for item in itertools.chain(dead, queue._unresolved(), dead):
+            expired.discard(_once_id(item.body, item.headers) or item.id)
+        return sorted(expired)
 
     def close(self) -> None:
         """Prune the markers. The connection and the consumer stay open."""

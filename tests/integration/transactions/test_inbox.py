@@ -24,6 +24,7 @@ from databases import Backend
 from mpqueue import inbox as module
 from mpqueue.aio import AsyncQueue
 from mpqueue.inbox import Inbox, TransactionError
+from mpqueue.stores import MemoryStore, StoreQueue
 
 SQLITE_MODES: list[dict[str, Any]] = [
     {},
@@ -502,6 +503,49 @@ def test_redriven_item_that_was_already_applied_is_a_duplicate(
         c.reserve().dead_letter()
         q.dead.redrive()
         assert _drain(connection, c, inbox) == [False]
+
+
+@pytest.mark.parametrize("headers", [{}, {"once-id": "one"}])
+@pytest.mark.parametrize("store", [False, True])
+def test_a_marker_does_not_expire_while_its_item_is_a_dead_letter(
+    sqlite: Backend, q: Any, store: bool, headers: dict[str, str]
+) -> None:
+    q, connection = StoreQueue(MemoryStore()) if store else q, sqlite.connect()
+    q.put(b"1", headers=headers)
+    with q, q.consumer() as c, Inbox(connection, c) as inbox:
+        with c.reserve() as item:
+            with inbox.once(item):
+                pass
+            item.dead_letter()
+        with mock.patch("time.time", return_value=time.time() + 30 * 86400):
+            inbox.prune()
+        q.dead.redrive()
+        assert _drain(connection, c, inbox) == [False]
+
+
+def test_an_inbox_can_consume_the_dead_letters_of_a_store(sqlite: Backend) -> None:
+    connection = sqlite.connect()
+    with StoreQueue(MemoryStore()) as q, q.consumer() as first, q.dead.queue.consumer() as c:
+        q.put(b"1")
+        first.reserve().dead_letter()
+        with Inbox(connection, c) as inbox:
+            assert _drain(connection, c, inbox) == [True]
+
+
+def test_unreadable_dead_letters_keep_markers_but_do_not_stop_the_inbox(
+    sqlite: Backend, q: mpqueue.Queue, caplog: pytest.LogCaptureFixture
+) -> None:
+    connection = sqlite.connect()
+    q.put(b"1", headers={"once-id": "one"})
+    with (
+        q.consumer() as c,
+        mock.patch.object(mpqueue.DeadLetters, "letters", side_effect=PermissionError),
+    ):
+        _drain(connection, c, inbox := Inbox(connection, c))
+        with mock.patch("time.time", return_value=time.time() + 30 * 86400):
+            inbox.prune()
+    assert sqlite.count("mpqueue_inbox") == 1
+    assert "keeps its expired markers" in caplog.text
 
 
 def test_an_item_of_another_consumer_is_refused(sqlite: Backend, tmp_path: Path) -> None:
