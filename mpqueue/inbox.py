@@ -10,12 +10,14 @@ acks the item without repeating the effect.
 # I3  A marker is pruned only after its item is durably resolved. Some markers are kept longer:
 #     - A crash during a requeue or another move can leave two copies of an item. That may have
 #       happened if the item was moved, or was put before this Inbox was created. Its marker is then
-#       kept until all items that were queued at the time of the ack are resolved.
+#       kept until all items that were queued at the time of the ack are resolved, or it expires.
 #     - Markers of items with a `once-id` header, and the last markers of a crashed consumer, are
-#       kept for at least `keep` seconds, and while a queued item or dead letter has that identity.
+#       kept until they expire.
+#     A marker expires once it is `keep` seconds old and no queued item or dead letter has its
+#     identity.
 # I4  A marker is inserted as incomplete and completed just before the commit. A committed
 #     incomplete marker means that the block called commit(), so the effect may be partial. Such a
-#     marker is never pruned, because it has no sequence number to show that its item is resolved.
+#     marker is never pruned. It is deleted when the next delivery dead-letters the item.
 
 from __future__ import annotations
 
@@ -75,7 +77,6 @@ class _Acked(NamedTuple):
     """An acked item whose row in the inbox table the next `Inbox.prune()` will consider."""
 
     key: str
-    seq: int
     explicit: bool  # The key comes from a `once-id` header.
     unique: bool  # The queue cannot contain another item with the same item ID.
 
@@ -469,7 +470,7 @@ class Inbox:
         key, name, seq = identity(item), item.id, item.seq
         self._acks_since_expiry += 1
         original = name.startswith(self._consumer.queue.uuid) and name.endswith(f":{seq}")
-        self._acked.append(_Acked(key, seq, key != name, original and seq >= self._first_new))
+        self._acked.append(_Acked(key, key != name, original and seq >= self._first_new))
 
     def prune(self) -> None:
         """Make all acks durable, and remove the markers that are no longer needed.
@@ -506,21 +507,17 @@ class Inbox:
         self._consumer.checkpoint()
         # A marker is deleted once all items below the sequence number in its `settled_below` column
         # are resolved. Normally that covers every item now in the queue, because one may be a copy
-        # of the acked item. One slow item can therefore keep markers for a long time. If the acked
-        # item cannot have a copy, store 0, so that its marker is deleted at once.
+        # of the acked item. One slow item can therefore keep markers until they expire. If the
+        # acked item cannot have a copy, store 0, so that its marker is deleted at once.
         acked = [
             (0 if each.unique else now.next_seq, queue, each.key)
             for each in self._acked
             if not each.explicit
         ]
-        explicit = [(queue, each.key, each.seq) for each in self._acked if each.explicit]
         with self._database.transaction():
             if acked:
                 sql = f"UPDATE {table} SET settled_below = ? WHERE queue = ? AND id = ?"
                 self._database.run_many(sql, acked)
-            if explicit:
-                sql = f"UPDATE {table} SET seq = 0 WHERE queue = ? AND id = ? AND seq = ?"
-                self._database.run_many(sql, explicit)
             deleted = self._database.run(
                 f"DELETE FROM {table} WHERE queue = ? AND settled_below <= ?", [queue, now.floor]
             )
@@ -529,8 +526,8 @@ class Inbox:
                 # The unary plus keeps SQLite from choosing an index other than the primary key.
                 deleted += self._database.run(
                     f"DELETE FROM {table} WHERE queue = ? AND id IN ({', '.join('?' * len(ids))}) "
-                    "AND +marked_at < ? AND seq >= 0 AND seq < ? AND +settled_below IS NULL",
-                    [queue, *ids, cutoff, now.floor],
+                    "AND +marked_at < ? AND seq >= 0",
+                    [queue, *ids, cutoff],
                 )
         self.pruned += deleted
         self._acked.clear()
@@ -550,10 +547,7 @@ class Inbox:
         if self._acks_since_expiry < threshold:
             return []
         self._acks_since_expiry = 0
-        sql = (
-            f"SELECT id FROM {self._table} "
-            "WHERE queue = ? AND marked_at < ? AND seq >= 0 AND settled_below IS NULL"
-        )
+        sql = f"SELECT id FROM {self._table} WHERE queue = ? AND marked_at < ? AND seq >= 0"
         rows = self._database.read(sql, [queue._files_uuid, cutoff])
         expired = {database.text(key) for (key,) in rows}
         if len(expired) <= threshold:

@@ -264,12 +264,45 @@ def test_inbox_rows_are_pruned_after_all_items_queued_at_the_time_are_acked(
         held.ack()
         inbox.prune()
         assert backend.count("mpqueue_inbox") == 2, "a later item is still unacked"
-        with mock.patch("time.time", return_value=time.time() + 30 * 86400):
-            inbox.prune()
-        assert backend.count("mpqueue_inbox") == 2, "the later item may be a copy, however old"
         assert _drain(connection, c, inbox) == [True]
     assert backend.count("mpqueue_inbox") == 0
     assert inbox.pruned == 3
+
+
+def test_a_marker_is_kept_while_a_copy_of_its_item_is_queued(backend: Backend, spool: Path) -> None:
+    connection, snapshot = backend.connect(), spool.with_name("snapshot")
+    with mpqueue.Queue(spool, segment_size=1 << 20) as q, q.consumer() as c:
+        q.put(b"1")
+        c.reserve().dead_letter()
+    shutil.copytree(spool / "dead", snapshot)
+    for _ in range(2):  # Simulate a crash before a redrive deletes the dead letter.
+        with mpqueue.Queue(spool) as q:
+            q.dead.redrive()
+        roll_back(snapshot, spool / "dead")
+    with mpqueue.Queue(spool) as q, q.consumer() as c, Inbox(connection, c) as inbox:
+        q.dead.purge()
+        with inbox.once(c.reserve()):
+            pass
+        with mock.patch("time.time", return_value=time.time() + 30 * 86400):
+            inbox.prune()
+        assert _drain(connection, c, inbox) == [False]
+
+
+@pytest.mark.parametrize("closed", [False, True])
+def test_a_delayed_item_does_not_keep_the_markers_of_earlier_runs(
+    backend: Backend, q: mpqueue.Queue, closed: bool
+) -> None:
+    connection = backend.connect()
+    q.put(b"0", delay=365 * 86400)
+    q.put(b"1")
+    with q.consumer() as c:
+        inbox = Inbox(connection, c)
+        assert _drain(connection, c, inbox) == [True]
+        if closed:
+            inbox.close()
+        with mock.patch("time.time", return_value=time.time() + 30 * 86400):
+            Inbox(connection, c).close()
+    assert backend.count("mpqueue_inbox") == 0
 
 
 def test_a_delayed_item_does_not_make_inbox_rows_accumulate(
