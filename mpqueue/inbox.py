@@ -69,6 +69,7 @@ _ROLLBACK_PAUSE_S = 1.0
 # An item's row in the inbox table has this `seq` until the item's once() block has finished.
 _INCOMPLETE = -1
 _IDS_PER_DELETE = 500
+_EXPIRE_AT_ONCE = 10_000  # Limits the duration of prune() when the markers of a burst expire.
 
 _in_block: set[int] = set()  # The id() of each connection that is inside a once() block.
 
@@ -476,7 +477,8 @@ class Inbox:
         """Make all acks durable, and remove the markers that are no longer needed.
 
         `once()` and `once_many()` call this method about once per 1,000 items. If it fails, no
-        marker is removed.
+        marker is removed. If more than about 10,000 markers have expired, later calls remove the
+        rest.
 
         Raises:
             DatabaseRolledBack: The database has lost earlier commits.
@@ -543,19 +545,26 @@ class Inbox:
         dead: Any = ()
         with contextlib.suppress(ValueError):  # A store's dead-letter queue has no dead letters.
             dead = queue.dead
-        threshold = (len(queue) + len(dead)) // 10
+        items = len(queue) + len(dead)
+        threshold = items // 10
         if self._acks_since_expiry < threshold:
             return []
         self._acks_since_expiry = 0
-        sql = f"SELECT id FROM {self._table} WHERE queue = ? AND marked_at < ? AND seq >= 0"
-        rows = self._database.read(sql, [queue._files_uuid, cutoff])
+        # The limit exceeds the number of acks between two searches, so the table still shrinks.
+        limit = _EXPIRE_AT_ONCE + 2 * (threshold + len(self._acked))
+        sql = (
+            f"SELECT id FROM {self._table} WHERE queue = ? AND marked_at < ? AND seq >= 0 "
+            "ORDER BY marked_at LIMIT ?"
+        )
+        # Each item can protect one marker, so read that many more.
+        rows = self._database.read(sql, [queue._files_uuid, cutoff, limit + items])
         expired = {database.text(key) for (key,) in rows}
         if len(expired) <= threshold:
             return []
         # Read the dead letters twice, because an item can be redriven or dead-lettered meanwhile.
         for item in itertools.chain(dead, queue._unresolved(), dead):
             expired.discard(_once_id(item.body, item.headers) or item.id)
-        return sorted(expired)
+        return sorted(expired)[:limit]
 
     def close(self) -> None:
         """Prune the markers. The connection and the consumer stay open."""

@@ -457,6 +457,23 @@ def test_inboxes_that_are_never_closed_remove_expired_markers(
     assert sqlite.count("mpqueue_inbox") == 1200
 
 
+def test_a_burst_of_expired_markers_is_removed_in_parts(
+    backend: Backend, q: mpqueue.Queue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "_EXPIRE_AT_ONCE", 2)
+    connection, counts = backend.connect(), []
+    q.put_many([b"1"] * 6)
+    with q.consumer() as c:
+        with Inbox(connection, c).once_many(c.reserve_many(6)):
+            pass
+        inbox = Inbox(connection, c)
+        with mock.patch("time.time", return_value=time.time() + 30 * 86400):
+            for _ in range(3):
+                inbox.prune()
+                counts.append(backend.count("mpqueue_inbox"))
+    assert counts == [4, 2, 0]
+
+
 def test_invalid_arguments_are_rejected(sqlite: Backend, q: mpqueue.Queue) -> None:
     connection = sqlite.connect()
     with q.consumer() as c:
