@@ -5,9 +5,9 @@ to F.N, continues downward, and finally renames F to F.1. N never exceeds `backu
 file is overwritten at that limit. An interrupted rotation leaves an unused name, which the next
 rotation fills.
 
-Dated names are for files that a reader processes and then deletes by name. Each file is renamed
-once, to F.YYYYMMDD-HHMMSS-MICROSECONDS in UTC. The writer saves the time in its checkpoint before
-the rename, so the names increase even if the clock is set back.
+Dated names are for files that are all kept, or that a reader processes and then deletes by name.
+Each file is renamed once, to F.YYYYMMDD-HHMMSS-MICROSECONDS in UTC. The writer saves the time in
+its checkpoint before the rename, so the names increase even if the clock is set back.
 """
 
 from __future__ import annotations

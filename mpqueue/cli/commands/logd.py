@@ -41,9 +41,14 @@ def configure(parser: argparse.ArgumentParser) -> None:
     arguments.add_size(
         parser,
         "--max-bytes",
-        "rotate FILE to FILE.1, FILE.2 and so on before it exceeds this size (default: never)",
+        "rotate FILE before it exceeds this size (default: never)",
     )
-    arguments.add_count(parser, "--backups", "number of rotated files to keep (default: all)")
+    arguments.add_count(
+        parser,
+        "--backups",
+        "number of rotated files to keep as FILE.1, FILE.2 and so on (default: keep all, and name "
+        "each after the time of its rotation)",
+    )
     form = parser.add_mutually_exclusive_group()
     form.add_argument(
         "--format",
@@ -85,6 +90,7 @@ def run(args: argparse.Namespace) -> int:
             synced=queue.options.durability in ("sync", "group"),
             max_bytes=args.max_bytes,
             backups=args.backups,
+            dated=args.backups is None,  # Numbering renames every rotated file at each rotation.
             private=args.key_file is not None,
             on_warning=output.report,
         )

@@ -59,8 +59,8 @@ def _logd(path: object, file: object, *words: object) -> list[str]:
 
 def _lines(file: Path) -> Iterator[str]:
     """Yield the lines of the rotated files, oldest first, and then those of the current file."""
-    rotated = sorted(file.parent.glob(f"{file.name}.[0-9]*"), key=lambda p: -int(p.suffix[1:]))
-    for part in (*rotated, file):
+    numbered = sorted(file.parent.glob(f"{file.name}.[0-9]"), reverse=True)
+    for part in (*numbered, *sorted(file.parent.glob(f"{file.name}.[0-9]*-*")), file):
         text = part.read_text()
         assert text == "" or text.endswith("\n"), part
         yield from text.splitlines()
@@ -263,6 +263,18 @@ def test_backups_option_limits_the_rotated_files(
         *("out", "out.1", "out.2", "out.3", "out.mark")
     ]
     assert list(_lines(file)) == [f"{number:05d}" for number in range(60, 100)]
+
+
+def test_rotated_files_keep_their_names_if_all_are_kept(
+    log: logging.Logger, spool: Path, tmp_path: Path
+) -> None:
+    file, options = tmp_path / "out", ["--format", "%(message)s", "--max-bytes", "2"]
+    (older := tmp_path / "out.1").write_text("0\n")
+    for number in range(1, 4):
+        log.info("%d", number)
+        assert _run(spool, file, *options) == exit_codes.OK
+    assert older.read_text() == "0\n"
+    assert list(_lines(file)) == ["0", "1", "2", "3"]
 
 
 Case = Callable[[Path], list[str]]
