@@ -597,7 +597,8 @@ class Relay:
         if self._database.kind != "postgres":
             return
         # This fails on a standby, and for a role without the DELETE privilege.
-        self._database.read(f"DELETE FROM {self._table} WHERE false RETURNING id")
+        with self._database.transaction():
+            self._database.run(f"DELETE FROM {self._table} WHERE false")
         if self._database.read(_HIDDEN, [self._table]):
             raise MpqueueError(
                 f"outbox {self._table}: row-level security may hide rows from the relay. Give its "

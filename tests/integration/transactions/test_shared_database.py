@@ -166,6 +166,18 @@ def test_a_row_with_a_repeated_id_is_not_deleted(postgres: Backend, open_queue: 
         assert relay.pending() == 2
 
 
+def test_a_rule_can_replace_the_deletion(postgres: Backend, open_queue: OpenQueue) -> None:
+    Outbox(connection := postgres.connect()).add(b"row")
+    connection.execute(
+        "CREATE RULE keep AS ON DELETE TO mpqueue_outbox DO INSTEAD "
+        "UPDATE mpqueue_outbox SET refused = 'relayed' WHERE id = OLD.id"
+    )
+    connection.commit()
+    with Relay(connection, q := open_queue()) as relay:
+        relay.run(until_empty=True)
+    assert (len(q), postgres.count("mpqueue_outbox")) == (1, 1)
+
+
 def test_a_read_only_relay_puts_nothing(postgres: Backend, open_queue: OpenQueue) -> None:
     Outbox(connection := postgres.connect()).add(b"row")
     connection.commit()
