@@ -69,6 +69,12 @@ _INCOMPLETE = {
     "= ANY (string_to_array(names, chr(10))) END",
 }
 
+# A SQL_ASCII database can contain text that is not valid UTF-8. Converting such text would fail the
+# application's write, so its bytes are stored unchanged.
+_BODY = (
+    "convert_to(change, CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN 'SQL_ASCII' "
+    "ELSE 'UTF8' END)"
+)
 # Each change to a watched PostgreSQL table fires two triggers. This first one formats the row as
 # JSON and passes it to the second in the setting `mpqueue.change`.
 # - It runs with the writer's privileges, because to_json() can run user-defined casts.
@@ -86,7 +92,7 @@ DECLARE change text := CASE TG_OP
     'row', CASE TG_OP WHEN 'DELETE' THEN to_json(OLD) ELSE to_json(NEW) END) END;
 BEGIN
   IF TG_NARGS = 0 THEN
-    INSERT INTO {outbox} (body) VALUES (convert_to(change, 'UTF8'));
+    INSERT INTO {outbox} (body) VALUES ({body});
     RETURN NULL;
   END IF;
   PERFORM pg_catalog.set_config('mpqueue.change', change, true);
@@ -107,7 +113,7 @@ DECLARE change text := current_setting('mpqueue.change', true);
   previous bigint := nullif(current_setting('mpqueue.lastval', true), '');
 BEGIN
   IF change != '' THEN
-    INSERT INTO {outbox} (body) VALUES (convert_to(change, 'UTF8'));
+    INSERT INTO {outbox} (body) VALUES ({body});
     PERFORM set_config('mpqueue.change', '', true);
     PERFORM nextval('{scratch}'), setval('{scratch}', previous), setval('{scratch}', 0, false)
       WHERE previous IS NOT NULL;
@@ -287,9 +293,10 @@ class Outbox:
             *(_database.text(row[0]) for row in drops),
             f"CREATE SEQUENCE IF NOT EXISTS {scratch} MINVALUE {-(2**63)} CYCLE",
             f"GRANT SELECT ON {scratch} TO PUBLIC",  # lastval() requires this privilege.
-            f"CREATE OR REPLACE FUNCTION {function}" + _FORMAT_CHANGE.format(outbox=outbox),
+            f"CREATE OR REPLACE FUNCTION {function}"
+            + _FORMAT_CHANGE.format(body=_BODY, outbox=outbox),
             f"CREATE OR REPLACE FUNCTION {add}"
-            + _ADD_CHANGE.format(outbox=outbox, scratch=scratch.replace("'", "''")),
+            + _ADD_CHANGE.format(body=_BODY, outbox=outbox, scratch=scratch.replace("'", "''")),
             f"REVOKE ALL ON FUNCTION {add}() FROM PUBLIC",
         ]
         # The function `add` inserts into the outbox table with its owner's privileges, and so any

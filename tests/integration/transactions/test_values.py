@@ -79,6 +79,11 @@ def test_sql_ascii_database(server: Server, postgres: Backend, open_queue: OpenQ
         assert main(forward) == exit_codes.OK
     assert connection.execute("SELECT payload FROM mpq_message").fetchall() == [(b"\xff",)] * 2
 
+    connection.execute("INSERT INTO t VALUES ('caf' || chr(233))")  # This is not valid UTF-8.
+    with Relay(connection, q) as relay, q.consumer() as c:
+        assert relay.step() == 1
+        assert json.loads(c.take().body.decode("latin-1"))["row"] == {"name": "caf\xe9"}
+
     admin.execute("ALTER DATABASE legacy SET synchronous_commit = off")
     connection.execute("SET synchronous_commit = off")
     assert main(forward) == exit_codes.REFUSED
