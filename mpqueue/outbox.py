@@ -584,7 +584,9 @@ class Relay:
                 except (TooLarge, TypeError, ValueError) as error:
                     if isinstance(error, MpqueueError) and not isinstance(error, TooLarge):
                         raise
-                    refused.append((f"{type(error).__name__}: {error}", number))
+                    # The database's encoding may be unable to represent the message.
+                    reason = f"{type(error).__name__}: {error}".encode("ascii", "backslashreplace")
+                    refused.append((reason.decode(), number))
                 else:
                     done.append((number, key))
         except BaseException:

@@ -93,6 +93,17 @@ def test_sql_ascii_database(server: Server, postgres: Backend, open_queue: OpenQ
         Inbox(connection, c)
 
 
+def test_a_row_is_refused_although_the_encoding_lacks_a_character_of_the_reason(
+    postgres: Backend, tmp_path: Path
+) -> None:
+    box = Outbox(connection := postgres.connect(client_encoding="LATIN1"))
+    box.add(b"x" * 11)
+    box.add(b"2")
+    connection.commit()
+    with mpqueue.Queue(tmp_path / "\u20ac", max_item=10) as q, Relay(connection, q) as relay:
+        assert (relay.step(), relay.refused, len(q)) == (2, 1, 1)
+
+
 def test_postgres_ignores_the_writers_styles(postgres: Backend, open_queue: OpenQueue) -> None:
     connection = postgres.connect(autocommit=True)
     connection.execute("CREATE TABLE t (i interval, r daterange)")
