@@ -131,7 +131,9 @@ def _create(database: Database, table: str) -> str:
         "key TEXT NOT NULL DEFAULT gen_random_uuid()::text, body BYTEA NOT NULL",
     }[database.kind]
     statement = f"CREATE TABLE IF NOT EXISTS {name} ({columns}, headers TEXT, refused TEXT)"
-    return database.create(table, statement)
+    # Without this index, each poll of the relay would read every refused row.
+    pending = f"{database.index(table, 'id')} WHERE refused IS NULL"
+    return database.create(table, statement, pending)
 
 
 def _refuse_second_table(database: Database, table: str) -> None:

@@ -14,6 +14,7 @@ import sqlite3
 import sys
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -191,6 +192,20 @@ def test_oversized_row_does_not_block_other_rows(
     rows = backend.admin.execute("SELECT refused FROM mpqueue_outbox ORDER BY id").fetchall()
     assert "max_item" in rows[0][0]
     assert "61,440" in rows[1][0]
+
+
+def test_the_cost_of_polling_does_not_depend_on_refused_rows(
+    sqlite: Backend, q: mpqueue.Queue
+) -> None:
+    Outbox(connection := sqlite.connect())
+    instructions = mock.Mock(return_value=0)
+    with Relay(connection, q) as relay:
+        with connection:
+            sql = "INSERT INTO mpqueue_outbox (body, refused) VALUES (?, 'too large')"
+            connection.executemany(sql, [[b"x"]] * 1000)
+        connection.set_progress_handler(instructions, 1)
+        assert relay.step() == 0
+    assert instructions.call_count < 1000
 
 
 def test_relay_stops_when_nothing_frees_space(
