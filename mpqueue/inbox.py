@@ -35,7 +35,7 @@ from mpqueue._checks.yield_check import refuse_yield
 from mpqueue._core import retries
 from mpqueue._core.consumer import Consumer, Item
 from mpqueue._core.queue import Queue
-from mpqueue._native import BatchLoop, body_of, interrupts
+from mpqueue._native import BatchLoop, body_of, interrupts, xxh64
 from mpqueue._sinks.sql import database
 from mpqueue._sinks.sql.commit_counters import CommitCounters, counter_table_definition
 from mpqueue._sinks.sql.database import (
@@ -68,6 +68,8 @@ _PRUNE_SEQ = 997
 _ROLLBACK_PAUSE_S = 1.0
 # An item's row in the inbox table has this `seq` until the item's once() block has finished.
 _INCOMPLETE = -1
+# A `seq` of at least this value is a hash of the item's body. See _marker_value().
+_HASHED = 1 << 62
 _IDS_PER_DELETE = 500
 _EXPIRE_AT_ONCE = 10_000  # Limits the duration of prune() when the markers of a burst expire.
 
@@ -114,6 +116,29 @@ def _require_in_flight(items: Iterable[Item[Any]]) -> None:
                 f"this delivery of item {item.seq} ended before the commit, so the transaction was "
                 "rolled back. If its lease expired, increase lease_timeout or call extend_lease()"
             )
+
+
+def _marker_value(item: Item[Any]) -> int:
+    """Return the value for the `seq` column of an item's completed marker.
+
+    The duplicates of a pipeline's output or an outbox row should have the same body, so a hash of
+    the body replaces the sequence number. That does not apply to ciphertext, which always differs.
+    """
+    if _CHECK in item.headers and not item._codec_name.endswith("+aes"):
+        return _HASHED | xxh64(item.body) >> 2
+    return item.seq
+
+
+def _report_changed_body(item: Item[Any], applied: int) -> None:
+    """Warn if a duplicate's body differs from that of the item whose marker value is `applied`."""
+    if applied >= _HASHED and _HASHED <= _marker_value(item) != applied:
+        log.warn(
+            "item %s is skipped as a duplicate, although its body differs from that of the item "
+            "that was processed with the once-id %s. If it is new work and not a retry, produce it "
+            "again with a new part for pipeline.put()",
+            item.id,
+            identity(item),
+        )
 
 
 class Inbox:
@@ -276,14 +301,17 @@ class Inbox:
                     self.prune()
             with self._transaction(held, fresh):
                 for item in list(held):
-                    if identity(item) in fresh:
+                    if (first := fresh.get(identity(item))) is not None:
+                        _report_changed_body(item, _marker_value(first))
                         continue
                     if self._insert_marker(item):
                         fresh[identity(item)] = item
-                    elif self._is_incomplete(item):
+                    elif (applied := self._read_marker(item)) == _INCOMPLETE:
                         self._dead_letter(item)
                         held.remove(item)
                         continue
+                    else:
+                        _report_changed_body(item, applied)
                     if item._blocks:
                         self._refuse_second_block(item)
                 _require_in_flight(held)  # A lease may have expired while an insert was blocked.
@@ -416,9 +444,9 @@ class Inbox:
     def _delete_marker(self, item: Item[Any]) -> None:
         self._database.run(f"DELETE FROM {self._table} WHERE queue = ? AND id = ?", self._key(item))
 
-    def _is_incomplete(self, item: Item[Any]) -> bool:
-        sql = f"SELECT 1 FROM {self._table} WHERE queue = ? AND id = ? AND seq = ?"
-        return bool(self._database.read(sql, [*self._key(item), _INCOMPLETE]))
+    def _read_marker(self, item: Item[Any]) -> int:
+        sql = f"SELECT seq FROM {self._table} WHERE queue = ? AND id = ?"
+        return next((int(seq) for (seq,) in self._database.read(sql, self._key(item))), 0)
 
     def _dead_letter(self, item: Item[Any]) -> None:
         """Dead-letter an item whose effect may have been committed only in part.
@@ -449,7 +477,8 @@ class Inbox:
             )
         _require_in_flight(held)
         sql = f"UPDATE {self._table} SET seq = ? WHERE queue = ? AND id = ?"
-        self._database.run_many(sql, [(item.seq, *self._key(item)) for item in fresh.values()])
+        rows = [(_marker_value(item), *self._key(item)) for item in fresh.values()]
+        self._database.run_many(sql, rows)
 
     def _ack(self, item: Item[Any]) -> None:
         with contextlib.suppress(StaleItem):

@@ -191,6 +191,40 @@ def test_item_forwarded_twice_is_applied_once(pair: Pair, sqlite: Backend) -> No
     assert sqlite.effects() == [1]
 
 
+@pytest.mark.parametrize("batch", [1, 3])
+def test_an_inbox_reports_a_duplicate_with_a_different_body(
+    pair: Pair, backend: Backend, batch: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    a, b = pair
+    a.queue.put(b"order")
+    for body in b"error", b"error", b"result":
+        pipeline.put(item := _one(a), b.queue, body, part="")
+        item.dead_letter()
+        a.queue.dead.redrive()
+    caplog.clear()  # A restarted producer would not have logged a warning.
+    while items := b.reserve_many(batch, timeout=0):
+        with Inbox(backend.connect(), b) as inbox, inbox.once_many(items):
+            last = items[-1].id
+    (warning,) = caplog.messages
+    assert f"item {last} is skipped" in warning
+
+
+def test_an_inbox_does_not_report_expected_differences(
+    pair: Pair, sqlite: Backend, spool: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Encryption changes the stored body, and an application's own `once-id` may ignore it."""
+    pair[0].queue.put(b"order")
+    with mpqueue.Queue(spool, codec=Aes(keys={1: b"k" * 32})) as encrypted:
+        for body in b"1", b"2":
+            pipeline.put(item := _one(pair[0]), encrypted, b"bill", part="")
+            item.release()
+            pair[1].queue.put(body, headers={"once-id": "mine"})
+        for consumer in pair[1], encrypted.consumer():
+            with Inbox(sqlite.connect(), consumer).once_many(consumer.reserve_many(2)) as fresh:
+                assert len(fresh) == 1
+    assert not caplog.messages
+
+
 def test_steps_that_share_an_inbox_table_each_apply_their_effect(
     pair: Pair, sqlite: Backend
 ) -> None:
