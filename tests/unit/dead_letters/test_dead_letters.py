@@ -15,6 +15,7 @@ from collections import UserList
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
+from unittest import mock
 
 import numpy
 import pytest
@@ -22,6 +23,7 @@ import pytest
 import forked
 import mpqueue
 from conftest import OpenQueue
+from mpqueue._core import dead_letters
 from mpqueue._core.dead_letters import DeadLetter, _Pass, parked
 from mpqueue.reader import verify
 
@@ -188,8 +190,11 @@ def test_sweep_drops_by_age_and_by_count(
     assert bodies(q) == [b"2", b"3", b"4", b"5"]
     q.set_options(dead_retain=3600)
     assert q.dead.sweep() == 0
-    q.checkpoint()
-    assert len(q.dead) == 4
+    with mock.patch.object(
+        dead_letters, "to_dead_letter", wraps=dead_letters.to_dead_letter
+    ) as read:
+        q.checkpoint()
+    assert (len(q.dead), read.call_count) == (4, 1), "a checkpoint stops at the first recent one"
     real = time.time
     monkeypatch.setattr(time, "time", lambda: real() + 7200)
     with q.dead.queue.consumer(), caplog.at_level(logging.WARNING, "mpqueue"):
