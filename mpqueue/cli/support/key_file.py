@@ -153,8 +153,13 @@ def create(path: str, key_file: str | None, options: dict[str, Any]) -> mpqueue.
 def open_or_create(path: str, key_file: str | None, **defaults: Any) -> mpqueue.Queue[Any]:
     """Like `open_queue`, but create a missing queue and report that on stderr.
 
-    The options of a new queue come from the environment, falling back to `defaults`.
+    The options of a new queue come from the environment, falling back to `defaults`. Raises
+    UsageError for a dead-letter queue, whose items need a reason and their queue's encryption.
     """
+    if parent := _parent_queue(path):
+        raise exit_codes.UsageError(
+            f"{path}: items cannot be added to a dead-letter queue; add them to {parent} instead"
+        )
     if queues.exists(path):
         name = stored_codec(path)
         check(path, name, key_file)

@@ -186,3 +186,11 @@ def test_a_single_get_that_fails_takes_no_item(spool: Path) -> None:
         file.write(b"C")
     results = [(done.returncode, done.stdout) for done in (run_cli("get", spool) for _ in "12")]
     assert results == [(exit_codes.CORRUPT, b""), (exit_codes.OK, b"intact\n")]
+
+
+@pytest.mark.parametrize("command", ["put", "import"])
+def test_items_cannot_be_added_to_a_dead_letter_queue(queue_path: Path, command: str) -> None:
+    exported = run_cli("export", queue_path / "dead").stdout
+    done = run_cli(command, queue_path / "dead", stdin=exported)
+    assert (done.returncode, b"cannot be added" in done.stderr) == (2, True)
+    assert len(run("list", queue_path).splitlines()) == 3
