@@ -20,8 +20,8 @@ from typing import Any
 from mpqueue._model import layout
 from mpqueue._native import xxh64
 from mpqueue._util import descriptors, linux, log
-from mpqueue._util.queue_files import open_file, read_file
-from mpqueue.exceptions import FormatError, NoSpace, QueueInUse
+from mpqueue._util.queue_files import has_queue, open_file, read_file
+from mpqueue.exceptions import FormatError, NoSpace, NotAQueue, QueueInUse
 from mpqueue.reader.files import check_version
 from mpqueue.reader.segment import list_segments
 
@@ -39,6 +39,7 @@ def restore_meta(directory: Path, *, dry_run: bool) -> None:
         FormatError: `meta` has to be restored but `dry_run` is true, or the segments have a newer
             format version.
         NoSpace: The disk has no space for the file.
+        NotAQueue: `meta` and all segments are missing, but other files of a queue remain.
         QueueInUse: A process still has the queue open.
     """
     if not directory.is_dir() or _meta_is_intact(directory):
@@ -53,6 +54,11 @@ def restore_meta(directory: Path, *, dry_run: bool) -> None:
         segments = [directory / name for name in list_segments(directory).values()]
         snapshots = ((path, values) for path in reversed(segments) for values in _snapshots(path))
         found = next(snapshots, None)
+        if not segments and (directory / "control").exists() and not has_queue(directory):
+            raise NotAQueue(
+                f"{directory}: the file `meta` is missing, and there is no segment from which to "
+                "restore it; restore a backup, or move the directory away to start with no items"
+            )
         if found is None:
             return
         source, values = found
@@ -130,7 +136,10 @@ def _require_unused(path: Path) -> None:
             "stop all producers and the consumer first",
         ) from None
     except PermissionError as error:
-        message = "cannot check that the file is unused; run the repair as its owner or as root"
+        message = (
+            "cannot check that the file is unused, because it belongs to another user; run the "
+            "repair as root, or as a user who owns all of the queue's files"
+        )
         raise PermissionError(error.errno, message, str(path)) from None
     finally:
         os.close(descriptor)

@@ -101,3 +101,17 @@ def test_repair_does_not_undo_a_key_rotation(spool: Path, filled: int) -> None:
     with mpqueue.Queue(spool, codec=Aes(keys=new)) as queue, queue.consumer() as consumer:
         assert queue.put(b"duplicate", key="first") == first
         assert consumer.take().value == b"second"
+
+
+def test_repair_names_a_remedy_if_no_segment_can_restore_meta(spool: Path) -> None:
+    with mpqueue.Queue(spool) as queue:
+        queue.put(b"failing")
+    mpqueue.Queue(spool / "dead").close()
+    (spool / "dead" / "meta").unlink()
+    with pytest.raises(mpqueue.NotAQueue, match=r"dead: .* move the directory away"):
+        mpqueue.repair(spool)
+    (spool / "dead").rename(spool.with_name("moved"))
+    assert mpqueue.repair(spool).items == 1
+    with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
+        consumer.reserve().dead_letter()
+        assert len(queue.dead) == 1
