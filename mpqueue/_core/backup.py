@@ -62,7 +62,12 @@ FILES = ("meta", TEMPORARY_META, "cursor", "keys", *forward_file.NAMES)
 
 def create_backup(path: AnyPath, destination: AnyPath) -> Backup:
     """Implement `mpqueue.backup()`."""
+    # The finished copy replaces an empty directory, which a rename cannot do through a link.
     target = Path(absolute(destination))
+    target = target.resolve() if target.is_symlink() and target.is_dir() else target
+    if os.path.ismount(target):
+        text = "the destination is a mount point; name a new directory inside it"
+        raise FileExistsError(errno.EEXIST, text, str(target))
     if target.exists() and not (target.is_dir() and not any(target.iterdir())):
         raise FileExistsError(
             errno.EEXIST, "the destination must be a new or empty directory", str(target)
@@ -148,6 +153,7 @@ class _Snapshot:
         self._control: Control
         self._end = self._claimed = self._listed = 0
         self._segments_missing = False
+        self._uuid = uuid4().bytes  # The copy's own UUID.
 
     def close(self) -> None:
         """Unlock the segments."""
@@ -262,6 +268,10 @@ class _Snapshot:
                 for at in (layout.SEGMENT_WATERMARK_A, layout.SEGMENT_WATERMARK_B):
                     if at + layout.WATERMARK.size <= size:
                         os.pwrite(out, bytes(layout.WATERMARK.size), at)
+                # If the copy is restored over other files, this tag shows which segments it has.
+                for at in (layout.SEGMENT_HEADER_A, layout.SEGMENT_HEADER_B):
+                    if size >= layout.SEGMENT_FIRST:
+                        os.pwrite(out, self._uuid, at + layout.SEGMENT_BACKUP_TAG)
                 if generation >= window:
                     self._clear_detached(generation, out)
                     if attempts:
@@ -377,7 +387,7 @@ class _Snapshot:
         previous = previous[-layout.MAX_PREVIOUS_UUIDS :]
         last, offset = layout.position_parts(self._end)
         values["generation_high_water"] = max(1, last + (offset >= layout.SEGMENT_FIRST))
-        values["own_uuid"] = uuid4().bytes
+        values["own_uuid"] = self._uuid
         values["previous_uuid_count"] = len(previous)
         values["previous_uuids"] = b"".join(
             layout.PREVIOUS_UUID.pack({"uuid": bytes.fromhex(uuid), "epoch": epoch})

@@ -678,8 +678,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         replaced = events & _native.EVENT_RESTORED and os.path.exists(f"{path}/dead/control")
         if replaced and not self.stats().dead_items:
             log.warn(
-                "%s: the dead-letter queue is newer than the restored backup and was kept. Its "
-                "items may also be queued again, so check `mpqueue dead list` before you retry "
+                "%s: the restored backup has no dead letters, so the existing ones were kept. Some "
+                "may also be in the restored queue, so check `mpqueue dead list` before you retry "
                 "or drop them",
                 path,
             )

@@ -466,6 +466,11 @@ def _own_segments(source: Source) -> dict[int, str]:
         roll = read_roll(source.directory, generation, meta)
         if roll is not None and (backup or roll.epoch != meta.epoch):
             del names[generation]
+    segments = list(open_segments(source.directory, names, meta)) if backup else []
+    if any(each.has_backup_tag for each in segments):  # Older backups have no tags.
+        for each in segments:
+            if each.valid and each.roll and not each.has_backup_tag:
+                del names[each.generation]
     return names
 
 

@@ -78,6 +78,11 @@ class SegmentFile:
         self.watermark = self._read_watermark(head, meta)
         flag = layout.header_seed(meta.hash_seed, generation, 0).to_bytes(8, "little")
         self.has_successor = head.startswith(flag, layout.SEGMENT_SUCCESSOR)
+        # Whether the backup that `meta` describes has copied this segment.
+        self.has_backup_tag = any(
+            head.startswith(bytes.fromhex(meta.uuid), header + layout.SEGMENT_BACKUP_TAG)
+            for header in (layout.SEGMENT_HEADER_A, layout.SEGMENT_HEADER_B)
+        )
 
     def close(self) -> None:
         """Close the file and free the buffer. The header fields stay available."""

@@ -157,6 +157,8 @@ _Static_assert(offsetof(struct mpq_frame, header_hash) == 32, "hashed bytes are 
 
 #define MPQ_SEGMENT_HEADER_A 0u
 #define MPQ_SEGMENT_HEADER_B 4096u
+/* Offset from each static header of the UUID of the last backup that copied the segment. */
+#define MPQ_SEGMENT_BACKUP_TAG 3584u
 #define MPQ_SEGMENT_ROLL_A 8192u
 #define MPQ_SEGMENT_ROLL_B 12288u
 #define MPQ_SEGMENT_WATERMARK_A 8704u

@@ -146,6 +146,28 @@ mpq_status mpq_loss_bounds_load_acks(struct mpq_queue *queue, const struct mpq_m
     return MPQ_OK;
 }
 
+static bool has_backup_tag(const struct mpq_segment *segment, const struct mpq_meta_slot *meta)
+{
+    const uint8_t *tag = segment->base + MPQ_SEGMENT_BACKUP_TAG;
+    return memcmp(tag + MPQ_SEGMENT_HEADER_A, meta->own_uuid, sizeof meta->own_uuid) == 0 ||
+           memcmp(tag + MPQ_SEGMENT_HEADER_B, meta->own_uuid, sizeof meta->own_uuid) == 0;
+}
+
+/* Returns true if a segment has the tag of the backup `meta`. Older backups have no tags. */
+static bool is_tagged_backup(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
+                             const struct mpq_generations *found)
+{
+    for (uint32_t i = found->count; i-- > 0;) {
+        struct mpq_error ignored;
+        const struct mpq_segment *segment = found->list[i] < meta->generation_high_water
+                                                ? mpq_segment_map(queue, found->list[i], &ignored)
+                                                : NULL;
+        if (segment != NULL && has_backup_tag(segment, meta))
+            return true;
+    }
+    return false;
+}
+
 mpq_status mpq_quarantine_abandoned(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
                                     struct mpq_generations *found, bool dry_run,
                                     struct mpq_error *error)
@@ -162,11 +184,13 @@ mpq_status mpq_quarantine_abandoned(struct mpq_queue *queue, const struct mpq_me
         if (!mpq_tail_read_verified(&head, &tail))
             return MPQ_OK;
     }
+    const bool tagged = backup && is_tagged_backup(queue, meta, found);
     uint32_t kept = 0;
     for (uint32_t i = 0; i < found->count; i++) {
         const uint64_t generation = found->list[i];
         found->list[kept++] = generation;
-        if (MPQ_POSITION(generation, 0) < tail.position)
+        const bool newer = MPQ_POSITION(generation, 0) >= tail.position;
+        if (!newer && !tagged)
             continue;
         struct mpq_roll roll;
         struct mpq_error local;
@@ -176,8 +200,8 @@ mpq_status mpq_quarantine_abandoned(struct mpq_queue *queue, const struct mpq_me
                 *error = local;
             return local.status;
         }
-        if (segment != NULL && mpq_roll_read(queue, segment, &roll) &&
-            (backup || roll.epoch != meta->epoch)) {
+        if (segment != NULL && (newer || !has_backup_tag(segment, meta)) &&
+            mpq_roll_read(queue, segment, &roll) && (backup || roll.epoch != meta->epoch)) {
             mpq_segment_evict(queue, generation);
             if (dry_run || mpq_segment_quarantine(queue, generation))
                 kept--;

@@ -40,14 +40,14 @@ mpq_status mpq_loss_bounds_load_acks(struct mpq_queue *queue, const struct mpq_m
                                      struct mpq_error *error);
 
 /* Handles a queue that was restored by writing an earlier copy of its files over the directory.
- * Segment files that were created after the copy was made are then left over. This function
- * quarantines them and removes them from `found`. Otherwise a rebuild would count the sequence
- * numbers between the restored tail and those segments as lost items.
+ * Segment files that the copy lacks are then left over. This function quarantines them and removes
+ * them from `found`. Otherwise a rebuild would take items and deduplication keys from those
+ * segments, and would count the sequence numbers between them and the restored tail as lost.
  *
  * If the copy is an mpqueue backup, the leftover segments are those at or above
- * generation_high_water. If it was made in another way, such as with cp, they are the segments that
- * lie beyond the restored tail and belong to another epoch. A dry run only removes the segments
- * from `found`. */
+ * generation_high_water, and those without the backup's tag. If it was made in another way, such as
+ * with cp, they are the segments that lie beyond the restored tail and belong to another epoch. A
+ * dry run only removes the segments from `found`. */
 mpq_status mpq_quarantine_abandoned(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
                                     struct mpq_generations *found, bool dry_run,
                                     struct mpq_error *error);

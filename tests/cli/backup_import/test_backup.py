@@ -487,3 +487,14 @@ def test_rsync_cannot_mistake_a_file_of_the_queue_for_its_copy(spool: Path, tmp_
         copied = seconds(tmp_path / "copy")
         assert max(copied) < int(finished) - 1  # No later write can get the same time.
         assert int((spool / "cursor").stat().st_mtime) not in copied
+
+
+def test_the_destination_can_be_a_link_but_not_a_mount_point(spool: Path, tmp_path: Path) -> None:
+    with mpqueue.Queue(spool) as queue:
+        queue.put(b"item")
+    (tmp_path / "empty").mkdir()
+    (tmp_path / "link").symlink_to("empty")
+    assert mpqueue.backup(spool, tmp_path / "link").items == 1
+    assert (tmp_path / "empty" / "meta").exists()
+    with pytest.raises(FileExistsError, match="mount point"):
+        mpqueue.backup(spool, "/proc")

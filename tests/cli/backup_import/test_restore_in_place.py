@@ -13,6 +13,7 @@ import pytest
 
 import mpqueue
 from instruments import exhaustive
+from mpqueue._model import layout
 from mpqueue.cli import main
 from mpqueue.reader import verify
 
@@ -136,4 +137,57 @@ def test_dead_letters_that_outlive_a_restore_are_reported(
     for _ in range(2):
         with mpqueue.Queue(spool) as queue:
             assert (len(queue), len(queue.dead)) == (newer, 1)
-    assert caplog.text.count("is newer than the restored backup") == newer
+    assert caplog.text.count("the existing ones were kept") == newer
+
+
+def test_a_backup_copied_over_older_segments_does_not_adopt_their_items_or_keys(
+    spool: Path, tmp_path: Path
+) -> None:
+    standby = tmp_path / "standby"
+    with mpqueue.Queue(spool, segment_size=65536, key_window=100) as q, q.consumer() as consumer:
+
+        def process(count: int) -> None:
+            for _ in range(count):
+                q.put(bytes(9000))
+                consumer.take()
+            consumer.checkpoint()
+
+        q.put(b"acked on Tuesday")
+        slow = consumer.reserve()
+        process(20)
+        mpqueue.backup(spool, standby)
+        slow.ack()
+        process(40)
+        q.put(b"still queued", delay=3600)
+        process(20)
+        mpqueue.backup(spool, tmp_path / "tuesday")
+    with mpqueue.Queue(standby) as q:
+        q.put(b"overwritten", key="order")
+    shutil.copytree(tmp_path / "tuesday", standby, dirs_exist_ok=True)
+
+    def bodies() -> list[bytes]:
+        with mpqueue.inspect(standby) as view:
+            return [item.body for item in view.items()]
+
+    assert bodies() == [b"still queued"]
+    with mpqueue.Queue(standby) as q:
+        q.put(b"repeated", key="order")
+        assert (len(q), q.stats().lost_items) == (2, 0)
+    assert bodies() == [b"still queued", b"repeated"]
+
+
+@pytest.mark.parametrize("erased", [1, 2], ids=["one copy is corrupt", "older backup"])
+def test_missing_backup_tags_cost_no_items(spool: Path, tmp_path: Path, erased: int) -> None:
+    with mpqueue.Queue(spool, segment_size=65536) as queue:
+        queue.put_many([bytes(9000)] * 20, atomic=False)
+    mpqueue.backup(spool, copy := tmp_path / "copy")
+    segments = sorted(copy.glob("segment-*"))
+    for path in segments if erased == 2 else segments[:1]:
+        with path.open("r+b") as file:
+            for header in (layout.SEGMENT_HEADER_A, layout.SEGMENT_HEADER_B)[:erased]:
+                file.seek(header + layout.SEGMENT_BACKUP_TAG)
+                file.write(bytes(16))
+    with mpqueue.inspect(copy) as view:
+        assert len(list(view.items())) == 20
+    with mpqueue.Queue(copy) as queue:
+        assert (len(queue), queue.stats().lost_items) == (20, 0)
