@@ -583,7 +583,7 @@ class Relay:
                             "outbox %s: rows stay in the table for now: %s", self._table, error
                         )
                     break
-                except (TooLarge, TypeError, ValueError) as error:
+                except (TooLarge, TypeError, ValueError, RecursionError) as error:
                     if isinstance(error, MpqueueError) and not isinstance(error, TooLarge):
                         raise
                     # The database's encoding may be unable to represent the message.

@@ -112,3 +112,15 @@ def test_postgres_ignores_the_writers_styles(postgres: Backend, open_queue: Open
     connection.execute("INSERT INTO t VALUES ('-1 day -2 hours', '[2020-02-01,2020-03-01)')")
     found = _relayed_row(connection, open_queue())
     assert found == {"i": "-1 days -02:00:00", "r": "[2020-02-01,2020-03-01)"}
+
+
+def test_a_row_with_deeply_nested_headers_does_not_stop_the_relay(
+    sqlite: Backend, open_queue: OpenQueue
+) -> None:
+    q, box = open_queue(), Outbox(connection := sqlite.connect())
+    sql = "INSERT INTO mpqueue_outbox (body, headers) VALUES ('invalid', ?)"
+    connection.execute(sql, ["[" * 1_000_000])
+    box.add(b"valid")
+    connection.commit()
+    with Relay(connection, q) as relay:
+        assert (relay.step(), relay.refused, len(q)) == (2, 1, 1)
