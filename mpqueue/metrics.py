@@ -159,7 +159,7 @@ FAMILIES: tuple[Family, ...] = (
     Family(
         "oldest_ready_age_seconds",
         "gauge",
-        "Age of the oldest unacked item that is not delayed, or 0 if there is none.",
+        "Time that the first ready or in-flight item has waited, or 0 if there is none.",
     ),
     Family("floor", "gauge", "Lowest unresolved sequence number."),
     Family("next_seq", "gauge", "Sequence number that the next put will receive."),

@@ -20,13 +20,30 @@ groups:
           summary: "{{ $labels.queue }} has an item that is {{ $value | humanizeDuration }} old"
           description: "The consumer is down, too slow or stuck on one item. Run mpqueue top."
       - alert: MpqueueNoConsumer
-        expr: mpqueue_consumer_attached == 0 and mpqueue_depth > 0
+        expr: mpqueue_consumer_attached == 0 and mpqueue_ready_items > 0
         for: 5m
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.queue }} has items but no consumer"
+          summary: "{{ $labels.queue }} has ready items but no consumer"
           description: "Start the consumer. Items remain queued until it acks them."
+      - alert: MpqueueOnlyRetries
+        expr: >-
+          increase(mpqueue_items_nacked_total[30m]) > 0
+          and increase(mpqueue_items_acked_total[30m]) == 0
+        for: 15m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.queue }}: items keep being retried, and none succeeds"
+          description: "Check the consumer's log and the services that its jobs depend on."
+      - alert: MpqueueDeadLetters
+        expr: increase(mpqueue_dead_items_total[15m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.queue }} has new dead letters"
+          description: "Run mpqueue dead list, fix the cause and run mpqueue dead retry."
       - alert: MpqueueNotOpenedSinceBoot
         expr: mpqueue_live == 0
         for: 15m
@@ -73,7 +90,10 @@ groups:
           summary: "{{ $labels.queue }} is full"
           description: "Puts are blocking, failing or being dropped. Run mpqueue doctor."
       - alert: MpqueueItemsDropped
-        expr: increase(mpqueue_items_dropped_total[10m]) > 0
+        # A reboot can lower the counter to its last saved value, which increase() would count.
+        expr: >-
+          increase(mpqueue_items_dropped_total[10m]) > 0
+          unless resets(mpqueue_items_dropped_total[10m]) > 0
         labels:
           severity: warning
         annotations:

@@ -313,3 +313,13 @@ def test_delayed_items_do_not_need_a_consumer(spool: Path) -> None:
     with mpqueue.Queue(spool) as q:
         q.put(b"x", delay=3600)
     assert "consumer" not in {entry.topic for entry in doctor.examine(str(spool))}
+
+
+@pytest.mark.parametrize("delay", [None, 86_400])
+def test_after_a_reboot_only_due_items_need_a_consumer(
+    spool: Path, monkeypatch: pytest.MonkeyPatch, delay: float | None
+) -> None:
+    with mpqueue.Queue(spool) as q:
+        q.put(b"reminder", delay=delay)
+    monkeypatch.setenv("MPQ_BOOT_ID", "rebooted")
+    assert ("no consumer is attached" in str(doctor.examine(str(spool)))) == (delay is None)

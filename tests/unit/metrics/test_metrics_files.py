@@ -97,3 +97,45 @@ def test_promtool_accepts_rules_and_expressions(tmp_path: Path) -> None:
         [promtool, "check", "rules", RULES, board], capture_output=True, text=True
     )
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+SCENARIOS = {  # The values of each metric at one-minute intervals, and the alerts after an hour.
+    "only retries": (
+        {"items_nacked_total": "0+5x60", "items_acked_total": "7x60"},
+        ["MpqueueOnlyRetries"],
+    ),
+    "some retries": ({"items_nacked_total": "0+5x60", "items_acked_total": "0+5x60"}, []),
+    "dead letters": ({"dead_items_total": "0+1x60"}, ["MpqueueDeadLetters"]),
+    "drops": ({"items_dropped_total": "0+1x60"}, ["MpqueueItemsDropped"]),
+    "reboot": ({"items_dropped_total": "510x55 500x5"}, []),
+    "no consumer": ({"consumer_attached": "0x60", "ready_items": "1x60"}, ["MpqueueNoConsumer"]),
+    "not yet due": ({"consumer_attached": "0x60", "ready_items": "0x60", "depth": "1x60"}, []),
+}
+
+
+def test_the_rules_raise_exactly_the_expected_alerts(tmp_path: Path) -> None:
+    promtool = shutil.which("promtool")
+    if promtool is None:
+        pytest.skip("no promtool here; it comes with Prometheus")
+    tests = [
+        {
+            "name": name,
+            "interval": "1m",
+            "input_series": [
+                {"series": f"mpqueue_{metric}", "values": text} for metric, text in values.items()
+            ],
+            "promql_expr_test": [
+                {
+                    "expr": 'count by (alertname) (ALERTS{alertstate="firing"})',
+                    "eval_time": "1h",
+                    "exp_samples": [{"labels": f'{{alertname="{x}"}}', "value": 1} for x in alerts],
+                }
+            ],
+        }
+        for name, (values, alerts) in SCENARIOS.items()
+    ]
+    (path := tmp_path / "tests.yml").write_text(
+        json.dumps({"rule_files": [str(RULES)], "tests": tests})
+    )
+    done = subprocess.run([promtool, "test", "rules", path], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr

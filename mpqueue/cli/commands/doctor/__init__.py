@@ -304,13 +304,14 @@ def _backlog(view: Inspection, report: Report) -> Iterator[Advice]:
     counts = report.counts._replace(**report.stated)
     text = f"{count(counts.depth, 'unacked item')} ({output.human_bytes(counts.backlog_bytes)})"
     now = read_stats(view)
-    # Prefer the age from the live statistics, which ignores delayed items. A scan of the files
-    # includes them.
     if now is not None:
-        age = now.oldest_ready_age_seconds
-    else:
-        oldest = next(view.items(), None) if counts.ready else None
-        age = 0.0 if oldest is None else max(0.0, time.time() - oldest.enqueued_at)
+        age, waiting = now.oldest_ready_age_seconds, now.ready_items > 0
+    else:  # The statistics are unavailable after a reboot, so find the first item that is due.
+        at = time.time()
+        due = (each for each in view.items() if (each.due_at or 0) <= at)
+        first = next(due, None) if counts.ready else None
+        age = 0.0 if first is None else max(0.0, at - (first.due_at or first.enqueued_at))
+        waiting = first is not None
     if age:
         text += f"; the oldest is {human_time(age)} old"
     full = now is not None and sizing.fraction_used(now) >= 0.8
@@ -324,7 +325,7 @@ def _backlog(view: Inspection, report: Report) -> Iterator[Advice]:
         text = f"puts are refused; run {blockage.command(view, 'seal', '--undo')} to allow them"
         yield Advice("warning", "sealed", text)
     consumers = [member for member in view.members if member.alive and member.role == "consumer"]
-    if (counts.ready if now is None else now.ready_items) and not consumers:
+    if waiting and not consumers:
         text = "items are waiting, but no consumer is attached; start one"
         yield Advice("warning", "consumer", text)
     for consumer in consumers:
