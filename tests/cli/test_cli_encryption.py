@@ -22,7 +22,6 @@ pytest.importorskip("cryptography.hazmat.primitives.ciphers.aead")
 
 Run = Callable[..., "subprocess.CompletedProcess[bytes]"]
 KEY, OTHER = bytes(range(32)), bytes(range(32, 64))
-PARTIAL_ITEM = b"{"  # A failed export ends with this, so that the reader of its pipe fails too.
 
 
 @pytest.fixture
@@ -89,7 +88,7 @@ def test_missing_or_wrong_key_prevents_reads_and_writes(
     for subcommand in ("put", "get", "export"):
         done = run(subcommand, path, stdin=b"plain\n", code=7)
         assert b"--key-file" in done.stderr
-        assert done.stdout == (PARTIAL_ITEM if subcommand == "export" else b"")
+        assert done.stdout == b""
     run("logd", path, "--file", "log", "--until-empty", code=7)
     (tmp_path / "rows.db").touch()
     run("relay", path, "--sqlite", "rows.db", "--until-empty", code=7)
@@ -213,10 +212,10 @@ def test_get_can_dead_letter_undecodable_items(run: Run, broken: str, keys: str)
 def test_peek_and_export_report_undecryptable_items_and_continue(
     run: Run, broken: str, keys: str
 ) -> None:
-    for args, end in (("peek", broken, "--json"), b""), (("export", broken), PARTIAL_ITEM):
+    for args in (("peek", broken, "--json"), ("export", broken)):
         done = run(*args, "--key-file", keys, code=8)
-        *lines, rest = done.stdout.split(b"\n")
-        assert ([json.loads(line)["body"] for line in lines], rest) == (["1", "4", "5"], end)
+        shown = [json.loads(line)["body"] for line in done.stdout.splitlines()]
+        assert shown == ["1", "4", "5"]
         assert done.stderr.count(b"cannot be decrypted") == 2
 
 
@@ -233,10 +232,8 @@ def test_dead_letters_outside_their_queue(run: Run, path: str, keys: str, tmp_pa
     assert f"back up {path} instead" in run("backup", f"{path}/dead/", "copy").stderr.decode()
     Path(path, "dead").rename(tmp_path / "moved")
     for name in "copy", "moved":
-        done = run("export", name, "--key-file", keys, code=8)
-        assert b"QUEUE/dead" in done.stderr and b"modified" not in done.stderr
-        # A pipeline ignores the exit status of export, so import must fail too.
-        assert b"truncated" in run("import", "imported", stdin=done.stdout, code=2).stderr
+        error = run("export", name, "--key-file", keys, code=8).stderr
+        assert b"QUEUE/dead" in error and b"modified" not in error
     with mpqueue.Queue(tmp_path / "moved", codec=codecs.Aes(key_file=keys)) as moved:
         with pytest.raises(mpqueue.CodecError, match="QUEUE/dead") as caught:
             moved.get()

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import argparse
-import contextlib
 import sys
 from typing import BinaryIO
 
@@ -33,7 +32,6 @@ mpqueue export jobs --frame full | ssh host mpqueue import jobs --frame full
 
 _CHUNK_BYTES = 1 << 16
 _WITHHELD_BYTES = 2  # The closing brace and the newline of a JSON line. Every item is longer.
-_PARTIAL_ITEM = b"{"  # This is neither a JSON object nor a complete frame length.
 
 
 class _Writer:
@@ -57,16 +55,7 @@ class _Writer:
             self._limit = _CHUNK_BYTES
 
     def finish(self) -> None:
-        """Complete the last item."""
         self._out.write(self._pending)
-        self._pending.clear()
-
-    def signal_failure(self) -> None:
-        """Make the next command of a pipeline fail, because the shell ignores this exit status."""
-        if not self._pending and stdout_pipe.Reader().exists:
-            with contextlib.suppress(OSError):
-                self._out.write(_PARTIAL_ITEM)
-                self._out.flush()
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
@@ -87,14 +76,6 @@ def run(args: argparse.Namespace) -> int:
     Return exit code 5 if any item is corrupt, or else 8 if any cannot be decrypted.
     """
     writer = _Writer(sys.stdout.buffer)
-    try:
-        return _export(args, writer)
-    except Exception:
-        writer.signal_failure()
-        raise
-
-
-def _export(args: argparse.Namespace, writer: _Writer) -> int:
     code = exit_codes.OK
     with progress_bar.shown(progress_bar.stdout_is_hidden()), inspect(args.path) as view:
         codec = view.meta.options["codec"]
@@ -124,8 +105,6 @@ def _export(args: argparse.Namespace, writer: _Writer) -> int:
                 continue
             writer.write(encode(record, record.body))
         writer.finish()
-        if code == exit_codes.UNDECODABLE:  # Another key may still decrypt the omitted items.
-            writer.signal_failure()
         output.sync_stdout()  # Make the export durable, as the user may destroy the queue next.
         # The reader learns the format from a lock that this process holds on the pipe. Exiting
         # releases the lock, so wait until the output has been read.

@@ -36,14 +36,3 @@ def test_import_refuses_the_end_of_an_interrupted_export(
     done = run_cli("import", tmp_path / "copy", *form, stdin=(tmp_path / "export").read_bytes())
     assert done.returncode == 2
     assert b"truncated" in done.stderr or b"ends inside a frame" in done.stderr
-
-
-@pytest.mark.parametrize("form", [[], ["--frame", "full"], ["--frame", "u32"]])
-def test_import_fails_if_the_export_in_its_pipeline_could_not_start(
-    tmp_path: Path, form: list[str]
-) -> None:
-    export = run_cli("export", tmp_path / "misspelled", *form)
-    assert export.returncode != 0
-    done = run_cli("import", tmp_path / "copy", *form, stdin=export.stdout)
-    assert done.returncode == 2
-    assert b"truncated" in done.stderr or b"ends inside a frame" in done.stderr
