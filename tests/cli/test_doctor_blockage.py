@@ -322,4 +322,4 @@ def test_after_a_reboot_only_due_items_need_a_consumer(
     with mpqueue.Queue(spool) as q:
         q.put(b"reminder", delay=delay)
     monkeypatch.setenv("MPQ_BOOT_ID", "rebooted")
-    assert ("no consumer is attached" in str(doctor.examine(str(spool)))) == (delay is None)
+    assert ("no consumer is attached" in str(list(doctor.examine(str(spool))))) == (delay is None)
