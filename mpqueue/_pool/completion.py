@@ -284,38 +284,20 @@ async def _wait_with_tasks(result: object, shared_loop: bool) -> object:
 
 
 async def _end_failed_job(tasks: set[asyncio.Future[Any]]) -> None:
-    """Keep the work of a failed job from overlapping its retry.
+    """Wait a limited time for the tasks of a failed job, so that they do not overlap its retry.
 
-    Cancel the tasks that a failed gather() has abandoned, and wait a limited time for the others.
-    Those are not canceled, because they may belong to a client that the next attempt needs.
+    The tasks are not canceled. They may belong to a client that later jobs need, and canceling a
+    task also cancels any shared future that it awaits.
     """
     import asyncio
 
     deadline = time.monotonic() + _wait_limit()
     skipped = {name for name, task in _long_lived.items() if not task.done()}
-
-    async def wait(is_wanted: Callable[[asyncio.Future[Any]], bool]) -> None:
-        while pending := [each for each in tasks if not each.done() and is_wanted(each)]:
-            if (left := deadline - time.monotonic()) <= 0:
-                _long_lived.update({_name(each): each for each in pending})
-                return
-            await asyncio.wait(pending, timeout=left)
-
-    # Wait for executor calls first, because canceling their tasks would not stop their threads.
-    await wait(lambda each: not isinstance(each, asyncio.Task))
-    for task in list(filter(_is_abandoned, tasks)):
-        task.cancel()
-    await wait(lambda each: _name(each) not in skipped)
-
-
-def _is_abandoned(task: Any) -> bool:
-    """Return whether `task` was created by a gather() that has already raised an exception."""
-    # gather() clears this flag on the tasks that it creates, to which no other code has access.
-    if getattr(task, "_log_destroy_pending", True):
-        return False
-    closures = [getattr(callback, "__closure__", None) for callback, _ in task._callbacks or ()]
-    values = gc.get_referents(*gc.get_referents(*closures))
-    return any(type(each).__name__ == "_GatheringFuture" and each.done() for each in values)
+    while pending := [each for each in tasks if not each.done() and _name(each) not in skipped]:
+        if (left := deadline - time.monotonic()) <= 0:
+            _long_lived.update({_name(each): each for each in pending})
+            return
+        await asyncio.wait(pending, timeout=left)
 
 
 def _name(task: Any) -> str:

@@ -90,7 +90,7 @@ def test_a_client_outlives_the_failed_job_that_created_it(
     assert run(rig, handle).done == 1 + isinstance(ending, mpqueue.Retry)
 
 
-@pytest.mark.parametrize("kind", ["task", "gather", "gathered task", "gathered thread"])
+@pytest.mark.parametrize("kind", ["task", "gather", "gathered thread"])
 def test_the_work_of_a_failed_job_ends_before_its_retry(rig: Rig, kind: str) -> None:
     async def fail() -> None:
         raise KeyError("broken")
@@ -107,15 +107,13 @@ def test_the_work_of_a_failed_job_ends_before_its_retry(rig: Rig, kind: str) -> 
 
     async def handle(value: list[str]) -> None:
         if mpqueue.current_job().attempts > 1:
-            assert kept == [kind == "gather"]
+            assert kept == [False], "the work must have ended without being canceled"
         elif kind == "task":
             task = asyncio.create_task(work(0.05))
             await fail()
             await task
         elif kind == "gather":
-            await asyncio.gather(work(3600), fail())
-        elif kind == "gathered task":
-            await asyncio.gather(asyncio.create_task(work(0.05)), fail())
+            await asyncio.gather(work(0.05), fail())
         else:
             await asyncio.gather(asyncio.to_thread(blocking_work), fail())
 
