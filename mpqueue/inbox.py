@@ -11,6 +11,7 @@ acks the item without repeating the effect.
 #     - A crash during a requeue or another move can leave two copies of an item. That may have
 #       happened if the item was moved, or was put before this Inbox was created. Its marker is then
 #       kept until all items that were queued at the time of the ack are resolved, or it expires.
+#       If dead letters exist, one may be the copy, so the marker is kept until it expires.
 #     - Markers of items with a `once-id` header, and the last markers of a crashed consumer, are
 #       kept until they expire.
 #     A marker expires once it is `keep` seconds old and no queued item or dead letter has its
@@ -517,6 +518,8 @@ class Inbox:
         self._collect_enclosed()
         # Read the queue's state first and call checkpoint() afterward. Every ack that this state
         # reflects is then durable before the item's marker is deleted.
+        # Check for dead letters first, so that `now` covers any that are redriven meanwhile.
+        has_dead_letters = self._has_dead_letters()
         now = self._consumer.queue.stats()
         queue, table = self._consumer.queue._files_uuid, self._table
         cutoff = time.time() - self._keep
@@ -539,11 +542,12 @@ class Inbox:
         # A marker is deleted once all items below the sequence number in its `settled_below` column
         # are resolved. Normally that covers every item now in the queue, because one may be a copy
         # of the acked item. One slow item can therefore keep markers until they expire. If the
-        # acked item cannot have a copy, store 0, so that its marker is deleted at once.
+        # acked item cannot have a copy, store 0, so that its marker is deleted at once. If the
+        # copy may be a dead letter, store nothing, so that the marker stays until it expires.
         acked = [
             (0 if each.unique else now.next_seq, queue, each.key)
             for each in self._acked
-            if not each.explicit
+            if not each.explicit and (each.unique or not has_dead_letters)
         ]
         with self._database.transaction():
             if acked:
@@ -563,6 +567,18 @@ class Inbox:
         self.pruned += deleted
         self._acked.clear()
 
+    def _dead_letters(self) -> Any:
+        try:
+            return self._consumer.queue.dead
+        except ValueError:  # A store's dead-letter queue has no dead letters.
+            return ()
+
+    def _has_dead_letters(self) -> bool:
+        try:
+            return len(self._dead_letters()) > 0
+        except (MpqueueError, OSError):
+            return True
+
     def _expired(self, cutoff: float) -> list[str]:
         """Return the IDs of the markers before `cutoff` that match no queued item or dead letter.
 
@@ -570,10 +586,7 @@ class Inbox:
         done at most once per `threshold` acks, and only if more than `threshold` markers are old
         enough. Otherwise, the result is empty.
         """
-        queue = self._consumer.queue
-        dead: Any = ()
-        with contextlib.suppress(ValueError):  # A store's dead-letter queue has no dead letters.
-            dead = queue.dead
+        queue, dead = self._consumer.queue, self._dead_letters()
         items = len(queue) + len(dead)
         threshold = items // 10
         if self._acks_since_expiry < threshold:

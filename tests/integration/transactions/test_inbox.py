@@ -288,6 +288,21 @@ def test_a_marker_is_kept_while_a_copy_of_its_item_is_queued(backend: Backend, s
         assert _drain(connection, c, inbox) == [False]
 
 
+def test_repeating_an_interrupted_redrive_repeats_no_effect(backend: Backend, spool: Path) -> None:
+    connection, snapshot = backend.connect(), spool.with_name("snapshot")
+    with mpqueue.Queue(spool, segment_size=1 << 20) as q, q.consumer() as c:
+        q.put(b"1")
+        c.reserve().dead_letter()
+    shutil.copytree(spool / "dead", snapshot)
+    for fresh in True, False:
+        roll_back(snapshot, spool / "dead")
+        with mpqueue.Queue(spool) as q:
+            q.dead.redrive()
+        roll_back(snapshot, spool / "dead")  # The redrive crashed before it deleted the letter.
+        with mpqueue.Queue(spool) as q, q.consumer() as c, Inbox(connection, c) as inbox:
+            assert _drain(connection, c, inbox) == [fresh]
+
+
 @pytest.mark.parametrize("closed", [False, True])
 def test_a_delayed_item_does_not_keep_the_markers_of_earlier_runs(
     backend: Backend, q: mpqueue.Queue, closed: bool
