@@ -77,8 +77,9 @@ def restore_meta(directory: Path, *, dry_run: bool) -> None:
             _write_meta(directory, values, source.stat())
         os.fsync(directory_fd)
     log.warn(
-        "%s: restored the file `meta` from %s. Options that were changed after that segment was "
-        "created may have their earlier values; check them with `mpqueue stats --all`",
+        "%s: restored the file `meta` from %s. Any seal was removed, and options that "
+        "were changed after that segment was created may have their earlier values; check them "
+        "with `mpqueue stats --all`",
         directory,
         source.name,
     )
@@ -163,9 +164,11 @@ def _write_meta(directory: Path, values: dict[str, Any], segment: os.stat_result
     """Write a new `meta` file from `values`, with the owner and mode of the segment.
 
     The stored upper bound on the sequence numbers in use is increased by _SEQ_MARGIN, so that none
-    is issued twice. An existing `meta` is kept under another name.
+    is issued twice. The queue is unsealed, because a seal in the snapshot may have been undone
+    since. An existing `meta` is kept under another name.
     """
-    slot = pack_meta_slot({**values, "seq_high_water": values["seq_high_water"] + _SEQ_MARGIN})
+    high_water = values["seq_high_water"] + _SEQ_MARGIN
+    slot = pack_meta_slot({**values, "seq_high_water": high_water, "sealed": 0})
     temporary = directory / f"making-{secrets.token_hex(8)}"
     try:
         with open(temporary, "xb") as file:

@@ -180,8 +180,8 @@ class KeyRing(_Unpicklable):
             raise KeyMismatch(
                 f"{path}: the queue's newest key is {recorded[-1][0]}, but the keys given are "
                 f"{_format_ids(self._keys)}; nothing was changed. Provide key "
-                f"{recorded[-1][0]}. To stop using it, open the queue once with that key and a new "
-                "current key, whose id this queue has never used"
+                f"{recorded[-1][0]}. To retire it, open the queue once with that key and a new "
+                "current key that has an unused id"
             )
         return any(id == self.current for id, _ in recorded)
 

@@ -94,13 +94,15 @@ def test_repair_does_not_undo_a_key_rotation(spool: Path, filled: int) -> None:
     with mpqueue.Queue(spool, codec=Aes(keys=old), key_window=8, segment_size=1 << 16) as queue:
         first = queue.put(bytes(filled), key="first")
         queue.consumer().take()
+        queue.seal()  # The rotation copies the seal too, but repair must not bring it back.
     with mpqueue.Queue(spool, codec=Aes(keys=old | new, current=2)) as queue:
+        queue.unseal()
         queue.put(b"second")
     (spool / "meta").unlink()
     mpqueue.repair(spool)
     with mpqueue.Queue(spool, codec=Aes(keys=new)) as queue, queue.consumer() as consumer:
         assert queue.put(b"duplicate", key="first") == first
-        assert consumer.take().value == b"second"
+        assert (consumer.take().value, queue.stats().sealed) == (b"second", False)
 
 
 def test_repair_names_a_remedy_if_no_segment_can_restore_meta(spool: Path) -> None:
