@@ -86,7 +86,7 @@ def absolute_path(path: Path) -> bytes:
 
 def _is_dead_letter_queue(path: str) -> bool:
     parent, name = os.path.split(path)
-    return name == "dead" and os.path.exists(os.path.join(parent, "meta"))
+    return name == "dead" and os.path.isfile(os.path.join(parent, "meta"))
 
 
 def _with_fast_path(name: Literal["get", "task_done"], parameters: str) -> _native.FastMethod:

@@ -9,8 +9,11 @@ def absolute(path: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> str:
 
     If `current` is a symbolic link, `current/../jobs` is next to the link's target and not next to
     the link. Links after the last ".." are not resolved, so the result keeps the caller's names.
+    If a directory before a ".." does not exist, the ".." is kept, so that using the path fails.
     """
     parts = PurePath(os.fsdecode(path)).parts
     end = max((index + 1 for index, part in enumerate(parts) if part == ".."), default=0)
+    if end and not os.path.isdir(PurePath(*parts[:end])):
+        return os.path.join(os.getcwd(), *parts)
     start = os.path.realpath(PurePath(*parts[:end])) if end else ""
     return os.path.abspath(os.path.join(start, *parts[end:]))

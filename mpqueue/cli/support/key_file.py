@@ -122,7 +122,7 @@ def stored_codec(path: str) -> str:
 def _parent_queue(path: str) -> str | None:
     """If `path` is a dead-letter queue, return the path of the queue that it belongs to."""
     parent, name = os.path.split(os.path.realpath(path))
-    return parent if name == "dead" and queues.exists(parent) else None
+    return parent if name == "dead" and os.path.isfile(f"{parent}/meta") else None
 
 
 def open_queue(path: str, key_file: str | None) -> mpqueue.Queue[bytes]:

@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 import forked
+import forked_cli
 import mpqueue
 from mpqueue import metrics
 from rig import Child, drain
@@ -227,3 +228,14 @@ def test_dot_dot_after_a_symbolic_link_is_resolved_as_the_kernel_does(tmp_path: 
     assert not (tmp_path / "releases" / "jobs").exists()
     with mpqueue.inspect(tmp_path / "jobs") as view:
         assert [item.body for item in view.items()] == [b"unrelated"]
+
+
+def test_dot_dot_after_a_missing_directory_does_not_lead_to_a_queue(spool: Path) -> None:
+    mpqueue.Queue(spool).close()
+    with pytest.raises((mpqueue.NotAQueue, FileNotFoundError)):
+        mpqueue.Queue(spool.with_name("missing") / ".." / spool.name)
+
+
+def test_a_queue_named_dead_can_be_next_to_a_queue_named_meta(tmp_path: Path) -> None:
+    for name in "meta", "dead":
+        assert forked_cli.run_cli("put", tmp_path / name, stdin=b"item").returncode == 0
