@@ -8,6 +8,7 @@ I3  At most one batch is reserved ahead of the one that is being sent.
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
@@ -44,7 +45,7 @@ class Feed:
         self._settled: Batch | None = None
         self._prefetched: Batch | Exception | None = None
 
-    def take(self, linger: float, timeout: float | None) -> Batch | None:
+    def take(self, linger: float, timeout: float) -> Batch | None:
         """Return the next batch, or None after `timeout` seconds.
 
         The previous batch must be settled. An error from prefetching is raised here.
@@ -86,7 +87,8 @@ class Feed:
             _release(self._prefetched.items)
             self._prefetched = None
 
-    def _reserve(self, linger: float, timeout: float | None) -> Batch | None:
+    def _reserve(self, linger: float, timeout: float) -> Batch | None:
+        deadline = time.monotonic() + timeout
         while True:
             items = self.consumer.reserve_many(
                 self._max_items, max_bytes=self._max_bytes, linger=linger, timeout=timeout
@@ -99,6 +101,9 @@ class Feed:
             except BaseException:
                 _release(items)
                 raise
+            # Postponed items return every second, so they must not restart the timeout.
+            if timeout and (timeout := deadline - time.monotonic()) <= 0:
+                return None
 
 
 def _release(items: Iterable[Item[Any]]) -> None:

@@ -493,8 +493,9 @@ class Forwarder:
         took = 0.0
         while True:
             self._heartbeat()
+            until_check = max(0.001, checked_at + _IDLE_CHECK_S - time.monotonic())
             try:
-                batch = feed.take(0 if once else self._linger, wait)
+                batch = feed.take(0 if once else self._linger, min(wait, until_check))
             except Corrupt as error:  # The consumer has skipped the corrupt data.
                 self.loss_events += 1
                 self._warn(str(error))

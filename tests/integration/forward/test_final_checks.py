@@ -28,7 +28,7 @@ from mpqueue.cli import main
 from mpqueue.cli.support.exit_codes import Terminated
 from mpqueue.cli.support.sd_notify import Notifier
 from mpqueue.forward import Forwarder, SinkUnavailable, forwarder, open_sink
-from test_forwarder import MemorySink
+from test_forwarder import MemorySink, PickySink
 from test_topologies import DeposedPrimary
 
 pytestmark = pytest.mark.exhaustive
@@ -324,3 +324,26 @@ def test_the_documented_curl_command_acks_only_after_a_success(
             with pytest.raises(SinkUnavailable):
                 running.run(once=True)
     assert len(q) == (status >= 300)
+
+
+def test_a_postponed_item_does_not_stop_the_idle_checks(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def dead_letter(*_: object) -> None:
+        sink.records.clear()
+        attempts.append(None)
+        assert len(attempts) < 200, "the sink was not checked"
+        raise mpqueue.Full("full")
+
+    def heartbeat() -> None:
+        if forwarder.resent:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr("mpqueue._sinks.offsets._FULL_RETRY_S", 0.002)
+    monkeypatch.setattr("mpqueue.forward.forwarder._IDLE_CHECK_S", 0.1)
+    monkeypatch.setattr(mpqueue.Item, "dead_letter", dead_letter)
+    q, sink, attempts = open_queue(), PickySink(), list[None]()
+    q.put_many([b"a", b"bad"])
+    forwarder = Forwarder(q, sink, on_warning=lambda text: None)
+    with pytest.raises(KeyboardInterrupt):
+        forwarder.run(heartbeat=heartbeat)
