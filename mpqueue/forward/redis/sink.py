@@ -17,7 +17,7 @@ from typing import Any
 from redis import exceptions as errors
 
 from mpqueue import _native
-from mpqueue._model.ledger import Sent, count_certain, offset_of
+from mpqueue._model.ledger import Kind, Sent, count_certain, offset_of
 from mpqueue._model.offset import Offset
 from mpqueue._util.plural import count
 from mpqueue.forward.record import Record, Source
@@ -36,6 +36,14 @@ from mpqueue.forward.redis.groups import (
     merge,
     subtract,
 )
+from mpqueue.forward.redis.info import (
+    NO_ID,
+    counters,
+    last_id_of,
+    may_have_read,
+    removed_until,
+    seq_of,
+)
 from mpqueue.forward.redis.primary import FAILURES, IS_CLUSTER, IS_SENTINEL, Primary, sink_error
 from mpqueue.forward.redis.receipt import MODULUS, Receipt
 from mpqueue.forward.sink import (
@@ -52,7 +60,6 @@ _OVERHEAD = 1 << 16
 _SIZE_LIMITS = {"proto-max-bulk-len": 512 << 20, "client-query-buffer-limit": 1 << 30}
 """The settings that limit the size of a body, with their defaults."""
 _LOWEST_LIMIT = 1 << 20  # The lowest value that Redis accepts for those settings.
-_NO_ID = b"0-0"
 # The key that lists the lost and dead-lettered items. It is a stream, so that the Redis user needs
 # permission for no other commands. The braces put it in the same cluster slot as the queue's
 # stream. The prefix differs so that readers that scan for mpq:* do not find it.
@@ -61,6 +68,7 @@ _PENDING_MAX = 10_000  # The number of pending entries in one response.
 # The number of pending entries that a routine check lists for each group. It limits the cost of the
 # check and the size of the history. Acks of later entries are not recorded until a later check.
 _OBSERVED_MAX = 1000
+_RECOUNT_MAX = 10_000  # The number of entries that a check may read in order to renew a deficit.
 _ACK_WAIT_S = 1.0  # The time that a reader may take between XTRIM and XACK.
 _STRING = b"$%d\r\n%b\r\n"  # A bulk string in the Redis protocol.
 _ENTRY = 3 * _STRING
@@ -87,7 +95,7 @@ class RedisStream:
         self._acked: Callable[[], str | None]
         self._sent: Sent
         self._key = self._rollback_risk = ""
-        self._last_id = _NO_ID
+        self._last_id = NO_ID
         self._server = 0  # A hash of the server's run ID, which changes at every restart.
         self._hides_skips = False  # Whether the server counts trimmed entries as read.
         self._term = 0  # A hash that changes at every restart and every promotion.
@@ -95,6 +103,7 @@ class RedisStream:
         # that each consumer group had missed. See _deficit().
         self._deficits: dict[str, tuple[int, dict[str, int]]] = {}
         self._histories: dict[str, History] = {}
+        self._stored_until: dict[bytes, int] = {}  # The current check's counts of entries, by ID.
         self._body_max, self._size_setting = 0, ""
 
     @property
@@ -149,12 +158,12 @@ class RedisStream:
                 original = not (self._receipt.seq or self._source.confirmed)
                 repaired = self._in_doubt or self._receipt.server
                 self._receipt = Receipt(server=self._server if repaired else 0)
-                self._last_id, self._in_doubt = _NO_ID, False
+                self._last_id, self._in_doubt = NO_ID, False
                 self._deficits[self._key] = self._term, {}
                 self._histories[self._key] = History(self._term, original=original)
                 return None
             raise sink_error(error, self._primary.reached, self._key) from None
-        self._last_id = _last_id(found)
+        self._last_id = last_id_of(found)
         return last
 
     def write(self, batch: Sequence[Record]) -> int:
@@ -260,7 +269,7 @@ class RedisStream:
             failure = sink_error(error, reached=True, key=self._key)
             with suppress(*FAILURES):  # A server that rejects writes can still reveal a loss.
                 found = self._client.exists(self._key) and self._client.xinfo_stream(self._key)
-                failure._with_offset(_offset(_last_id(found)) if found else None)
+                failure._with_offset(_offset(last_id_of(found)) if found else None)
             raise failure from None
 
     def _check_expiry(self) -> None:
@@ -277,9 +286,9 @@ class RedisStream:
 
     def _check_last_writer(self, stream: dict[str, Any]) -> Offset | None:
         """Return the sink offset, or raise SinkRefused if another client has moved it."""
-        last_id, term = _last_id(stream), self._histories[self._key].term
+        last_id, term = last_id_of(stream), self._histories[self._key].term
         known = self._receipt.seq
-        changed = (_seq(last_id), self._term) != (known, term)
+        changed = (seq_of(last_id), self._term) != (known, term)
         last = self._last_write.check(_offset(last_id), stream["last-entry"], known, changed)
         self.unverified += self._last_write.unverified
         return last
@@ -290,8 +299,8 @@ class RedisStream:
             self.unverified.append(
                 "whether entries were deleted, because that check requires Redis 7"
             )
-        before, now = self._receipt, _counters(stream)
-        trimmed, deleted = _removed_until(stream)
+        before, now, self._stored_until = self._receipt, counters(stream), {}
+        trimmed, deleted = removed_until(stream)
         known = before.baseline_for(now, self._sent)
         counted = "entries-added" in stream
         omitted = known.count_omitted(now, self._sent, self._count_presumed) if counted else 0
@@ -331,19 +340,29 @@ class RedisStream:
             unread, groups, denied = self._count_removed_unread(stream, history, known, checked)
         else:
             unread, groups, denied = 0, self._groups(stream), ""
-        if unread and self._options.allow_weak and not self._in_doubt:
+        examined = groups if changed and not intact else None
+        ambiguous = examined and self._may_be_unread(stream, examined, history, checked)
+        if (unread or ambiguous) and self._options.allow_weak and not self._in_doubt:
             # Redis does not show whether a stream is capped on purpose, so count the loss.
             ranges = subtract((checked, max(trimmed, deleted)), history.acked)
             most = max(unread, sum(self._source.count_possible(*each) for each in ranges))
-            unread = 0 if self._source.write_off(most) else unread
-        if (unread or (self._in_doubt and not intact)) and self._acked() != "skip":
+            if self._source.write_off(most):
+                unread, ambiguous = 0, False
+        if ambiguous:
+            doubt = (
+                f"unread items may have been removed from {self._key}: its first entry is beyond "
+                "the position of a consumer group, and the ledger does not show exactly which "
+                "items were sent in between (trim with XTRIM MINID at the group's last delivered "
+                "ID to avoid this)"
+            )
+        if (unread or ambiguous or (self._in_doubt and not intact)) and self._acked() != "skip":
             problem = (
                 f"at least {count(unread, 'item', 'were')} removed from {self._key} without being "
                 "read and acknowledged by any consumer group, or a group was reset (trim with "
                 "XTRIM MINID to avoid removing unread items)"
             )
             refusal = SinkRefused(f"{problem if unread else doubt}. {_RECOVERY}")
-            raise refusal._with_offset(_offset(_last_id(stream)))
+            raise refusal._with_offset(_offset(last_id_of(stream)))
         if groups is not None:
             unlisted = history.pending_checked(checked) if denied else None
             history = self._record_acks(stream, groups, history, checked)
@@ -352,14 +371,11 @@ class RedisStream:
             history = history._replace(postponed=checked)
         if denied:
             self._report_postponed(denied)
+        if groups is not None:
+            deficits = {g["name"].hex(): self._deficit_to_save(stream, g, changed) for g in groups}
+            self._deficits[self._key] = self._term, deficits
         self._histories[self._key] = history
         self._receipt, self._in_doubt = now, False
-        if groups is not None:
-            term, earlier = self._deficits[self._key]
-            deficits = {g["name"].hex(): self._deficit(stream, g)[1] for g in groups}
-            if not changed and term == self._term:  # Any growth has yet to be examined.
-                deficits = {name: min(n, earlier.get(name, 0)) for name, n in deficits.items()}
-            self._deficits[self._key] = self._term, deficits
         removed = not intact if counted else self._sent(0, trimmed)
         unacked = subtract((0, max(trimmed, deleted)), history.acked)
         if removed and (not history.acked or any(self._sent(*each) for each in unacked)):
@@ -375,7 +391,7 @@ class RedisStream:
         does not list. They could hide missing entries, so they are subtracted from the stream's
         count of added entries before that count is compared with the ledger.
         """
-        now = _counters(stream)
+        now = counters(stream)
         if self._ledger_end is None or known.trimmed >= self._ledger_end:
             return
         end = max(self._ledger_end, known.seq)
@@ -388,8 +404,8 @@ class RedisStream:
             return
         # The test above assumed an entry for every sequence number after `end`, but the original
         # queue may have skipped some numbers. Repeat it after counting the stored entries.
-        start = max(end, *_removed_until(stream))
-        later = start - end + self._count_after(start, _last_id(stream))
+        start = max(end, *removed_until(stream))
+        later = start - end + self._count_after(start, last_id_of(stream))
         if is_short(later) and self._acked() != "skip":
             raise SinkRefused(
                 f"{self._key} may be an incomplete copy: Redis reports too few added entries to "
@@ -398,9 +414,9 @@ class RedisStream:
 
     def _count_after(self, seq: int, last_id: bytes) -> int:
         """Return an upper bound on the entries that were added after `seq`, up to `last_id`."""
-        found, unread = 0, _seq(last_id)
+        found, unread = 0, seq_of(last_id)
         with suppress(errors.NoPermissionError):
-            for _, each in self._offsets_between(last_id, _NO_ID):
+            for _, each in self._offsets_between(last_id, NO_ID):
                 if each <= seq:
                     return found
                 found, unread = found + 1, each - 1
@@ -428,20 +444,20 @@ class RedisStream:
         """Return the stream's history, updated with a result of XINFO GROUPS."""
         states = {
             group["name"].hex(): Group(
-                position=_seq(group["last-delivered-id"]),
-                used=_may_have_read(group),
+                position=seq_of(group["last-delivered-id"]),
+                used=may_have_read(group),
                 counted=group.get("entries-read", 0) is not None,
             )
             for group in groups
         }
-        return history.observe(states, self._term, _seq(_last_id(stream)))
+        return history.observe(states, self._term, seq_of(last_id_of(stream)))
 
     def _record_acks(
         self, stream: dict[str, Any], groups: Any, before: History, checked: int
     ) -> History:
         """Return the history with the acks that the groups show for the entries after `checked`."""
-        history, trimmed = self._observe(stream, groups, before), _removed_until(stream)[0]
-        acked, uncertain, last = dict[str, list[Range]](), list[Range](), _seq(_last_id(stream))
+        history, trimmed = self._observe(stream, groups, before), removed_until(stream)[0]
+        acked, uncertain, last = dict[str, list[Range]](), list[Range](), seq_of(last_id_of(stream))
         for group in groups:
             name, listed = group["name"].hex(), last
             skipped = self._skipped(stream, group)
@@ -473,7 +489,7 @@ class RedisStream:
             return []
         ids = (b"%d-%d" % offset_of(each + 1) for each in (spans[0].first, spans[-1].last))
         found = self._client.xpending_range(self._key, group["name"], *ids, limit)
-        return [_seq(each["message_id"]) for each in found]
+        return [seq_of(each["message_id"]) for each in found]
 
     def _count_removed_unread(
         self, stream: dict[str, Any], history: History, known: Receipt, checked: int
@@ -524,7 +540,7 @@ class RedisStream:
         def lost(missed: Missed, ranges: Sequence[Range] = credited) -> int:
             return count_lost(missed, ranges, self._source.count_possible)
 
-        total, end = 0, max(_removed_until(stream))
+        total, end = 0, max(removed_until(stream))
         for name, (position, *_) in history.groups.items():
             unread = [
                 Missed(after, end, self._count_removed_after(stream, after, known))
@@ -535,6 +551,23 @@ class RedisStream:
             total = max(total, undelivered + unacked)
         return total
 
+    def _may_be_unread(
+        self, stream: dict[str, Any], groups: Any, history: History, checked: int
+    ) -> bool:
+        """Return whether a trim has passed a group in a range where the ledger is inexact.
+
+        The lower bounds of `_count_lost()` are 0 in such a range, so they do not rule out a loss.
+        """
+        now, history = counters(stream), self._observe(stream, groups, history)
+        start = min((each.position for each in history.groups.values()), default=now.trimmed)
+        # A group that has read as many entries as were removed has read every trimmed entry.
+        done = (g for g in groups if (g.get("entries-read") or 0) >= max(1, now.removed))
+        end = min([now.trimmed, *(seq_of(g["last-delivered-id"]) for g in done)])
+        read = (each for g in history.groups.values() for each in (*g.read, *g.acked))
+        credited = merge([(0, checked), *history.former, *history.uncertain, *read])
+        spans = (span for each in subtract((start, end), credited) for span in self._sent(*each))
+        return any(span.records and span.kind != Kind.SENT for span in spans)
+
     def _deficit(self, stream: dict[str, Any], group: dict[str, Any]) -> tuple[int, int]:
         """Return a lower and an upper bound on a consumer group's deficit.
 
@@ -544,11 +577,46 @@ class RedisStream:
         """
         if group.get("entries-read") is None:
             return 0, 0  # When Redis recomputes an unknown count, it includes all earlier entries.
-        lag, last = stream["entries-added"] - group["entries-read"], _seq(_last_id(stream))
-        delivered, (trimmed, deleted) = _seq(group["last-delivered-id"]), _removed_until(stream)
+        lag, last = stream["entries-added"] - group["entries-read"], seq_of(last_id_of(stream))
+        delivered, (trimmed, deleted) = seq_of(group["last-delivered-id"]), removed_until(stream)
         most = min(stream["length"], self._source.count_possible(max(delivered, trimmed), last))
-        least = count_certain(self._sent(max(delivered, trimmed, deleted), last))
+        ahead = self._sent(max(delivered, trimmed, deleted), last)
+        least = stream["length"] if delivered <= trimmed else count_certain(ahead)
+        # Where the ledger is inexact, count the entries instead. That is slow, so do it only if the
+        # group may have skipped entries, or if a restart has invalidated the saved deficit.
+        overtaken = self._checked_position(group) < trimmed
+        outdated = self._deficits[self._key][0] != self._term
+        due = overtaken or (outdated and delivered - trimmed <= _RECOUNT_MAX)
+        if due and delivered > trimmed and any(span.kind != Kind.SENT for span in ahead):
+            with suppress(errors.NoPermissionError):
+                most = least = stream["length"] - self._count_until(group["last-delivered-id"])
         return lag - most, max(0, lag - least)
+
+    def _deficit_to_save(self, stream: dict[str, Any], group: dict[str, Any], changed: bool) -> int:
+        """Return the upper bound on a group's deficit with which the next check is compared."""
+        (least, most), (term, saved) = self._deficit(stream, group), self._deficits[self._key]
+        earlier = saved.get(group["name"].hex(), 0)
+        if term != self._term:
+            return most
+        if not changed:  # Any growth has yet to be examined.
+            return min(most, earlier)
+        # The deficit does not grow if the group had already passed every removed entry.
+        passed = self._checked_position(group) >= max(removed_until(stream))
+        return min(most, max(least, earlier)) if passed else most
+
+    def _checked_position(self, group: dict[str, Any]) -> int:
+        """Return the position that a group had at the last check."""
+        return self._histories[self._key].groups.get(group["name"].hex(), Progress()).position
+
+    def _count_until(self, entry_id: bytes) -> int:
+        """Return the number of stored entries up to an ID. Each check counts them only once."""
+        if entry_id not in self._stored_until:
+            found = 0
+            for _ in self._offsets_between(entry_id, NO_ID):
+                found += 1
+                self._heartbeat()
+            self._stored_until[entry_id] = found
+        return self._stored_until[entry_id]
 
     def _skipped(self, stream: dict[str, Any], group: dict[str, Any]) -> Missed:
         """Return the entries that a group has missed since the last check, using `_deficit()`.
@@ -563,14 +631,14 @@ class RedisStream:
             return Missed(0, 0, 0)
         # A trim removes the oldest entries, and the group reads those first. The entries that it
         # missed are therefore the newest `growth` of the removed ones.
-        end, size = max(_removed_until(stream)), self._source.count_possible
+        end, size = max(removed_until(stream)), self._source.count_possible
         width = bisect_left(range(end), growth, key=lambda width: size(end - width, end))
         return Missed(end - width, end, growth)
 
     def _count_removed_after(self, stream: dict[str, Any], after: int, known: Receipt) -> int:
         """Return a lower bound on the newly removed entries above the sequence number `after`."""
-        (trimmed, deleted), last = _removed_until(stream), _seq(_last_id(stream))
-        counted = known.count_removed_after(after, _counters(stream), deleted, self._sent)
+        (trimmed, deleted), last = removed_until(stream), seq_of(last_id_of(stream))
+        counted = known.count_removed_after(after, counters(stream), deleted, self._sent)
         if deleted <= after or deleted % MODULUS == known.deleted:
             checked = after < deleted <= trimmed  # An earlier check has dealt with that XDEL.
             return max(counted, count_certain(self._sent(after, trimmed)) - checked)
@@ -588,7 +656,7 @@ class RedisStream:
         """
         if not (group["pending"] and "max-deleted-entry-id" in stream):
             return []
-        trimmed, deleted = _removed_until(stream)
+        trimmed, deleted = removed_until(stream)
         try:
             if deleted > checked and self._pending(group, deleted - 1, deleted, 1):
                 checked = deleted
@@ -620,7 +688,7 @@ class RedisStream:
             # Only a synchronized, read-only replica shows what its primary has.
             if info.get("master_link_status") == "up" and info.get("slave_read_only"):
                 with suppress(errors.ResponseError):
-                    error._kept = _offset(_last_id(self._client.xinfo_stream(self._key)))
+                    error._kept = _offset(last_id_of(self._client.xinfo_stream(self._key)))
             raise error
 
     def _check_settings(self) -> None:
@@ -715,33 +783,6 @@ def _timeout(connection: Any, seconds: float) -> Iterator[None]:
     finally:
         with suppress(OSError):  # The client closes the socket after an error.
             sock.settimeout(connection.socket_timeout)
-
-
-def _may_have_read(group: dict[str, Any]) -> bool:
-    """Return False for an unused group, whose position does not show that anything was read."""
-    return bool(group["consumers"] or group.get("entries-read", True))  # Redis 7 added the field.
-
-
-def _counters(stream: dict[str, Any]) -> Receipt:
-    """Return the receipt for a result of XINFO STREAM."""
-    (trimmed, deleted), added = _removed_until(stream), stream.get("entries-added", 0)
-    removed = max(0, added - stream["length"])
-    return Receipt(_seq(_last_id(stream)), added, trimmed, deleted % MODULUS, removed=removed)
-
-
-def _removed_until(stream: dict[str, Any]) -> tuple[int, int]:
-    """Return the sequence number before the first entry, and the highest that XDEL has removed."""
-    trimmed = _seq(stream["first-entry"][0]) - 1 if stream["length"] else _seq(_last_id(stream))
-    return trimmed, _seq(stream.get("max-deleted-entry-id", _NO_ID))
-
-
-def _seq(entry_id: bytes) -> int:
-    return (_offset(entry_id) or (0, 0))[1]
-
-
-def _last_id(stream: dict[str, Any]) -> bytes:
-    last = stream["last-generated-id"]
-    return last if isinstance(last, bytes) else str(last).encode()
 
 
 make = RedisStream

@@ -14,6 +14,7 @@ from brokers import Redis
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, broker, forward_once
 from mpqueue._core.forward_state import StateFile
+from mpqueue._model.ledger import Change, Kind, Span
 from mpqueue.cli import main
 from mpqueue.forward import Forwarder, SinkRefused
 from test_final_checks import after_the_first_batch
@@ -236,3 +237,47 @@ def test_skip_does_not_dismiss_a_loss_that_follows_the_list_of_problems(
     sink.records.pop()
     with pytest.raises(SinkRefused, match="acked items that the sink lacks"):
         Forwarder(q, sink, acked="skip").run(once=True)
+
+
+@pytest.mark.parametrize("broker", ["redis"], indirect=True)
+@pytest.mark.parametrize("kind", [Kind.SUMMARY, Kind.PRESUMED])
+@pytest.mark.parametrize("then", ["wait", "read on", "lose the count"])
+@pytest.mark.parametrize("unread", [-1, 0, 2])
+def test_removals_are_checked_where_the_ledger_is_inexact(
+    broker: Redis,
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    kind: Kind,
+    then: str,
+    unread: int,
+) -> None:
+    q = open_queue()
+    for _ in range(20):
+        q.put(b"now")
+        q.put(b"later", delay=3600)
+    forward_once(broker.url)
+    with closing(StateFile(q)) as file:
+        first, last = file.ledger.spans[0].first, file.ledger.end
+        records = 20 if kind == Kind.SUMMARY else last - first + 1
+        file.apply(Change(0, last, [Span(first, last, records, kind)]))
+        file.save(file.state)
+    key = f"mpq:spool:{q.uuid}"
+    with broker.client() as client:
+        read = partial(client.xreadgroup, "group", "reader", {key: ">"}, noack=True)
+        client.xgroup_create(key, "group", "0")
+        read(count=4)
+        client.xtrim(key, 17, approximate=False)
+        forward_once(broker.url)
+        read(count=6)
+        client.xtrim(key, 10 - unread, approximate=False)
+        if then == "read on":
+            read(count=3)
+        elif then == "lose the count":
+            client.xgroup_setid(key, "group", client.xinfo_groups(key)[0]["last-delivered-id"])
+        hidden = then == "read on" and int(client.info()["redis_version"].partition(".")[0]) >= 8
+    # Without the group's count, nothing shows whether the entry after its position was removed.
+    stops = (unread > 0 and not hidden) or (then, unread) == ("lose the count", 0)
+    for _ in range(2):
+        forward_once(broker.url, code=7 if stops else 0)
+    forward_once(broker.url, "--acked=skip")
+    forward_once(broker.url)

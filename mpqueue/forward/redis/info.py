@@ -1,0 +1,41 @@
+"""Interpret the results of XINFO STREAM and XINFO GROUPS. This module performs no I/O."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from mpqueue.forward.redis.foreign import entry_offset
+from mpqueue.forward.redis.receipt import MODULUS, Receipt
+
+NO_ID = b"0-0"
+
+
+def may_have_read(group: dict[str, Any]) -> bool:
+    """Return False for an unused group, whose position does not show that anything was read."""
+    return bool(group["consumers"] or group.get("entries-read", True))  # Redis 7 added the field.
+
+
+def counters(stream: dict[str, Any]) -> Receipt:
+    """Return the receipt for a result of XINFO STREAM."""
+    (trimmed, deleted), added = removed_until(stream), stream.get("entries-added", 0)
+    removed = max(0, added - stream["length"])
+    return Receipt(seq_of(last_id_of(stream)), added, trimmed, deleted % MODULUS, removed=removed)
+
+
+def removed_until(stream: dict[str, Any]) -> tuple[int, int]:
+    """Return the sequence number before the first entry, and the highest that XDEL has removed."""
+    trimmed = (
+        seq_of(stream["first-entry"][0]) - 1 if stream["length"] else seq_of(last_id_of(stream))
+    )
+    return trimmed, seq_of(stream.get("max-deleted-entry-id", NO_ID))
+
+
+def seq_of(entry_id: bytes) -> int:
+    """Return the sequence number of the item that an entry ID stands for, or 0."""
+    return (entry_offset(entry_id) or (0, 0))[1]
+
+
+def last_id_of(stream: dict[str, Any]) -> bytes:
+    """Return the highest ID that was ever added to a stream."""
+    last = stream["last-generated-id"]
+    return last if isinstance(last, bytes) else str(last).encode()
