@@ -31,7 +31,7 @@ _DECIMAL_RECEIPT_BITS = 104
 _OFFERED = ("offered_epoch", "offered_seq", "offered_time")
 _JOURNAL = ("origin", "running", "size", "bases")
 _LOSSES = ("lost", "unreported", "missing", "in_doubt")
-_Entry = Bases | Change | Departures | frozenset[int] | str
+_Entry = Bases | Change | Departures | frozenset[int] | str | int
 
 
 class State(NamedTuple):
@@ -255,6 +255,8 @@ def parse_journal(journal: bytes) -> tuple[list[_Entry], int]:
         entry = json.loads(line[17:])
         if "notes" in entry:
             entries.append(entry["notes"])
+        elif "resent" in entry:
+            entries.append(entry["resent"])
         elif "questions" in entry:
             entries.append(frozenset(entry["questions"]))
         elif "departures" in entry:

@@ -18,6 +18,7 @@ I5  Records that a broker loses in a failover are resent only while a forwarder 
     of them may lack records.
 I6  An item's `retain` period ends only when a check of the sink has succeeded after that period.
     However long an outage lasts, the items that a failover may have lost therefore stay stored.
+    A resend starts a new period for all retained items, which a restart does not cancel.
 """
 
 from __future__ import annotations
@@ -146,7 +147,6 @@ class Forwarder:
     # Given a time.monotonic() deadline, returns a context manager that raises SinkUnavailable at
     # that time. It limits the last check of the sink during a shutdown.
     _interrupt_at: Callable[[float], AbstractContextManager[object]] = nullcontext
-    _resent_at: float | None = None  # The time.monotonic() of the latest resend.
     _reported_lost = 0  # The number of lost items that earlier calls of run() have reported.
     _removed = 0  # The part of `lost` that was removed from the sink without being read.
     _reported_events = 0  # The number of corruption events that earlier calls have reported.
@@ -346,16 +346,15 @@ class Forwarder:
     def _verify(self, reconciler: Reconciler) -> None:
         started = time.time_ns()
         reconciler.verify()
-        self._allow_expiry(started)
+        self._allow_expiry(reconciler, started)
 
-    def _allow_expiry(self, checked_ns: int) -> None:
+    def _allow_expiry(self, reconciler: Reconciler, checked_ns: int) -> None:
         """Let the items expire whose `retain` period had ended when a successful check began."""
+        if reconciler.resent_ns > (now := time.time_ns()):  # The clock was set back.
+            reconciler.note_resend(now)
         # Resent items need a new period, because they have yet to reach the broker's replicas.
-        if self._resent_at is not None:
-            if time.monotonic() - self._resent_at < self._queue.options.retain:
-                return
-            self._resent_at = None
-        self._queue._limit_retention(checked_ns)
+        ended = checked_ns - reconciler.resent_ns >= self._queue.options.retain * 1e9
+        self._queue._limit_retention(checked_ns if ended else _NEVER_CHECKED_NS)
 
     def _check_before_stopping(self, file: StateFile) -> None:
         """Check the sink once, within a time limit, and save the number of records that it lacks.
@@ -622,14 +621,15 @@ class Forwarder:
                 self._note_success()
             for batch in self._in_batches(self._missing(reconciler)):
                 while batch:
+                    # Save the time first, because the sink may store a write that fails.
+                    reconciler.note_resend(time.time_ns())
                     accepted = self._write(reconciler, batch)
                     self.resent += accepted
-                    self._resent_at = time.monotonic()
                     if not accepted:
                         reconciler.note_rejected_resend()
                     batch = batch[max(1, accepted) :]
             reconciler.write_off()
-            self._allow_expiry(started)
+            self._allow_expiry(reconciler, started)
         finally:
             self.lost = self._reported_lost + file.state.unreported
             if (lost := file.state.unreported - self._removed - unreported) > 0:

@@ -635,6 +635,16 @@ class Reconciler(Prober):
             "its acked items may have to be resent"
         )
 
+    @property
+    def resent_ns(self) -> int:
+        """The `time.time_ns()` of the latest resend by any run, or 0."""
+        return self._file.resent_ns
+
+    def note_resend(self, now_ns: int) -> None:
+        """Save the time of a resend."""
+        self._file.set_resent(now_ns)
+        self._file.save(self._file.state)
+
     def note_rejected_resend(self) -> None:
         """Note that the sink rejected a resent record.
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -11,6 +12,7 @@ import pytest
 import mpqueue
 from conftest import OpenQueue
 from mpqueue import forward
+from mpqueue._core.forward_state import StateFile
 from mpqueue.cli import main
 from test_forwarder import MemorySink, run
 
@@ -75,13 +77,24 @@ def test_retained_items_expire_once_they_are_not_needed(open_queue: OpenQueue, t
     assert not Path(q.path, "segment-000000000005").exists()
 
 
+@pytest.mark.parametrize("between", ["nothing", "restart", "compaction", "clock set back"])
 def test_resent_items_survive_a_second_rollback(
-    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, between: str
 ) -> None:
     q, sink = _forward_and_let_retention_end(open_queue)
     # Stop the forwarder's clock, so that no time passes after a resend.
-    clock = SimpleNamespace(monotonic=lambda: 0.0, time_ns=time.time_ns)
+    now = time.time_ns()
+    clock = SimpleNamespace(monotonic=lambda: 0.0, time_ns=lambda: now)
     monkeypatch.setattr("mpqueue.forward.forwarder.time", clock)
     for _ in range(2):
         sink.records.clear()
         assert run(q, sink, strict=True).resent == 40
+        if between == "compaction":
+            with closing(StateFile(q)) as file:
+                file._rewrite()
+        now -= between == "clock set back"
+        if between != "nothing":
+            run(q, sink)
+    now += 10**9
+    run(q, sink)
+    assert not Path(q.path, "segment-000000000005").exists()
