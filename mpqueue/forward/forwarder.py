@@ -30,16 +30,17 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from typing import Any, Literal
 
-from mpqueue._core.consumer import Consumer, Item
+from mpqueue._core.consumer import Item
 from mpqueue._core.forward_state import SYNC_S, StateFile
 from mpqueue._core.queue import Queue, require_queue
+from mpqueue._core.retention import NEVER_CHECKED_NS, forwarder_consumer
 from mpqueue._model.ledger import offset_of, position_of
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.offsets import Offsets, Sequencer
 from mpqueue._util import log
 from mpqueue._util.backoff import Backoff
 from mpqueue._util.plural import count
-from mpqueue.exceptions import Closed, Corrupt, MpqueueError, Sealed
+from mpqueue.exceptions import Corrupt, MpqueueError, Sealed
 from mpqueue.forward.feed import Batch, Feed
 from mpqueue.forward.pacer import Pacer
 from mpqueue.forward.reconcile import Reconciler
@@ -60,7 +61,6 @@ from mpqueue.forward.sink import (
 _IDLE_CHECK_S = 5.0
 _BUSY_CHECK_S = 1.0
 _BUSY_CHECK_SHARE = 0.05  # The largest share of the time that checks may take from sending.
-_NEVER_CHECKED_NS = 1  # A time before the end of every retention period.
 _REPLICA_WAIT_S = 1.5  # A Redis replica reports its progress once a second.
 
 _Limit = Callable[[], AbstractContextManager[object]]
@@ -239,7 +239,7 @@ class Forwarder:
         self._heartbeat, self._verified = heartbeat, False
         self._failing_since, self._last_error = None, ""
         self._backoff.reset()
-        with self._consumer() as consumer:
+        with forwarder_consumer(self._queue, self._wait) as consumer:
             file = self._open_state()
             sequencer = Sequencer(
                 consumer, self._offsets, self._warn, lambda offset: reconciler.is_stored(offset)
@@ -322,7 +322,7 @@ class Forwarder:
         """
         if self._acked is not None:
             raise ValueError(f"check() cannot apply acked={self._acked!r}; omit it or call run()")
-        with self._consumer(), closing(self._sink):
+        with forwarder_consumer(self._queue, self._wait), closing(self._sink):
             with closing(StateFile(self._queue)) as file, _checking(self._sink):
                 reconciler = self._reconciler(file)
                 found, self.missing = reconciler.check(renew=False)
@@ -331,17 +331,6 @@ class Forwarder:
             self._restored, self._lag = found.restored, self._await_replicas(nullcontext)
             inherited = found.bases and found.bases[-1].uuid
             return found.last or (offset_of(found.position) if inherited else None)
-
-    @contextmanager
-    def _consumer(self) -> Iterator[Consumer[Any]]:
-        """Hold the consumer role. No retained item expires until the sink has been checked."""
-        self._queue._limit_retention(_NEVER_CHECKED_NS)
-        try:
-            with self._queue.consumer(wait=self._wait) as consumer:
-                yield consumer
-        finally:
-            with suppress(Closed):
-                self._queue._limit_retention(0)
 
     def _verify(self, reconciler: Reconciler) -> None:
         started = time.time_ns()
@@ -354,7 +343,7 @@ class Forwarder:
             reconciler.note_resend(now)
         # Resent items need a new period, because they have yet to reach the broker's replicas.
         ended = checked_ns - reconciler.resent_ns >= self._queue.options.retain * 1e9
-        self._queue._limit_retention(checked_ns if ended else _NEVER_CHECKED_NS)
+        self._queue._limit_retention(checked_ns if ended else NEVER_CHECKED_NS)
 
     def _check_before_stopping(self, file: StateFile) -> None:
         """Check the sink once, within a time limit, and save the number of records that it lacks.

@@ -1,0 +1,69 @@
+"""Keep retained items from expiring until a forwarder has checked its sink."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext, suppress
+from typing import TYPE_CHECKING, Any
+
+from mpqueue._core.consumer import Consumer
+from mpqueue.exceptions import Closed
+
+if TYPE_CHECKING:
+    from mpqueue._core.queue import Queue
+
+NEVER_CHECKED_NS = 1
+"""A time before the end of every retention period."""
+
+_suspended: list[Queue[Any]] = []  # One entry for each active call of _suspend_expiry().
+_forwarding: set[Consumer[Any]] = set()
+
+
+@contextmanager
+def _suspend_expiry(queue: Queue[Any]) -> Iterator[None]:
+    """During the block, keep this handle's consumer from deleting retained items by their age."""
+    _suspended.append(queue)
+    try:
+        queue._limit_retention(NEVER_CHECKED_NS)
+        yield
+    finally:
+        _suspended.remove(queue)
+        if queue not in _suspended:  # Another thread may be forwarding with the same handle.
+            with suppress(Closed):
+                queue._limit_retention(0)
+
+
+def _is_forwarded(queue: Queue[Any]) -> bool:
+    from mpqueue._model import forward_file  # Keep `import mpqueue` fast.
+
+    for name in forward_file.NAMES:
+        # Every backup has a `forward` file, which names no sink if nothing was forwarded.
+        state = forward_file.read(queue.path, queue._files_uuid, name)
+        if state.sink if state else os.path.exists(os.path.join(queue.path, name)):
+            return True
+    return False
+
+
+@contextmanager
+def temporary_consumer(queue: Queue[Any]) -> Iterator[Consumer[Any]]:
+    """Take the consumer role for maintenance, and keep the items that may have to be resent."""
+    suspension = _suspend_expiry(queue) if _is_forwarded(queue) else nullcontext()
+    with suspension, queue.consumer() as consumer:
+        yield consumer
+
+
+@contextmanager
+def forwarder_consumer(queue: Queue[Any], wait: float | None) -> Iterator[Consumer[Any]]:
+    """Take the consumer role for a forwarder. No retained item expires until it allows that."""
+    with _suspend_expiry(queue), queue.consumer(wait=wait) as consumer:
+        _forwarding.add(consumer)
+        try:
+            yield consumer
+        finally:
+            _forwarding.remove(consumer)
+
+
+def is_forwarding(consumer: Consumer[Any]) -> bool:
+    """Return whether a running forwarder uses the consumer, and therefore owns its state file."""
+    return consumer in _forwarding
