@@ -6,6 +6,7 @@ import time
 from typing import Any
 
 from mpqueue._core.consumer import Consumer
+from mpqueue._core.retention import is_forwarding
 from mpqueue._util import progress
 from mpqueue._util.plural import count
 
@@ -19,7 +20,11 @@ def purge(consumer: Consumer[Any]) -> int:
 
     Raise TimeoutError if a producer's unfinished put keeps later items from being discarded.
     """
+    from mpqueue._core.ledger_recovery import complete_after_crash  # Keep `import mpqueue` fast.
+
     queue = consumer.queue
+    if not is_forwarding(consumer):
+        complete_after_crash(queue)
     end = queue._stats()["next_seq"]
     discarded = limit = position = 0
     deadline = time.monotonic() + _PUT_TIMEOUT_S

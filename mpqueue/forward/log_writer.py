@@ -36,6 +36,7 @@ from typing import Any, BinaryIO
 
 from mpqueue._core.consumer import Item
 from mpqueue._core.forward_state import StateFile, name_of
+from mpqueue._core.ledger_recovery import possibly_sent
 from mpqueue._core.queue import Queue
 from mpqueue._model.forward_file import LOGD_NAME
 from mpqueue._model.ledger import Change, Ledger, Position, offset_of, position_of
@@ -363,7 +364,7 @@ class LogWriter(Forwarder):
                 "count as missing"
             )
         until = position_of((epoch, seq))
-        spans = history.possibly_sent(self._queue, after, until)
+        spans = possibly_sent(self._queue, after, until)
         file.apply(Change(after, max(until, file.ledger.end), spans))
         file.ledger.advance(until)
         file.state = file.state._replace(epoch=epoch, seq=seq, offered_time=0)

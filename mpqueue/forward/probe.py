@@ -35,6 +35,7 @@ from typing import Any, NamedTuple
 
 from mpqueue import _native
 from mpqueue._core.forward_state import StateFile, name_of
+from mpqueue._core.ledger_recovery import possibly_sent
 from mpqueue._core.queue import Queue
 from mpqueue._model.forward_file import ALL_NAMES, NAME, State, join_scopes, scope_of
 from mpqueue._model.ledger import (
@@ -476,7 +477,7 @@ class Prober:
     def count_missing(self, found: Probe) -> int:
         """Return an upper bound on the number of acked items that a probed sink lacks."""
         ranges = [*found.overtaken, (found.position, position_of(found.state.offset))]
-        unrecorded = history.possibly_sent(self._queue, found.position, found.unrecorded)
+        unrecorded = possibly_sent(self._queue, found.position, found.unrecorded)
         missing = self.ledger.write_off_ranges(ranges).lost + sum(self._removed_unread.values())
         return missing + sum(span.records for span in unrecorded)
 

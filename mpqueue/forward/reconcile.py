@@ -26,6 +26,7 @@ from copy import copy
 from operator import attrgetter, itemgetter
 from typing import Any
 
+from mpqueue._core import ledger_recovery
 from mpqueue._core.forward_state import StateFile
 from mpqueue._core.queue import Queue
 from mpqueue._model.forward_file import NAME, join_scopes
@@ -136,17 +137,7 @@ class Reconciler(Prober):
                 f"{queue.path}: the `{file.name}` file is corrupt, so the ledger of sent items is "
                 "lost"
             )
-        if file.incomplete:
-            known, header = copy(self.ledger), file.synced or file.state
-            known.confirmed = position_of(header.offset) if file.synced else known.confirmed
-            change, confirmed = history.reconstruct(queue, known, header)
-            confirmed = max(confirmed, self.ledger.confirmed)
-            file.apply(change)
-            # This keeps the saved receipt, which may describe a record before `confirmed`.
-            self._advance(confirmed)
-        # Reset the obsolete field `since`, which only earlier versions of mpqueue set. The state
-        # file's header has a fixed size, and leaves only one digit for this field.
-        file.state = file.state._replace(since=0)
+        ledger_recovery.complete(queue, file)
 
     # ---- Connecting
 
@@ -307,7 +298,8 @@ class Reconciler(Prober):
         for until in (position if foreign else 0, found.unrecorded):
             if until > ledger.confirmed:
                 after = ledger.confirmed
-                file.apply(Change(after, until, history.possibly_sent(self._queue, after, until)))
+                spans = ledger_recovery.possibly_sent(self._queue, after, until)
+                file.apply(Change(after, until, spans))
                 ledger.confirmed = until
         # Mark these ranges as only partly sent, so that their queued items are sent again.
         for after, until in omitted:
@@ -486,7 +478,7 @@ class Reconciler(Prober):
         skips = any(ledger.end < end + 1 < min(span.first, limit) for end, span in ends)
         self._note_lost_lines(ledger.sink)
         self._apply(ledger.offer(spans))
-        # Sync the ledger in two cases in which history.reconstruct() would be wrong after a power
+        # Sync the ledger in two cases in which reconstruct() would be wrong after a power
         # cut. With `fills_gap`, the batch has an item that the ledger had skipped, which would
         # appear unsent. With `skips`, the batch passes over an item that another consumer may have
         # acked, which would appear sent.
@@ -589,13 +581,12 @@ class Reconciler(Prober):
         self._file.save(self._file.state._replace(rejected=max(self._file.state.rejected, seq)))
         self._file.sync()
 
-    def _advance(self, position: Position, receipt: int | None = None) -> None:
+    def _advance(self, position: Position, receipt: int) -> None:
         ledger, state = self.ledger, self._file.state
-        if receipt is not None:  # The position comes from the sink, and not from the queue's acks.
-            # If the sink has lost confirmed records, save that fact by marking the receipt as
-            # invalid. The sink might not detect the loss again after other clients write to it.
-            receipt = invalidated(receipt) if position < ledger.confirmed else receipt
-            state = state._replace(receipt=receipt, missing=ledger.count_missing(position))
+        # If the sink has lost confirmed records, save that fact by marking the receipt as invalid.
+        # The sink might not detect the loss again after other clients write to it.
+        receipt = invalidated(receipt) if position < ledger.confirmed else receipt
+        state = state._replace(receipt=receipt, missing=ledger.count_missing(position))
         sent = state.sent + ledger.advance(position)
         epoch, seq = offset_of(ledger.confirmed)
         self._file.state = state._replace(epoch=epoch, seq=seq, sent=sent)

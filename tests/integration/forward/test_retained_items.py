@@ -12,7 +12,7 @@ import pytest
 import mpqueue
 from conftest import OpenQueue
 from mpqueue import forward
-from mpqueue._core.forward_state import StateFile
+from mpqueue._core.forward_state import StateFile, initial_contents
 from mpqueue.cli import main
 from test_forwarder import MemorySink, run
 
@@ -68,12 +68,56 @@ def test_retained_items_do_not_expire_before_they_are_resent(
     assert run(q, sink, strict=True, retry_timeout=60).resent == 40
 
 
+@pytest.mark.parametrize("operation", ["purge", "checkpoint"])
+@pytest.mark.parametrize("name", ["forward", "logd"])
+def test_maintenance_does_not_end_the_retention_of_forwarded_items(
+    open_queue: OpenQueue, operation: str, name: str
+) -> None:
+    q, sink = _forward_and_let_retention_end(open_queue)
+    sink.records.clear()
+    state = Path(q.path, "forward").rename(Path(q.path, name))
+    getattr(q, operation)()
+    state.rename(Path(q.path, "forward"))
+    assert run(q, sink, strict=True).resent == 40
+
+
+def test_a_checkpoint_ends_the_retention_in_a_backup_that_was_never_forwarded(
+    open_queue: OpenQueue,
+) -> None:
+    q = open_queue(segment_size=1 << 16, retain=3600)
+    for _ in range(40):
+        q.put(bytes(20_000))
+    Path(q.path, "forward").write_bytes(initial_contents(q.path, q._files_uuid))
+    q.purge()
+    q.set_options(retain=1e-6)
+    q.checkpoint()
+    assert not Path(q.path, "segment-000000000005").exists()
+
+
+def test_a_second_forwarder_on_the_same_handle_does_not_end_the_retention(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def connect(source: forward.Source) -> None:
+        with pytest.raises(mpqueue.ConsumerBusy):
+            run(q, MemorySink())
+        q.checkpoint()
+
+    q, sink = _forward_and_let_retention_end(open_queue)
+    sink.records.clear()
+    monkeypatch.setattr(sink, "open", connect)
+    assert run(q, sink, strict=True).resent == 40
+
+
 @pytest.mark.parametrize("then", ["run", "consume"])
 def test_retained_items_expire_once_they_are_not_needed(open_queue: OpenQueue, then: str) -> None:
     q, sink = _forward_and_let_retention_end(open_queue)
     forward.Forwarder(q, sink).check()
     assert Path(q.path, "segment-000000000005").exists()
-    run(q, sink) if then == "run" else q.checkpoint()
+    if then == "run":
+        run(q, sink)
+    else:
+        with q.consumer() as consumer:
+            consumer.checkpoint()
     assert not Path(q.path, "segment-000000000005").exists()
 
 
@@ -98,3 +142,45 @@ def test_resent_items_survive_a_second_rollback(
     now += 10**9
     run(q, sink)
     assert not Path(q.path, "segment-000000000005").exists()
+
+
+def test_a_purge_leaves_the_state_file_of_a_running_forwarder_alone(open_queue: OpenQueue) -> None:
+    def purge() -> None:
+        if sink.records:
+            before = Path(q.path, "forward").read_bytes()
+            q.purge()
+            assert Path(q.path, "forward").read_bytes() == before
+
+    q, sink = open_queue(), MemorySink()
+    q.put_many([b"1", b"2"])
+    forward.Forwarder(q, sink, batch=1).run(once=True, heartbeat=purge)
+    assert sink.bodies() == [b"1"]
+
+
+@pytest.mark.parametrize("order", ["reboot first", "purge first"])
+@pytest.mark.parametrize("lost", [0, 2])
+def test_items_that_are_purged_after_a_crash_do_not_count_as_sent(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, order: str, lost: int
+) -> None:
+    def crash() -> None:
+        if len(sink.records) == 4:
+            files.update({path: path.read_bytes() for path in files})
+            raise KeyboardInterrupt
+
+    q, sink = open_queue(retain=3600), MemorySink()
+    items = [b"%d" % number for number in range(10)]
+    q.put_many(items)
+    files = {Path(q.path, name): b"" for name in ("forward", "progress")}
+    with pytest.raises(KeyboardInterrupt):
+        forward.Forwarder(q, sink, batch=2).run(heartbeat=crash)
+    for path, data in files.items():  # Undo the orderly shutdown.
+        path.write_bytes(data)
+    if order == "purge first":
+        assert q.purge() == 6
+    q.close()
+    monkeypatch.setenv("MPQ_BOOT_ID", "rebooted")
+    q = open_queue()
+    assert q.purge() == 6 * (order == "reboot first")
+    del sink.records[4 - lost :]
+    assert run(q, sink, strict=True).resent == lost
+    assert sink.bodies() == items[:4]

@@ -1,0 +1,141 @@
+"""Reconstruct an incomplete ledger from the queue's files. See `mpqueue._model.ledger`."""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+from copy import copy
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from mpqueue import reader
+from mpqueue._core.forward_state import StateFile
+from mpqueue._model import forward_file, layout
+from mpqueue._model.forward_file import State
+from mpqueue._model.ledger import Change, Kind, Ledger, Position, Span, offset_of, position_of
+from mpqueue.exceptions import MpqueueError
+from mpqueue.reader.segment import read_rolls
+
+if TYPE_CHECKING:
+    from mpqueue._core.queue import Queue
+
+
+def complete(queue: Queue[Any], file: StateFile) -> None:
+    """Reconstruct the ledger of a newly opened file if necessary. The next `save()` writes it."""
+    if file.incomplete:
+        ledger, known, header = file.ledger, copy(file.ledger), file.synced or file.state
+        known.confirmed = position_of(header.offset) if file.synced else known.confirmed
+        change, confirmed = reconstruct(queue, known, header)
+        confirmed = max(confirmed, ledger.confirmed)
+        file.apply(change)
+        # This keeps the saved receipt, which may describe a record before `confirmed`.
+        sent = file.state.sent + ledger.advance(confirmed)
+        epoch, seq = offset_of(ledger.confirmed)
+        file.state = file.state._replace(epoch=epoch, seq=seq, sent=sent)
+    # Reset the obsolete field `since`, which only earlier versions of mpqueue set. The state file's
+    # header has a fixed size, and leaves only one digit for this field.
+    file.state = file.state._replace(since=0)
+
+
+def complete_after_crash(queue: Queue[Any]) -> None:
+    """Durably complete the ledger of a forwarder that has crashed. Hold the consumer role.
+
+    Call this before items are discarded, because `reconstruct()` takes every resolved item as
+    confirmed by the sink. Errors are ignored, because that assumption cannot hide a loss.
+    """
+    for name in forward_file.NAMES:
+        state = forward_file.read(queue.path, queue._files_uuid, name)
+        if state and state.sink and state.running:
+            with suppress(OSError, MpqueueError), closing(StateFile(queue, name)) as file:
+                complete(queue, file)
+                file.save(file.state)
+
+
+def possibly_sent(queue: Queue[Any], after: Position, until: Position) -> list[Span]:
+    """Return ranges that describe every item at a position in (after, until] as possibly sent.
+
+    Recovery skips many sequence numbers when it begins an epoch, and no item has those numbers. The
+    spans leave out a skipped range if the header of a segment that still exists records it.
+    """
+    spans: list[Span] = []
+    everything = Span(after + 1, until, offset_of(until)[1], Kind.SUMMARY)
+    for roll in read_rolls(Path(queue.path)):
+        if 0 < roll.previous_seq < roll.base_seq and offset_of(after)[1] < roll.base_seq:
+            if offset_of(until)[1] < roll.previous_seq:
+                break
+            if offset_of(after)[1] < roll.previous_seq - 1:
+                spans += everything.clip(after, position_of((roll.epoch, roll.previous_seq - 1)))
+            after = position_of((roll.epoch, roll.base_seq - 1))
+    return spans + everything.clip(after, until)
+
+
+def resolved_in_place(queue: Queue[Any], first_seq: int, until: Position) -> set[int]:
+    """Return the sequence numbers of the resolved delayed items that have no later copy.
+
+    A delayed item is normally copied to the end of the queue, and only the copy is sent. If there
+    is no space for a copy, the original is sent instead, and a full disk may keep the ledger from
+    recording that. An item without a later copy must therefore count as possibly sent.
+    """
+    seqs: dict[str, int] = {}
+    with reader.inspect(queue.path) as view:
+        for found in view.items(first_seq, unacked_only=False):
+            seqs.pop(found.id, None)
+            if position_of((found.epoch, found.seq)) > until:
+                if not seqs:
+                    break
+            elif found.state == "resolved" and layout.EXT_NOT_BEFORE in found.extension:
+                seqs[found.id] = found.seq
+    return set(seqs.values())
+
+
+def reconstruct(queue: Queue[Any], ledger: Ledger, state: State) -> tuple[Change, Position]:
+    """Reconstruct the end of a ledger that was cut short by a power cut or a full disk.
+
+    `state.offered` is the offset of the last item that may have been sent. The items up to that
+    offset are presumed sent. They were sent and acked in order, so the acks show which of them the
+    sink had confirmed. Two kinds of items are left out:
+
+    - A delayed item that is still queued, or that was copied to the end of the queue.
+    - An item that the surviving part of the ledger skips, such as 6 if the ledger has 5 and 7.
+      `Reconciler.offer` would have synced the ledger before it sent item 6.
+
+    Returns:
+        The change that adds the unrecorded positions, and the last confirmed position.
+    """
+    if not (ledger.end or any(state.offered) or state.seq or state.since):
+        return Change(0, 0), 0  # Nothing was sent, so avoid reading the queue's files.
+    recorded = ledger.spans[-1].last if ledger.spans else 0
+    unconfirmed = ledger.between(ledger.confirmed, recorded)
+    spans = [span._replace(kind=Kind.PRESUMED) for span in unconfirmed]
+    if state.seq > max(state.since, offset_of(recorded)[1]):
+        spans += possibly_sent(queue, max(recorded, state.since), ledger.confirmed)
+
+    epoch, last_seq = state.offered
+    limit = position_of(state.offered)
+    start = max(ledger.end, position_of((epoch, max(state.seq, state.since))))
+    # `unresolved` will be the position of the first unresolved item that is neither delayed nor
+    # rejected. The first loop limits it to the position after the epoch's last item. Higher
+    # sequence numbers in that epoch were never assigned, or their items were lost in the power cut.
+    unresolved = position_of((epoch, queue.stats().next_seq))
+    presumed = Span(start + 1, limit, last_seq, Kind.PRESUMED)
+    for roll in read_rolls(Path(queue.path)):
+        if roll.epoch > epoch:
+            unresolved = min(unresolved, position_of((epoch, roll.previous_seq)))
+        elif 0 < roll.previous_seq < roll.base_seq:  # Recovery skipped these sequence numbers.
+            spans += presumed.clip(start, position_of((epoch, roll.previous_seq - 1)))
+            start = max(start, position_of((epoch, roll.base_seq - 1)))
+    in_place = resolved_in_place(queue, state.seq + 1, limit)
+    with reader.inspect(queue.path) as view:
+        for found in view.items(state.seq + 1, unacked_only=False):
+            position = position_of((found.epoch, found.seq))
+            if position > max(limit, ledger.end):
+                break
+            if layout.EXT_NOT_BEFORE in found.extension and found.seq not in in_place:
+                spans += presumed.clip(start, position - 1)
+                start = max(start, position)
+            elif found.state != "resolved" and found.seq > state.rejected:
+                unresolved = min(unresolved, position)
+    spans += presumed.clip(start, limit)
+
+    acked = [part.last for span in spans for part in span.clip(0, unresolved - 1)]
+    change = Change(min(recorded, ledger.confirmed), max(limit, ledger.end), spans)
+    return change, max([ledger.confirmed, *acked])
