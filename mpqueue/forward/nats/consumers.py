@@ -181,7 +181,7 @@ def filters_for(consumer: Any, subject: str) -> list[str]:
     return filters if stores_subject({"subjects": filters}, subject) else []
 
 
-def read_progress(listed: Any, stream: Snapshot) -> Consumers:
+def read_progress(listed: Any, stream: Snapshot, before: Baseline) -> Consumers:
     """Summarize the listed consumers that receive the queue's subject."""
     state, settings, subject = stream.state, stream.settings, stream.subject
     removed, start = state.last_seq - state.messages, max(0, state.first_seq - 1)
@@ -199,7 +199,15 @@ def read_progress(listed: Any, stream: Snapshot) -> Consumers:
         done = floor if settings["retention"] == "limits" else position - each["num_ack_pending"]
         reads_all = config["deliver_policy"] == "all"
         covers_all = reads_all or 0 < config.get("opt_start_seq", 0) <= state.first_seq
-        found[" ".join([each["name"], each["created"], *filters])] = Progress(
+        key = " ".join([each["name"], each["created"], *filters])
+        above_floor = stream.removed_above(floor)
+        if removed != stream.removed_after:
+            # A removal during the check may have advanced the ack floor. Keep the previous floor
+            # with its count of removals, so that the next check examines the concurrent removal.
+            old = before.consumers.get(key)
+            kept = (old.floor, old.above_floor) if old and old.floor <= floor else (0, 0)
+            floor, above_floor = kept
+        found[key] = Progress(
             each["name"],
             deliveries,
             skipped=position - deliveries,
@@ -213,9 +221,8 @@ def read_progress(listed: Any, stream: Snapshot) -> Consumers:
             durable="durable_name" in config,
             from_start=reads_all or position - deliveries <= removed,
             excluded=stream.count_excluded(filters, position) if filtered else 0,
-            # A removal during the check may have advanced the ack floor.
-            floor=floor if covers_all and removed == stream.removed_after else 0,
-            above_floor=stream.removed_above(floor),
+            floor=floor if covers_all else 0,
+            above_floor=above_floor,
         )
     return found
 

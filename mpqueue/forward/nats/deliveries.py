@@ -97,7 +97,7 @@ class DeliveryCheck:
             return before
         end = await self._subject_end(saved, seen, listed)
         snapshot = await self._take_snapshot(before, saved, settings, counts, listed, end)
-        now = consumers.read_progress(listed, snapshot)
+        now = consumers.read_progress(listed, snapshot, before)
 
         if seen.has_sent and not weak:
             seen.removed = changed or stream.removed != before.removed

@@ -55,7 +55,7 @@ from mpqueue.forward.nats.receipt import (
 )
 from mpqueue.forward.nats.rollout import Rollout
 from mpqueue.forward.nats.servers import Servers, connect, disconnect, parse_url
-from mpqueue.forward.nats.timeout import unless_stalled
+from mpqueue.forward.nats.timeout import unless_server_gone, unless_stalled
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (
     RecordRefused,
@@ -148,7 +148,8 @@ class NatsSubject:
 
     def last_offset(self) -> Offset | None:
         """Implement `Sink.last_offset`."""
-        found, self.receipt = self._run(self._find_last())
+        work = unless_server_gone(self._client, self._find_last(), self._check_same_leader)
+        found, self.receipt = self._run(work)
         self._last = found or NO_OFFSET
         self._confirmed, self._offset_read, self._in_doubt = found, True, False
         self._notes, self._saved_findings = json.dumps(self._baselines), {}
@@ -157,7 +158,8 @@ class NatsSubject:
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`."""
         work = self._publish(batch[: GAP_SEARCH_LIMIT // 2])
-        return self._run(unless_stalled(self._client, work, self.write_timeout))
+        work = unless_stalled(self._client, work, self.write_timeout)
+        return self._run(unless_server_gone(self._client, work, self._check_same_leader))
 
     def close(self) -> None:
         """Implement `Sink.close`."""
@@ -345,12 +347,16 @@ class NatsSubject:
         """
         response = await self._request("STREAM.INFO")
         settings = dict(response["config"])  # The client modifies the response when it parses it.
-        cluster = response.get("cluster") or {}
-        created = hash_created(response["created"])
-        leader = f"{cluster.get('leader')} {cluster.get('leader_since')}"
+        created, leader = hash_created(response["created"]), _leader_of(response)
         check_leader(response)
         self._times = retention.message_times(response)
         return api.StreamInfo.from_response(response), created, leader, settings
+
+    async def _check_same_leader(self) -> None:
+        """Raise if the stream has elected a leader since this connection was opened."""
+        response = await self._request("STREAM.INFO") if self._clustered else {}
+        if (response.get("cluster") or {}).get("leader") and _leader_of(response) != self._leader:
+            raise SinkUnavailable(f"the stream {self._stream} has a new leader")
 
     def _receipt_for(self, seq: int, offset: Offset) -> int:
         repairing = offset < self._repair_until
@@ -759,6 +765,11 @@ class NatsSubject:
             bounds = [0] * len(batch)  # The server may keep earlier copies of these records.
         pairs = zip(offsets, bounds, strict=True)
         return [f"{epoch}:{seq}:{bound}" for (epoch, seq), bound in pairs]
+
+
+def _leader_of(stream_info: Any) -> str:
+    cluster = stream_info.get("cluster") or {}
+    return f"{cluster.get('leader')} {cluster.get('leader_since')}"
 
 
 make = NatsSubject

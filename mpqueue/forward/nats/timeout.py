@@ -1,17 +1,24 @@
-"""A timeout for NATS operations that does not expire while a large message is being received.
+"""Decide how long to wait for a NATS operation.
 
 The sink reads messages back to verify them, which can take longer than the timeout on a slow link.
+A server that shuts down drops its requests without an error, so waiting for them is pointless.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from itertools import count
 from typing import Any, TypeVar
+
+from nats import errors
 
 T = TypeVar("T")
 
 _PROGRESS_BYTES = 1 << 15  # This exceeds the size of the responses to a default batch.
+_POLL_S = 1.0
+_POLLS_MAX = 8  # unless_stalled() would take an endless series of responses for progress.
 
 
 async def unless_stalled(client: Any, work: Awaitable[T], timeout_s: float) -> T:
@@ -33,3 +40,29 @@ async def unless_stalled(client: Any, work: Awaitable[T], timeout_s: float) -> T
                 raise TimeoutError
     finally:
         task.cancel()
+
+
+async def unless_server_gone(
+    client: Any, work: Awaitable[T], check_leader: Callable[[], Awaitable[None]]
+) -> T:
+    """Await `work`, but raise as soon as the connection is closed or `check_leader()` raises."""
+
+    async def watch() -> None:
+        for polls in count():
+            await asyncio.sleep(_POLL_S)
+            if client.is_closed:
+                raise errors.ConnectionClosedError
+            if polls < _POLLS_MAX:
+                with suppress(errors.Error, OSError):  # No server answers during an election.
+                    await asyncio.wait_for(check_leader(), _POLL_S)
+
+    task, watcher = asyncio.ensure_future(work), asyncio.ensure_future(watch())
+    try:
+        await asyncio.wait([task, watcher], return_when=asyncio.FIRST_COMPLETED)
+        failure = watcher.exception() if watcher.done() else None
+        if failure and not task.done():
+            raise failure
+        return task.result()
+    finally:
+        task.cancel()
+        watcher.cancel()

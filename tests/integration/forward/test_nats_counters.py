@@ -168,8 +168,8 @@ class Simulation:
         stream = consumers.Snapshot(
             state, deleted, removed, self.settings, version, SUBJECT, self.own_last
         )
-        now = consumers.read_progress(listed, stream)
         before = consumers.load_baselines(json.dumps({SUBJECT: self.baseline}))[SUBJECT]
+        now = consumers.read_progress(listed, stream, before)
         self.baseline = consumers.Baseline(now, last, last - state.messages)
         receipt = Receipt(self.own_last, True, False, False, 1, hash_servers(["a"])).pack()
         seen = Evidence(receipt, (1, self.own_last), ["a"], "", weak=False)
@@ -330,3 +330,22 @@ def test_a_consumer_is_unused_only_if_another_one_received_the_messages(read: bo
     stream.config = {"deliver_policy": "all"}  # The reader is ephemeral.
     stream.run("check", *["fetch", "ack"] * read, "expire")
     assert classify(stream.observe())[0] is (Verdict.UNVERIFIED if read else Verdict.POSSIBLY_LOST)
+
+
+def test_a_purge_during_a_check_does_not_erase_the_verified_ack_floor() -> None:
+    stream = Simulation("limits", ">")
+    stream.run("send", "fetch", "ack", "fetch", "ack", "check", "fetch", "ack")
+    state = stream.state()
+    stream.expire()
+    stream.observe(state=state)
+    stream.expire()
+    assert stream.observe().consumers[0].acked
+
+
+def test_an_ack_floor_that_coincides_with_a_purge_proves_nothing() -> None:
+    stream = Simulation("limits", ">")
+    stream.run("send", "fetch", "ack", "check", "fetch")
+    state = stream.state()
+    stream.run("expire", "expire")  # The removal of the unacked message advances the floor.
+    stream.observe(state=state)
+    assert not stream.observe().consumers[0].acked

@@ -6,6 +6,7 @@ import asyncio
 import os
 import signal
 from collections.abc import Iterator
+from contextlib import closing
 from typing import Any
 from unittest import mock
 
@@ -15,7 +16,7 @@ from brokers import Nats
 from clusters import nats_version
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, forward_once, run_server
-from mpqueue.forward import Forwarder, SinkRefused, open_sink
+from mpqueue.forward import Forwarder, SinkRefused, SinkUnavailable, Source, open_sink
 from test_nats_removals import FIVE, clustered, create_stream, nats, server, stored_bodies
 
 pytestmark = pytest.mark.exhaustive
@@ -169,3 +170,32 @@ def test_a_server_whose_storage_is_full_is_reported_and_no_item_is_lost(
     restart("1GB")
     forward_once(other.url)
     assert bodies(other, q) == items
+
+
+@pytest.mark.parametrize("operation", ["check", "write"])
+@pytest.mark.parametrize(("event", "text"), [("election", "new leader"), ("restart", "closed")])
+def test_an_unanswered_request_fails_when_its_server_is_gone(
+    nats: Nats, monkeypatch: pytest.MonkeyPatch, operation: str, event: str, text: str
+) -> None:
+    async def drop_request() -> None:
+        if event == "election":
+            sink._clustered, sink._leader = True, "the previous leader"
+        else:
+            sink._client._transport._io_writer.transport.abort()
+        await asyncio.sleep(5)
+        raise TimeoutError
+
+    monkeypatch.setattr("mpqueue.forward.nats.timeout._POLL_S", 0.05)
+    create_stream(nats)
+    sink: Any = open_sink(nats.url)
+    with closing(sink):
+        sink.open(Source("0" * 32, "spool", "host", None))
+        request = sink._request
+
+        async def add_leader(*arguments: Any) -> Any:
+            return await request(*arguments) | {"cluster": {"leader": "another server"}}
+
+        sink._request, sink._check_settings = add_leader, drop_request
+        sink._rollout.wait = lambda check: check()
+        with pytest.raises(SinkUnavailable, match=text):
+            sink.last_offset() if operation == "check" else sink.write([])
