@@ -254,16 +254,16 @@ class Prober:
             return f"{_UNRECORDED}. In addition, {_NO_LEDGER}" if position else _UNRECORDED
         return _NO_LEDGER if position and file.name == NAME else ""
 
-    def _refuse_loss_under_former_name(self, saved: Bases, damaged: set[Position]) -> None:
+    def _refuse_loss_under_former_name(self, saved: Bases, incomplete: set[Position]) -> None:
         """Require --acked if the sink has lost records that were sent under a former name.
 
-        `saved` has the ranges that were sent under former names or UUIDs, and `damaged` has the end
-        positions of those that lost records. The sink already has later records under the current
-        name, so the lost ones can be resent only under another name.
+        `saved` has the ranges that were sent under former names or UUIDs, and `incomplete` has the
+        end positions of those that lost records. The sink already has later records under the
+        current name, so the lost ones can be resent only under another name.
         """
         for base in saved:
             problem = self._describe_gone(base)
-            if base.name and base.position in damaged and self._choice(problem) is None:
+            if base.name and base.position in incomplete and self._choice(problem) is None:
                 raise self._refusal(
                     problem,
                     f"{problem}. To send them again, pass --acked resend with "
@@ -537,6 +537,9 @@ class Prober:
         if queue._encode is not None:
             source = source._replace(decrypted_from=queue.options.codec)
         saved = self._file.state
+        if not source.inherited:  # A loss resets `offered`, so that it is no longer a bound.
+            sent_until = saved.offered[1] if saved.offered_seq else queue.stats().next_seq - 1
+            source = source._replace(sent_until=sent_until)
         self._sent_range = share if (saved.sink, saved.name) == (state.sink, state.name) else (0, 0)
         descriptors.reserve_standard_streams()
         self._sink_problem = ""

@@ -97,6 +97,9 @@ class Source(NamedTuple):
     read_body: Callable[[Offset], bytes | None] = lambda offset: None
     """For the built-in sinks only. A function that returns the body of a record that may have been
     sent, or None if the queue's files no longer have it. It can read a whole segment."""
+    sent_until: int = 1 << 64
+    """For the built-in sinks only. No item with a higher sequence number was sent before this
+    connection, to any destination."""
 
     def count_possible(self, after: int, until: int) -> int:
         """Return an upper bound on the records that were sent. For the built-in sinks only.

@@ -21,6 +21,8 @@ from mpqueue._model.ledger import Sent, Span, count_certain, count_possible, off
 
 MODULUS = 1 << 16
 UNKNOWN = -1
+OUTGROWN = MODULUS - 1
+"""The `Receipt.server` of a stream that has an item that the stream it replaced cannot have."""
 
 _SIZE = 24
 # The tag distinguishes this receipt from the receipts of other sinks.
@@ -42,8 +44,8 @@ class Receipt(NamedTuple):
     deleted: int = 0
     """The highest sequence number that XDEL has removed, modulo MODULUS."""
     server: int = 0
-    """A nonzero hash of the server's run ID if this stream replaced a damaged one, or else 0. A
-    failover or a restart can restore the damaged stream, whose counters may be the same."""
+    """If this stream replaced an incomplete one, a nonzero hash of the server's run ID or OUTGROWN.
+    Otherwise 0. A failover or restart can restore the old stream, which may have equal counters."""
     removed: int = 0
     """The number of entries that were ever removed. It is saved modulo MODULUS, and is UNKNOWN in a
     receipt of the old format."""
@@ -83,6 +85,19 @@ class Receipt(NamedTuple):
     def after_write(self, seq: int, entries: int) -> Receipt:
         """Return the counters after the addition of `entries` entries that end at `seq`."""
         return self._replace(seq=seq, added=self.added + entries if self.is_counted else 0)
+
+    def may_be_undone(self, now: Receipt, server: int) -> bool:
+        """Return whether the current stream may be the incomplete one that a resend replaced."""
+        if self.server == OUTGROWN:  # The replaced stream ends before `self.seq`.
+            return now.seq < self.seq
+        return self.server not in (0, server)
+
+    def next_server(self, now: Receipt, server: int, sent_until: int) -> int:
+        """Return the `server` field after a check. See `Source.sent_until` for the last value."""
+        outgrown = self.server == OUTGROWN or sent_until < self.seq <= now.seq
+        if outgrown and self.server and not self.may_be_undone(now, server):
+            return OUTGROWN
+        return self.server and server
 
     def baseline_for(self, now: Receipt, sent: Sent) -> Receipt:
         """Return this receipt, or an empty one if it cannot describe the current stream.

@@ -45,7 +45,7 @@ from mpqueue.forward.redis.info import (
     seq_of,
 )
 from mpqueue.forward.redis.primary import FAILURES, IS_CLUSTER, IS_SENTINEL, Primary, sink_error
-from mpqueue.forward.redis.receipt import MODULUS, Receipt
+from mpqueue.forward.redis.receipt import MODULUS, OUTGROWN, Receipt
 from mpqueue.forward.sink import (
     IN_DOUBT,
     RecordRefused,
@@ -118,7 +118,7 @@ class RedisStream:
     def open(self, source: Source) -> None:
         """Implement `Sink.open`."""
         self.close()
-        self._source = source
+        self._source, self._sent_until = source, source.sent_until
         self._key = f"mpq:{source.name}:{source.uuid}"
         self._receipt, self._acked = Receipt.unpack(source.receipt), source.acked
         self._sent, self._in_doubt = source.sent, source.in_doubt
@@ -317,21 +317,21 @@ class RedisStream:
         checked = min(trimmed, known.trimmed if history.postponed is None else history.postponed)
         if now.seq < before.seq or trimmed < before.trimmed:
             history, known = history.roll_back(now.seq), Receipt()
-            # The rollback may have brought back a damaged stream that the operator had renamed to
-            # force a resend. In that case, all of its removals must be checked again.
+            # The rollback may have brought back an incomplete stream that the operator had renamed
+            # to force a resend. In that case, all of its removals must be checked again.
             checked = checked if history.original else 0
         intact = stream.get("entries-added") == stream["length"]
         changed = (known.trimmed, known.deleted) != (trimmed, now.deleted)
         doubt = IN_DOUBT
-        if changed and not intact and before.server not in (0, self._server):
+        if changed and not intact and before.may_be_undone(now, self._server):
             self._in_doubt = True
             doubt = (
                 "the server has restarted or failed over since the last check, and entries were "
                 f"removed from {self._key}. Unread items may have been lost, because the server "
-                "may have restored the damaged stream that an earlier resend replaced"
+                "may have restored the incomplete stream that an earlier resend replaced"
             )
-        elif before.server:
-            now = now._replace(server=self._server)
+        else:
+            now = now._replace(server=before.next_server(now, self._server, self._sent_until))
         changed |= (now.removed - known.removed) % MODULUS != 0
         if history.postponed is not None:
             changed, known = True, Receipt()
@@ -710,7 +710,7 @@ class RedisStream:
             info = self._client.info()  # Managed servers often forbid CONFIG but allow INFO.
         self._check_role(info)
         self._hides_skips = int(str(info.get("redis_version", 0)).partition(".")[0]) >= 8
-        self._server = _native.xxh64(str(info.get("run_id")).encode()) >> 48 or 1
+        self._server = min(_native.xxh64(str(info.get("run_id")).encode()) >> 48 or 1, OUTGROWN - 1)
         # A promotion sets master_replid2. Unlike master_replid, it is not changed by a backup.
         term = f"{info.get('run_id')} {info.get('master_replid2')}"
         self._term = _native.xxh64(term.encode()) if "run_id" in info else 0

@@ -102,6 +102,41 @@ def test_a_rollback_to_a_redis_stream_that_was_replaced_requires_a_choice(
     assert "without being read" in forward_once(redis.url, code=7)
 
 
+@pytest.mark.parametrize("retain", [0, 3600], ids=["lost", "resent"])
+@pytest.mark.parametrize("event", ["restart", "rollback", "restart without new items"])
+def test_a_restart_after_a_redis_repair_requires_a_choice_only_if_it_may_have_undone_it(
+    redis: Any, open_queue: OpenQueue, forward_once: ForwardOnce, event: str, retain: int
+) -> None:
+    q = open_queue(segment_size=1 << 16, keep_segments=0, retain=retain)
+    for _ in range(12):
+        q.put(bytes(20_000))
+    forward_once(redis.url)
+    q.checkpoint()
+    key = f"mpq:spool:{q.uuid}"
+    with redis.client() as client:
+        client.xgroup_create(key, "readers", 0)
+        client.xtrim(key, 2, approximate=False)
+        forward_once(redis.url, code=7)
+        client.xgroup_destroy(key, "readers")
+    redis.snapshot()
+    with redis.client() as client:
+        client.rename(key, "incomplete")
+    forward_once(redis.url, code=0 if retain else 5)
+    for item in [] if event == "restart without new items" else ITEMS[:2]:
+        q.put(item)
+        forward_once(redis.url)
+    with redis.client() as client:
+        client.xtrim(key, 1, approximate=False)
+    if event == "rollback":
+        redis.roll_back()
+    else:
+        redis.process.terminate()
+        redis.process.wait()
+        redis.start()
+    text = forward_once(redis.url, code=0 if event == "restart" else 7)
+    assert ("may have restored" in text) == (event != "restart")
+
+
 @LATER
 @pytest.mark.parametrize("edit", ["in place", "replaced", "rotated"])
 def test_a_gap_in_a_file_requires_a_choice_whenever_it_appears(
