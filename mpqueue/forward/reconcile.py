@@ -62,7 +62,11 @@ sync records this for later items too, so that most batches need no sync.
 """
 
 _MOVED = "the sink no longer ends with the last item it confirmed"
-_RETAIN = "increase the queue's retain option to keep acked items for resending"
+_RETAIN = "set the queue's retain option to keep acked items for resending"
+_NOT_RETAINED = (
+    "the queue no longer stores the items although retain is {:g} seconds; check that this period "
+    "covers the sink's losses, and that max_segments and the disk have room for the retained items"
+)
 _NOT_IN_BACKUP = (
     "this queue was restored from a backup, which omits acked items even if retain is set; the "
     "original queue may still be able to resend them"
@@ -711,6 +715,8 @@ class Reconciler(Prober):
         exact &= self.offset_is_exact
         verb = "lacks" if self._sink_is_new else "lost"
         advice = self._advice
+        if advice == _RETAIN and (retain := self._queue.options.retain):
+            advice = _NOT_RETAINED.format(retain)
         if rejected := min(lost, self._rejected_resends):
             remedy = (
                 "change the sink's constraint or limit, and run the forwarder again"

@@ -184,3 +184,18 @@ def test_items_that_are_purged_after_a_crash_do_not_count_as_sent(
     del sink.records[4 - lost :]
     assert run(q, sink, strict=True).resent == lost
     assert sink.bodies() == items[:4]
+
+
+@pytest.mark.parametrize(("retain", "advice"), [(0, "set the queue's"), (3600, "max_segments")])
+def test_the_advice_for_a_loss_depends_on_whether_retain_is_set(
+    open_queue: OpenQueue, retain: int, advice: str
+) -> None:
+    q, sink = open_queue(segment_size=1 << 16, max_segments=8, retain=retain), MemorySink()
+    for _ in range(10):
+        for _ in range(3):
+            q.put(bytes(20_000), timeout=10)
+        run(q, sink)
+        q.checkpoint()
+    sink.records.clear()
+    with pytest.raises(forward.SinkLost, match=advice):
+        run(q, sink, strict=True)
