@@ -44,7 +44,7 @@ from mpqueue._model.offset import Offset
 from mpqueue._sinks.files.checkpoint import read_rotated
 from mpqueue._sinks.files.line_files import (
     CHUNK,
-    Damage,
+    Delta,
     endings,
     head_of,
     names_of,
@@ -390,7 +390,7 @@ class LogWriter(Forwarder):
         file.clear()
         self._count_as_lost(lost)
 
-    def _rewind(self, last: Offset, damage: Damage) -> Offset:
+    def _rewind(self, last: Offset, delta: Delta) -> Offset:
         """Return the offset after which to resume writing to a log that was changed (I2).
 
         `last` is the offset of the last record written. Missing records that were already rewritten
@@ -399,28 +399,28 @@ class LogWriter(Forwarder):
         file, end = self._state, position_of(last)
         # Each record has at least one line, so these are the estimates for the net loss of lines
         # and for the loss of the whole file.
-        counted = file.ledger.rewind(end, max(0, damage.lines))
-        oldest = file.ledger.rewind(end, damage.expected)
-        start, trailing = self._last_remaining(end, damage)
+        counted = file.ledger.rewind(end, max(0, delta.lines))
+        oldest = file.ledger.rewind(end, delta.expected)
+        start, trailing = self._last_remaining(end, delta)
         if not start:
-            start = counted if self._count_suffices(counted, end, damage) else oldest
-            if damage.copytruncate and start > oldest:
+            start = counted if self._count_suffices(counted, end, delta) else oldest
+            if delta.copytruncate and start > oldest:
                 # The copy can end with lines that were appended just before the last batch.
-                start = file.ledger.rewind(start, self._count_absent(oldest, start, damage)[0])
-            unexplained = damage.lines - self._count_lines(start, end)
-        elif start == end and (not trailing or (damage.same_tail and not damage.lines)):
-            unexplained = damage.lines
-            if damage.copytruncate:  # The copy may lack only the lines of another program.
-                unexplained = min(unexplained, sum(self._count_absent(oldest, end, damage)))
-        elif (unexplained := damage.lines + trailing - self._count_lines(start, end)) > 0:
+                start = file.ledger.rewind(start, self._count_absent(oldest, start, delta)[0])
+            unexplained = delta.lines - self._count_lines(start, end)
+        elif start == end and (not trailing or (delta.same_tail and not delta.lines)):
+            unexplained = delta.lines
+            if delta.copytruncate:  # The copy may lack only the lines of another program.
+                unexplained = min(unexplained, sum(self._count_absent(oldest, end, delta)))
+        elif (unexplained := delta.lines + trailing - self._count_lines(start, end)) > 0:
             # These lines either came from another program or were removed from the middle.
             if counted < start and not self._stores_all(counted - 1, start):
                 start = counted  # A record that is no longer stored may have had the same text.
-            absent = 0 if damage.copytruncate else sum(self._count_absent(oldest, start, damage))
-            if file.notes.endswith(_SHARED) and not damage.copytruncate:
+            absent = 0 if delta.copytruncate else sum(self._count_absent(oldest, start, delta))
+            if file.notes.endswith(_SHARED) and not delta.copytruncate:
                 absent = max(absent, unexplained - trailing)  # They may be another queue's records.
             unexplained = min(unexplained, absent)
-        first, start = start, max(start, min(position_of(damage.repeated), end))
+        first, start = start, max(start, min(position_of(delta.repeated), end))
         if start < file.ledger.confirmed:
             file.state = file.state._replace(receipt=-1)
         self._count_as_lost(max(0, unexplained))
@@ -428,15 +428,15 @@ class LogWriter(Forwarder):
             self._count_as_lost(self._count_records(first, start), _EMPTIED_TWICE)
         return offset_of(start)
 
-    def _last_remaining(self, end: Position, damage: Damage) -> tuple[Position, int]:
+    def _last_remaining(self, end: Position, delta: Delta) -> tuple[Position, int]:
         """Return the position of a changed log's last record, or 0, and the lines that follow it.
 
         If several records have the same text, select the earliest one that the line count allows.
         """
-        ledger, ending = self._state.ledger, _Ending(damage.ending)
-        first = ledger.rewind(end, max(0, damage.lines) + damage.ending.count(b"\n"))
+        ledger, ending = self._state.ledger, _Ending(delta.ending)
+        first = ledger.rewind(end, max(0, delta.lines) + delta.ending.count(b"\n"))
         best, matches = 0, list[Position]()
-        for record in self._stored(first - 1, end) if damage.ending else ():
+        for record in self._stored(first - 1, end) if delta.ending else ():
             if (at := ending.end_of(record.body)) > best:
                 best, matches = at, []
             if at == best > 0:
@@ -444,10 +444,10 @@ class LogWriter(Forwarder):
         if not matches:
             return 0, 0
         trailing = ending.text.count(b"\n", best)
-        lowest = ledger.rewind(end, max(0, damage.lines + trailing))
+        lowest = ledger.rewind(end, max(0, delta.lines + trailing))
         return next((each for each in matches if each >= lowest), matches[-1]), trailing
 
-    def _count_suffices(self, start: Position, end: Position, damage: Damage) -> bool:
+    def _count_suffices(self, start: Position, end: Position, delta: Delta) -> bool:
         """Return whether to accept that a log with no known record lacks only (start, end].
 
         That is so for a short copy by copytruncate, which the caller checks. Otherwise the record
@@ -458,23 +458,23 @@ class LogWriter(Forwarder):
         The same is assumed if the only alternative is that another program has appended at least
         CHUNK bytes, in exactly as many lines as were lost.
         """
-        if (damage.copytruncate and damage.lines > 0) or not damage.ending:
+        if (delta.copytruncate and delta.lines > 0) or not delta.ending:
             return True
-        if not (damage.lines or damage.copytruncate):
-            comparable = len(damage.ending) == CHUNK and self._state.notes == self.style
-            first = self._state.ledger.rewind(end, damage.ending.count(b"\n"))
-            return damage.same_tail or (comparable and first < end and self._stores_all(first, end))
-        if damage.lines <= 0 or any(self._stored(start - 1, start)):
+        if not (delta.lines or delta.copytruncate):
+            comparable = len(delta.ending) == CHUNK and self._state.notes == self.style
+            first = self._state.ledger.rewind(end, delta.ending.count(b"\n"))
+            return delta.same_tail or (comparable and first < end and self._stores_all(first, end))
+        if delta.lines <= 0 or any(self._stored(start - 1, start)):
             return False
         sizes = [len(each.body) for each in self._stored(start, end)]
-        return sum(sizes) == damage.size or len(sizes) < self._count_records(start, end)
+        return sum(sizes) == delta.size or len(sizes) < self._count_records(start, end)
 
     def _count_lines(self, after: Position, until: Position) -> int:
         """Count the lines of the records in (after, until], assuming one if a record is gone."""
         extra = sum(each.body.count(b"\n") - 1 for each in self._stored(after, until))
         return self._count_records(after, until) + extra
 
-    def _count_absent(self, after: Position, until: Position, damage: Damage) -> tuple[int, int]:
+    def _count_absent(self, after: Position, until: Position, delta: Delta) -> tuple[int, int]:
         """Search the newest files for the records in (after, until].
 
         Return the number of lines that are absent, and of records that the queue no longer stores.
@@ -484,14 +484,14 @@ class LogWriter(Forwarder):
         for batch in self._in_batches(self._stored(after, until)):
             gone -= len(batch)
             for each in batch:
-                if not started and (started := damage.head.matches(head_of(each.body))):
+                if not started and (started := delta.head.matches(head_of(each.body))):
                     wanted.clear()  # The earlier records belong to an older file.
                 wanted.update(map(hash, each.body[:-1].split(b"\n")))
 
         def subtract(file: BinaryIO) -> None:
             wanted.subtract(key for line in file if (key := hash(line[:-1])) in wanted)
 
-        for name in names_of(self._file.address)[: 3 if damage.copytruncate else 2]:
+        for name in names_of(self._file.address)[: 3 if delta.copytruncate else 2]:
             read(name, subtract)
         return (+wanted).total(), gone
 

@@ -109,7 +109,7 @@ class Contents(NamedTuple):
     last: Position | None  # The position of the last entry.
 
 
-class Damage(NamedTuple):
+class Delta(NamedTuple):
     """How a file differs from its checkpoint. Appended lines can make the differences negative."""
 
     head: Head

@@ -70,7 +70,7 @@ from mpqueue._util.linux import boot_id, inode_generation
 from mpqueue._util.plural import count
 from mpqueue._util.queue_files import refuse_queue_file
 
-Rewind = Callable[[Position, line_files.Damage], Position]
+Rewind = Callable[[Position, line_files.Delta], Position]
 
 
 class RotatingFile:
@@ -525,8 +525,8 @@ class RotatingFile:
                 )
             size = self._end[0] - copy.size
             copied = rotated_copies.is_current(self.path, self._file)
-            damage = line_files.Damage(self._head, self._lines, missing, size, copy.ending, copied)
-            self._move_back(self._rewind(self._position, damage))
+            delta = line_files.Delta(self._head, self._lines, missing, size, copy.ending, copied)
+            self._move_back(self._rewind(self._position, delta))
 
     def _handle_missing_copy(self, *, known_loss: bool) -> None:
         """Decide whether lines that are in no file were erased or were rotated to another place.
@@ -676,9 +676,9 @@ class RotatingFile:
             self._warn(f"{self.path}: the file has lost {count(lost, 'line')}")
         tail = _native.xxh64(ending[-TAIL:])
         if self._lines:
-            damage = line_files.Damage(self._head, self._lines, lost, self._end[0] - size, ending)
-            damage = damage._replace(repeated=repeated, same_tail=tail == self._end[1])
-            self._move_back(rewind(self._position, damage))
+            delta = line_files.Delta(self._head, self._lines, lost, self._end[0] - size, ending)
+            delta = delta._replace(repeated=repeated, same_tail=tail == self._end[1])
+            self._move_back(rewind(self._position, delta))
         self._lines, self._end = lines, (size, tail)
 
     # ---- The checkpoint file

@@ -311,7 +311,7 @@ static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *er
     }
     const uint64_t bytes = mpq_cursor_finalize(queue, consumer->cursor_buffer);
     /* The queue stays usable after a failed write, because the file's other snapshot of the acks is
-     * intact, and the next write replaces the damaged one. */
+     * intact, and the next write replaces the corrupt one. */
     if (mpq_io_write(io, fd, consumer->cursor_buffer, bytes, (uint64_t)slot * slot_bytes(queue)) !=
         0)
         return keep_dirty(
