@@ -52,7 +52,7 @@ class ExpectedItem:
     body: bytes
     seq: int
     state: str = READY
-    released: bool = False  # The item has been a dead letter, which released its key.
+    released: bool = False  # The item was dead-lettered or discarded, which released its key.
     attempts: int | None = 0  # None if unknown after a reboot
     may_reappear: bool = (
         False  # A crash may have undone the item's ack, or left both the item and its copy.
@@ -176,9 +176,9 @@ class RetryMachine(RuleBasedStateMachine):
         for _ in range(number):
             self.put_one(delay, 0)
 
-    def put_one(self, delay: float | None, size: int) -> str | None:
+    def put_one(self, delay: float | None, size: int, key: bytes = b"") -> str | None:
         """Put an item and return its id, or None if the queue is full."""
-        key = b"%d" % next(self.numbers)
+        key = key or b"%d" % next(self.numbers)
         body, seqs = key.ljust(size), []
         options = {"delay": delay, "key": key, "headers": {"n": key.decode()}}
         if not self.with_space(lambda: seqs.append(self.q.put(body, False, **options))):
@@ -204,7 +204,7 @@ class RetryMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.items)
     @rule(data=st.data())
     def put_duplicate(self, data: st.DataObject) -> None:
-        """A put with a known key is deduplicated, unless the original was dead-lettered."""
+        """A put with a known key is deduplicated, unless the key was released."""
         known = self.items[data.draw(st.sampled_from(sorted(self.items)))]
         if known.released:
             return
@@ -304,9 +304,13 @@ class RetryMachine(RuleBasedStateMachine):
     def discard_pending(self) -> None:
         waiting = self.states(READY, DELAYED)
         assert self.c.discard_until(self.q.stats().next_seq) == len(waiting)
+        keyed = [self.items[name] for name in waiting if not self.items[name].released]
         for name in waiting:
             self.items[name].state = DONE
-            self.items[name].may_reappear = True
+            self.items[name].may_reappear = self.items[name].released = True
+        for known in keyed[:3]:  # A discarded item can be put again, even if it had been moved.
+            if name := self.put_one(None, 0, known.body):
+                assert self.items[name].seq > known.seq
 
     @rule()
     def restart_consumer(self) -> None:
