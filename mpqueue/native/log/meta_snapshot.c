@@ -8,7 +8,6 @@
 
 #include <errno.h>
 #include <fcntl.h>
-#include <stdlib.h>
 #include <string.h>
 
 #include "base/checksum.h"
@@ -28,36 +27,44 @@ struct mpq_meta_snapshot mpq_meta_snapshot_of(const struct mpq_meta_slot *meta)
     return snapshot;
 }
 
-static void overwrite(struct mpq_queue *queue, uint64_t generation,
-                      const struct mpq_meta_snapshot *snapshot)
+static mpq_status overwrite(struct mpq_queue *queue, uint64_t generation,
+                            const struct mpq_meta_snapshot *snapshot, struct mpq_error *error)
 {
     mpq_io *io = queue->io;
     char name[MPQ_NAME_MAX];
     mpq_segment_name(generation, name);
     const int fd = io->open(io, mpq_dir_fd(queue), name, O_RDWR, 0);
     if (fd < 0)
-        return;
+        return MPQ_OK;
+    mpq_status status = MPQ_OK;
     struct stat now;
     if (io->fstat(io, fd, &now) == 0 && now.st_size >= MPQ_SEGMENT_FIRST &&
         mpq_io_write(io, fd, snapshot, sizeof *snapshot,
                      MPQ_SEGMENT_HEADER_A + MPQ_META_SNAPSHOT_OFFSET) == 0 &&
         mpq_io_write(io, fd, snapshot, sizeof *snapshot,
                      MPQ_SEGMENT_HEADER_B + MPQ_META_SNAPSHOT_OFFSET) == 0 &&
-        io->datasync(io, fd) != 0)
-        mpq_poison(queue, errno, MPQ_STAGE_SEGMENT);
+        io->datasync(io, fd) != 0) {
+        const int failed = errno;
+        mpq_poison(queue, failed, MPQ_STAGE_SEGMENT);
+        status = mpq_fail_flush(queue, name, failed, error);
+    }
     io->close(io, fd);
+    return status;
 }
 
-void mpq_meta_snapshot_refresh(struct mpq_queue *queue)
+mpq_status mpq_meta_snapshot_refresh(struct mpq_queue *queue, struct mpq_error *error)
 {
+    mpq_status status = MPQ_OK;
     struct mpq_generations found = {0};
     struct mpq_meta_slot meta;
     struct mpq_error ignored;
     if (mpq_generations_list(queue, &found, &ignored) == MPQ_OK &&
         mpq_meta_read(queue, &meta, &ignored) == MPQ_OK) {
         const struct mpq_meta_snapshot snapshot = mpq_meta_snapshot_of(&meta);
-        for (uint64_t i = mpq_excess(found.count, REFRESHED); i < found.count; i++)
-            overwrite(queue, found.list[i], &snapshot);
+        for (uint64_t i = mpq_excess(found.count, REFRESHED); i < found.count && status == MPQ_OK;
+             i++)
+            status = overwrite(queue, found.list[i], &snapshot, error);
     }
-    free(found.list);
+    queue->io->free(queue->io, found.list);
+    return status;
 }

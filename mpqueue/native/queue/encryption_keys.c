@@ -97,7 +97,7 @@ mpq_status mpq_encryption_key_add(struct mpq_queue *queue, const struct mpq_encr
         status = mpq_meta_update(queue, add_key, &addition, call, error);
     /* A restored `meta` without this key would require the previous key, which may be deleted. */
     if (status == MPQ_OK && !addition.stale)
-        mpq_meta_snapshot_refresh(queue);
+        status = mpq_meta_snapshot_refresh(queue, error);
     mpq_exit(queue);
     if (status == MPQ_OK && addition.stale)
         status = mpq_fail(error, MPQ_STALE,
