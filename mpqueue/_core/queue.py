@@ -22,7 +22,6 @@ from mpqueue._core.batch import Batch
 from mpqueue._core.consumer import Consumer
 from mpqueue._core.dead_letters import DeadLetters
 from mpqueue._core.purge import purge
-from mpqueue._core.retention import temporary_consumer
 from mpqueue._core.stdlib_compat import StdlibMixin, check_timeout, consuming_handles
 from mpqueue._core.tasks import Tasks
 from mpqueue._model import sizing
@@ -457,7 +456,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         """
         if (consumer := self._own_consumer()) is not None:
             return purge(consumer)
-        with temporary_consumer(self) as temporary:
+        with self.consumer() as temporary:
             return purge(temporary)
 
     def checkpoint(self) -> None:
@@ -488,7 +487,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             if consumer is not None:
                 consumer.checkpoint()
             else:
-                with temporary_consumer(self) as temporary:
+                with self.consumer() as temporary:
                     temporary.checkpoint()
         except ConsumerBusy:
             if self._consumer_is_other() or not may_retry:

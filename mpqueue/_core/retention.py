@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 from mpqueue._core.consumer import Consumer
@@ -32,25 +31,6 @@ def _suspend_expiry(queue: Queue[Any]) -> Iterator[None]:
         if queue not in _suspended:  # Another thread may be forwarding with the same handle.
             with suppress(Closed):
                 queue._limit_retention(0)
-
-
-def _is_forwarded(queue: Queue[Any]) -> bool:
-    from mpqueue._model import forward_file  # Keep `import mpqueue` fast.
-
-    for name in forward_file.NAMES:
-        # Every backup has a `forward` file, which names no sink if nothing was forwarded.
-        state = forward_file.read(queue.path, queue._files_uuid, name)
-        if state.sink if state else os.path.exists(os.path.join(queue.path, name)):
-            return True
-    return False
-
-
-@contextmanager
-def temporary_consumer(queue: Queue[Any]) -> Iterator[Consumer[Any]]:
-    """Take the consumer role for maintenance, and keep the items that may have to be resent."""
-    suspension = _suspend_expiry(queue) if _is_forwarded(queue) else nullcontext()
-    with suspension, queue.consumer() as consumer:
-        yield consumer
 
 
 @contextmanager

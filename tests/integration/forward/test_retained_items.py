@@ -12,7 +12,7 @@ import pytest
 import mpqueue
 from conftest import OpenQueue
 from mpqueue import forward
-from mpqueue._core.forward_state import StateFile, initial_contents
+from mpqueue._core.forward_state import StateFile
 from mpqueue.cli import main
 from test_forwarder import MemorySink, run
 
@@ -68,32 +68,6 @@ def test_retained_items_do_not_expire_before_they_are_resent(
     assert run(q, sink, strict=True, retry_timeout=60).resent == 40
 
 
-@pytest.mark.parametrize("operation", ["purge", "checkpoint"])
-@pytest.mark.parametrize("name", ["forward", "logd"])
-def test_maintenance_does_not_end_the_retention_of_forwarded_items(
-    open_queue: OpenQueue, operation: str, name: str
-) -> None:
-    q, sink = _forward_and_let_retention_end(open_queue)
-    sink.records.clear()
-    state = Path(q.path, "forward").rename(Path(q.path, name))
-    getattr(q, operation)()
-    state.rename(Path(q.path, "forward"))
-    assert run(q, sink, strict=True).resent == 40
-
-
-def test_a_checkpoint_ends_the_retention_in_a_backup_that_was_never_forwarded(
-    open_queue: OpenQueue,
-) -> None:
-    q = open_queue(segment_size=1 << 16, retain=3600)
-    for _ in range(40):
-        q.put(bytes(20_000))
-    Path(q.path, "forward").write_bytes(initial_contents(q.path, q._files_uuid))
-    q.purge()
-    q.set_options(retain=1e-6)
-    q.checkpoint()
-    assert not Path(q.path, "segment-000000000005").exists()
-
-
 def test_a_second_forwarder_on_the_same_handle_does_not_end_the_retention(
     open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -113,11 +87,7 @@ def test_retained_items_expire_once_they_are_not_needed(open_queue: OpenQueue, t
     q, sink = _forward_and_let_retention_end(open_queue)
     forward.Forwarder(q, sink).check()
     assert Path(q.path, "segment-000000000005").exists()
-    if then == "run":
-        run(q, sink)
-    else:
-        with q.consumer() as consumer:
-            consumer.checkpoint()
+    run(q, sink) if then == "run" else q.checkpoint()
     assert not Path(q.path, "segment-000000000005").exists()
 
 
