@@ -99,6 +99,7 @@ class NatsSubject:
         self._running: Servers
         self._limits: dict[str, int] = {}
         self._removed = 0  # The stream's total of removed messages, modulo REMOVED_MODULUS.
+        self._was_stored = False  # Whether the last confirmed message existed when a check began.
         self._rollout = Rollout(0 if options.allow_weak else options.timeout_s / 2)
         self._removals = Removals(self._request)
         self._baselines: dict[str, Baseline] = {}  # The last check's observations, by subject.
@@ -484,6 +485,11 @@ class NatsSubject:
         if (self._state.last_seq - self._state.messages) % REMOVED_MODULUS != saved.removed:
             await self._read_lost()
         self._removed = (self._state.last_seq - self._state.messages) % REMOVED_MODULUS
+        # If the subject is emptied after this point, the next check must examine that removal.
+        gone = saved.seq < self._state.first_seq or self._removals.has_listed(
+            range(saved.seq, saved.seq + 1)
+        )
+        self._was_stored = bool(saved.undrained) and not gone
         changed, lost = self._removed != saved.removed, self._removals.hash_lost(leader)
         seen.lost = changed and lost != before.lost and self._removals.has_lost(before.first_seq)
         # An interrupted first batch leaves messages in the subject, although none is confirmed.
@@ -611,7 +617,7 @@ class NatsSubject:
             return None, self._receipt_for(0, NO_OFFSET)
         if intact and contiguous == end and end not in numbers:
             receipt = Receipt.unpack(self._receipt_for(saved.seq, end))
-            return end, receipt._replace(undrained=last is not None).pack()
+            return end, receipt._replace(undrained=last is not None or self._was_stored).pack()
         earlier = [seq for offset, seq in numbers.items() if offset < contiguous]
         return contiguous, self._receipt_after(earlier, numbers[contiguous], contiguous)
 

@@ -471,3 +471,18 @@ def test_an_ack_does_not_apply_to_a_message_that_is_resent_after_a_rollback(
     stream.check()
     nats.call(lambda js: js.purge_stream("mpq"))
     stream.check("reader missed")
+
+
+def test_a_purge_of_unread_messages_during_a_check_requires_a_choice(
+    nats: Nats, open_queue: OpenQueue
+) -> None:
+    stream = Stream(nats, open_queue(), "limits")
+    examine = stream.sink._examine_removals
+
+    async def purge_afterward(*args: Any) -> Any:
+        baseline = await examine(*args)
+        await stream.sink._client.jsm().purge_stream("mpq")
+        return baseline
+
+    with mock.patch.object(stream.sink, "_examine_removals", purge_afterward):
+        stream.check("the consumer reader missed at least 9")
