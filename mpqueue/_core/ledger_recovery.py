@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from copy import copy
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -36,18 +36,21 @@ def complete(queue: Queue[Any], file: StateFile) -> None:
     file.state = file.state._replace(since=0)
 
 
-def complete_after_crash(queue: Queue[Any]) -> None:
+def complete_after_crash(queue: Queue[Any], stack: ExitStack) -> None:
     """Durably complete the ledger of a forwarder that has crashed. Hold the consumer role.
 
     Call this before items are discarded, because `reconstruct()` takes every resolved item as
-    confirmed by the sink. Errors are ignored, because that assumption cannot hide a loss.
+    confirmed by the sink. Errors are ignored, because that assumption cannot hide a loss. The
+    state file stays open until `stack` is closed.
     """
     for name in forward_file.NAMES:
         state = forward_file.read(queue.path, queue._files_uuid, name)
         if state and state.sink and state.running:
-            with suppress(OSError, MpqueueError), closing(StateFile(queue, name)) as file:
+            with suppress(OSError, MpqueueError):
+                file = stack.enter_context(closing(StateFile(queue, name)))
                 complete(queue, file)
                 file.save(file.state)
+                file.sync()
 
 
 def possibly_sent(queue: Queue[Any], after: Position, until: Position) -> list[Span]:

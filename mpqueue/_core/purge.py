@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import ExitStack
 from typing import Any
 
 from mpqueue._core.consumer import Consumer
@@ -22,9 +23,14 @@ def purge(consumer: Consumer[Any]) -> int:
     """
     from mpqueue._core.ledger_recovery import complete_after_crash  # Keep `import mpqueue` fast.
 
+    with ExitStack() as stack:  # Closing a state file retries a save that the full disk prevented.
+        if not is_forwarding(consumer):
+            complete_after_crash(consumer.queue, stack)
+        return _discard(consumer)
+
+
+def _discard(consumer: Consumer[Any]) -> int:
     queue = consumer.queue
-    if not is_forwarding(consumer):
-        complete_after_crash(queue)
     end = queue._stats()["next_seq"]
     discarded = limit = position = 0
     deadline = time.monotonic() + _PUT_TIMEOUT_S

@@ -127,7 +127,7 @@ def test_a_purge_leaves_the_state_file_of_a_running_forwarder_alone(open_queue: 
     assert sink.bodies() == [b"1"]
 
 
-@pytest.mark.parametrize("order", ["reboot first", "purge first"])
+@pytest.mark.parametrize("order", ["reboot first", "purge first", "full disk"])
 @pytest.mark.parametrize("lost", [0, 2])
 def test_items_that_are_purged_after_a_crash_do_not_count_as_sent(
     open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, order: str, lost: int
@@ -150,7 +150,13 @@ def test_items_that_are_purged_after_a_crash_do_not_count_as_sent(
     q.close()
     monkeypatch.setenv("MPQ_BOOT_ID", "rebooted")
     q = open_queue()
-    assert q.purge() == 6 * (order == "reboot first")
+    if order == "full disk":  # The journal cannot grow until the purge has freed some space.
+        write, rewrite = StateFile._write, StateFile._rewrite
+        monkeypatch.setattr(StateFile, "_rewrite", lambda file: len(q) or rewrite(file))
+        monkeypatch.setattr(
+            StateFile, "_write", lambda *args: not (args[2] and len(q)) and write(*args)
+        )
+    assert q.purge() == 6 * (order != "purge first")
     del sink.records[4 - lost :]
     assert run(q, sink, strict=True).resent == lost
     assert sink.bodies() == items[:4]
