@@ -232,9 +232,10 @@ def _failure(item: Item[Any], name: str, path: str, error: Exception) -> CodecEr
     if item.settled:  # An item from peek() also counts as settled.
         advice = "The item is not in flight; if it is the next item, call skip() to discard it"
     failure = CodecError(
-        f"{path}: item {item.id} cannot be decoded as {name!r}: {type(error).__name__}: {error}. "
-        f"{advice}"
+        f"{path}: item {item.id} cannot be decoded as {name!r}: {type(error).__name__}: {error}"
     )
+    # A traceback shows the note. The subcommands print only the message, and their own remedy.
+    failure.add_note(advice)
     failure.item = item
     failure.id = item.id
     return failure

@@ -169,6 +169,7 @@ def test_get_continues_past_undecodable_items_with_keep_or_skip(
     assert done.stdout == b"1\n4\n5\n"
     assert b":2 cannot" in done.stderr
     assert b":3 cannot" in done.stderr
+    assert b"ack()" not in done.stderr  # Advice about the Python API does not apply.
     assert bodies(broken) == [b"planted", b"x" * 100]
     assert run(*args, "keep", code=8).stdout == b""
     assert run(*args, "skip", code=8).stdout == b""
