@@ -297,6 +297,15 @@ def _check_files(inspection: Inspection) -> Iterator[Finding]:
         if not (inspection.path / "control").exists():
             text = "does not exist yet, which is normal for a backup; the next open creates it"
         yield Finding("note", "control", -1, -1, text)
+    # A new queue can lack these files if its creation was interrupted, but a backup cannot.
+    if meta.previous_uuids and not (
+        (inspection.path / "cursor").exists() or list_segments(inspection.path)
+    ):
+        text = (
+            "is missing, and so are all segments, so any items in this copy are lost; copy the "
+            "complete backup again"
+        )
+        yield Finding("error", "cursor", -1, -1, text)
     failed = meta.poison_errno
     if inspection.source.control is not None:
         failed = failed or inspection.source.control.values["poison_errno"]

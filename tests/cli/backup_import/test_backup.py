@@ -498,3 +498,13 @@ def test_the_destination_can_be_a_link_but_not_a_mount_point(spool: Path, tmp_pa
     assert (tmp_path / "empty" / "meta").exists()
     with pytest.raises(FileExistsError, match="mount point"):
         mpqueue.backup(spool, "/proc")
+
+
+def test_verify_rejects_a_backup_without_its_cursor_and_segments(tmp_path: Path) -> None:
+    with mpqueue.Queue(tmp_path / "queue") as queue:
+        queue.put(b"item")
+    copy = Path(mpqueue.backup(tmp_path / "queue", tmp_path / "copy").path)
+    assert not verify(copy).corrupt
+    for file in (copy / "cursor", *copy.glob("segment-*")):
+        file.unlink()
+    assert verify(copy).corrupt
