@@ -1,24 +1,24 @@
 """Apply each item's effect on a database once, even if the item is delivered again.
 
-The inbox inserts a marker row for the item in the same transaction as the effect, commits, and then
-acks the item. If the consumer crashes before the ack, the inbox finds the marker on redelivery and
-acks the item without repeating the effect.
+The inbox inserts a row for the item into the inbox table in the same transaction as the effect,
+commits, and then acks the item. If the consumer crashes before the ack, the inbox finds the row
+on redelivery and acks the item without repeating the effect.
 """
 
-# I1  A marker is committed atomically with its effect. It is keyed by queue and item identity.
-# I2  An item is acked only after its marker has been committed.
-# I3  A marker is pruned only after its item is durably resolved. Some markers are kept longer:
+# I1  A row is committed atomically with its effect. It is keyed by queue and item identity.
+# I2  An item is acked only after its row has been committed.
+# I3  A row is pruned only after its item is durably resolved. Some rows are kept longer:
 #     - A crash during a requeue or another move can leave two copies of an item. That may have
-#       happened if the item was moved, or was put before this Inbox was created. Its marker is then
+#       happened if the item was moved, or was put before this Inbox was created. Its row is then
 #       kept until all items that were queued at the time of the ack are resolved, or it expires.
-#       If dead letters exist, one may be the copy, so the marker is kept until it expires.
-#     - Markers of items with a `once-id` header, and the last markers of a crashed consumer, are
+#       If dead letters exist, one may be the copy, so the row is kept until it expires.
+#     - Rows of items with a `once-id` header, and the last rows of a crashed consumer, are
 #       kept until they expire.
-#     A marker expires once it is `keep` seconds old and no queued item or dead letter has its
+#     A row expires once it is `keep` seconds old and no queued item or dead letter has its
 #     identity.
-# I4  A marker is inserted as incomplete and completed just before the commit. A committed
-#     incomplete marker means that the block called commit(), so the effect may be partial. Such a
-#     marker is never pruned. It is deleted when the next delivery dead-letters the item.
+# I4  A row is inserted as incomplete and completed just before the commit. A committed
+#     incomplete row means that the block called commit(), so the effect may be partial. Such a
+#     row is never pruned. It is deleted when the next delivery dead-letters the item.
 
 from __future__ import annotations
 
@@ -69,10 +69,10 @@ _PRUNE_SEQ = 997
 _ROLLBACK_PAUSE_S = 1.0
 # An item's row in the inbox table has this `seq` until the item's once() block has finished.
 _INCOMPLETE = -1
-# A `seq` of at least this value is a hash of the item's body. See _marker_value().
+# A `seq` of at least this value is a hash of the item's body. See _seq_column().
 _HASHED = 1 << 62
 _IDS_PER_DELETE = 500
-_EXPIRE_AT_ONCE = 10_000  # Limits the duration of prune() when the markers of a burst expire.
+_EXPIRE_AT_ONCE = 10_000  # Limits the duration of prune() when the rows of a burst expire.
 
 _in_block: set[int] = set()  # The id() of each connection that is inside a once() block.
 
@@ -108,7 +108,7 @@ def _require_in_flight(items: Iterable[Item[Any]]) -> None:
     """Raise TransactionError if one of the items is no longer in flight.
 
     Committing would then be unsafe. The block may have stopped partway, leaving the effect
-    incomplete. Or a redelivery may have applied the effect already, and its marker may have been
+    incomplete. Or a redelivery may have applied the effect already, and its row may have been
     pruned, so that the effect would be applied twice.
     """
     for item in items:
@@ -119,8 +119,8 @@ def _require_in_flight(items: Iterable[Item[Any]]) -> None:
             )
 
 
-def _marker_value(item: Item[Any]) -> int:
-    """Return the value for the `seq` column of an item's completed marker.
+def _seq_column(item: Item[Any]) -> int:
+    """Return the value for the `seq` column of an item's completed inbox row.
 
     The duplicates of a pipeline's output or an outbox row should have the same body, so a hash of
     the body replaces the sequence number. That does not apply to ciphertext, which always differs.
@@ -131,8 +131,8 @@ def _marker_value(item: Item[Any]) -> int:
 
 
 def _report_changed_body(item: Item[Any], applied: int) -> None:
-    """Warn if a duplicate's body differs from that of the item whose marker value is `applied`."""
-    if applied >= _HASHED and _HASHED <= _marker_value(item) != applied:
+    """Warn if a duplicate has a different body. `applied` is the `seq` in the original's row."""
+    if applied >= _HASHED and _HASHED <= _seq_column(item) != applied:
         log.warn(
             "item %s is skipped as a duplicate, although its body differs from that of the item "
             "that was processed with the once-id %s. If it is new work and not a retry, produce it "
@@ -151,12 +151,12 @@ class Inbox:
     Args:
         connection: A sqlite3 or synchronous psycopg 3 connection that is not in a transaction.
         consumer: The consumer that reserves the items.
-        table: The marker table, which is created if necessary. A second table, whose name has the
+        table: The inbox table, which is created if necessary. A second table, whose name has the
             suffix `_commit_counters`, is used to detect a rollback of the database. If the inbox
             cannot create or use that table, it logs a warning and works without detection.
-        keep: The minimum number of seconds to keep the marker of an item with a `once-id` header,
-            or a marker left by a consumer that crashed. Such a marker also stays while its item
-            or a duplicate is queued or is a dead letter. Other markers can be removed sooner.
+        keep: The minimum number of seconds to keep the row of an item with a `once-id` header,
+            or a row left by a consumer that crashed. Such a row also stays while its item
+            or a duplicate is queued or is a dead letter. Other rows can be removed sooner.
         allow_weak: Accept database settings under which a power cut can undo a commit. The
             effect of an acked item can then be lost, and no rollback is detected under these
             settings.
@@ -182,7 +182,7 @@ class Inbox:
     repeats: int = 0
     """The number of duplicates that this inbox has acked without an effect."""
     pruned: int = 0
-    """The number of markers that this inbox has removed."""
+    """The number of rows that this inbox has removed."""
 
     def __init__(
         self,
@@ -275,8 +275,8 @@ class Inbox:
             UnsettledItem: The block left a loop over the items early, or left a put unfinished.
                 Nothing was committed.
         """
-        held = list(items)
-        for item in held:
+        batch = list(items)
+        for item in batch:
             if not item.settled and not self._consumer._owns(item):
                 raise ValueError(
                     f"item {item.id} belongs to another consumer; create one Inbox per consumer"
@@ -284,7 +284,7 @@ class Inbox:
         fresh: dict[str, Item[T]] = {}
         try:
             refuse_yield(1)
-            if ended := [item for item in held if item.settled]:
+            if ended := [item for item in batch if item.settled]:
                 _require_in_flight(item for item in ended if item._lost)
                 raise TransactionError(
                     "an item is already settled; pass only reserved items. To use several inboxes "
@@ -295,28 +295,28 @@ class Inbox:
                     "attempts left; process the next delivery instead of retrying this one"
                 )
             self._collect_enclosed()
-            if len(self._acked) >= _PRUNE_EVERY or any(item.seq % _PRUNE_SEQ == 0 for item in held):
+            if len(self._acked) >= _PRUNE_EVERY or any(one.seq % _PRUNE_SEQ == 0 for one in batch):
                 # After a failed flush, acks cannot be made durable. Acked items may then be
                 # redelivered, so their rows must stay in the inbox table.
                 with contextlib.suppress(Poisoned):
                     self.prune()
-            with self._transaction(held, fresh):
-                for item in list(held):
+            with self._transaction(batch, fresh):
+                for item in list(batch):
                     if (first := fresh.get(identity(item))) is not None:
-                        _report_changed_body(item, _marker_value(first))
+                        _report_changed_body(item, _seq_column(first))
                         continue
-                    if self._insert_marker(item):
+                    if self._insert_row(item):
                         fresh[identity(item)] = item
-                    elif (applied := self._read_marker(item)) == _INCOMPLETE:
+                    elif (applied := self._read_row(item)) == _INCOMPLETE:
                         self._dead_letter(item)
-                        held.remove(item)
+                        batch.remove(item)
                         continue
                     else:
                         _report_changed_body(item, applied)
                     if item._blocks:
                         self._refuse_second_block(item)
-                _require_in_flight(held)  # A lease may have expired while an insert was blocked.
-                for item in held:
+                _require_in_flight(batch)  # A lease may have expired while an insert was blocked.
+                for item in batch:
                     item._blocks += 1
                 before, interrupted = uncommitted.puts_started(), interrupts()
                 on_entry = id(sys.exception())
@@ -325,7 +325,7 @@ class Inbox:
                 if (error := unwinding.hidden_by_close(on_entry)) is not None:
                     raise error
                 if interrupts() > interrupted:
-                    for item in held:
+                    for item in batch:
                         item._unreserve()
                     raise TransactionError(
                         "the block caught the exception of a signal, such as Ctrl-C, so its work "
@@ -342,7 +342,7 @@ class Inbox:
                     )
         except BaseException as failure:
             if isinstance(failure, DatabaseRolledBack):  # The items are not at fault.
-                for item in held:
+                for item in batch:
                     item._unreserve()
                 if self._reported_rollback:  # Keep a loop that catches the error from spinning.
                     time.sleep(_ROLLBACK_PAUSE_S)
@@ -350,12 +350,12 @@ class Inbox:
             # Settle the items through an ExitStack. The queue then treats the exception as one that
             # any of them may have caused, and retries an item alone before dead-lettering it.
             with contextlib.ExitStack() as stack:
-                for item in held:
+                for item in batch:
                     stack.push(item)
                 raise
         self.fresh += len(fresh)
-        self.repeats += len(held) - len(fresh)
-        for item in held:
+        self.repeats += len(batch) - len(fresh)
+        for item in batch:
             item._blocks -= 1
             if item._blocks:
                 self._enclosed.append(item)
@@ -363,18 +363,18 @@ class Inbox:
                 self._ack(item)
 
     @contextlib.contextmanager
-    def _transaction(self, held: list[Item[T]], fresh: dict[str, Item[T]]) -> Iterator[None]:
+    def _transaction(self, batch: list[Item[T]], fresh: dict[str, Item[T]]) -> Iterator[None]:
         """Run a transaction, and make any ack of its items before the commit raise an error."""
-        complete = functools.partial(self._complete, held, fresh)
+        complete = functools.partial(self._complete, batch, fresh)
         transaction = (
-            self._counters.transaction(len(held), complete)
-            if self._counters and held
+            self._counters.transaction(len(batch), complete)
+            if self._counters and batch
             else self._database.transaction(complete)
         )
         with contextlib.ExitStack() as undo, transaction:
             undo.callback(_in_block.discard, self._connection_id)
             _in_block.add(self._connection_id)
-            for item in held:
+            for item in batch:
                 # If the flag is already set, the block of an outer inbox set it and will clear it.
                 if not item._ack_refused:
                     undo.callback(setattr, item, "_ack_refused", False)
@@ -414,38 +414,38 @@ class Inbox:
     def _key(self, item: Item[Any]) -> tuple[str, str]:
         return self._consumer.queue._files_uuid, identity(item)
 
-    def _insert_marker(self, item: Item[Any]) -> bool:
+    def _insert_row(self, item: Item[Any]) -> bool:
         # Item IDs are reused if the queue's files are restored to an earlier state. If the table
         # has a row with this ID that was written before the item was put, that row belongs to a
         # different, earlier item. Replace it, so that this item is not skipped as a duplicate.
         enqueued_at = item.enqueued_at if identity(item) == item.id else 0.0
         sql = (
-            f"INSERT INTO {self._table} AS marker (queue, id, seq, marked_at) VALUES (?, ?, ?, ?) "
+            f"INSERT INTO {self._table} AS stored (queue, id, seq, marked_at) VALUES (?, ?, ?, ?) "
             "ON CONFLICT (queue, id) DO UPDATE SET seq = excluded.seq, "
-            "marked_at = excluded.marked_at, settled_below = NULL WHERE marker.marked_at < ?"
+            "marked_at = excluded.marked_at, settled_below = NULL WHERE stored.marked_at < ?"
         )
-        marked_at = max(time.time(), enqueued_at)
-        return self._database.run(sql, [*self._key(item), _INCOMPLETE, marked_at, enqueued_at]) == 1
+        now = max(time.time(), enqueued_at)
+        return self._database.run(sql, [*self._key(item), _INCOMPLETE, now, enqueued_at]) == 1
 
     def _refuse_second_block(self, item: Item[Any]) -> None:
         """Raise if this delivery has already had a once() block with the same inbox table."""
         # Another database may have a table of the same name. Tell the two apart by the time at
         # which the item's row was written.
         sql = f"SELECT marked_at FROM {self._table} WHERE queue = ? AND id = ?"
-        marker = f"{self._table}@{self._database.read(sql, self._key(item))}"
+        row = f"{self._table}@{self._database.read(sql, self._key(item))}"
         used = getattr(item, "_outputs", set[str]())
-        if marker in used:
+        if row in used:
             raise TransactionError(
                 f"item {item.id} was already processed in a `with` block that uses the inbox table "
                 f"{self._table}, so this block would be skipped as a duplicate; give each step an "
                 "Inbox with its own table"
             )
-        item._outputs = used | {marker}
+        item._outputs = used | {row}
 
-    def _delete_marker(self, item: Item[Any]) -> None:
+    def _delete_row(self, item: Item[Any]) -> None:
         self._database.run(f"DELETE FROM {self._table} WHERE queue = ? AND id = ?", self._key(item))
 
-    def _read_marker(self, item: Item[Any]) -> int:
+    def _read_row(self, item: Item[Any]) -> int:
         sql = f"SELECT seq FROM {self._table} WHERE queue = ? AND id = ?"
         return next((int(seq) for (seq,) in self._database.read(sql, self._key(item))), 0)
 
@@ -456,29 +456,29 @@ class Inbox:
         """
         reason = "its inbox transaction was committed before the end of the block"
         item.dead_letter(reason)
-        self._delete_marker(item)
+        self._delete_row(item)
         log.warn(
             "item %s was dead-lettered because %s; check its effect, then redrive or drop it",
             item.id,
             reason,
         )
 
-    def _complete(self, held: list[Item[T]], fresh: dict[str, Item[T]]) -> None:
+    def _complete(self, batch: list[Item[T]], fresh: dict[str, Item[T]]) -> None:
         """Just before the commit, record in the inbox table that the items were fully processed.
 
-        `held` has all items of the transaction. `fresh` has those that are not duplicates, and only
+        `batch` has the transaction's items. `fresh` has those that are not duplicates, and only
         their rows are updated. If any item was nacked, dead-lettered or redelivered in the
         meantime, raise TransactionError so that the transaction is rolled back.
         """
-        if rejected := [item for item in held if item._rejected]:
+        if rejected := [item for item in batch if item._rejected]:
             raise TransactionError(
                 f"item {rejected[0].seq} was nacked or dead-lettered inside the block, so the "
                 "transaction was rolled back; raise an exception to retry an item, or dead-letter "
                 "it before entering the block"
             )
-        _require_in_flight(held)
+        _require_in_flight(batch)
         sql = f"UPDATE {self._table} SET seq = ? WHERE queue = ? AND id = ?"
-        rows = [(_marker_value(item), *self._key(item)) for item in fresh.values()]
+        rows = [(_seq_column(item), *self._key(item)) for item in fresh.values()]
         self._database.run_many(sql, rows)
 
     def _ack(self, item: Item[Any]) -> None:
@@ -504,10 +504,10 @@ class Inbox:
         self._acked.append(_Acked(key, key != name, original and seq >= self._first_new))
 
     def prune(self) -> None:
-        """Make all acks durable, and remove the markers that are no longer needed.
+        """Make all acks durable, and remove the rows that are no longer needed.
 
         `once()` and `once_many()` call this method about once per 1,000 items. If it fails, no
-        marker is removed. If more than about 10,000 markers have expired, later calls remove the
+        row is removed. If more than about 10,000 rows have expired, later calls remove the
         rest.
 
         Raises:
@@ -517,7 +517,7 @@ class Inbox:
         """
         self._collect_enclosed()
         # Read the queue's state first and call checkpoint() afterward. Every ack that this state
-        # reflects is then durable before the item's marker is deleted.
+        # reflects is then durable before the item's row is deleted.
         # Check for dead letters first, so that `now` covers any that are redriven meanwhile.
         has_dead_letters = self._has_dead_letters()
         now = self._consumer.queue.stats()
@@ -527,10 +527,10 @@ class Inbox:
         try:
             expired = self._expired(cutoff)
         except (NotAQueue, QueueInUse):
-            pass  # The queue or its items are being moved, so leave the markers for a later call.
+            pass  # The queue or its items are being moved, so leave the rows for a later call.
         except (MpqueueError, OSError) as error:  # Unreadable dead letters must not stop the inbox.
             log.warn_rarely(
-                "%s: the inbox keeps its expired markers, because it cannot read the queue or its "
+                "%s: the inbox keeps its expired rows, because it cannot read the queue or its "
                 "dead letters (%s); run `mpqueue doctor`",
                 self._consumer.queue.path,
                 error,
@@ -539,11 +539,11 @@ class Inbox:
             self._counters.sync()
             self._counters.check()
         self._consumer.checkpoint()
-        # A marker is deleted once all items below the sequence number in its `settled_below` column
+        # A row is deleted once all items below the sequence number in its `settled_below` column
         # are resolved. Normally that covers every item now in the queue, because one may be a copy
-        # of the acked item. One slow item can therefore keep markers until they expire. If the
-        # acked item cannot have a copy, store 0, so that its marker is deleted at once. If the
-        # copy may be a dead letter, store nothing, so that the marker stays until it expires.
+        # of the acked item. One slow item can therefore keep rows until they expire. If the
+        # acked item cannot have a copy, store 0, so that its row is deleted at once. If the
+        # copy may be a dead letter, store nothing, so that the row stays until it expires.
         acked = [
             (0 if each.unique else now.next_seq, queue, each.key)
             for each in self._acked
@@ -580,10 +580,10 @@ class Inbox:
             return True
 
     def _expired(self, cutoff: float) -> list[str]:
-        """Return the IDs of the markers before `cutoff` that match no queued item or dead letter.
+        """Return the IDs of the rows before `cutoff` that match no queued item or dead letter.
 
         Finding them requires reading all of those items. To keep the cost per ack constant, that is
-        done at most once per `threshold` acks, and only if more than `threshold` markers are old
+        done at most once per `threshold` acks, and only if more than `threshold` rows are old
         enough. Otherwise, the result is empty.
         """
         queue, dead = self._consumer.queue, self._dead_letters()
@@ -598,7 +598,7 @@ class Inbox:
             f"SELECT id FROM {self._table} WHERE queue = ? AND marked_at < ? AND seq >= 0 "
             "ORDER BY marked_at LIMIT ?"
         )
-        # Each item can protect one marker, so read that many more.
+        # Each item can protect one row, so read that many more.
         rows = self._database.read(sql, [queue._files_uuid, cutoff, limit + items])
         expired = {database.text(key) for (key,) in rows}
         if len(expired) <= threshold:
@@ -609,7 +609,7 @@ class Inbox:
         return sorted(expired)[:limit]
 
     def close(self) -> None:
-        """Prune the markers. The connection and the consumer stay open."""
+        """Prune the rows. The connection and the consumer stay open."""
         self.prune()
 
     def __enter__(self) -> Self:

@@ -4,7 +4,7 @@ Each transaction advances a *commit counter*, which is a row of the *counter tab
 commit, the counter is copied to a file in the queue directory. The forwarder's ledger does not
 apply here, because it requires a sink that stores items in order, whereas an inbox commits them in
 any order. The counters are not in the inbox table, because an application may have given that table
-partitions, policies or privileges that suit only markers.
+partitions, policies or privileges that suit only the rows of items.
 
 I1  A copy is written only after its commit. A crash or a restore of the queue can make the copy
     older or invalid, but never newer. A row that is older than its copy therefore proves a loss.

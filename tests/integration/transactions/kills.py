@@ -104,9 +104,9 @@ class Rig:
         """Consume a queue through an inbox, inserting each item into `effects`."""
         connection = self.connect()
         queue = mpqueue.Queue(f"{self.directory}/{name}")
-        with queue.consumer(wait=60) as consumer, inbox.Inbox(connection, consumer) as marks:
+        with queue.consumer(wait=60) as consumer, inbox.Inbox(connection, consumer) as box:
             for item in consumer.drain():
-                with marks.once(item) as fresh:
+                with box.once(item) as fresh:
                     if fresh:
                         connection.execute(f"INSERT INTO effects VALUES ({int(item.body)})")
         connection.close()

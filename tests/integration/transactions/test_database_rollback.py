@@ -235,7 +235,7 @@ def test_an_open_snapshot_does_not_slow_down_the_counter(
     assert max(visited) < 5
 
 
-def test_deleting_old_markers_is_not_a_rollback(sqlite: Backend, open_queue: OpenQueue) -> None:
+def test_deleting_old_rows_is_not_a_rollback(sqlite: Backend, open_queue: OpenQueue) -> None:
     with open_queue().consumer() as c, Inbox(sqlite.connect(), c) as inbox:
         _process(inbox, c)
         sqlite.admin.execute("DELETE FROM mpqueue_inbox WHERE marked_at < ?", [time.time()])

@@ -269,7 +269,7 @@ def test_inbox_rows_are_pruned_after_all_items_queued_at_the_time_are_acked(
     assert inbox.pruned == 3
 
 
-def test_a_marker_is_kept_while_a_copy_of_its_item_is_queued(backend: Backend, spool: Path) -> None:
+def test_a_row_is_kept_while_a_copy_of_its_item_is_queued(backend: Backend, spool: Path) -> None:
     connection, snapshot = backend.connect(), spool.with_name("snapshot")
     with mpqueue.Queue(spool, segment_size=1 << 20) as q, q.consumer() as c:
         q.put(b"1")
@@ -304,7 +304,7 @@ def test_repeating_an_interrupted_redrive_repeats_no_effect(backend: Backend, sp
 
 
 @pytest.mark.parametrize("closed", [False, True])
-def test_a_delayed_item_does_not_keep_the_markers_of_earlier_runs(
+def test_a_delayed_item_does_not_keep_the_rows_of_earlier_runs(
     backend: Backend, q: mpqueue.Queue, closed: bool
 ) -> None:
     connection = backend.connect()
@@ -421,7 +421,7 @@ def test_inbox_rows_that_may_still_be_needed_are_kept_for_the_keep_period(
 
 
 @pytest.mark.parametrize("state", ["ready", "in flight", "moved"])
-def test_a_marker_does_not_expire_while_a_duplicate_is_queued(
+def test_a_row_does_not_expire_while_a_duplicate_is_queued(
     backend: Backend, q: mpqueue.Queue, state: str
 ) -> None:
     connection = backend.connect()
@@ -457,7 +457,7 @@ def test_pruning_is_automatic(
     assert sqlite.effects() == list(range(11))
 
 
-def test_inboxes_that_are_never_closed_remove_expired_markers(
+def test_inboxes_that_are_never_closed_remove_expired_rows(
     sqlite: Backend, q: mpqueue.Queue
 ) -> None:
     connection = sqlite.connect()
@@ -472,7 +472,7 @@ def test_inboxes_that_are_never_closed_remove_expired_markers(
     assert sqlite.count("mpqueue_inbox") == 1200
 
 
-def test_a_burst_of_expired_markers_is_removed_in_parts(
+def test_a_burst_of_expired_rows_is_removed_in_parts(
     backend: Backend, q: mpqueue.Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "_EXPIRE_AT_ONCE", 2)
@@ -572,7 +572,7 @@ def test_redriven_item_that_was_already_applied_is_a_duplicate(
 
 @pytest.mark.parametrize("headers", [{}, {"once-id": "one"}])
 @pytest.mark.parametrize("store", [False, True])
-def test_a_marker_does_not_expire_while_its_item_is_a_dead_letter(
+def test_a_row_does_not_expire_while_its_item_is_a_dead_letter(
     sqlite: Backend, q: Any, store: bool, headers: dict[str, str]
 ) -> None:
     q, connection = StoreQueue(MemoryStore()) if store else q, sqlite.connect()
@@ -597,7 +597,7 @@ def test_an_inbox_can_consume_the_dead_letters_of_a_store(sqlite: Backend) -> No
             assert _drain(connection, c, inbox) == [True]
 
 
-def test_unreadable_dead_letters_keep_markers_but_do_not_stop_the_inbox(
+def test_unreadable_dead_letters_keep_rows_but_do_not_stop_the_inbox(
     sqlite: Backend, q: mpqueue.Queue, caplog: pytest.LogCaptureFixture
 ) -> None:
     connection = sqlite.connect()
@@ -610,7 +610,7 @@ def test_unreadable_dead_letters_keep_markers_but_do_not_stop_the_inbox(
         with mock.patch("time.time", return_value=time.time() + 30 * 86400):
             inbox.prune()
     assert sqlite.count("mpqueue_inbox") == 1
-    assert "keeps its expired markers" in caplog.text
+    assert "keeps its expired rows" in caplog.text
 
 
 def test_an_item_of_another_consumer_is_refused(sqlite: Backend, tmp_path: Path) -> None:
@@ -646,7 +646,7 @@ def test_dead_letter_after_a_database_error(backend: Backend, q: mpqueue.Queue) 
     assert (backend.effects(), len(q), len(q.dead)) == ([2], 0, 1)
 
 
-def test_an_incomplete_marker_outlasts_the_keep_period(
+def test_an_incomplete_row_outlasts_the_keep_period(
     backend: Backend, q: mpqueue.Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     connection = backend.connect()

@@ -47,7 +47,7 @@ def test_a_failure_after_the_inner_block_is_retried(
     assert inbox.fresh == inbox.pruned == ("once" in nesting)
 
 
-def test_a_dead_letter_keeps_the_marker_of_its_committed_effect(consumer: Any, inbox: Any) -> None:
+def test_a_dead_letter_keeps_the_row_of_its_committed_effect(consumer: Any, inbox: Any) -> None:
     with consumer.reserve(0) as item:
         with inbox.once(item):
             pass
@@ -93,7 +93,7 @@ def test_an_ack_before_the_commit_is_refused(consumer: Any, inbox: Any, method: 
     assert inbox.fresh == 3
 
 
-def test_a_marker_expires_only_after_its_duplicate_is_acked(
+def test_a_row_expires_only_after_its_duplicate_is_acked(
     consumer: Any, inbox: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     consumer.reserve(0).ack()

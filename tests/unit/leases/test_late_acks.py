@@ -259,7 +259,7 @@ def test_an_item_without_a_lease_can_be_given_up(open_queue: OpenQueue, store: b
             assert again.attempts == 2
 
 
-@pytest.mark.parametrize("moment", ["before the marker", "in the block"])
+@pytest.mark.parametrize("moment", ["before the insert", "in the block"])
 def test_only_the_newest_delivery_commits_an_inbox_block(
     open_queue: OpenQueue, tmp_path: Path, moment: str
 ) -> None:
@@ -278,7 +278,7 @@ def test_only_the_newest_delivery_commits_an_inbox_block(
         inbox = Inbox(db, c)
         q.put(b"job")
         slow, newer = expire(c, c.reserve()), None
-        db.set_trace_callback(overtake if moment == "before the marker" else None)
+        db.set_trace_callback(overtake if moment == "before the insert" else None)
         with pytest.raises(TransactionError), inbox.once(slow):
             db.execute("INSERT INTO effects VALUES ('slow')")
             newer = c.reserve(0)
