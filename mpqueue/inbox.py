@@ -420,9 +420,9 @@ class Inbox:
         # different, earlier item. Replace it, so that this item is not skipped as a duplicate.
         enqueued_at = item.enqueued_at if identity(item) == item.id else 0.0
         sql = (
-            f"INSERT INTO {self._table} AS stored (queue, id, seq, marked_at) VALUES (?, ?, ?, ?) "
+            f"INSERT INTO {self._table} AS saved (queue, id, seq, marked_at) VALUES (?, ?, ?, ?) "
             "ON CONFLICT (queue, id) DO UPDATE SET seq = excluded.seq, "
-            "marked_at = excluded.marked_at, settled_below = NULL WHERE stored.marked_at < ?"
+            "marked_at = excluded.marked_at, settled_below = NULL WHERE saved.marked_at < ?"
         )
         now = max(time.time(), enqueued_at)
         return self._database.run(sql, [*self._key(item), _INCOMPLETE, now, enqueued_at]) == 1

@@ -551,7 +551,7 @@ class Relay:
             MpqueueError: A put or the flush failed, a watched table has had no triggers for 60
                 seconds, or a policy or trigger keeps the relay from reading or deleting rows.
         """
-        # Check the timeout here. A ValueError from the put would mark the row as refused.
+        # Check the timeout here. A ValueError from the put would flag the row as refused.
         _check("timeout", timeout)
         # Inside a transaction, the relay could read and put rows that are later rolled back.
         self._database.require_idle()

@@ -21,7 +21,7 @@ def is_aborting(task: Any) -> bool:
 
 
 def repair() -> None:
-    """Keep a TaskGroup from leaving its parent task marked as canceled after a child fails.
+    """Keep a TaskGroup from leaving its parent task flagged as canceled after a child fails.
 
     This has an effect only before Python 3.13, and only once asyncio is imported, so call it before
     each job.

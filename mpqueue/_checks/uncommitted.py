@@ -227,7 +227,7 @@ def recorded(function: F) -> F:
         put = run(id(call_stack.calling_task()), puts, number, args, options)
         return WatchedCoroutine(put, lambda: _cancel_unstarted(puts, number))
 
-    # Mark the wrapper as a coroutine function, because libraries such as unittest.mock check that.
+    # Flag the wrapper as a coroutine function, because libraries such as unittest.mock check that.
     if sys.version_info >= (3, 12):
         inspect.markcoroutinefunction(start)
     else:

@@ -196,7 +196,7 @@ NO_EVIDENCE = -1
 
 
 def invalidated(receipt: int) -> int:
-    """Return `receipt` marked as invalid, which means that the sink lacks the confirmed record.
+    """Return the invalid form of `receipt`, which means that the sink lacks the confirmed record.
 
     A receipt is a value that a sink defines and uses to detect a loss. An invalid receipt is stored
     as its bitwise complement, which is negative. The sink can therefore recover the original value,
@@ -219,7 +219,7 @@ def at_new_address(base: Base, stored: Position) -> Base:
 
     `stored` is the position of the last record found at the new address. The range keeps its
     receipt (the sink's data for detecting a loss), because the new address may lead to the same
-    storage. The receipt is marked as invalid if it is 0 or the range's last record is missing.
+    storage. The receipt is invalidated if it is 0 or the range's last record is missing.
     """
     valid = base.receipt and stored >= base.position
     return base if valid else base._replace(receipt=invalidated(base.receipt))

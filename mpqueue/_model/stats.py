@@ -279,7 +279,7 @@ class Repair:
 
     Attributes:
         items: The number of intact items in the queue, including its dead letters.
-        gaps: The number of unfinished puts of dead producers, which are now marked as gaps.
+        gaps: The number of unfinished puts of dead producers, which are now gaps.
         lost_items: The number of corrupt items.
         lost_bytes: The number of corrupt bytes.
         torn_items: The number of discarded incomplete items that had never been reported durable.

@@ -133,7 +133,7 @@ class WorkerEnd:
             linux.set_io_signal(self.stdout.fileno(), _TAG)
 
     def end_output(self) -> None:
-        """Mark the end of a job's output. Call this once per job, before reporting the job."""
+        """Write the delimiter after a job's output. Call this once, before reporting the job."""
         _exit_if_closed(self.permits.fileno())
         if self.stdout is not None:
             _exit_if_closed(descriptor := self.stdout.fileno())

@@ -73,8 +73,7 @@ def read_file(path: Path, limit: int = -1) -> bytes:
 def has_queue(directory: str | os.PathLike[str]) -> bool:
     """Return whether a directory appears to contain a queue, without reading any of its files.
 
-    It does if it has a meta file. Without one, it does if it has a segment and is not marked as
-    destroyed.
+    The directory must have either the file `meta`, or a segment and no file named `destroyed`.
     """
     if os.path.lexists(os.path.join(directory, "meta")):
         return True

@@ -418,8 +418,8 @@ class Prober:
         bases = tuple(base for base in sent[:-1] if base.position <= skipped)
         if skipped > end_of(bases):
             bases += (sent[-1]._replace(position=skipped),)
-        # A sink at a new address may never have received the records that it lacks, so mark them as
-        # skipped. At the same address, the sink has lost them, so the bases must be checked.
+        # A sink at a new address may never have received the records that it lacks, so treat them
+        # as skipped. At the same address, the sink has lost them, so the bases must be checked.
         found = (self._has_records(state, base) for base in checked(bases))
         if not self._renaming and (bases[-1].name == name or not any(found)):
             bases = skip_until(bases, skipped, uuid)

@@ -188,11 +188,11 @@ class Reconciler(Prober):
         self._on_choice(_RESTORED)
         bases, _ = check_bases(found.bases, lambda base: 0)
         after, until = end_of(bases), position_of(found.state.offset)
-        self._mark_inexact(after, until)
+        self._set_presumed(after, until)
         return found._replace(bases=bases, gaps=[(after, until)])
 
-    def _mark_inexact(self, after: Position, until: Position) -> None:
-        """Mark a range as only presumed sent, so that a loss in it is reported as "at most N"."""
+    def _set_presumed(self, after: Position, until: Position) -> None:
+        """Record a range as only presumed sent, so that a loss in it is reported as "at most N"."""
         spans = [
             span._replace(kind=Kind.PRESUMED) if span.kind == Kind.SENT else span
             for span in self.ledger.between(after, until)
@@ -253,7 +253,7 @@ class Reconciler(Prober):
         renamed = self._renaming and self._acked() == "resend"
         for after, until in *found.overtaken, (found.position, ledger.confirmed):
             if (self._resends_by_choice or renamed) and after < until:
-                self._mark_inexact(after, until)
+                self._set_presumed(after, until)
         # Take the loss counts from the state file again, because logd's sink can increase them
         # during probe().
         state = found.state._replace(lost=file.state.lost, unreported=file.state.unreported)
@@ -305,7 +305,7 @@ class Reconciler(Prober):
                 spans = ledger_recovery.possibly_sent(self._queue, after, until)
                 file.apply(Change(after, until, spans))
                 ledger.confirmed = until
-        # Mark these ranges as only partly sent, so that their queued items are sent again.
+        # Record these ranges as only partly sent, so that their queued items are sent again.
         for after, until in omitted:
             if spans := [span._replace(kind=Kind.SUMMARY) for span in ledger.between(after, until)]:
                 file.apply(Change(after, until, spans))
@@ -320,7 +320,7 @@ class Reconciler(Prober):
         if self._omissions.lost > state.lost:
             state = state._replace(lost=self._omissions.lost - forgotten)
             for after, until in self._omitted:
-                self._mark_inexact(after, until)
+                self._set_presumed(after, until)
         file.state, self._failures = state._replace(in_doubt=0), _NO_FAILURES
         self._copy_notes()
         self._advance(position, getattr(self._sink, "receipt", 0))
@@ -375,7 +375,7 @@ class Reconciler(Prober):
                     position = position_of(self._sink.last_offset()) or end_of(file.bases)
         finally:
             state = file.state._replace(missing=self.ledger.count_missing(position or 0))
-            # Mark the receipt as invalid, because the sink might not detect the loss again.
+            # Invalidate the receipt, because the sink might not detect the loss again.
             if position is not None and state.missing:
                 state = state._replace(receipt=invalidated(state.receipt))
             file.save(state)
@@ -587,7 +587,7 @@ class Reconciler(Prober):
 
     def _advance(self, position: Position, receipt: int) -> None:
         ledger, state = self.ledger, self._file.state
-        # If the sink has lost confirmed records, save that fact by marking the receipt as invalid.
+        # If the sink has lost confirmed records, save that fact by invalidating the receipt.
         # The sink might not detect the loss again after other clients write to it.
         receipt = invalidated(receipt) if position < ledger.confirmed else receipt
         state = state._replace(receipt=receipt, missing=ledger.count_missing(position))
@@ -671,7 +671,7 @@ class Reconciler(Prober):
         self._exact, self._skips_missing, self._advice = True, False, _RETAIN
 
     def _diagnose(self, change: Change) -> Change:
-        """Select the advice for a loss in a restored queue, and mark its count as an upper bound.
+        """Select the advice for a loss in a restored queue, and make its count an upper bound.
 
         The original queue may have sent the same items, and the sink may still have those copies.
         """

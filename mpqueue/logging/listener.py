@@ -550,7 +550,7 @@ def _resolve(output: Output, error: BaseException) -> bool:
     """Find out whether a handler keeps failing because of one record or because of an outage.
 
     If the handler cannot write other messages either, it has an outage, so return False. Otherwise,
-    retry the record, mark it as unwritable if it still fails, and return True. After a connection
+    retry the record, flag it as unwritable if it still fails, and return True. After a connection
     error, the test is run up to three times, because an unreliable connection can fail by chance.
     """
     rounds = 3 if _is_connection_error(error) else 1

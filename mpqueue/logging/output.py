@@ -189,7 +189,7 @@ class Output:
         return True
 
     def finish(self, write: Write, error: BaseException | None = None) -> None:
-        """Mark a log record as written by the handler or, if `error` is given, as failed."""
+        """Note that the handler has written a log record, or has failed with `error`."""
         if write.tracked:
             write.done, delivery = error is None, write.delivery
             if error is not None:

@@ -234,9 +234,9 @@ def as_feedback(record: logging.LogRecord) -> logging.LogRecord:
 
     The flag lets `QueueHandler` break the loop in which writing each record logs a new one.
     """
-    marked = copy.copy(record)
-    marked.mpqueue_feedback = True
-    return marked
+    flagged = copy.copy(record)
+    flagged.mpqueue_feedback = True
+    return flagged
 
 
 def is_feedback(record: logging.LogRecord) -> bool:

@@ -27,7 +27,7 @@ from mpqueue.reader.delays import read_delays
 from mpqueue.reader.inspect import Inspection
 from mpqueue.reader.segment import allocated_bytes, list_segments
 
-# A flag in the size field of a segment's entry in the control file. It marks a corrupt segment,
+# A flag in the size field of a segment's entry in the control file. It denotes a corrupt segment,
 # which is never reused.
 _CORRUPT = 1
 _KEPT_MAX = 64

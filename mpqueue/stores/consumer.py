@@ -166,7 +166,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         max_bytes: float = math.inf,
         retire: bool = True,
     ) -> StoreItem[T] | None:
-        """Mark the next ready item as in flight and return it, or return None.
+        """Put the next ready item in flight and return it, or return None.
 
         If `deliver` is false, no attempt is counted and the caller must make the item ready again.
         The same applies to an item that is larger than `max_bytes`; its `_delivery` is None.

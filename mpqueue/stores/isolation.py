@@ -131,7 +131,7 @@ class Isolation:
         return self.is_turn_of_others()
 
     def admit(self, seq: int, extra: int) -> float | None:
-        """Decide whether to deliver a suspect that the caller has already marked as in flight.
+        """Decide whether to deliver a suspect that the caller has already put in flight.
 
         A suspect that is alone in flight is delivered. Otherwise it waits up to LIMIT_S for the
         other items to be settled, and is then delivered anyway. If it fails again while they are

@@ -44,10 +44,10 @@ class _Connection:
 class _WalGuard:
     """Keeps other processes from deleting or resetting the write-ahead log while it is in use.
 
-    SQLite marks a database as open with POSIX locks, which a process loses when it closes any
-    descriptor of the file, for example after copying it. Another process would then consider itself
-    the last user and delete the log. This class duplicates those locks as open file description
-    locks, which are not lost in that way.
+    SQLite uses POSIX locks to show that a database is open. A process loses them when it closes
+    any descriptor of the file, for example after copying it. Another process would then consider
+    itself the last user and delete the log. This class duplicates those locks as open file
+    description locks, which are not lost in that way.
     """
 
     def __init__(self, path: str) -> None:

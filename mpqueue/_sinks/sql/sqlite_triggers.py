@@ -38,7 +38,7 @@ def conflicts(
     """
     new = ", ".join(f"NEW.{name} AS {name}" for name in map(_database.identifier, columns))
     indexes = (
-        "SELECT name, sql, partial AND -2 IN "  # -2 marks an expression.
+        "SELECT name, sql, partial AND -2 IN "  # -2 denotes an expression.
         "(SELECT cid FROM pragma_index_xinfo(list.name, 'main')) "
         "FROM pragma_index_list(?, 'main') AS list "
         'LEFT JOIN main.sqlite_master USING (name) WHERE "unique"'

@@ -37,7 +37,7 @@ _WITHHELD_BYTES = 2  # The closing brace and the newline of a JSON line. Every i
 class _Writer:
     """Writes encoded items so that the output ends inside an item until finish() is called.
 
-    The formats have no end marker, because users filter and concatenate exports. An interrupted
+    The formats have no trailer, because users filter and concatenate exports. An interrupted
     export must therefore not end between two items, or it would look complete to its reader.
     """
 

@@ -288,7 +288,7 @@ def read_frames(descriptor: int, form: str, max_size: int) -> Iterator[list[byte
 def _prefix(part: bytes, separator: str) -> bytes:
     key, found, _ = part.partition(os.fsencode(separator))
     if not found:
-        raise InvalidEntry(f"has no {separator!r} to mark the end of its key")
+        raise InvalidEntry(f"has no {separator!r} at the end of its key")
     return checked_key(key)
 
 

@@ -101,7 +101,7 @@ class Receipt(NamedTuple):
 
     @classmethod
     def unpack(cls, receipt: int) -> Receipt:
-        """Return the fields of a receipt. The forwarder inverts its bits to mark a known loss."""
+        """Return the fields of a receipt, even if `ledger.invalidated()` has inverted its bits."""
         rest, fields = max(receipt, ~receipt), []
         for width in _WIDTHS:
             rest, value = divmod(rest, 1 << width)

@@ -66,7 +66,7 @@ void mpq_item_from_frame(struct mpq_consumer *consumer, const struct mpq_scan_re
         item->segment = out->segment;
         mpq_segment_retain(out->segment);
         /* In a batch, callers expect all items that were copied to the buffer to precede those that
-         * were not. This item was not copied, so mark the buffer as full. */
+         * were not. This item was not copied, so treat the buffer as full. */
         if (buffer != NULL)
             buffer->bytes = 0;
     }

@@ -110,7 +110,7 @@ static uint64_t trim_segment(const struct trim *trim, const struct mpq_held_segm
         mpq_poison(queue, errno, MPQ_STAGE_SEGMENT);
     } else if (holes && !shared) {
         /* Check again, because a backup that started after the first check may have copied the
-         * frames before they were marked as holes. */
+         * frames before they became holes. */
         shared = !is_private(trim);
         if (!shared)
             visit_holes(trim, release_hole);

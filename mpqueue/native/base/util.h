@@ -24,7 +24,7 @@
 #define MPQ_THREAD_LOCAL _Thread_local
 #endif
 
-/* Marks a parameter that a callback must accept but does not need. */
+/* Annotates a parameter that a callback must accept but does not need. */
 #define MPQ_UNUSED __attribute__((unused))
 
 /* Excludes a function from GCC's ThreadSanitizer. It is for functions that dirty pages by ORing

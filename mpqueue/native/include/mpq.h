@@ -118,7 +118,7 @@ uint64_t mpq_xxh64_copy(void *to, const void *from, size_t bytes, uint64_t seed)
 
 /* ---- opening --------------------------------------------------------------------------------- */
 
-/* Bits of mpq_open_args.given, which mark the options that the caller specified. They override
+/* Bits of mpq_open_args.given, which identify the options that the caller specified. They override
  * the defaults of a new queue. An existing queue keeps its options, and opening it fails with
  * MPQ_MISMATCH if it has a different codec, weaker durability or a smaller key_window. */
 #define MPQ_GIVEN_SEGMENT_SIZE (1u << 0)

@@ -19,7 +19,7 @@
  *     any failure. The kernel reports a write error only once per open file description, so a
  *     concurrent flush through the same handle could miss the error and report success.
  * I3. A new mapping is not notified of write errors that occurred before it was created. The first
- *     flush through a mapping therefore marks the older unflushed pages dirty, so that the kernel
+ *     flush through a mapping therefore dirties the older unflushed pages, so that the kernel
  *     writes them again.
  *
  * Model: tests/models/spin/flush.pml. */
@@ -223,8 +223,8 @@ MPQ_ONLY_TOUCHES void mpq_redirty(struct mpq_segment *segment, uint64_t from, ui
  *
  * The first write to each preallocated disk block is slow, because the filesystem must commit its
  * journal. To pay that cost less often, the file is divided into chunks of up to WRITE_AHEAD_BYTES,
- * from WRITE_AHEAD_START on. When a small flush crosses into a new chunk, this function marks the
- * rest of the chunk dirty and returns the chunk's end. */
+ * from WRITE_AHEAD_START on. When a small flush crosses into a new chunk, this function dirties the
+ * rest of the chunk and returns the chunk's end. */
 static uint64_t write_ahead(struct mpq_segment *segment, uint64_t from, uint64_t to)
 {
     const uint64_t chunk =

@@ -12,7 +12,7 @@
  * The caller must hold no locks. */
 mpq_status mpq_flush_now(struct mpq_queue *queue, struct mpq_error *error);
 
-/* Marks pages dirty without changing their contents, so that the next msync writes them again. */
+/* Dirties pages without changing their contents, so that the next msync writes them again. */
 void mpq_redirty(struct mpq_segment *segment, uint64_t from, uint64_t to);
 
 /* Applies the durability policy to a put that has just published its frames. Returns the number of

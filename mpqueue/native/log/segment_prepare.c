@@ -1,9 +1,9 @@
 /* segment_prepare.c - Create or reuse a segment file before the tail moves into it.
  *
  * The ring is the control file's table of segments, indexed by generation. A preparer is a member
- * that sets up a segment before it is used. Holding no lock, it marks the ring entry PREPARING,
+ * that sets up a segment before it is used. Holding no lock, it sets the ring entry to PREPARING,
  * creates or reuses a file under a temporary name, and syncs the header. It then links the file
- * to its final name, syncs the directory and marks the entry PREPARED.
+ * to its final name, syncs the directory and sets the entry to PREPARED.
  *
  * I1. A segment's header and name are durable before the tail moves into it.
  * I2. If preparers race, the first link() wins and the others delete their own files. Only
@@ -286,8 +286,7 @@ static mpq_status build(struct mpq_queue *queue, uint64_t generation, uint64_t b
     uint64_t state = atomic_load(&entry->state);
     while (MPQ_STATE_CODE(state) != MPQ_RING_PREPARED ||
            mpq_load(entry->generation) != generation) {
-        /* Do not mark the segment as prepared if other members have filled and reclaimed it in the
-         * meantime. */
+        /* Do not set PREPARED if other members have since filled and reclaimed the segment. */
         if (generation < atomic_load(&control->oldest_generation) ||
             (MPQ_STATE_CODE(state) == MPQ_RING_KEPT && mpq_load(entry->generation) == generation))
             break;

@@ -1,4 +1,4 @@
-/* claim.h - The three steps of a put: allocate space ("claim"), write the items, and mark them as
+/* claim.h - The three steps of a put: allocate space ("claim"), write the items, and declare them
  * complete ("publish"). */
 #ifndef MPQ_PRODUCER_CLAIM_H
 #define MPQ_PRODUCER_CLAIM_H

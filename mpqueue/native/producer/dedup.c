@@ -421,7 +421,7 @@ static uint64_t first_key_from(struct mpq_queue *queue, uint64_t seq)
 /* This function needs no lock. If a producer reuses the key's slot concurrently, `position` changes
  * and the compare-and-swap fails harmlessly.
  *
- * A key that recovery marked MPQ_DEDUP_DURABLE stays valid, because its item may still exist
+ * A key that recovery flagged MPQ_DEDUP_DURABLE stays valid, because its item may still exist
  * although its frame is a gap. This happens if the item was copied to the tail, and a power cut
  * then turned the original frame into a gap while the copy survived. */
 void mpq_dedup_invalidate(struct mpq_queue *queue, uint64_t seq)

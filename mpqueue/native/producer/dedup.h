@@ -13,7 +13,7 @@
 mpq_status mpq_dedup_lookup(struct mpq_queue *queue, struct mpq_claim *claim);
 
 /* Records the deduplication keys of a put. Call this under the header lock, after allocating space
- * for the items and before marking them as complete. */
+ * for the items and before publishing them. */
 void mpq_dedup_add_claim(struct mpq_queue *queue, const struct mpq_claim *claim);
 
 /* Adds one deduplication key to the table. The caller holds the header lock or has exclusive access

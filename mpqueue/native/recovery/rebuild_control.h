@@ -16,7 +16,7 @@ struct mpq_rebuild_options {
      * consumer. */
     bool repair;
     bool dry_run;
-    /* Set if a flush has failed. The kernel may have marked the unwritten pages as clean, so the
+    /* Set if a flush has failed. The kernel may have flagged the unwritten pages as clean, so the
      * rebuild must write them again. */
     bool poisoned;
 };

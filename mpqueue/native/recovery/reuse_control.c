@@ -250,7 +250,7 @@ static void restore_ring(struct mpq_queue *queue, const struct mpq_generations *
     }
 }
 
-/* Marks the pages after both the durable watermark and the window start as dirty, and flushes them.
+/* Dirties and flushes the pages after both the durable watermark and the window start.
  * The kernel's background writeback may have failed unnoticed while no process had the queue
  * open. */
 static mpq_status rewrite_unsynced(struct mpq_queue *queue, struct mpq_error *error)

@@ -4,7 +4,7 @@
  * segment's roll record stores its first sequence number and where the previous segment ended. To
  * close a segment is to account for any items that are missing after its last readable frame.
  *
- * I1. A frame with valid checksums is kept even if it is still marked as claimed, unless its batch
+ * I1. A frame with valid checksums is kept even if its state is still CLAIMED, unless its batch
  *     is incomplete.
  * I2. Corruption below the watermark stays in place for the consumer to report. During a repair,
  *     the scan counts the affected items as lost instead.

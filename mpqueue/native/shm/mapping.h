@@ -15,7 +15,7 @@ struct mpq_segment {
     uint64_t bytes;
     uint64_t inode, device; /* identify the file, so that a reused file can keep its mapping */
     _Atomic uint32_t references;
-    /* Set after the first flush through this mapping. That flush marks the pages dirty again, in
+    /* Set after the first flush through this mapping. That flush dirties the pages again, in
      * case an earlier attempt to write them to disk failed. */
     bool flushed_before;
     /* True if, when the file was mapped, the tail had not passed it and its last page had never

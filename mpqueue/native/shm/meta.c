@@ -179,7 +179,7 @@ int mpq_uuid_generate(mpq_io *io, uint8_t uuid[16])
 {
     if (io->random(io, uuid, 16) != 0)
         return -1;
-    uuid[6] = (uint8_t)((uuid[6] & 0x0F) | 0x40); /* Mark the UUID as version 4 (random). */
+    uuid[6] = (uint8_t)((uuid[6] & 0x0F) | 0x40); /* UUID version 4 (random) */
     uuid[8] = (uint8_t)((uuid[8] & 0x3F) | 0x80);
     return 0;
 }

@@ -56,7 +56,7 @@ def test_similar_names_outlive_the_queue(spool: Path) -> None:
     assert {file.read_text() for file in files} == {"precious"}
 
 
-def test_log_writer_keeps_an_unrelated_mark_file(tmp_path: Path) -> None:
+def test_log_writer_keeps_an_unrelated_file_with_the_checkpoint_name(tmp_path: Path) -> None:
     (tmp_path / "notes.mark").write_text("precious")
     with assert_unchanged(tmp_path), pytest.raises(FileExistsError):
         RotatingFile(tmp_path / "notes", "queue", synced=False)

@@ -59,8 +59,8 @@ RESTORES = {
     "both in place": "cp -a b/F b/F.mark o",
     "output": "mv b/F o",
     "output in place": "cp b/F o",
-    "mark": "mv b/F.mark o",
-    "mark in place": "cp b/F.mark o",
+    "checkpoint": "mv b/F.mark o",
+    "checkpoint in place": "cp b/F.mark o",
 }
 
 
@@ -186,15 +186,15 @@ def test_a_disk_snapshot_sends_the_items_that_the_file_omits(
 
 
 def test_the_checkpoint_file_keeps_only_the_newest_omissions(tmp_path: Path) -> None:
-    marks = CheckpointFile(f"{tmp_path}/F", 0o600)
-    with closing(marks.file):
+    checkpoints = CheckpointFile(f"{tmp_path}/F", 0o600)
+    with closing(checkpoints.file):
         for turn, size in enumerate([5, 100, 1, 200, 200, 3] * 3):
-            marks.write_omissions(text := f"{turn:{size}}")
-            marks.write(Checkpoint(turn, "", 0, 0, 0, 0, 0, True, ""), flush=False)
-            assert marks.read_omissions() == text
+            checkpoints.write_omissions(text := f"{turn:{size}}")
+            checkpoints.write(Checkpoint(turn, "", 0, 0, 0, 0, 0, True, ""), flush=False)
+            assert checkpoints.read_omissions() == text
         assert (tmp_path / "F.mark").stat().st_size < 2 * SLOT + 100
-        os.pwrite(marks.file.fileno(), b"?" * 2 * SLOT, 0)
-        assert marks.read(lambda warning: None) is None
+        os.pwrite(checkpoints.file.fileno(), b"?" * 2 * SLOT, 0)
+        assert checkpoints.read(lambda warning: None) is None
 
 
 def test_an_old_empty_file_is_not_a_rotation(out: Output) -> None:

@@ -288,9 +288,9 @@ def test_a_sink_ahead_of_the_queue_is_refused(open_queue: OpenQueue) -> None:
     q = open_queue()
     q.put(b"1")
     epoch = q.stats().epoch
-    for mark, why in (((epoch, 2), "beyond the newest"), ((epoch + 1, 1), "later epoch")):
+    for offset, why in (((epoch, 2), "beyond the newest"), ((epoch + 1, 1), "later epoch")):
         sink = MemorySink()
-        sink.records = [forward.Record(mark, b"", {}, 0.0)]
+        sink.records = [forward.Record(offset, b"", {}, 0.0)]
         with pytest.raises(forward.SinkRefused, match=why):
             run(q, sink)
         assert len(q) == 1

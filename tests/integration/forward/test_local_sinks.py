@@ -283,14 +283,14 @@ def test_a_command_with_other_arguments_is_a_new_address(
     assert lines(tmp_path / "a") == lines(tmp_path / "b")
 
 
-@pytest.mark.parametrize("change", ["mark deleted", "truncated and rotated"])
+@pytest.mark.parametrize("change", ["checkpoint deleted", "truncated and rotated"])
 def test_sink_offset_is_taken_from_the_last_line(
     open_queue: OpenQueue, tmp_path: Path, change: str
 ) -> None:
     q, file = open_queue(retain=3600), tmp_path / "out"
     q.put_many([b"0", b"1", b"2"])
     Forwarder(q, open_sink(f"file:{file}")).run(once=True)
-    if change == "mark deleted":
+    if change == "checkpoint deleted":
         (tmp_path / "out.mark").unlink()
     else:
         os.truncate(file, file.read_bytes().index(b"\n") + 1)
@@ -298,7 +298,7 @@ def test_sink_offset_is_taken_from_the_last_line(
     q.put(b"3")
     Forwarder(q, open_sink(f"file:{file}")).run(once=True)
     bodies = [json.loads(line)["body"] for line in file.read_text().splitlines()]
-    assert bodies == list("0123" if change == "mark deleted" else "123")
+    assert bodies == list("0123" if change == "checkpoint deleted" else "123")
 
 
 @pytest.mark.each_value

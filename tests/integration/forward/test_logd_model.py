@@ -89,15 +89,15 @@ class LogWorld(World):
         self.consumed.update(self.lines())
         self.log.rename(self.directory / "moved")
 
-    def empty(self, with_mark: bool) -> None:
+    def empty(self, with_checkpoint: bool) -> None:
         """Remove all lines without leaving a copy."""
         self.write()
-        if not with_mark:
+        if not with_checkpoint:
             self.erased += self.log.read_bytes().count(b"-")
             self.erased += len(self.emptied.intersection(self.lines()))
             self.emptied = self.emptied.union(self.lines())
         self.log.write_bytes(b"")
-        if with_mark and not self.copied:  # The ledger of a copy does not list the earlier lines.
+        if with_checkpoint and not self.copied:  # A copy's ledger does not list the earlier lines.
             for path in self.directory.glob("log*"):
                 path.unlink()
 

@@ -291,8 +291,8 @@ def test_interest_stream_is_refused_even_with_a_durable_consumer(
 
 def test_offset_is_found_without_id_hashes_or_a_saved_receipt(nats: Nats) -> None:
     async def fill(js: Any) -> None:
-        for mark, after in (("1:1", "0:0"), ("1:2", "1:1"), ("1:4", "1:3")):
-            headers = {"Nats-Msg-Id": f"uuid:{mark}", "Mpq-After": after}
+        for offset, after in (("1:1", "0:0"), ("1:2", "1:1"), ("1:4", "1:3")):
+            headers = {"Nats-Msg-Id": f"uuid:{offset}", "Mpq-After": after}
             await js.publish("mpq.name.uuid", b"", headers=headers)
 
     def last(confirmed: tuple[int, int] | None) -> object:

@@ -157,8 +157,8 @@ def test_logd_writes_the_queued_items_that_the_log_later_lost(damage: str) -> No
             world.write()
             world.log.write_bytes(world.log.read_bytes().replace(world.accepted[1] + b"\n", b""))
         else:
-            world.empty(with_mark=False)
-            world.empty(with_mark=False)
+            world.empty(with_checkpoint=False)
+            world.empty(with_checkpoint=False)
         reclaimed = mock.patch("mpqueue.forward.history.missing_records", return_value=())
         with reclaimed if damage == "end" else nullcontext():
             world.write()

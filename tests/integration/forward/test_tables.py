@@ -319,16 +319,16 @@ def test_a_refused_strict_resend_leaves_the_choice_open(
     mpqueue.destroy(path)
 
 
-def test_an_old_mark_file_does_not_duplicate_lines(
+def test_an_old_checkpoint_file_does_not_duplicate_lines(
     open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
 ) -> None:
-    q, url, mark = open_queue(), f"file:{tmp_path}/out", tmp_path / "out.mark"
+    q, url, checkpoint = open_queue(), f"file:{tmp_path}/out", tmp_path / "out.mark"
     q.put(b"1")
     forward_once(url)
-    old = mark.read_bytes()
+    old = checkpoint.read_bytes()
     q.put_many([b"x"] * 600)
     forward_once(url)
-    mark.write_bytes(old)
+    checkpoint.write_bytes(old)
     q.put(b"2")
     forward_once(url)
     lines = (tmp_path / "out").read_bytes().splitlines()

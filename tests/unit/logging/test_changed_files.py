@@ -66,7 +66,7 @@ def test_a_restored_or_wiped_directory_is_rewritten(
 
     monkeypatch.setattr(forwarder, "_IDLE_CHECK_S", 0)
     _write(spool, out, "01", command)
-    out.rename(f"{out}.1")  # The copy of the current file is empty, so only the mark is older.
+    out.rename(f"{out}.1")  # The current file's copy is empty, so only the checkpoint is older.
     _write(spool, out, "", command)
     old, steps = shutil.copytree(out.parent, spool.parent / "old"), itertools.count()
     _write(spool, out, "23", command)
@@ -85,20 +85,20 @@ def test_a_restored_or_wiped_directory_is_rewritten(
     assert (_text(out), running.lost, running.missing) == (expected, 0, 0)
 
 
-def test_a_mark_that_is_restored_during_a_batch_is_not_overwritten(
+def test_a_checkpoint_that_is_restored_during_a_batch_is_not_overwritten(
     out: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    mark = Path(f"{out}.mark")
+    checkpoint = Path(f"{out}.mark")
     with RotatingFile(out, "queue", synced=False) as file:
-        older = mark.read_bytes()
+        older = checkpoint.read_bytes()
         file.write([((1, 1), b"1\n")])
-        monkeypatch.setattr(file, "_write_all", lambda data: mark.write_bytes(older))
+        monkeypatch.setattr(file, "_write_all", lambda data: checkpoint.write_bytes(older))
         with pytest.raises(OSError, match="replaced or deleted"):
             file.write([((1, 2), b"2\n")])
-    assert mark.read_bytes() == older
+    assert checkpoint.read_bytes() == older
 
 
-def test_a_mark_may_point_at_a_record_that_was_counted_as_lost(spool: Path, out: Path) -> None:
+def test_a_checkpoint_may_point_at_a_record_counted_as_lost(spool: Path, out: Path) -> None:
     _write(spool, out, "012")
     old = shutil.copytree(out.parent, spool.parent / "old")
     _write(spool, out, "3")
@@ -164,7 +164,7 @@ def test_a_new_log_that_reuses_the_inode_number_was_not_emptied(
     assert (_write(spool, out, "2"), _text(out)) == (exit_codes.OK, "2")
 
 
-@pytest.mark.parametrize("how", ["compressed", "deleted", "copied", "mark rotated", "relinked"])
+@pytest.mark.parametrize("how", ["compressed", "deleted", "copied", "both rotated", "relinked"])
 def test_ordinary_rotation_repeats_and_loses_nothing(spool: Path, out: Path, how: str) -> None:
     link, rotated = spool.parent / "link", Path(f"{out}.1")
     link.symlink_to(out)
@@ -182,7 +182,7 @@ def test_ordinary_rotation_repeats_and_loses_nothing(spool: Path, out: Path, how
         Path(f"{rotated}.gz").write_bytes(gzip.compress(rotated.read_bytes()))
     if how in ("compressed", "deleted"):
         rotated.unlink()
-    if how == "mark rotated":
+    if how == "both rotated":
         os.rename(f"{out}.mark", f"{out}.mark.1")
     assert (_write(spool, link, "2"), _text(link)) == (exit_codes.OK, "2")
 
@@ -207,14 +207,14 @@ def test_logs_whose_first_lines_start_alike_are_not_confused(spool: Path, out: P
 
 
 @pytest.mark.parametrize("command", ["logd", "forward"])
-def test_a_mark_without_the_hash_of_the_whole_line_is_valid(
+def test_a_checkpoint_without_the_hash_of_the_whole_line_is_valid(
     spool: Path, out: Path, command: str
 ) -> None:
     _write(spool, out, "01", command)
-    mark = Path(f"{out}.mark")
-    slots = [json.loads(line[:-16]) for line in mark.read_bytes().splitlines()]
+    checkpoint = Path(f"{out}.mark")
+    slots = [json.loads(line[:-16]) for line in checkpoint.read_bytes().splitlines()]
     older = [{name: value for name, value in slot.items() if name != "line"} for slot in slots]
-    mark.write_bytes(b"".join(map(sector_record.pack, older)))
+    checkpoint.write_bytes(b"".join(map(sector_record.pack, older)))
     shutil.copy(out, f"{out}.1")
     os.truncate(out, 0)
     assert (_write(spool, out, "2", command), _text(out)) == (exit_codes.OK, "2")
@@ -243,7 +243,7 @@ def test_a_header_in_each_log_is_not_a_loss(
 @pytest.mark.parametrize(
     ("left", "expected"), [("01", "012134"), ("#", "#012134"), ("01213#", "01213#4")]
 )
-def test_a_log_without_a_mark_is_compared_with_the_records(
+def test_a_log_without_a_checkpoint_is_compared_with_the_records(
     spool: Path, out: Path, left: str, expected: str
 ) -> None:
     _write(spool, out, "01213")
@@ -309,7 +309,7 @@ def test_logd_repeats_the_records_of_an_emptied_log_only_once(spool: Path, out: 
 
 @pytest.mark.parametrize("stored", [True, False])
 @pytest.mark.parametrize("command", ["logd", "forward"])
-def test_rotating_the_mark_repeats_nothing(
+def test_rotating_the_checkpoint_repeats_nothing(
     spool: Path, out: Path, command: str, stored: bool
 ) -> None:
     _write(spool, out, "01", command)

@@ -237,10 +237,10 @@ def test_file_with_a_reused_inode_is_not_truncated(tmp_path: Path) -> None:
     with _open(path) as file:
         file.write([((1, 1), b"first line\n")])
     with path.open("r+b") as same:  # Replace the contents but keep the inode.
-        same.write(b"something else, and longer than what the mark speaks of\n")
+        same.write(b"something else, and longer than the checkpoint records\n")
     messages: list[str] = []
     _open(path, on_warning=messages.append).close()
-    assert path.read_bytes().endswith(b"speaks of\n")
+    assert path.read_bytes().endswith(b"checkpoint records\n")
     assert len(messages) == 1 and "changed" in messages[0]
 
 
@@ -273,11 +273,11 @@ def test_offset_from_a_synced_run_does_not_truncate_a_later_unsynced_run(
         file.write([((1, 1), b"first\n")])
     with _open(path) as file:
         file.write([((1, 2), b"second\n")])
-    mark = disk.directory / "out.mark"
-    left = bytearray(disk.flushed(mark))
+    companion = disk.directory / "out.mark"
+    left = bytearray(disk.flushed(companion))
     if torn is not None:
         left[torn * SLOT + 20] ^= 1
-    mark.write_bytes(left)
+    companion.write_bytes(left)
     monkeypatch.setattr(rotating_file, "boot_id", lambda: "another")
     _open(path, synced=True).close()
     assert path.read_bytes() == b"first\nsecond\n"
@@ -289,10 +289,10 @@ def test_corrupt_offset_slot_falls_back_to_the_other_slot(tmp_path: Path) -> Non
         file.write([((1, 1), b"first\n")])
         turn = file._turn
         file.write([((1, 2), b"second\n")])
-    mark = tmp_path / "out.mark"
-    newest = bytearray(mark.read_bytes())
+    companion = tmp_path / "out.mark"
+    newest = bytearray(companion.read_bytes())
     newest[SLOT * ((turn + 1) % 2) + 30] ^= 1
-    mark.write_bytes(newest)
+    companion.write_bytes(newest)
     with _open(path) as file:
         assert file.position == (1, 1)
         file.write([((1, 2), b"second\n")])

@@ -2,7 +2,7 @@
  *
  * To redrive is to move a dead letter back to the queue that it came from.
  *
- * I1. The Item of each moved dead letter is marked as settled, even if the call then raises. */
+ * I1. The Item of each moved dead letter is flagged as settled, even if the call then raises. */
 #include "python/consumer/redrive.h"
 
 #include "python/support/arguments.h"

@@ -236,7 +236,7 @@ static PyObject *item_release(PyObject *object, PyObject *args, PyObject *kwargs
 }
 
 /* Implements Item._unreserve(), which returns the item to the queue without counting an attempt.
- * Unlike release(), it ignores errors from the core, does not mark the item as rejected, and does
+ * Unlike release(), it ignores errors from the core, does not flag the item as rejected, and does
  * not detect release loops. */
 static PyObject *item_method_unreserve(PyObject *object, PyObject *args)
 {
@@ -524,7 +524,7 @@ static PyMethodDef item_methods[] = {
     {"ack", FAST(item_method_ack),
      "ack($self, /, durable=False)\n"
      "--\n\n"
-     "Mark the item as processed and remove it from the queue.\n\n"
+     "Acknowledge the item as processed and remove it from the queue.\n\n"
      "Items can be acked in any order and from any thread. Acking an item twice is harmless.\n\n"
      "The ack survives a process crash immediately. It reaches the disk within `ack_linger`\n"
      "seconds, unless the durability policy is \"none\". A power cut before then can cause\n"

@@ -1,6 +1,6 @@
 /* lease.c - Item.extend_lease(). A lease limits how long an item can stay in flight.
  *
- * I1. If extend_lease() raises because the reservation has ended, it marks the Item as settled, so
+ * I1. If extend_lease() raises because the reservation has ended, it flags the Item as settled, so
  *     an enclosing `with item:` block does not try to ack it.
  * I2. A delivery has "lost its lease" if the lease expired and the item was then redelivered or
  *     moved. Settling such a delivery only logs a warning. It does not raise, because even correct

@@ -198,7 +198,7 @@ static void settle_add(struct reserved_object *self, struct settling *settling, 
 }
 
 /* Passes every item that has not been acked or nacked individually to settle_add(). The caller must
- * then call settle_gathered() and mark the batch as settled. */
+ * then call settle_gathered() and flag the batch as settled. */
 static void settle_all(struct reserved_object *self, struct settling *settling)
 {
     if (!self->settled)
@@ -623,7 +623,7 @@ static PyMethodDef reserved_methods[] = {
     {"ack", (PyCFunction)(void (*)(void))reserved_ack, METH_VARARGS | METH_KEYWORDS,
      "ack($self, /, which=None, *, durable=False)\n"
      "--\n\n"
-     "Mark items as processed and remove them from the queue.\n\n"
+     "Acknowledge items as processed and remove them from the queue.\n\n"
      "Args:\n"
      "    which: A position in the batch, a slice, or an iterable of positions. None selects\n"
      "        all items that have not been acked or nacked.\n"
