@@ -1,12 +1,13 @@
 """The delivery attempts of the items in a StoreQueue.
 
-An attempt is stored before the application receives the item. It is called "confirmed" if the item
+An attempt is stored before the application receives the item. It is called "attributed" if the item
 itself is to blame for its failure. That is normally the case when the item is nacked or its lease
-expires. An item's last attempt is also confirmed in advance if no other item is in flight, because
+expires. An item's last attempt is also attributed in advance if no other item is in flight, because
 no other item could then cause a crash.
 
-If the consumer crashes during any other attempt, the attempt stays unconfirmed (see ready.py). An
-item that reaches `max_attempts` with an unconfirmed attempt is called a suspect (see isolation.py).
+If the consumer crashes during any other attempt, the attempt stays unattributed (see ready.py). An
+item that reaches `max_attempts` with an unattributed attempt is called a suspect (see
+isolation.py).
 """
 
 from __future__ import annotations
@@ -23,13 +24,13 @@ from mpqueue.stores.entry import ATTEMPTS, ITEMS, Entry, key_of, scan
 SEPARATE_FROM = 3  # From this attempt on, items that fail together get different delays.
 # This bit is set in a stored attempt count if a failure of the latest attempt cannot be blamed on
 # the item, as when the consumer crashes with several items in flight.
-_UNCONFIRMED = 1 << 31
+_UNATTRIBUTED = 1 << 31
 
 
 def load(queue: stores.StoreQueue[Any]) -> tuple[dict[int, int], set[int]]:
-    """Return the stored attempt counts by sequence number, and the set of unconfirmed items.
+    """Return the stored attempt counts by sequence number, and the set of unattributed items.
 
-    An item is unconfirmed if it is not known to have caused the failure of its latest attempt.
+    An item is unattributed if it is not known to have caused the failure of its latest attempt.
     """
     values = scan(queue.store, ATTEMPTS) if queue._prefix == ITEMS else ()
     words = {seq: int.from_bytes(value, "little") for seq, value in values}
@@ -38,8 +39,8 @@ def load(queue: stores.StoreQueue[Any]) -> tuple[dict[int, int], set[int]]:
     if orphans := {seq for seq in words if queue.store.get(key_of(ITEMS, seq)) is None}:
         queue.store.commit([(key_of(ATTEMPTS, seq), None) for seq in orphans], False)
         words = {seq: word for seq, word in words.items() if seq not in orphans}
-    counts = {seq: word & ~_UNCONFIRMED for seq, word in words.items()}
-    return counts, {seq for seq, word in words.items() if word & _UNCONFIRMED}
+    counts = {seq: word & ~_UNATTRIBUTED for seq, word in words.items()}
+    return counts, {seq for seq, word in words.items() if word & _UNATTRIBUTED}
 
 
 def count_of(queue: stores.StoreQueue[Any], seq: int, entry: Entry) -> int:
@@ -58,7 +59,7 @@ def writes(queue: stores.StoreQueue[Any], seqs: Iterable[int]) -> list[Op]:
     """
     ops: list[Op] = []
     for seq in seqs if queue._prefix == ITEMS else ():
-        word = queue._counts[seq] | (_UNCONFIRMED if seq in queue._unconfirmed else 0)
+        word = queue._counts[seq] | (_UNATTRIBUTED if seq in queue._unattributed else 0)
         ops.append((key_of(ATTEMPTS, seq), word.to_bytes(4, "little")))
     return ops
 

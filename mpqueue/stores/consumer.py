@@ -219,7 +219,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         entry = entries.unpack(value)
         delivery.size = len(entry.body)
         before = attempts.count_of(queue, seq, entry)
-        if seq in queue._unconfirmed:
+        if seq in queue._unattributed:
             if self._must_wait(seq, before, deliver):
                 return None
         elif attempts.exhausted(queue, before):
@@ -258,7 +258,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                     self._returned.let_others_go_first(queue._written)
                     self._return(seq)
                 elif deliver and count >= attempts.SEPARATE_FROM and len(self._in_flight) > 1:
-                    self._set_confirmed(seq, True)
+                    self._set_attributed(seq, True)
                     self._separate(seq, count)
                 else:
                     return False
@@ -327,13 +327,13 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         queue, seqs = self.queue, [item.seq for item in items]
         joined = self._in_flight.get(self._sole_seq)
         if joined is not None and not joined.committing and self._sole_seq not in seqs:
-            queue._unconfirmed.add(self._sole_seq)
+            queue._unattributed.add(self._sole_seq)
             seqs.append(self._sole_seq)
         self._sole_seq = 0
         for item in items:
             if attempts.exhausted(queue, item.attempts) and len(self._in_flight) == 1:
                 self._sole_seq = item.seq
-            self._set_confirmed(item.seq, self._sole_seq == item.seq)
+            self._set_attributed(item.seq, self._sole_seq == item.seq)
         self._unstored.difference_update(seqs)
         return attempts.writes(queue, seqs)
 

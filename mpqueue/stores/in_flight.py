@@ -347,7 +347,7 @@ class InFlight(Generic[T]):
     def _refund(self, seq: int) -> None:
         """Stop counting an item's current delivery as an attempt. The caller holds the lock."""
         self.queue._counts[seq] = self._in_flight[seq].attempts - 1
-        self._set_confirmed(seq, not attempts.exhausted(self.queue, self.queue._counts[seq]))
+        self._set_attributed(seq, not attempts.exhausted(self.queue, self.queue._counts[seq]))
 
     def _fail(self, seq: int, cause_known: bool = True) -> None:
         """Record that the attempt of an item in flight has failed. The caller holds the lock.
@@ -363,8 +363,8 @@ class InFlight(Generic[T]):
         """
         queue, count = self.queue, self._in_flight[seq].attempts
         if count and (cause_known or not attempts.exhausted(queue, count)):
-            self._set_confirmed(seq, True)
-        elif count and seq in queue._unconfirmed:
+            self._set_attributed(seq, True)
+        elif count and seq in queue._unattributed:
             self._isolation.period_began = 0.0
         if attempts.failed_repeatedly(queue, count):
             self._let_others_go_first()
@@ -377,13 +377,13 @@ class InFlight(Generic[T]):
         end = min(self._read_seq + OTHERS_PER_FAILURE, self.queue._written)
         self._returned.let_others_go_first(end)
 
-    def _set_confirmed(self, seq: int, confirmed: bool) -> None:
+    def _set_attributed(self, seq: int, attributed: bool) -> None:
         """Record whether a failure of an item's latest attempt is attributed to the item itself.
 
         The change is made in memory and is stored later. The caller holds the lock.
         """
-        if confirmed:
-            self.queue._unconfirmed.discard(seq)
+        if attributed:
+            self.queue._unattributed.discard(seq)
         else:
-            self.queue._unconfirmed.add(seq)
+            self.queue._unattributed.add(seq)
         self._unstored.add(seq)

@@ -213,7 +213,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         self._committing = threading.RLock()
         self._waiting: list[Put] = []
         self._consumer_ref: Callable[[], StoreConsumer[T] | None] = lambda: None
-        self._counts, self._unconfirmed = attempts.load(self)
+        self._counts, self._unattributed = attempts.load(self)
         self._next = entries.last_seq(self.store, prefix) + 1
         if prefix == ITEMS:  # Do not reuse a sequence number that a deduplication key refers to.
             self._next = max(self._next, entries.last_seq(self.store, KEYS) + 1)

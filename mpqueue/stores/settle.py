@@ -169,7 +169,7 @@ class SettleMixin(InFlight[T], Generic[T]):
                     queue._depth -= 1
                     queue._counters["acked_items"] += 1
                 queue._counts.pop(seq, None)
-                queue._unconfirmed.discard(seq)
+                queue._unattributed.discard(seq)
                 queue._delays.discard(seq)
                 self._expired.pop(seq, None)
                 self._failures.pop(seq, None)
@@ -273,7 +273,7 @@ class SettleMixin(InFlight[T], Generic[T]):
     def _retire_if_exhausted(self, item: StoreItem[T]) -> None:
         """Dead-letter a failed item if it has no attempts left and is to blame for its failure."""
         queue = self.queue
-        if not attempts.exhausted(queue, item.attempts) or item.seq in queue._unconfirmed:
+        if not attempts.exhausted(queue, item.attempts) or item.seq in queue._unattributed:
             return
         # Forget the deduplication key now, so that the item can be put again even if the
         # dead-lettering below fails or is left to another thread.

@@ -3,7 +3,7 @@
  * The first attempt of an ordinary item is stored in the attempts table of the control file, which
  * leaves its frame unchanged. Later attempts are stored in a mark, which also survives a reboot.
  *
- * An attempt is confirmed if its failure is attributed to the item itself, and not to another item.
+ * An attempt is "attributed" if the item itself, and not another item, is to blame for its failure.
  * That is so in each of these cases:
  * - The item was nacked, and the nack did not report a failure of several items at once.
  * - Its lease expired, and no other lease expired at the same time.
@@ -11,7 +11,7 @@
  * - The item has attempts left, and its delivery ended without a crash or a failure of the
  *   consumer. Blame does not matter then, because the item is retried in any case.
  *
- * If the consumer dies with several items in flight, their attempts remain unconfirmed (see
+ * If the consumer dies with several items in flight, their attempts remain unattributed (see
  * ack/fairness.c and retry/isolation.c).
  *
  * I1. An attempt is stored before the application receives the item, so it is counted even if the
@@ -49,15 +49,15 @@ void mpq_attempts_read(const struct mpq_queue *queue, struct mpq_scan_result *ou
     if (out->marked) {
         const struct mpq_mark mark = mpq_mark_decode(out->frame.header.state);
         out->attempts = mark.attempts;
-        out->confirmed = mark.confirmed;
+        out->attributed = mark.attributed;
     } else {
         const uint64_t word = mpq_attempts_word(queue, out->frame.header.seq);
         out->attempts = (uint16_t)word;
-        out->confirmed = (word & MPQ_ATTEMPTS_CONFIRMED) != 0;
+        out->attributed = (word & MPQ_ATTEMPTS_ATTRIBUTED) != 0;
     }
     if (out->attempts == 0 && out->frame.header.ext_length != 0) {
         out->attempts = mpq_attempts_inherited(out);
-        out->confirmed |= out->attempts != 0;
+        out->attributed |= out->attempts != 0;
     }
 }
 
@@ -76,14 +76,14 @@ mpq_status mpq_entry_mark(struct mpq_consumer *consumer, struct mpq_entry *entry
                        entry->position + (entry->extent >> 5));
         consumer->cursor_dirty = true;
         /* An item must not be dead-lettered for a failure that another item may have caused. A mark
-         * with a due time cannot record that doubt, because it always counts as confirmed. Store a
+         * with a due time cannot record that doubt, because it always counts as attributed. Store a
          * count below max_attempts instead, so that the next consumer retries the item. */
         const uint32_t limit = mpq_attempts_limit(consumer);
-        if (!entry->confirmed && limit != 0)
+        if (!entry->attributed && limit != 0)
             attempts = (uint16_t)mpq_min64(attempts, limit - 1);
     }
     mpq_held_write(consumer, entry->position,
-                   mpq_mark_held(attempts, entry->confirmed || due != 0, due));
+                   mpq_mark_held(attempts, entry->attributed || due != 0, due));
     entry->marked = true;
     return MPQ_OK;
 }
@@ -105,7 +105,7 @@ void mpq_attempts_save(struct mpq_consumer *consumer, const struct mpq_entry *en
     atomic_signal_fence(memory_order_seq_cst);
     mpq_store(*saved_word(consumer, entry->seq),
               MPQ_ATTEMPTS_TAG(entry->seq) | entry->attempts |
-                  (entry->confirmed ? MPQ_ATTEMPTS_CONFIRMED : 0));
+                  (entry->attributed ? MPQ_ATTEMPTS_ATTRIBUTED : 0));
     atomic_signal_fence(memory_order_seq_cst);
 }
 
@@ -115,7 +115,7 @@ void mpq_attempts_restore(struct mpq_consumer *consumer, struct mpq_frame *heade
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint64_t word =
         mpq_attempts_decode(mpq_load(*saved_word(consumer, header->seq)), header->seq);
-    header->state = mpq_mark_held((uint16_t)word, (word & MPQ_ATTEMPTS_CONFIRMED) != 0, 0);
+    header->state = mpq_mark_held((uint16_t)word, (word & MPQ_ATTEMPTS_ATTRIBUTED) != 0, 0);
     mpq_held_write(consumer, position, header->state);
 }
 
@@ -138,7 +138,7 @@ static void end_sole_delivery(struct mpq_consumer *consumer)
     const bool in_flight = entry->seq == consumer->sole_seq && entry->state == MPQ_ENTRY_IN_FLIGHT;
     consumer->sole_seq = 0;
     if (in_flight) {
-        entry->confirmed = false;
+        entry->attributed = false;
         mpq_entry_store(consumer, entry);
     }
 }
@@ -151,9 +151,9 @@ void mpq_attempts_increment(struct mpq_consumer *consumer, struct mpq_entry *ent
     if (entry->attempts < UINT16_MAX)
         entry->attempts++;
     entry->uncounted = false;
-    entry->confirmed =
+    entry->attributed =
         mpq_attempts_exhausted(consumer, entry->attempts) && consumer->in_flight == 1;
-    if (entry->confirmed)
+    if (entry->attributed)
         consumer->sole_seq = entry->seq;
     mpq_entry_store(consumer, entry);
 }
@@ -174,7 +174,7 @@ void mpq_attempts_refund(struct mpq_entry *entry)
     entry->uncounted = true;
 }
 
-void mpq_attempts_confirm_on_close(struct mpq_consumer *consumer)
+void mpq_attempts_attribute_on_close(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     if (consumer->in_flight == 0 || consumer->failed)
@@ -183,7 +183,7 @@ void mpq_attempts_confirm_on_close(struct mpq_consumer *consumer)
          entry = mpq_entry_next(consumer, entry->seq + 1, true))
         if (entry->state == MPQ_ENTRY_IN_FLIGHT && !entry->uncounted &&
             !mpq_attempts_exhausted(consumer, entry->attempts)) {
-            entry->confirmed = true;
+            entry->attributed = true;
             mpq_entry_store(consumer, entry);
         }
 }

@@ -7,12 +7,12 @@
 #include "ack/reread.h"
 
 /* Decodes an element of the shared table of attempt counts. Returns the count in the low 16 bits,
- * together with the MPQ_ATTEMPTS_CONFIRMED flag. Returns 0 if the element describes an item other
+ * together with the MPQ_ATTEMPTS_ATTRIBUTED flag. Returns 0 if the element describes an item other
  * than `seq`. */
 static inline uint64_t mpq_attempts_decode(uint64_t word, uint64_t seq)
 {
     word ^= MPQ_ATTEMPTS_TAG(seq);
-    return (word & ~(MPQ_ATTEMPTS_CONFIRMED | UINT16_MAX)) == 0 ? word : 0;
+    return (word & ~(MPQ_ATTEMPTS_ATTRIBUTED | UINT16_MAX)) == 0 ? word : 0;
 }
 
 static inline uint64_t mpq_attempts_word(const struct mpq_queue *queue, uint64_t seq)
@@ -35,7 +35,7 @@ void mpq_attempts_restore(struct mpq_consumer *consumer, struct mpq_frame *heade
 uint16_t mpq_attempts_inherited(const struct mpq_scan_result *out);
 
 /* Loads the stored attempt count of an item that this consumer reads for the first time. Also sets
- * out->confirmed if no other item can have caused the item's last failure. */
+ * out->attributed if no other item can have caused the item's last failure. */
 void mpq_attempts_read(const struct mpq_queue *queue, struct mpq_scan_result *out);
 
 /* Counts the delivery of an in-flight item as an attempt. */
@@ -50,13 +50,13 @@ void mpq_attempts_defer(struct mpq_consumer *consumer);
  * then save the count with mpq_entry_store(). */
 void mpq_attempts_refund(struct mpq_entry *entry);
 
-/* Called when the consumer closes. Confirms the attempts of the items in flight, so that the next
+/* Called when the consumer closes. Attributes the attempts of the items in flight, so that the next
  * consumer does not treat the close as a crash. Does nothing after mpq_consumer_set_failed().
  *
  * Two kinds of delivery are left unchanged: one that was not counted as an attempt, and an item's
- * last allowed attempt. Confirming a last attempt would make the item a dead letter, although
+ * last allowed attempt. Attributing a last attempt would make the item a dead letter, although
  * another item may have caused the close. */
-void mpq_attempts_confirm_on_close(struct mpq_consumer *consumer);
+void mpq_attempts_attribute_on_close(struct mpq_consumer *consumer);
 
 /* Stores an item's attempt count and retry time where the next consumer will find them. An ordinary
  * first attempt is recorded in shared memory. Anything else is written into the item's header. If

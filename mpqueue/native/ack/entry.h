@@ -31,7 +31,7 @@ struct mpq_entry {
     bool uncounted : 1; /* This delivery has not been counted as an attempt yet. */
     bool prefetched : 1; /* The item is reserved, but the application has not received it yet. */
     /* If the latest attempt failed, no other item can have been the cause. See attempts.c. */
-    bool confirmed : 1;
+    bool attributed : 1;
     /* The item's stored header contains its attempt count and retry time, and must be rewritten
      * when either changes. */
     bool marked : 1;

@@ -75,7 +75,7 @@ uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_sc
     if (!failed_repeatedly(consumer, item->attempts) ||
         mpq_attempts_exhausted(consumer, item->attempts))
         return 0;
-    if (item->confirmed) {
+    if (item->attributed) {
         const uint64_t due = mpq_frame_due(item->segment, item->offset, header);
         /* The item was nacked or released without a retry delay, so it keeps its place. */
         if (due == 0)

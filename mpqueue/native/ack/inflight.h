@@ -9,9 +9,9 @@
  * - mark: the state of a held or retried item, stored in its frame. See log/mark.h.
  * - detached segment: a segment below the window start that remains because it has held items.
  * - consumer record: the window start and the totals, as committed to the control file. See ack.c.
- * - confirmed attempt: an attempt whose failure cannot be the fault of another item. See
+ * - attributed attempt: an attempt whose failure cannot be the fault of another item. See
  *   attempts.c.
- * - suspect: an item that reached max_attempts with an unconfirmed attempt. See retry/isolation.c.
+ * - suspect: an item that reached max_attempts with an unattributed attempt. See retry/isolation.c.
  * - ordered consumer: a consumer that has called mpq_keep_order(), as the forwarder does.
  * - token: a number that identifies one delivery of an item.
  * - in flight: the state of an item from its delivery until it is settled, returns to the queue or

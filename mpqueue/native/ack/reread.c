@@ -87,7 +87,7 @@ mpq_status mpq_entry_read_frame(struct mpq_consumer *consumer, const struct mpq_
         return error->status;
     out->offset = MPQ_POSITION_OFF(entry->position);
     out->attempts = entry->attempts;
-    out->confirmed = entry->confirmed;
+    out->attributed = entry->attributed;
     out->marked = entry->marked;
     return out->segment != NULL &&
                    mpq_frame_read(consumer->queue, out->segment, out->offset, entry->seq,

@@ -11,7 +11,7 @@ struct mpq_scan_result {
     uint64_t offset;
     struct mpq_frame_info frame;
     uint16_t attempts; /* deliveries so far */
-    bool confirmed, marked; /* see the fields of the same names in struct mpq_entry */
+    bool attributed, marked; /* see the fields of the same names in struct mpq_entry */
     mpq_status status; /* why the scan stopped */
 };
 
@@ -28,7 +28,7 @@ static inline struct mpq_entry mpq_entry_from_frame(const struct mpq_scan_result
                               .extent = (uint32_t)mpq_min64(frame->frame.extent, UINT32_MAX),
                               .attempts = frame->attempts,
                               .state = state & 7u,
-                              .confirmed = frame->confirmed,
+                              .attributed = frame->attributed,
                               .marked = frame->marked,
                               .copied = copied};
 }

@@ -186,7 +186,7 @@ mpq_status mpq_consumer_open(struct mpq_queue *queue, const struct mpq_call *cal
 static mpq_status commit_on_close(struct mpq_consumer *consumer)
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, NULL);
-    mpq_attempts_confirm_on_close(consumer);
+    mpq_attempts_attribute_on_close(consumer);
     mpq_commit_held_loss(consumer);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;

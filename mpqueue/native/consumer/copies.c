@@ -157,7 +157,7 @@ static bool delay_originals(struct mpq_consumer *consumer, struct delayed_copies
         mpq_heap_remove(&consumer->ready, entry);
         mpq_delay_begin(consumer, entry, copy->deadline);
         entry->attempts = (uint16_t)mpq_max64(entry->attempts, copy->attempts);
-        entry->confirmed = true;
+        entry->attributed = true;
         mpq_entry_store(consumer, entry);
     }
     return true;

@@ -163,7 +163,7 @@ static enum step step_frame(struct mpq_consumer *consumer, struct mpq_scan_resul
     if (MPQ_UNLIKELY(mpq_window_make_room(consumer, header->seq, error) != MPQ_OK))
         return stop(out, error->status);
     out->attempts = 0;
-    out->confirmed = out->marked = false;
+    out->attributed = out->marked = false;
     if (out->frame.code == MPQ_GAP)
         return resolve_gap(consumer, out);
     if (out->frame.code == MPQ_CLAIMED) {

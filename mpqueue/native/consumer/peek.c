@@ -35,7 +35,7 @@ static struct mpq_entry *ready_after(struct mpq_consumer *consumer, const struct
 
 static bool awaits_dead_letter(const struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
-    return entry->confirmed && mpq_attempts_exhausted(consumer, entry->attempts);
+    return entry->attributed && mpq_attempts_exhausted(consumer, entry->attempts);
 }
 
 /* Advances the scan until the next `count` items to be delivered are in the ready heap. Returns

@@ -174,14 +174,14 @@ static mpq_status next_with_attempts_left(struct mpq_consumer *consumer, struct 
     isolation->waiting = false;
     for (;;) {
         mpq_status status = next_candidate(consumer, range, out, error);
-        if (status != MPQ_OK || (consumer->peeking && !out->confirmed) ||
+        if (status != MPQ_OK || (consumer->peeking && !out->attributed) ||
             !(mpq_attempts_exhausted(consumer, out->attempts) ||
               mpq_isolation_excludes(consumer, out)))
             return status;
         struct mpq_entry *entry = mpq_ready_entry(consumer, out);
         if (entry == NULL)
             return mpq_fail_memory(consumer, error);
-        if (!entry->confirmed) {
+        if (!entry->attributed) {
             status = mpq_isolate(consumer, entry, error);
             mpq_isolation_set_blocking(consumer, status == MPQ_EMPTY);
             if (status != MPQ_AGAIN)

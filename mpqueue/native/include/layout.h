@@ -77,11 +77,11 @@
 #define MPQ_MARK_DELAYED 0x3Cu
 #define MPQ_MARK_HELD 0x5Au
 #define MPQ_MARK_RESOLVED 0x69u
-/* The due time field of a HELD mark also records whether the item's last attempt is confirmed,
+/* The due time field of a HELD mark also records whether the item's last attempt is attributed,
  * which means that no other item can have caused it to fail (see ack/attempts.c). The values are:
- * - 0: no due time, and not confirmed.
- * - 1: no due time, and confirmed.
- * - 2 or more: confirmed, and due at that many units of 2^26 ns (67 ms) since 1970, rounded up. */
+ * - 0: no due time, and not attributed.
+ * - 1: no due time, and attributed.
+ * - 2 or more: attributed, and due at that many units of 2^26 ns (67 ms) since 1970, rounded up. */
 #define MPQ_MARK_DUE_SHIFT 26
 /* The state of the first frame of a hole. A hole is a series of resolved frames whose disk blocks
  * were freed by trimming the segment. The rest of the state word holds 4 check bits and the size of
@@ -524,9 +524,9 @@ struct mpq_window_word {
  * - Bits 0 to 15 are the number of attempts.
  * - Bits 16 to 62 are the low bits of the item's sequence number. If they do not match, the word
  *   was left by an earlier item, and the number of attempts is taken to be 0.
- * - Bit 63 is set if the last attempt is confirmed, which means that no other item can have caused
+ * - Bit 63 is set if the last attempt is attributed, which means that no other item can have caused
  *   it to fail (see ack/attempts.c). */
-#define MPQ_ATTEMPTS_CONFIRMED (1ULL << 63)
+#define MPQ_ATTEMPTS_ATTRIBUTED (1ULL << 63)
 #define MPQ_ATTEMPTS_TAG(seq) (((seq) & ((1ULL << 47) - 1)) << 16)
 
 /* The number of buckets in the histogram of flush durations. The upper bound of the first bucket is

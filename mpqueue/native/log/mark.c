@@ -49,17 +49,17 @@ struct mpq_mark mpq_mark_decode(uint64_t state)
     }
     const uint64_t units = payload >> ATTEMPTS_BITS;
     mark.attempts = (uint16_t)payload;
-    mark.confirmed = units != 0;
+    mark.attributed = units != 0;
     mark.due = units > 1 ? units << MPQ_MARK_DUE_SHIFT : 0;
     return mark;
 }
 
-uint64_t mpq_mark_held(uint16_t attempts, bool confirmed, uint64_t due)
+uint64_t mpq_mark_held(uint16_t attempts, bool attributed, uint64_t due)
 {
     /* Round the due time up to a whole unit. An exact multiple stays unchanged, so that decoding a
      * mark and encoding it again does not postpone the item. */
     const uint64_t rounded = due == 0 ? 1 : ((due - 1) >> MPQ_MARK_DUE_SHIFT) + 1;
-    const uint64_t units = confirmed ? mpq_min64(rounded, DUE_MAX) : 0;
+    const uint64_t units = attributed ? mpq_min64(rounded, DUE_MAX) : 0;
     return encode(MPQ_MARK_HELD, units << ATTEMPTS_BITS | attempts);
 }
 

@@ -7,7 +7,7 @@
 
 struct mpq_mark {
     bool present; /* The state word is a mark. If not, the other fields are 0. */
-    bool confirmed; /* no other item can have caused the last failure; see ack/attempts.c */
+    bool attributed; /* no other item can have caused the last failure; see ack/attempts.c */
     uint16_t attempts;
     uint64_t due; /* due time of a retry, in ns since 1970, or 0 */
     uint64_t number; /* the serial number of a resolved mark (see ack/held.c), or 0 */
@@ -18,8 +18,8 @@ unsigned mpq_mark_code(uint64_t state);
 struct mpq_mark mpq_mark_decode(uint64_t state);
 
 /* Return the mark of a held item and of a resolved item, respectively. The due time of a retry,
- * `due`, is stored only if `confirmed` is true. */
-uint64_t mpq_mark_held(uint16_t attempts, bool confirmed, uint64_t due);
+ * `due`, is stored only if `attributed` is true. */
+uint64_t mpq_mark_held(uint16_t attempts, bool attributed, uint64_t due);
 uint64_t mpq_mark_resolved(uint64_t number);
 
 /* Returns true if the frame's state word shows that its item is held (unresolved). Use this only

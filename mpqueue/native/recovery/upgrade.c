@@ -113,12 +113,12 @@ static mpq_status load_control(struct mpq_rebuild_state *r, const char *boot_id,
         status = mpq_fail_errno(error, "%s: cannot read the control file", queue->path);
     } else if (record != NULL) {
         update_slot(r, &old, record);
-        /* Clear the MPQ_ATTEMPTS_CONFIRMED bit, which had another meaning in format 1. It now means
-         * that no other item can have caused the failure. That is not known for these attempts,
-         * because the consumer may have crashed with several items in flight. The caller sets the
-         * bit again for the attempts that the cursor lists. */
+        /* Clear the MPQ_ATTEMPTS_ATTRIBUTED bit, which had another meaning in format 1. It now
+         * means that no other item can have caused the failure. That is not known for these
+         * attempts, because the consumer may have crashed with several items in flight. The caller
+         * sets the bit again for the attempts that the cursor lists. */
         for (uint64_t i = 0; i < items; i++)
-            mpq_store(queue->attempts[i], mpq_load(queue->attempts[i]) & ~MPQ_ATTEMPTS_CONFIRMED);
+            mpq_store(queue->attempts[i], mpq_load(queue->attempts[i]) & ~MPQ_ATTEMPTS_ATTRIBUTED);
         r->has_old_attempts = true;
     }
     io->close(io, fd);
@@ -141,7 +141,7 @@ mpq_status mpq_rebuild_load_format_1(struct mpq_rebuild_state *r, const char *bo
         const uint64_t word =
             MPQ_ATTEMPTS_TAG(listed[i].seq) | mpq_min64(listed[i].attempts, UINT16_MAX);
         if (!from_control || mpq_load(*entry) == word)
-            mpq_store(*entry, word | MPQ_ATTEMPTS_CONFIRMED);
+            mpq_store(*entry, word | MPQ_ATTEMPTS_ATTRIBUTED);
         r->has_old_attempts = true;
     }
     return status;
@@ -165,7 +165,7 @@ static bool mark_segment(struct mpq_rebuild_state *r, struct mpq_segment *segmen
         const uint64_t total = (word & UINT16_MAX) + mpq_attempts_inherited(&item);
         mpq_store(*mpq_frame_state((void *)(segment->base + iter.offset)),
                   mpq_mark_held((uint16_t)mpq_min64(total, UINT16_MAX),
-                                (word & MPQ_ATTEMPTS_CONFIRMED) != 0, 0));
+                                (word & MPQ_ATTEMPTS_ATTRIBUTED) != 0, 0));
     }
     return true;
 }

@@ -113,7 +113,7 @@ static void gather(struct mpq_consumer *consumer, const struct mpq_held_segment 
         if (copies->count != 0 && bytes > consumer->queue->segment_size / 16)
             return;
         copies->seqs[copies->count] = entry->seq;
-        copies->limits[copies->count] = entry->confirmed ? 0 : mpq_attempts_limit(consumer);
+        copies->limits[copies->count] = entry->attributed ? 0 : mpq_attempts_limit(consumer);
         copies->deadlines[copies->count] = mpq_heap_rank(&consumer->delays, entry);
         copies->dues[copies->count++] = mpq_delay_due(consumer, entry);
         /* A delivery whose lease has expired can normally still be acked. Clear its token to

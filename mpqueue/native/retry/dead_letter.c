@@ -301,7 +301,7 @@ static mpq_status schedule_if_exhausted(struct mpq_consumer *consumer, uint64_t 
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-    *exhausted = entry != NULL && entry->seq == seq && entry->token == 0 && entry->confirmed &&
+    *exhausted = entry != NULL && entry->seq == seq && entry->token == 0 && entry->attributed &&
                  mpq_attempts_exhausted(consumer, entry->attempts);
     if (*exhausted && entry->state == MPQ_ENTRY_READY)
         (void)mpq_dead_letter_schedule(consumer, entry);
@@ -380,7 +380,7 @@ static bool deliver_instead(struct mpq_consumer *consumer, uint64_t seq)
     if (deliver) {
         struct mpq_entry *entry = mpq_entry_of(consumer, seq);
         entry->state = MPQ_ENTRY_READY;
-        entry->confirmed = false;
+        entry->attributed = false;
         mpq_count_moving(consumer, -1);
         mpq_heap_set(&consumer->ready, entry, seq);
     }

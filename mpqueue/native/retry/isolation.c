@@ -2,7 +2,7 @@
  *
  * If the consumer dies with several items in flight, any one of them may be the cause. The same is
  * true if a batch fails or several leases expire together. A suspect is an item that has reached
- * max_attempts, but whose last attempt is unconfirmed because other items were in flight (see
+ * max_attempts, but whose last attempt is unattributed because other items were in flight (see
  * ack/attempts.c). A suspect is delivered again with no other item in flight, and becomes a dead
  * letter only if it fails while it is still alone.
  *
@@ -83,7 +83,7 @@ void mpq_isolation_set_blocking(struct mpq_consumer *consumer, bool blocking)
 bool mpq_isolation_excludes(struct mpq_consumer *consumer, const struct mpq_scan_result *item)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    return MPQ_UNLIKELY(item->attempts != 0) && !item->confirmed && suspect_excludes(consumer);
+    return MPQ_UNLIKELY(item->attempts != 0) && !item->attributed && suspect_excludes(consumer);
 }
 
 static uint64_t time_limit(const struct mpq_consumer *consumer, const struct mpq_entry *entry)

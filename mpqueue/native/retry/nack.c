@@ -62,7 +62,7 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
     const uint64_t rank = mpq_ready_rank(consumer, entry);
     if (!count_attempt)
         mpq_attempts_refund(entry);
-    /* Set `confirmed`, which attributes the latest failure to this item rather than to another one
+    /* Set `attributed`, which blames the latest failure on this item rather than on another one
      * (see ack/attempts.c). There are two exceptions:
      * - This was the last allowed attempt, and another item may have caused the failure. The flag
      *   keeps its value, which is true only if the item was alone in flight. If it was not, the
@@ -70,8 +70,8 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
      * - The item is a suspect, and this delivery does not count as an attempt. The flag
      *   is cleared, so the item remains a suspect. */
     if (!exhausted || cause != MPQ_CAUSE_UNKNOWN)
-        entry->confirmed = !entry->uncounted || !mpq_attempts_exhausted(consumer, entry->attempts);
-    else if (!entry->confirmed)
+        entry->attributed = !entry->uncounted || !mpq_attempts_exhausted(consumer, entry->attempts);
+    else if (!entry->attributed)
         /* This item must now be retried alone, so restart the time allowed for such retries. */
         consumer->isolation.period_began_ns = 0;
     if (count_attempt)
@@ -128,7 +128,7 @@ bool mpq_separate(struct mpq_consumer *consumer, struct mpq_entry *entry)
         return false;
     mpq_heap_remove(&consumer->ready, entry);
     /* The item's header can store a retry time only if this flag is set (see mpq_mark_held()). */
-    entry->confirmed = true;
+    entry->attributed = true;
     mpq_delay_begin(consumer, entry, mpq_deadline_after(consumer, delay_ns));
     mpq_entry_store(consumer, entry);
     finish(consumer);

@@ -23,7 +23,7 @@ static void check_errors(uint64_t state, uint64_t committed_mark_number, bool he
     for (unsigned bit = 0; bit < 64; bit++) {
         const uint64_t corrupt = state ^ 1ULL << bit;
         const struct mpq_mark mark = mpq_mark_decode(corrupt), want = bit < 8 ? intact : cleared;
-        CHECK(mark.present && mark.confirmed == want.confirmed && mark.attempts == want.attempts);
+        CHECK(mark.present && mark.attributed == want.attributed && mark.attempts == want.attempts);
         CHECK(mark.due == want.due && mark.number == want.number);
         CHECK_EQ(mpq_mark_is_held(corrupt, committed_mark_number), held);
         CHECK_EQ(mpq_state_decode(corrupt), MPQ_READY);
@@ -35,12 +35,12 @@ static void marks_keep_their_values_and_their_meaning(void)
     for (int round = 0; round < 1000; round++) {
         const uint16_t attempts = (uint16_t)random_bits(16);
         const uint64_t due = round % 3 == 0 ? 0 : DUE_UNIT + random_bits(61);
-        const bool confirmed = round % 2 == 0;
-        const uint64_t state = mpq_mark_held(attempts, confirmed, due);
+        const bool attributed = round % 2 == 0;
+        const uint64_t state = mpq_mark_held(attempts, attributed, due);
         const struct mpq_mark mark = mpq_mark_decode(state);
-        CHECK(mark.attempts == attempts && mark.confirmed == confirmed && mark.number == 0);
-        CHECK(confirmed && due != 0 ? mark.due - due < DUE_UNIT : mark.due == 0);
-        CHECK_EQ(mpq_mark_held(attempts, confirmed, mark.due), state);
+        CHECK(mark.attempts == attempts && mark.attributed == attributed && mark.number == 0);
+        CHECK(attributed && due != 0 ? mark.due - due < DUE_UNIT : mark.due == 0);
+        CHECK_EQ(mpq_mark_held(attempts, attributed, mark.due), state);
         check_errors(state, random_bits(52), true);
         check_errors(MPQ_STATE(random_bits(56), MPQ_MARK_DELAYED), random_bits(52), true);
         const uint64_t number = 1 + random_bits(51);
