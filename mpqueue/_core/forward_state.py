@@ -228,7 +228,7 @@ class StateFile:
             self.notes = notes
 
     def set_questions(self, questions: frozenset[int]) -> None:
-        """Replace the problems that await the operator's choice. The next `save()` writes them."""
+        """Set the hashes of the problems that require --acked. The next `save()` writes them."""
         if questions != self.questions:
             self._pending.append(_questions_entry(questions) + _bases_entry(self.bases))
             self.questions = questions

@@ -23,7 +23,7 @@ Every decision of the forwarder follows from this invariant:
 
 Rolling the queue's disk back to a snapshot breaks the invariant, because the ledger regains the
 records that were lost or dead-lettered since then. The queue cannot distinguish this from a power
-cut, so the sink keeps the evidence. See `Omissions`.
+cut, so the sink lists those records. See `Omissions`.
 """
 
 from __future__ import annotations

@@ -168,7 +168,7 @@ class LinesFile:
     def _verify(self, position: Offset | None) -> None:
         """If the files may have been restored, check that they have all items up to `position`.
 
-        If items are absent, apply the operator's choice, or raise SinkRefused if there is none.
+        If items are absent, apply --acked, or raise SinkRefused if it was not given.
         Then update the receipt.
         """
         skipped, identity = divmod(self.receipt, _IDENTITIES)

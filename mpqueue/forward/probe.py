@@ -1,7 +1,8 @@
 """Compare a sink with the list of sent items. `mpqueue.forward.reconcile` acts on the result.
 
-A position is an offset (epoch and sequence number) packed into one integer. A receipt is a value
-that the sink returns for its last record, and uses later to detect that it has lost data.
+A probe opens the sink and validates its offset. A position is an offset (epoch and sequence number)
+packed into one integer. A receipt is a value that the sink returns for its last record, and uses
+later to detect that it has lost data.
 
 A base is a range of early records that count as sent, although the sink does not store them under
 this queue's UUID and name. If this queue was restored from a backup, the original queue sent them
@@ -482,7 +483,7 @@ class Prober:
         return missing + sum(span.records for span in unrecorded)
 
     def is_stored(self, offset: Offset) -> bool:
-        """Return whether the item at `offset` was sent, and the sink does not list it as omitted.
+        """Return whether the item at `offset` was sent, and is not in the sink's `Omissions`.
 
         `offset` must not be above the sink offset.
         """

@@ -13,7 +13,7 @@ forwarder acts on it:
   sink is told which lost or dead-lettered items the batch omits.
 - After each write, it records the confirmation. Only then may the items be acked.
 
-`mpqueue.forward.probe` defines the terms position, receipt and base.
+`mpqueue.forward.probe` defines the terms probe, position, receipt, base and question.
 """
 
 from __future__ import annotations
@@ -223,8 +223,8 @@ class Reconciler(Prober):
             for position in history.queued_until(self._queue, until, latest):
                 if position <= self.ledger.confirmed and self.ledger.was_sent(position):
                     raise self._never_sent(offset_of(position))
-        # The sink offset normally proves that the sink has that record. An inexact offset does not,
-        # because the sink may have copied it from the forwarder's saved state.
+        # The sink offset normally proves that the sink has that record. Without `_offset_is_exact`,
+        # the sink may have copied the offset from the forwarder's saved state.
         stored = {found.position} if getattr(self._sink, "_offset_is_exact", True) else set()
         for offset in getattr(self._sink, "_read_back", lambda first: ())(offset_of(end + 1)):
             stored.add(position_of(offset))
@@ -403,7 +403,7 @@ class Reconciler(Prober):
 
     @contextmanager
     def saving_evidence(self) -> Iterator[None]:
-        """Save any evidence of a loss that comes with an error, and the question that it asks."""
+        """If the block raises SinkError, save the loss that it reports and any need for --acked."""
         try:
             yield
         except SinkError as error:
@@ -689,9 +689,9 @@ class Reconciler(Prober):
             raise SinkLost(self._describe_loss(change.lost, change.exact))
         file = self._file
         file.apply(change)
-        # An inexact change makes the count of lost items an upper bound, even if the change only
-        # resends records. The sink may reject one of them, which is then counted as lost although
-        # the sink may never have had it.
+        # A change that is not `exact` makes the count of lost items an upper bound, even if the
+        # change only resends records. The sink may reject one of them, which is then counted as
+        # lost although the sink may never have had it.
         self._exact &= change.exact or not (change.lost or change.spans)
         if change.lost:
             self.exact &= self._exact

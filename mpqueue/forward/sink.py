@@ -20,8 +20,8 @@ A sink that cannot store the list either defines neither method or returns None 
 `_load_omissions()`. It may instead define `_read_back(first)`, which yields the offsets of the
 records that the sink still has, starting at `first`.
 
-A call of `Source.acked` normally asks about the records of one UUID and name. A built-in sink whose
-question concerns all of its storage describes that question in its `_problem` attribute.
+A sink calls `Source.acked` to report a possible loss, normally under one UUID and name. If the loss
+concerns all of its storage, a built-in sink describes it in its `_problem` attribute.
 
 The `exec:` sink does not follow these rules. It cannot store an offset, and may receive a batch
 twice.
@@ -79,7 +79,7 @@ class SinkError(MpqueueError):
     # The sink offset, if it is known despite the error, or (0, 0) if the sink has no records. For
     # SinkChanged, it is the offset on the new primary.
     _kept: Offset | None = None
-    # The question that this error asks the operator to answer with --acked, if any.
+    # The problem for which this error requires --acked, if any.
     _problem = ""
 
     def _with_offset(self, offset: Offset | None) -> Self:

@@ -134,7 +134,7 @@ class Inspection:
         trusted = self.control if self.control is not None and self.control.current else None
         self.acks = Acks(trusted, self.cursor)
         self._unreadable = 0
-        self._omitted: list[Frame] = []  # Corrupt or missing items that are not counted yet.
+        self._uncounted: list[Frame] = []  # Corrupt or missing items that are not counted yet.
         self.source = Source(
             directory=self.path,
             meta=self.meta,
@@ -196,7 +196,7 @@ class Inspection:
     @property
     def unreadable(self) -> int:
         """The number of corrupt or missing unresolved items that `items` has skipped so far."""
-        self._count_omitted()
+        self._count_skipped()
         return self._unreadable
 
     def scan(self, *, deep: bool = False, resolved: bool = False) -> Scan:
@@ -256,13 +256,13 @@ class Inspection:
                 seen.append(hash(record.id))
             yield record
         if not self._found_all(len(seen)):
-            self._count_omitted()
+            self._count_skipped()
             yield from self._moved_items(from_seq or 0, seen)
 
     def _found_all(self, found: int) -> bool:
         """Return True if finding this many unresolved items proves that the scan missed none."""
         control = self.source.control
-        return control is not None and found == control.depth and not self._omitted
+        return control is not None and found == control.depth and not self._uncounted
 
     def _moved_items(self, from_seq: int, seen: array[int]) -> Iterator[QueueRecord]:
         """Yield the items that a running consumer moved to the end of the queue during the scan.
@@ -307,7 +307,7 @@ class Inspection:
     def _records(self, scan: Scan, from_seq: int, unacked_only: bool) -> Iterator[QueueRecord]:
         """Yield the intact items that `scan` finds, and remember the corrupt and missing ones."""
         # This loop runs for every item of an export, so it avoids calls in the common case.
-        self._unreadable, self._omitted = 0, []
+        self._unreadable, self._uncounted = 0, []
         acks, new, mask = self.acks, tuple.__new__, layout.MASK64
         unread, counted = acks.unread_from, acks.unmarked_attempts()
         data, base, stop, seed, prefix, prefix_epoch = b"", 0, 0, 0, "", -1
@@ -321,7 +321,7 @@ class Inspection:
                 frame = frame._replace(seq=from_seq, span=seq + span - from_seq)
             if kind != ITEM:
                 if kind in (CORRUPT, LOST, LOST_HELD) and frame.unresolved(acks):
-                    self._omitted.append(frame)
+                    self._uncounted.append(frame)
                 continue
             resolved = seq < unread and acks.resolved(seq, state)
             if resolved and unacked_only:
@@ -337,7 +337,7 @@ class Inspection:
             body_seed = (seed + offset * layout.SEED_OFFSET + seq * layout.SEED_SEQ) & mask
             if offset + size > stop or xxh64(body, body_seed) != _BODY_HASH(data, at)[0]:
                 if not resolved:
-                    self._omitted.append(frame)
+                    self._uncounted.append(frame)
                 continue
             if epoch != prefix_epoch:
                 prefix, prefix_epoch = f"{self.meta.uuid_in(epoch)}:{epoch}:", epoch
@@ -379,13 +379,13 @@ class Inspection:
             return stored + inherited
         return stored or inherited
 
-    def _count_omitted(self) -> None:
+    def _count_skipped(self) -> None:
         """Count the corrupt and missing items found so far that are still unresolved."""
-        if self._omitted:
+        if self._uncounted:
             with Inspection(self.path) as later:
-                for frame in self._omitted:
+                for frame in self._uncounted:
                     self._unreadable += frame.still_unresolved(self.source, later.acks)
-            self._omitted = []
+            self._uncounted = []
 
 
 def inspect(path: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> Inspection:

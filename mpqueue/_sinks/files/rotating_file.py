@@ -149,7 +149,7 @@ class RotatingFile:
         self._end = (0, 0)  # The file's size and the hash of its last 64 bytes, as last saved.
         self._resuming = False  # Whether the file may end with part of an interrupted batch.
         self._turn = 0
-        self._undecided = False  # Whether lines are missing and await the operator's choice.
+        self._undecided = False  # Whether lines are missing, so that --acked is required.
         self._file: descriptors.Descriptor | None = None
         self._inode = self._generation = self._size = 0
         self._tail = b""
@@ -474,7 +474,7 @@ class RotatingFile:
             self._move_back_to_last_entry(self._fd, size, is_copy)
 
     def _check_changes(self) -> None:
-        """Look for lost items, and arrange to rewrite them or ask for the operator's choice."""
+        """Look for lost items, and arrange to rewrite them or to require --acked."""
         self._check_rotated_copy()
         if self._has_gap():
             self._decide(gap=True)
@@ -532,7 +532,7 @@ class RotatingFile:
         """Decide whether lines that are in no file were erased or were rotated to another place.
 
         The module's docstring lists the outcomes. `known_loss` is true if the file was deleted, or
-        if an earlier check found a loss that still awaits the operator's choice.
+        if an earlier check found a loss that still requires --acked.
         """
         if (before := self.position) is None:
             return

@@ -107,7 +107,7 @@ class DeliveryCheck:
             seen.unconfirmed_unread = await self._batch_was_missed(before, now, snapshot, seen)
         if skipping := [each for each in seen.consumers if each.missed and each.main]:
             # A check that postpones its decision updates the receipt, but not the baseline.
-            seen.deferred = bool((before.removed - saved.removed) % REMOVED_MODULUS)
+            seen.postponed = bool((before.removed - saved.removed) % REMOVED_MODULUS)
         if skipping and not seen.removed:
             if snapshot.removed_after != stream.removed:
                 return before  # The next check will classify the concurrent removal.

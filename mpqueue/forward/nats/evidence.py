@@ -1,7 +1,8 @@
 """Classify missing NATS messages as consumed, possibly lost or unverified.
 
-The sink collects the evidence, and `classify()` decides without any I/O. The verdict applies to all
-messages that have disappeared since the previous check, because NATS reports only totals.
+The *evidence* is what the sink observes in one check, and `classify()` decides without any I/O. The
+verdict applies to all messages that have disappeared since the previous check, because NATS reports
+only totals.
 """
 
 from __future__ import annotations
@@ -91,7 +92,7 @@ class Evidence:
     # received them.
     unconfirmed_unread: bool = False
     # Whether a consumer missed messages, and an earlier check postponed its verdict on a removal.
-    deferred: bool = False
+    postponed: bool = False
     earlier_reason: str = ""  # Why an earlier run stopped, if the operator has not yet responded.
     # Describes how the last confirmed message has moved or vanished, if it has.
     displaced: str = ""
@@ -115,7 +116,7 @@ class Evidence:
         """Whether an earlier check saw that readers had removed every confirmed message."""
         saved = Receipt.unpack(self.receipt)
         current = self.receipt > 0 and saved.offset == hash_offset(self.confirmed)
-        return current and not saved.undrained and not self.deferred
+        return current and not saved.undrained and not self.postponed
 
     @property
     def suspect(self) -> bool:

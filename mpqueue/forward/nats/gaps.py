@@ -125,7 +125,7 @@ class GapSearch:
         # removed. Any other stream can have a new gap only if it reports new removals.
         unlisted = undone or self.receipt == NO_EVIDENCE or bool(seen.suspect and seen.displaced)
         in_doubt = seen.suspect or (elected and saved.created and not seen.drained)
-        if not (unlisted or (in_doubt and (changed or seen.deferred))):
+        if not (unlisted or (in_doubt and (changed or seen.postponed))):
             return None
 
         # It is normally enough to read the neighbors of the removed messages. However, resent

@@ -108,7 +108,7 @@ class Receipt(NamedTuple):
         most = max(0, now.seq - self.seq) - count_certain(sent(now.seq, self.seq))
         return Receipt() if self.added and now.added > self.added + most else self
 
-    def count_omitted(
+    def count_never_added(
         self,
         now: Receipt,
         sent: Sent,

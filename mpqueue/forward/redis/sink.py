@@ -303,14 +303,14 @@ class RedisStream:
         trimmed, deleted = removed_until(stream)
         known = before.baseline_for(now, self._sent)
         counted = "entries-added" in stream
-        omitted = known.count_omitted(now, self._sent, self._count_presumed) if counted else 0
-        if counted and not omitted:
+        absent = known.count_never_added(now, self._sent, self._count_presumed) if counted else 0
+        if counted and not absent:
             self._check_inherited(stream, known)
         # --acked resend cannot fill the gap, because Redis accepts no id below the last one.
-        if omitted and self._acked() != "skip":
+        if absent and self._acked() != "skip":
             raise SinkRefused(
                 f"{self._key} has been replaced by a copy or another stream, to which at least "
-                f"{count(omitted, 'acked item', 'were')} never added. {_RECOVERY}"
+                f"{count(absent, 'acked item', 'were')} never added. {_RECOVERY}"
             )
         # If the receipt describes another stream, so does the history.
         history = self._histories[self._key] if known == before else History()
@@ -398,7 +398,7 @@ class RedisStream:
 
         def is_short(later: int) -> bool:
             then = now._replace(seq=end, added=max(0, now.added - later))
-            return known.count_omitted(then, self._sent, self._count_presumed) > 0
+            return known.count_never_added(then, self._sent, self._count_presumed) > 0
 
         if now.seq <= end or not is_short(now.seq - end):
             return
@@ -554,7 +554,7 @@ class RedisStream:
     def _may_be_unread(
         self, stream: dict[str, Any], groups: Any, history: History, checked: int
     ) -> bool:
-        """Return whether a trim has passed a group in a range where the ledger is inexact.
+        """Return whether a trim has passed a group in a range where the ledger is incomplete.
 
         The lower bounds of `_count_lost()` are 0 in such a range, so they do not rule out a loss.
         """
@@ -582,8 +582,8 @@ class RedisStream:
         most = min(stream["length"], self._source.count_possible(max(delivered, trimmed), last))
         ahead = self._sent(max(delivered, trimmed, deleted), last)
         least = stream["length"] if delivered <= trimmed else count_certain(ahead)
-        # Where the ledger is inexact, count the entries instead. That is slow, so do it only if the
-        # group may have skipped entries, or if a restart has invalidated the saved deficit.
+        # Where the ledger is incomplete, count the entries instead. That is slow, so do it only if
+        # the group may have skipped entries, or if a restart has invalidated the saved deficit.
         overtaken = self._checked_position(group) < trimmed
         outdated = self._deficits[self._key][0] != self._term
         due = overtaken or (outdated and delivered - trimmed <= _RECOUNT_MAX)

@@ -236,10 +236,10 @@ def test_a_reboot_does_not_hide_entries_that_a_redis_copy_omits() -> None:
 
     ledger = Ledger()
     ledger.apply(ledger.offer(spans_of([(1, 1), (1, 2), (1, 3), (2, 900), (2, 901)])))
-    assert [Receipt(901, 5).count_omitted(Receipt(3, n), sent) for n in (3, 2)] == [0, 1]
-    assert [Receipt(2, 2).count_omitted(Receipt(901, n), sent) for n in (5, 4)] == [0, 1]
+    assert [Receipt(901, 5).count_never_added(Receipt(3, n), sent) for n in (3, 2)] == [0, 1]
+    assert [Receipt(2, 2).count_never_added(Receipt(901, n), sent) for n in (5, 4)] == [0, 1]
     # An empty stream was given the last id with XSETID, or was simply recreated.
-    assert [Receipt(2, 2).count_omitted(Receipt(seq, 0), sent) for seq in (2, 0)] == [2, 0]
+    assert [Receipt(2, 2).count_never_added(Receipt(seq, 0), sent) for seq in (2, 0)] == [2, 0]
 
 
 @pytest.mark.parametrize("server", ["nats"], indirect=True)

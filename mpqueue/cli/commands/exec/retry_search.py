@@ -68,8 +68,8 @@ class RetrySearch:
 
     def end(self) -> Items:
         """End the search, and return the refused and the untried items in their original order."""
-        held = set(self.refused).union(*self.parts)
-        items = [item for item in self.batch if item in held]
+        remaining = set(self.refused).union(*self.parts)
+        items = [item for item in self.batch if item in remaining]
         self.batch, self.parts, self.refused = (), [], ()
         if items:
             self._refusals[items[0].id] = _SEARCH_AFTER

@@ -144,8 +144,8 @@ class Runner(Supervisor):
 
     def release_prefetched(self) -> None:
         self._probe = None
-        if held := self._search.end():
-            self.deliveries.release(held)
+        if remaining := self._search.end():
+            self.deliveries.release(remaining)
         while self._batches:
             self.deliveries.release(self._batches.popleft())
 
