@@ -53,7 +53,6 @@ class WatchedCoroutine:
             del error  # The traceback refers to this frame, so the variable would form a cycle.
 
     def close(self) -> None:
-        """Close the coroutine."""
         self._report_if_unstarted()
         self._coroutine.close()
 

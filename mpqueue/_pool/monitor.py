@@ -101,7 +101,6 @@ class Monitor:
                 self.write_stderr(data.removesuffix(b"\n") + b"\n")
 
     def write_stderr(self, data: bytes) -> None:
-        """Write `data` to stderr."""
         print(data.decode(errors="replace"), end="", file=sys.stderr, flush=True)
 
     def started(self) -> None:

@@ -211,7 +211,7 @@ def _stop_at_exit(shutdown: Shutdown) -> Iterator[None]:
     """In a daemon thread, make the program's exit request a shutdown and wait for the block to end.
 
     `multiprocessing` joins its child processes at exit, so it would otherwise wait forever for the
-    workers. It runs its finalizers before it joins them.
+    workers. Its finalizers run before that join.
     """
     if not threading.current_thread().daemon:
         yield

@@ -148,7 +148,7 @@ def on_loop_error(loop: Any, context: dict[str, Any]) -> None:
     loop.default_exception_handler(context)
     del errors[count:]  # _on_log_record() may have collected the error while it was logged.
     # Ignore an error that comes from a task or from a job's executor call. completion.finish()
-    # already retrieves those of the running job, so one that is reported here is not part of it.
+    # retrieves the running job's errors of this kind, so this one is not from that job.
     future = context.get("future")
     if not (hasattr(future, "get_coro") or hasattr(future, "_mpqueue_tracked")):
         _collect(context.get("message"), context.get("exception"))

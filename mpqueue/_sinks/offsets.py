@@ -118,9 +118,9 @@ class Sequencer:
         The result can include items that were already sent, which the caller must ack without
         sending them again.
 
-        An item that is not returned is moved to the end of the queue, or dead-lettered if it was
-        rejected earlier. If there is no space for that, the item is postponed, which means that it
-        returns to the queue with a short delay.
+        An item that is left out is moved to the end of the queue, or dead-lettered if it was
+        rejected earlier. If there is no space for that, the item is postponed: it is redelivered
+        after a short delay.
         """
         if self._reasons or self.rejected_up_to:
             items = [item for item in items if not self._retry_rejected(item)]

@@ -69,6 +69,5 @@ class Listener:
                 self.socket.sendto(b"%d" % refuses(data[8:], int.from_bytes(data[:8])), sender)
 
     def close(self) -> None:
-        """Close the socket."""
         if self.socket is not None:
             self.socket.close()

@@ -168,7 +168,7 @@ class LinesFile:
     def _verify(self, position: Offset | None) -> None:
         """If the files may have been restored, check that they have all items up to `position`.
 
-        If items are absent, apply --acked, or raise SinkRefused if it was not given.
+        If items are absent, apply --acked, or raise SinkRefused if that option does not apply.
         Then update the receipt.
         """
         skipped, identity = divmod(self.receipt, _IDENTITIES)

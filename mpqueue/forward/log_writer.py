@@ -15,10 +15,10 @@ I2  If the file's committed bytes have changed, writing resumes after the last r
     in the file. The number of lost lines is only a lower bound, because other programs can append
     lines. If no record is found, all records of the file are missing, with the exceptions in
     `LogWriter._count_suffices`. Lines that are missing before the resume point are counted as lost.
-I3  If the checkpoint is gone but the path is the same, or if an unknown file has replaced the log,
-    the end of the log is compared with the records that the queue still stores. The records after
-    the one that matches are missing. If none matches, every record is missing, unless the unknown
-    file is evidently a new log to which another program has written.
+I3  The checkpoint can vanish while the path stays the same, or an unknown file can replace the log.
+    The end of the log is then compared with the records that the queue still stores. The records
+    after the one that matches are missing. If none matches, every record is missing, unless the
+    unknown file is evidently a new log to which another program has written.
 I4  A restore can omit rotated files. Lines have no ids, and old logs are routinely deleted, so logd
     only warns if the restored files have fewer lines than the ledger has records.
 """
@@ -151,7 +151,6 @@ class LogFile:
         """Implement `Sink.close`. The file stays locked between connections."""
 
     def release(self) -> None:
-        """Close the file."""
         if self._file is not None:
             self._file.close()
             self._file = None
@@ -418,7 +417,7 @@ class LogWriter(Forwarder):
                 start = counted  # A record that is no longer stored may have had the same text.
             absent = 0 if delta.copytruncate else sum(self._count_absent(oldest, start, delta))
             if file.notes.endswith(_SHARED) and not delta.copytruncate:
-                absent = max(absent, unexplained - trailing)  # They may be another queue's records.
+                absent = max(absent, unexplained - trailing)  # Another queue may own the lines.
             unexplained = min(unexplained, absent)
         first, start = start, max(start, min(position_of(delta.repeated), end))
         if start < file.ledger.confirmed:

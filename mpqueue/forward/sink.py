@@ -233,7 +233,7 @@ def open_sink(
     if on_warning is not None:
         options = options._replace(on_warning=on_warning)
     scheme, colon, _ = url.partition(":")
-    if not colon or not re.fullmatch(r"[A-Za-z][A-Za-z0-9_+.-]*", scheme):  # It may be a secret.
+    if not colon or not re.fullmatch(r"[A-Za-z][A-Za-z0-9_+.-]*", scheme):  # `url` may be secret.
         raise ValueError("the destination is not a URL; use a URL such as redis://HOST/0")
     if scheme in _MODULES:
         name = _MODULES[scheme]

@@ -148,11 +148,9 @@ class Inspection:
             self.acks.rely_on_marks(*start)
 
     def __enter__(self) -> Self:
-        """Return this inspection."""
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Close this inspection."""
         self.close()
 
     def close(self) -> None:

@@ -18,9 +18,8 @@ I2  If the consumer crashed during an item's second or later attempt, all unread
 I3  Repeated failures do not starve each other. Retries are delivered in the order in which they
     became due. Among the items that I2 moves back, the one with the fewest attempts is first.
 
-An item that the application keeps releasing also lets other items go first. So does a "deferred"
-item, which may have crashed the consumer and is waiting for its turn to be retried (see
-isolation.py).
+Two more kinds of items let others go first: those that the application keeps releasing, and
+"deferred" items, which may have crashed the consumer and await their retry (see isolation.py).
 """
 
 from __future__ import annotations

@@ -145,7 +145,7 @@ class RotatingFile:
         self._choose_position = resume
         self._locate = locate
         self._lines, self._head = 0, Head()
-        self._saved: Checkpoint | None = None  # The last checkpoint.
+        self._saved: Checkpoint | None = None
         self._end = (0, 0)  # The file's size and the hash of its last 64 bytes, as last saved.
         self._resuming = False  # Whether the file may end with part of an interrupted batch.
         self._turn = 0

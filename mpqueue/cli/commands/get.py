@@ -97,8 +97,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Get items until the count is reached, the timeout expires, or a sealed queue is drained.
 
-    By default, an undecodable item also stops the command. So does an item that contains the
-    format's separator, unless only one item was requested.
+    By default, an undecodable item also stops the command. An item that contains the format's
+    separator stops it unless only one item was requested.
     """
     if args.key_file is not None and args.format in ("jsonl", "u32") and not args.allow_plaintext:
         raise exit_codes.UsageError(

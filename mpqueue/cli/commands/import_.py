@@ -322,9 +322,9 @@ class _Importer:
 
         Most entries of an export are simple: they come from another queue with the same codec, were
         not edited or moved, and have no deduplication key. Their `_identity()` serves as the key.
-        An entry is also yielded if its put times out or is refused, so that the caller waits for
-        space or reports the error, and if the caller must confirm that it is a duplicate. The order
-        of the entries is preserved.
+        A simple entry is yielded if its put times out or is refused, so that the caller can wait or
+        report the error. An apparent duplicate is yielded if it may be the item's last copy. The
+        order of the entries is preserved.
         """
         if not self._window or self._queue._encode is not None:
             yield from entries

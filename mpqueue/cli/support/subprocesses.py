@@ -79,7 +79,6 @@ class StartBarrier:
         self._start, self._go = os.pipe()
 
     def close(self) -> None:
-        """Close the pipes."""
         for descriptor in (self._arrivals, self._arrive, self._start, self._go):
             os.close(descriptor)
 

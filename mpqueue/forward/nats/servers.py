@@ -192,7 +192,7 @@ class Servers:
                 async with asyncio.timeout(_GREETING_S):
                     reader, writer = await asyncio.open_connection(url.hostname, url.port)
                     with contextlib.closing(writer):
-                        line = await reader.readline()  # It precedes TLS and the login.
+                        line = await reader.readline()  # INFO precedes TLS and the login.
                         return line.startswith(b"INFO {") and json.loads(line[5:])
 
         def describe(url: Any, info: Any) -> str:

@@ -99,8 +99,8 @@
 /* Frame flags. They are included in the header's checksum (header_hash). */
 #define MPQ_FLAG_PAD 0x0001u /* padding: the frame has no item, and readers skip it */
 #define MPQ_FLAG_BATCH 0x0002u /* part of an atomic batch of two or more consecutive frames */
-#define MPQ_FLAG_BATCH_FIRST 0x0004u /* first frame of a batch */
-#define MPQ_FLAG_BATCH_LAST 0x0008u /* last frame of a batch */
+#define MPQ_FLAG_BATCH_FIRST 0x0004u
+#define MPQ_FLAG_BATCH_LAST 0x0008u
 #define MPQ_FLAG_DELAYED 0x0010u /* the extension contains MPQ_EXT_NOT_BEFORE */
 
 struct mpq_frame {
@@ -608,7 +608,7 @@ struct mpq_control {
     _Atomic uint64_t config_number; /* incremented whenever the options change */
     /* The oldest segment in the ring. Only reclamation advances it. */
     _Atomic uint64_t oldest_generation;
-    _Atomic uint64_t epoch_first_seq; /* first sequence number of this epoch */
+    _Atomic uint64_t epoch_first_seq;
     _Atomic uint64_t epoch_previous_seq; /* sequence number at which the recovered data ended */
     /* Set once any member has no semaphore and must wait for the header lock on a futex. The flag
      * stays set after that member leaves. */

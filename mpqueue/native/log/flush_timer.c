@@ -8,7 +8,7 @@
  * I3. SIGTERM is postponed briefly, so that the timer can flush before the process dies. If the
  *     process dies without flushing, as with SIGKILL, the consumer's cursor writer thread flushes
  *     its items. If there is no consumer, the next put, open or close in any process flushes them.
- *     So does the exit of a process that has the queue open. */
+ *     A process that exits with the queue open also flushes them. */
 #include "log/flush_timer.h"
 
 #include <limits.h>

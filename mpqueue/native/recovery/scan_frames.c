@@ -735,8 +735,8 @@ static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_ge
 }
 
 /* Returns true if the segment contains an item at or after `offset`, and describes the first one in
- * *info. A frame whose header has a single flipped bit counts as an item. So does a published frame
- * at `offset` whose body is corrupt, because its loss must be reported. */
+ * *info. A frame whose header has a single flipped bit counts as an item. A published frame at
+ * `offset` counts even if its body is corrupt, because its loss must be reported. */
 static bool has_item(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t offset,
                      struct mpq_frame_info *info)
 {

@@ -152,11 +152,8 @@ def test_a_presumed_item_that_was_never_sent_does_not_count_as_removed(start: in
 
 def test_an_upgrade_to_redis_7_is_not_mistaken_for_a_copy() -> None:
     """Redis 7 initializes the counter with the length of the trimmed stream."""
-    assert (
-        not Receipt(8)
-        .after_write(10, 2)
-        .count_never_added(Receipt(10, 3), ledger_of(10, Kind.SENT))
-    )
+    before = Receipt(8).after_write(10, 2)
+    assert not before.count_never_added(Receipt(10, 3), ledger_of(10, Kind.SENT))
 
 
 def test_a_receipt_in_the_previous_format_is_read() -> None:

@@ -10,8 +10,8 @@
 #define GENERATOR_FLAGS (0x20 | 0x200) /* inspect.CO_GENERATOR and inspect.CO_ASYNC_GENERATOR */
 
 /* Returns 1 if a `with` block entered from `code` must be inspected for a yield, 0 if not, or -1 on
- * error. A generator must be inspected. So must a function that calls __enter__ by name, such as
- * ExitStack.enter_context(), because it may be entering the block on behalf of a generator. */
+ * error. Generators are inspected. Functions that call __enter__ by name, such as
+ * ExitStack.enter_context(), are inspected too, because they may act for a generator. */
 static int needs_check(PyObject *code)
 {
     PyObject *number = PyObject_GetAttrString(code, "co_flags");

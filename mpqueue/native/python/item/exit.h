@@ -4,7 +4,6 @@
 
 #include "python/handle/objects.h"
 
-/* Implements Item.__exit__(). */
 PyObject *item_exit(PyObject *object, PyObject *args);
 
 #endif

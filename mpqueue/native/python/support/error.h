@@ -23,8 +23,8 @@ PyObject *error_raise_item(struct state *state, mpq_status status, const struct 
  * raises a CodecError in its place. */
 void error_raise_decode(PyObject *decoder, PyObject *item);
 /* Clears the current exception, if any. In the main thread, an exception that stops the program,
- * such as KeyboardInterrupt, is raised again as soon as the interpreter runs Python code. So is
- * any other exception from a signal handler, once interrupts_watch() has been called. */
+ * such as KeyboardInterrupt, is raised again as soon as the interpreter runs Python code. After
+ * interrupts_watch(), every exception from a signal handler is raised again in this way. */
 void error_ignore(void);
 /* Like error_ignore(), but reports an exception as unraisable instead of discarding it. An
  * exception must be set. */
