@@ -56,7 +56,7 @@ def reserve(
     try:
         found = consumer._reserve_run(ReservedArray, min(n, _ROWS_MAX), kind.itemsize, timeout)
     except ValueError as error:
-        if type(error) is ValueError:  # Subclasses such as Closed do not concern an item.
+        if type(error) is ValueError:  # A subclass such as Closed is not a size mismatch.
             _nack_other_length(consumer, kind.itemsize)
         raise
     row = numpy.empty(1, kind)  # numpy expands a nested dtype into dimensions.

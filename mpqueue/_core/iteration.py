@@ -134,8 +134,8 @@ class LoopState(Generic[T]):
     def _delay_if_repeated(self, seqs: list[int]) -> None:
         """Keep an application that catches the error and restarts its loop from spinning.
 
-        A nack could dead-letter the items, so they are released with a delay. The delay is the time
-        since the first one began, within the range of the backoff, so it doubles with each pass.
+        A nack could dead-letter the items, so they are released with a delay. The delay is the
+        time spent delaying so far, so it doubles with each pass, within the range of the backoff.
         """
         now = time.monotonic()
         delays = [each for each in getattr(self._queue, "options", self._queue).backoff if each]

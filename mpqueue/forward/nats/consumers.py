@@ -381,9 +381,9 @@ def _adds_up(old: Progress | None, new: Progress, workqueue: bool) -> bool:
     ahead = new.ahead - (old.ahead if old else 0)
     total = ahead + new.skipped - (old.skipped if old else 0)
     # `total` is the number of newly missed messages minus the number of new redeliveries, so a
-    # negative value can hide missed messages. Accept it only if the stream removes messages when
-    # they are acked. That kind of stream has new removals at most checks, and most leader elections
-    # cause redeliveries, so a strict test would stop the forwarder after most elections.
+    # negative value can hide missed messages. Accept a negative value only for a stream that
+    # removes acked messages. Such a stream nearly always has new removals, and elections usually
+    # cause redeliveries, so requiring 0 would usually stop the forwarder after an election.
     balanced = total <= 0 if workqueue else total == 0
     return ahead <= 0 and balanced and (new.settled or not new.deliveries)
 

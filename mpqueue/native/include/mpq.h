@@ -732,7 +732,7 @@ MPQ_CHECKED mpq_status mpq_ensure_joined(struct mpq_queue *queue, const struct m
                                          struct mpq_error *error);
 void mpq_stats_get(struct mpq_queue *queue, struct mpq_stats *stats);
 uint64_t mpq_depth(struct mpq_queue *queue);
-/* Returns a lower bound on the unread items below sequence number `end` whose put has failed. */
+/* Returns a lower bound on the unread items of failed puts, below sequence number `end`. */
 uint64_t mpq_abandoned_items(struct mpq_queue *queue, uint64_t end);
 /* Returns MPQ_REMOVED if the directory, the meta file or the control file was deleted or replaced
  * since opening. Also fails if the control file was truncated or its identity was overwritten.
