@@ -79,13 +79,17 @@ def exhausted(queue: stores.StoreQueue[Any], count: int) -> bool:
     return queue.max_attempts is not None and count >= queue.max_attempts
 
 
-def failed_repeatedly(queue: stores.StoreQueue[Any], count: int) -> bool:
-    """Return whether an item with `count` failed attempts must let other items go first.
+def may_reorder(queue: stores.StoreQueue[Any]) -> bool:
+    """Return whether retries let other items go first.
 
-    This applies from the second failure on, unless the last backoff delay is 0 or absent. It never
-    applies in the dead-letter queue.
+    They do not if the last backoff delay is 0 or absent, or in the dead-letter queue.
     """
-    return count >= 2 and queue._prefix == ITEMS and any(queue.backoff[-1:])
+    return queue._prefix == ITEMS and any(queue.backoff[-1:])
+
+
+def failed_repeatedly(queue: stores.StoreQueue[Any], count: int) -> bool:
+    """Return whether an item with `count` failed attempts must let other items go first."""
+    return count >= 2 and may_reorder(queue)
 
 
 def backoff(queue: stores.StoreQueue[Any], attempts: int) -> float:

@@ -226,16 +226,14 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             if retire:
                 self._retire(StoreItem(self, seq, entry, before, delivery))
                 return None
-        elif (
-            inherited
-            and attempts.failed_repeatedly(queue, before)
-            and (due := entries.due_of(value))
-        ):
+        elif inherited and (due := entries.due_of(value)):
             with self._lock:
-                self._returned.rank_overdue(seq, due)
-                self._let_others_go_first()
-                self._return(seq)
-            return None
+                self._note_due(seq)
+                if seq in self._postponed or attempts.failed_repeatedly(queue, before):
+                    self._returned.rank_overdue(seq, due)
+                    self._let_others_go_first()
+                    self._return(seq)
+                    return None
         if deliver and max(1, delivery.size) <= max_bytes:
             return self._begin(StoreItem(self, seq, entry, before + 1, delivery), delivery)
         return StoreItem(self, seq, entry, before, None)

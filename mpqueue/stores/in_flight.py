@@ -53,6 +53,7 @@ class InFlight(Generic[T]):
         self._read_seq = queue._oldest  # The lowest sequence number that has not been read yet.
         self._raised_blocks = 0  # The number of `with item:` blocks that ended with an exception.
         self._returned = ReadyItems()
+        self._postponed: set[int] = set()  # The items that were released with a delay.
         self._in_flight: dict[int, Delivery] = {}
         # The deliveries whose lease has expired. Each can still be acked until its item is
         # redelivered or moved, or rewind() is called. native/retry/lease.c has the same rule.
@@ -219,18 +220,26 @@ class InFlight(Generic[T]):
         """
         for seq in due:
             if seq < self._read_seq and seq not in self._in_flight:
+                self._note_due(seq)
                 self._rank_retry(seq)
                 self._returned.add(seq)
 
+    def _note_due(self, seq: int) -> None:
+        """Recognize an item that an earlier consumer postponed. The caller holds the lock."""
+        # A delayed put has no count until its first delivery, and a nack leaves a positive one.
+        if self.queue._counts.get(seq) == 0 and attempts.may_reorder(self.queue):
+            self._postponed.add(seq)
+
     def _rank_retry(self, seq: int) -> None:
-        """Order an item after the other ready items if it has failed repeatedly.
+        """Order an item after the other ready items if it was postponed or has failed repeatedly.
 
         Call this just before a failed or delayed item becomes ready. The caller holds the lock.
         """
         queue, count = self.queue, self.queue._counts.get(seq, 0)
+        moved_back = seq in self._postponed or attempts.failed_repeatedly(queue, count)
         # Do not move back an item that has no attempts left. It should be dead-lettered, or retried
         # alone, without waiting for the other items.
-        if attempts.failed_repeatedly(queue, count) and not attempts.exhausted(queue, count):
+        if moved_back and not attempts.exhausted(queue, count):
             self._returned.rank_retry(seq)
 
     def _postpone(self, seq: int, delay: float) -> None:
@@ -370,7 +379,7 @@ class InFlight(Generic[T]):
             self._let_others_go_first()
 
     def _let_others_go_first(self) -> None:
-        """Schedule up to OTHERS_PER_FAILURE unread items before those that failed repeatedly.
+        """Schedule up to OTHERS_PER_FAILURE unread items before those that were moved back.
 
         The caller holds the lock.
         """

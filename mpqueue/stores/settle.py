@@ -174,6 +174,7 @@ class SettleMixin(InFlight[T], Generic[T]):
                 self._expired.pop(seq, None)
                 self._failures.pop(seq, None)
                 self._expiries.pop(seq, None)
+                self._postponed.discard(seq)
                 self._unstored.discard(seq)
                 self._unstored_due.pop(seq, None)
                 self._returned.clear_rank(seq)
@@ -249,9 +250,13 @@ class SettleMixin(InFlight[T], Generic[T]):
         with self._lock:
             if delay:
                 self._unstored_due.pop(item.seq, None)
+                if not counted and attempts.may_reorder(queue):
+                    if item.seq in self._postponed:
+                        self._let_others_go_first()
+                    self._postponed.add(item.seq)
             elif counted:
                 self._rank_retry(item.seq)
-            elif move_back and attempts.failed_repeatedly(queue, blame.RELEASE_LOOP):
+            elif move_back and attempts.may_reorder(queue):
                 self._let_others_go_first()
                 self._returned.rank_retry(item.seq)
             self._postpone(item.seq, delay)

@@ -41,6 +41,8 @@ struct mpq_entry {
     /* The bitmap of recent acks has moved past this item, so the item's own header records whether
      * it is resolved. This implies `marked`. */
     bool held : 1;
+    /* The item has been released with a delay at least once. See fairness.c. */
+    bool postponed : 1;
 };
 _Static_assert(sizeof(struct mpq_entry) == 32, "an entry and its heap node take 48 bytes");
 

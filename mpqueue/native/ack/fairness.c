@@ -1,27 +1,31 @@
-/* fairness.c - Keep items that fail repeatedly from starving the other items.
+/* fairness.c - Keep items that are retried repeatedly from starving the other items.
  *
  * Ready items are normally delivered in seq order, so a retry goes before every newer item. Retries
  * could therefore take all of the consumer's time, even with backoff. For example, if a dozen items
  * each fail slowly, the first can be due again before the last has failed. And an item that crashes
  * the consumer is never nacked, so it gets no backoff at all.
  *
- * To prevent this, an item that has failed at least twice (a repeated failure) is placed behind the
- * other ready items: its rank in consumer->ready is higher than any seq. It gets that rank when it
- * becomes ready again, or when a new consumer finds it. It keeps its normal rank in three cases:
+ * To prevent this, two kinds of items are moved back:
+ * - A repeated failure is an item that has failed at least twice.
+ * - A postponed item was released with a delay, which does not count as an attempt.
+ *
+ * Such an item is placed behind the other ready items: its rank in consumer->ready is higher than
+ * any seq. It gets that rank when it becomes ready again, or when a new consumer finds it. It keeps
+ * its normal rank in three cases:
  * - It has reached max_attempts.
  * - It was returned to the queue without a delay, in one of these ways: by a release, by a rewind,
  *   by a supervisor's nack, or by an earlier consumer's nack.
  * - It was in flight during a crash, and max_attempts is set.
  *
- * I1. Each time that an item fails for the second or a later time, up to OTHERS_PER_FAILURE unread
- *     items are delivered before any repeated failure is retried. This also holds if the consumer
- *     is restarted in between.
+ * I1. Each time that an item fails or is postponed for the second or a later time, up to
+ *     OTHERS_PER_FAILURE unread items are delivered before any item that was moved back. This also
+ *     holds if the consumer is restarted in between. A first failure or postponement does not
+ *     count, because a steady supply of new items could then starve the retries.
  * I2. If max_attempts is not set, a repeated failure that was in flight when the previous consumer
  *     crashed waits longer. All items that are unread when the new consumer finds it are delivered
  *     first.
- * I3. Repeated failures do not starve each other. Retries are delivered in the order in which they
- *     became due. Among items that were in flight during a crash, those with fewer attempts go
- *     first.
+ * I3. Retries do not starve each other. They are delivered in the order in which they became due.
+ *     Among items that were in flight during a crash, those with fewer attempts go first.
  * I4. An application that always releases the first item would never reach the others. Once one
  *     item has been released RELEASE_LOOP times, every released item is therefore placed behind the
  *     other ready items. This state, a release loop, ends when the item that began it is resolved
@@ -51,9 +55,12 @@ static bool may_reorder(const struct mpq_consumer *consumer)
     return steps != 0 && mpq_load(control->backoff_ns[steps - 1]) != 0;
 }
 
-static bool failed_repeatedly(const struct mpq_consumer *consumer, uint16_t attempts)
+/* An item that has reached max_attempts keeps its normal rank, so that it is dead-lettered or
+ * isolated without first waiting behind other items. */
+static bool is_moved_back(const struct mpq_consumer *consumer, uint16_t attempts, bool postponed)
 {
-    return MPQ_UNLIKELY(attempts >= 2) && may_reorder(consumer);
+    return MPQ_UNLIKELY(attempts >= 2 || postponed) && may_reorder(consumer) &&
+           !mpq_attempts_exhausted(consumer, attempts);
 }
 
 static void let_others_go_first(struct mpq_consumer *consumer, uint64_t end)
@@ -72,8 +79,7 @@ uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_sc
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const struct mpq_frame *header = &item->frame.header;
-    if (!failed_repeatedly(consumer, item->attempts) ||
-        mpq_attempts_exhausted(consumer, item->attempts))
+    if (!is_moved_back(consumer, item->attempts, mpq_is_postponed(item)))
         return 0;
     if (item->attributed) {
         const uint64_t due = mpq_frame_due(item->segment, item->offset, header);
@@ -95,10 +101,7 @@ uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_sc
 uint64_t mpq_fairness_retry(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    /* An item that has reached max_attempts keeps its normal rank, so that it is dead-lettered or
-     * isolated without first waiting behind other items. */
-    if (!failed_repeatedly(consumer, entry->attempts) ||
-        mpq_attempts_exhausted(consumer, entry->attempts))
+    if (!is_moved_back(consumer, entry->attempts, entry->postponed))
         return 0;
     return MPQ_RANK_RETRY | consumer->fairness.retries++;
 }
@@ -110,11 +113,14 @@ void mpq_fairness_move_back(struct mpq_consumer *consumer, struct mpq_entry *ent
         mpq_heap_set(&consumer->ready, entry, rank);
 }
 
-void mpq_fairness_note_failure(struct mpq_consumer *consumer, const struct mpq_entry *entry)
+void mpq_fairness_note_return(struct mpq_consumer *consumer, struct mpq_entry *entry, bool failed,
+                              bool delayed)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    if (failed_repeatedly(consumer, entry->attempts))
+    const bool repeated = failed ? entry->attempts >= 2 : delayed && entry->postponed;
+    if (MPQ_UNLIKELY(repeated) && may_reorder(consumer))
         let_others_go_first(consumer, consumer->read_seq + OTHERS_PER_FAILURE);
+    entry->postponed |= delayed && !failed;
 }
 
 uint64_t mpq_fairness_note_release(struct mpq_consumer *consumer, struct mpq_entry *entry)

@@ -8,9 +8,9 @@
 #include "ack/timer.h"
 
 /* The heap consumer->ready delivers the item with the lowest rank first. The rank is normally a
- * seq. An item that has failed at least twice usually gets a higher rank in one of three ranges,
- * which start at these values. fairness.c lists the exceptions. The first range also holds the
- * items that isolation no longer defers (see retry/isolation.c). */
+ * seq. An item that was postponed or has failed at least twice usually gets a higher rank in one of
+ * three ranges, which start at these values. fairness.c lists the exceptions. The first range also
+ * holds the items that isolation no longer defers (see retry/isolation.c). */
 #define MPQ_RANK_OVERDUE (1ULL << 62) /* a retry left by an earlier consumer, already due */
 #define MPQ_RANK_CRASHED (2ULL << 62) /* an item that was in flight when a consumer crashed */
 #define MPQ_RANK_RETRY (3ULL << 62) /* any other retry */
@@ -18,25 +18,23 @@
 #define MPQ_RANK_DEFERRED (7ULL << 61)
 
 /* Called when this consumer finds a ready item that an earlier consumer did not ack. If the item
- * has failed at least twice, returns a rank that places it behind the other ready items, and
- * arranges for unread items to be delivered before it. Returns 0 if the item keeps its normal
- * order, either because it has failed less often or because of an exception listed in
- * fairness.c. */
+ * must be moved back (see fairness.c), returns a rank that places it behind the other ready items,
+ * and arranges for unread items to be delivered before it. Otherwise returns 0. */
 uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_scan_result *item);
 
-/* Called when an item's delay or lease has ended. If the item has failed at least twice but has
- * attempts left, returns a rank that places it after all earlier retries. Otherwise returns 0,
- * which means that the item is delivered in its normal order. The result is always 0 after
- * mpq_keep_order(), or if the queue has no backoff. */
+/* Called when an item's delay or lease has ended. If the item must be moved back (see fairness.c),
+ * returns a rank that places it after all earlier retries. Otherwise returns 0, which means that
+ * the item is delivered in its normal order. */
 uint64_t mpq_fairness_retry(struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
-/* Moves a ready item behind the other ready items if it has failed at least twice. fairness.c lists
- * the exceptions. */
+/* Moves a ready item behind the other ready items if fairness.c requires that. */
 void mpq_fairness_move_back(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
-/* Called after a failed attempt. If the item has now failed at least twice, arranges for a limited
- * number of unread items to be delivered before any repeated failure is retried. */
-void mpq_fairness_note_failure(struct mpq_consumer *consumer, const struct mpq_entry *entry);
+/* Called when an item returns to the queue. If it has now failed or been postponed at least twice,
+ * arranges for a limited number of unread items to be delivered before those that were moved back.
+ */
+void mpq_fairness_note_return(struct mpq_consumer *consumer, struct mpq_entry *entry, bool failed,
+                              bool delayed);
 
 /* Called when the application returns an item to the queue unprocessed. Normally returns 0. If the
  * application keeps returning one item (see I4 in fairness.c), the result is that item's sequence

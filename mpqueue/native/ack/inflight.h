@@ -76,8 +76,7 @@ struct mpq_copies {
 };
 
 struct mpq_fairness { /* see fairness.c */
-    /* Unread items below this sequence number are delivered before items that have failed at least
-     * twice. */
+    /* Unread items below this sequence number are delivered before those that were moved back. */
     uint64_t others_end;
     uint64_t retries; /* a counter that orders retries by when they became ready */
     /* The rank of the first retry to become ready after the latest drain() began. drain() delivers

@@ -4,6 +4,7 @@
 
 #include "include/mpq.h"
 #include "log/frame.h"
+#include "log/mark.h"
 #include "ack/inflight.h"
 
 struct mpq_scan_result {
@@ -14,6 +15,15 @@ struct mpq_scan_result {
     bool attributed, marked; /* see the fields of the same names in struct mpq_entry */
     mpq_status status; /* why the scan stopped */
 };
+
+/* Returns true if the frame shows that the item was released with a delay: its mark has a due time
+ * but no attempt. A delayed put stores its due time in the extension instead. If the item has an
+ * attempt, the delay may be that of a nack, so the result is false. */
+static inline bool mpq_is_postponed(const struct mpq_scan_result *frame)
+{
+    return frame->marked && frame->attempts == 0 &&
+           mpq_mark_decode(frame->frame.header.state).due != 0;
+}
 
 static inline struct mpq_entry mpq_entry_from_frame(const struct mpq_scan_result *frame,
                                                     uint64_t position, enum mpq_entry_state state)
@@ -30,7 +40,8 @@ static inline struct mpq_entry mpq_entry_from_frame(const struct mpq_scan_result
                               .state = state & 7u,
                               .attributed = frame->attributed,
                               .marked = frame->marked,
-                              .copied = copied};
+                              .copied = copied,
+                              .postponed = mpq_is_postponed(frame)};
 }
 
 struct mpq_segment *mpq_consumer_segment(struct mpq_consumer *consumer, uint64_t generation,

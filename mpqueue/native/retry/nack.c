@@ -74,8 +74,7 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
     else if (!entry->attributed)
         /* This item must now be retried alone, so restart the time allowed for such retries. */
         consumer->isolation.period_began_ns = 0;
-    if (count_attempt)
-        mpq_fairness_note_failure(consumer, entry);
+    mpq_fairness_note_return(consumer, entry, count_attempt, delay_ns != 0);
     /* Clear the token so that a late ack of this delivery fails as stale, even if the item has been
      * skipped by then. */
     entry->token = 0;

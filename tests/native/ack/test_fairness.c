@@ -129,6 +129,26 @@ static void retries_keep_their_turns_across_restarts(void)
     end();
 }
 
+static void postpone(uint32_t id)
+{
+    const struct delivery delivery = take(id);
+    CHECK_STATUS(mpq_nack_delayed(consumer, delivery.seq, delivery.token, false, SECOND, &error),
+                 MPQ_OK, error);
+}
+
+static void new_items_that_are_postponed_do_not_starve_an_earlier_one(void)
+{
+    put_items(2 * OTHERS);
+    postpone(0);
+    monotonic += SECOND;
+    postpone(0);
+    monotonic += SECOND;
+    for (uint32_t id = 1; id <= OTHERS; id++)
+        postpone(id);
+    ack(take(0));
+    end();
+}
+
 static void an_item_that_keeps_crashing_does_not_join_other_items(void)
 {
     put_items(1);
@@ -210,6 +230,7 @@ int main(void)
     RUN(a_pass_delivers_every_ready_item_once);
     RUN(a_pass_delivers_an_item_that_crashed_the_consumer_only_once);
     RUN(retries_keep_their_turns_across_restarts);
+    RUN(new_items_that_are_postponed_do_not_starve_an_earlier_one);
     RUN(an_item_that_keeps_crashing_does_not_join_other_items);
     RUN(items_that_keep_failing_together_get_different_delays);
     RUN(a_peek_looks_past_an_item_without_attempts_left);

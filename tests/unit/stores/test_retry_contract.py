@@ -1,5 +1,8 @@
 """Contract tests for retries and dead letters, which run against Queue and every store."""
 
+import time
+from typing import Any
+
 import pytest
 
 from mpqueue._core import iteration
@@ -155,3 +158,29 @@ def test_purge_releases_only_the_keys_of_the_discarded_items(open_one: Open) -> 
     q.put_many([key.encode() for key in kept + purged], keys=kept + purged)
     with q.consumer() as consumer:
         assert [item.body.decode() for item in consumer.peek_many(10)] == purged
+
+
+def wait_until_due(q: Any) -> None:
+    while q.stats().delayed_items:
+        time.sleep(0.001)
+
+
+def test_items_that_are_always_postponed_do_not_starve_newer_items(open_one: Open) -> None:
+    q, order = open_one(), []
+    put(q, 3)
+    with q.consumer() as consumer:
+        for _ in range(7):
+            wait_until_due(q)
+            order.append((item := consumer.reserve()).seq)
+            item.ack() if item.seq == 3 else item.release(1e-6)
+    assert order == [1, 1, 2, 3, 1, 2, 1]
+
+
+def test_a_postponed_item_does_not_starve_short_lived_consumers(open_one: Open) -> None:
+    put(open_one(), 2)
+    with open_one().consumer() as consumer:
+        consumer.reserve().release(1e-6)
+    q = open_one()
+    wait_until_due(q)
+    with q.consumer() as consumer:
+        assert [item.seq for item in consumer.peek_many(2)] == [2, 1]
