@@ -36,6 +36,8 @@ Items = Sequence[Item[Any]]
 # if the backoff has no positive delay.
 POSTPONE_S = 1.0
 _IDLE_REJECTS_MAX = 5
+_REJECTS_PER_S = 100
+_REJECT_DELAY_MAX_S = 30.0
 
 
 def describe(items: Items) -> str:
@@ -325,7 +327,9 @@ class Deliveries:
             if stats.depth <= rejected or self._idle_rejects > _IDLE_REJECTS_MAX * rejected:
                 self.release([item])
                 raise error
-        item._unreserve(POSTPONE_S)
+        # Retry less often if there are many such items, so that the retries do not occupy a core.
+        delay = min(len(self._rejected) / _REJECTS_PER_S, _REJECT_DELAY_MAX_S)
+        item._unreserve(max(POSTPONE_S, delay))
 
     def _delays(self, item: Item[Any]) -> tuple[float, ...]:
         """Return the delay after the item's current attempt, followed by the later delays."""

@@ -20,6 +20,7 @@ import forked
 import mpqueue
 import pool_jobs
 from instruments import exhaustive
+from mpqueue._pool import deliveries
 from mpqueue._pool.scheduler import Scheduler
 from mpqueue._util import linux
 from mpqueue.codecs import Aes
@@ -312,6 +313,28 @@ def test_retries_of_dead_lettering_do_not_starve_the_supervisor(
     monkeypatch.setattr(Scheduler, "collect", lambda self: failures.append(0) or collect(self))
     assert rig.run().dead_lettered == 1
     assert max(failures) <= 2
+
+
+def test_retries_of_dead_lettering_are_limited_in_rate(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rig.put("ok")
+    with rig.q.consumer() as consumer:
+        consumer.reserve().dead_letter("bad")
+    rig.q.dead.queue.set_options(capacity=1)
+    rig.put("reject")
+    reject_later = deliveries.Deliveries._reject_later
+
+    def stop_afterward(self: Any, item: Any, reason: str, error: Exception) -> None:
+        reject_later(self, item, reason, error)
+        self._stop(None)
+
+    monkeypatch.setattr(deliveries.Deliveries, "_reject_later", stop_afterward)
+    monkeypatch.setattr(deliveries, "_REJECTS_PER_S", 1 / 3600)
+    monkeypatch.setattr(deliveries, "_REJECT_DELAY_MAX_S", 3600)
+    rig.run()
+    with rig.q.consumer() as consumer:
+        assert consumer.next_delay() > 60
 
 
 @pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
