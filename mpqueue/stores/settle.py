@@ -28,7 +28,7 @@ from mpqueue.stores.item import Delivery, StoreItem
 
 T = TypeVar("T", default=bytes)
 _DEAD_LETTER_RETRY_S = 10.0
-_RELEASE_PAUSE_S = 0.001
+_BUSY_LOOP_PAUSE_S = 0.001
 
 
 class SettleMixin(InFlight[T], Generic[T]):
@@ -263,6 +263,8 @@ class SettleMixin(InFlight[T], Generic[T]):
         item._settled = True
         if counted:
             self._retire_if_exhausted(item)
+            if not delay and item.attempts >= blame.RELEASE_LOOP:
+                time.sleep(_BUSY_LOOP_PAUSE_S)
 
     @defer_signals()
     def _fail_shared(self, item: StoreItem[T], reason: str) -> None:
@@ -321,7 +323,7 @@ class SettleMixin(InFlight[T], Generic[T]):
             self._nack(item, delay, None, counted=False, move_back=looping)
         if looping:
             blame.report_release_loop(self.queue.path, self._released[0])
-            time.sleep(_RELEASE_PAUSE_S)
+            time.sleep(_BUSY_LOOP_PAUSE_S)
 
     @defer_signals()
     def _note_release(self, seq: int) -> bool:

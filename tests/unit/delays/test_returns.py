@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from typing import Any
@@ -77,3 +78,13 @@ def test_strict_order_is_preserved(consume: Any, how: str) -> None:
             if how == "shutdown":
                 raise KeyboardInterrupt
             item.nack(0)
+
+
+def test_nacking_an_item_forever_without_a_delay_does_not_spin(consume: Any) -> None:
+    consumer = consume(1)
+    for _ in range(1000):
+        consumer.reserve(0).nack(0)
+    started = time.monotonic()
+    for _ in range(50):
+        consumer.reserve(0).nack(0)
+    assert time.monotonic() - started >= 0.05

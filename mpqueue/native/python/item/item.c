@@ -22,10 +22,6 @@
 #include "python/item/exit.h"
 #include "python/item/nack.h"
 
-/* How long release() sleeps if the application keeps releasing the same item.
- * mpqueue/stores/settle.py uses the same value. */
-#define RELEASE_PAUSE_NS 1000000
-
 /* ---- settling -------------------------------------------------------------------------------- */
 
 void item_unreserve(struct item_object *item)
@@ -228,9 +224,7 @@ static PyObject *item_release(PyObject *object, PyObject *args, PyObject *kwargs
             self->role->loop_seq = loop_seq;
             item_report(self->role, "report_release_loop", loop_seq);
         }
-        PyThreadState *thread = PyEval_SaveThread();
-        (void)nanosleep(&(struct timespec){.tv_nsec = RELEASE_PAUSE_NS}, NULL);
-        PyEval_RestoreThread(thread);
+        pause_busy_loop();
     }
     Py_RETURN_NONE;
 }

@@ -13,6 +13,10 @@
 #include "python/handle/role.h"
 #include "python/item/lease.h"
 
+/* mpqueue/stores/settle.py uses the same values. */
+#define BUSY_LOOP_ATTEMPTS 1000
+#define BUSY_LOOP_PAUSE_NS 1000000
+
 /* Encodes a failure reason as UTF-8, encrypting it if the handle has a cipher. Returns the encoded
  * text, or NULL with an exception set. The text is stored in the bytes object *kept, which the
  * caller must release. */
@@ -92,6 +96,13 @@ void item_dead_letter_if_exhausted(struct item_object *item)
     PyEval_RestoreThread(thread);
 }
 
+void pause_busy_loop(void)
+{
+    PyThreadState *thread = PyEval_SaveThread();
+    (void)nanosleep(&(struct timespec){.tv_nsec = BUSY_LOOP_PAUSE_NS}, NULL);
+    PyEval_RestoreThread(thread);
+}
+
 int item_nack(struct item_object *item, uint64_t delay_ns)
 {
     item->rejected = 1;
@@ -113,6 +124,8 @@ int item_nack(struct item_object *item, uint64_t delay_ns)
         return item_settle_failed(item, status, &error);
     item->settled = 1;
     item_dead_letter_if_exhausted(item);
+    if (UNLIKELY(item->attempts >= BUSY_LOOP_ATTEMPTS) && delay_ns == 0)
+        pause_busy_loop();
     return 0;
 }
 
