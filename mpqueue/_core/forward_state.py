@@ -45,6 +45,7 @@ from mpqueue._model.forward_file import (
     NAME,
     PLACEHOLDER,
     PROGRESS_NAME,
+    PURGED,
     UNSAVED,
     State,
     journal_line,
@@ -106,6 +107,8 @@ class StateFile:
             through `set_resent()`.
         corrupt: Whether the file had contents that could not be used.
         incomplete: Whether the ledger that was loaded may lack records up to `state.offered`.
+        purged: Whether a purge removed the items that followed the last confirmed record, and had
+            no space to save the completed ledger.
         synced: The state as read from `forward`, or None. It is set only if a power cut has left
             the copy in `progress` newer, and the copy merely counts more records as confirmed. This
             older state matches the loaded ledger, so the missing part of the ledger can be
@@ -141,7 +144,7 @@ class StateFile:
         self.corrupt = found is None and os.pread(self._fileno(), 2, 0) not in (b"", PLACEHOLDER)
         self._size = self._replay(state.size)
         intact = self._size == state.size and state.running in (0, queue.stats().epoch)
-        self.incomplete = not intact
+        self.incomplete, self.purged = not intact, state.running == PURGED
         self.state = state if intact else state._replace(running=0)
         self.synced: State | None = None
         if found and self._size == found.size and 0 < found.running < queue.stats().epoch:
@@ -150,13 +153,14 @@ class StateFile:
         self._saved: State | None = None
         self._pending: list[bytes] = []
         self.bases_lost = state.bases not in (0, self._checksum_bases())
-        outdated = self._size != state.size or state.running == UNSAVED
+        outdated = self._size != state.size or state.running in (UNSAVED, PURGED)
         if self.bases_lost or (outdated and not state.bases):
             # Discard the ranges that were sent under earlier UUIDs or names. They may be out of
             # date, and could then make the forwarder skip items that the sink lacks.
             self.rebase(())
         self._rewrite_at = _REWRITE_BYTES + 2 * len(_snapshot(self.ledger))
         self._unsaved = False  # Whether the file lacks a change because the disk was full.
+        self._unsaved_as = UNSAVED  # The value of `State.running` that records such a lack.
         self._synced = time.monotonic()
         self._changed = False
         self._name_synced = False
@@ -286,8 +290,12 @@ class StateFile:
             self.save(self.state)
         self.sync()
 
+    def note_purge(self) -> None:
+        """Record that every unconfirmed item was purged. This needs no disk space."""
+        self._unsaved_as = PURGED
+
     def _commit(self, state: State) -> None:
-        stored = state._replace(running=UNSAVED) if self._unsaved else state
+        stored = state._replace(running=self._unsaved_as) if self._unsaved else state
         header = stored.pack()
         self._unsaved |= not self._write(header, 0)
         self._saved = state

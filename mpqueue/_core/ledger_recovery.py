@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
 from copy import copy
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -25,7 +26,7 @@ def complete(queue: Queue[Any], file: StateFile) -> None:
         ledger, known, header = file.ledger, copy(file.ledger), file.synced or file.state
         known.confirmed = position_of(header.offset) if file.synced else known.confirmed
         change, confirmed = reconstruct(queue, known, header)
-        confirmed = max(confirmed, ledger.confirmed)
+        confirmed = ledger.confirmed if file.purged else max(confirmed, ledger.confirmed)
         file.apply(change)
         # This keeps the saved receipt, which may describe a record before `confirmed`.
         sent = file.state.sent + ledger.advance(confirmed)
@@ -36,21 +37,27 @@ def complete(queue: Queue[Any], file: StateFile) -> None:
     file.state = file.state._replace(since=0)
 
 
-def complete_after_crash(queue: Queue[Any], stack: ExitStack) -> None:
-    """Durably complete the ledger of a forwarder that has crashed. Hold the consumer role.
+@contextmanager
+def purging(queue: Queue[Any]) -> Iterator[None]:
+    """Keep the items that the block purges from counting as sent. Hold the consumer role.
 
-    Call this before items are discarded, because `reconstruct()` takes every resolved item as
-    confirmed by the sink. Errors are ignored, because that assumption cannot hide a loss. The
-    state file stays open until `stack` is closed.
+    After a crash, `reconstruct()` takes every resolved item as confirmed by the sink, so the ledger
+    is completed first. Errors are ignored, because that assumption cannot hide a loss.
     """
-    for name in forward_file.NAMES:
-        state = forward_file.read(queue.path, queue._files_uuid, name)
-        if state and state.sink and state.running:
-            with suppress(OSError, MpqueueError):
-                file = stack.enter_context(closing(StateFile(queue, name)))
-                complete(queue, file)
-                file.save(file.state)
-                file.sync()
+    with ExitStack() as stack:  # Closing a state file retries a save that a full disk prevented.
+        files = []
+        for name in forward_file.NAMES:
+            state = forward_file.read(queue.path, queue._files_uuid, name)
+            if state and state.sink and state.running:
+                with suppress(OSError, MpqueueError):
+                    file = stack.enter_context(closing(StateFile(queue, name)))
+                    complete(queue, file)
+                    file.save(file.state)
+                    file.sync()
+                    files.append(file)
+        yield
+        for file in files:
+            file.note_purge()
 
 
 def possibly_sent(queue: Queue[Any], after: Position, until: Position) -> list[Span]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from contextlib import ExitStack
+from contextlib import nullcontext
 from typing import Any
 
 from mpqueue._core.consumer import Consumer
@@ -21,11 +21,9 @@ def purge(consumer: Consumer[Any]) -> int:
 
     Raise TimeoutError if a producer's unfinished put keeps later items from being discarded.
     """
-    from mpqueue._core.ledger_recovery import complete_after_crash  # Keep `import mpqueue` fast.
+    from mpqueue._core.ledger_recovery import purging  # Keep `import mpqueue` fast.
 
-    with ExitStack() as stack:  # Closing a state file retries a save that the full disk prevented.
-        if not is_forwarding(consumer):
-            complete_after_crash(consumer.queue, stack)
+    with nullcontext() if is_forwarding(consumer) else purging(consumer.queue):
         return _discard(consumer)
 
 

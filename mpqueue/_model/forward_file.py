@@ -25,6 +25,7 @@ PROGRESS_NAME = "progress"
 PLACEHOLDER = b"\0"
 """The contents of `logd` if records were written, but the disk had no space for the header."""
 UNSAVED = -1
+PURGED = -3
 ALL_NAMES = 1
 _OUTDATED = -2
 _DECIMAL_RECEIPT_BITS = 104
@@ -58,7 +59,8 @@ class State(NamedTuple):
             restored backup.
         running: Whether the ledger on disk is complete. It is 0 if every change has been synced,
             -1 if some changes were never written, and -2 if the journal is older than the header.
-            Any other value is the epoch in which changes were written but not synced.
+            The value -3 is like -1, but the items after the last confirmed record were purged. Any
+            other value is the epoch in which changes were written but not synced.
         size: The length of the journal in bytes.
         events: The value of the queue's `loss_events` counter that a forwarder last reported on
             exit. Until the first report, it is 0.
@@ -209,7 +211,7 @@ def newest(state: State, copy: bytes, lineage: Container[str]) -> State:
     same_bases = all(
         getattr(state, field) == getattr(progress, field) for field in ("sink", "name", "origin")
     )
-    trusted = same_bases and UNSAVED not in (state.running, progress.running)
+    trusted = same_bases and {UNSAVED, PURGED}.isdisjoint((state.running, progress.running))
     return progress._replace(size=state.size, running=_OUTDATED if trusted else UNSAVED)
 
 

@@ -127,7 +127,7 @@ def test_a_purge_leaves_the_state_file_of_a_running_forwarder_alone(open_queue: 
     assert sink.bodies() == [b"1"]
 
 
-@pytest.mark.parametrize("order", ["reboot first", "purge first", "full disk"])
+@pytest.mark.parametrize("order", ["reboot first", "purge first", "full disk", "still full"])
 @pytest.mark.parametrize("lost", [0, 2])
 def test_items_that_are_purged_after_a_crash_do_not_count_as_sent(
     open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, order: str, lost: int
@@ -156,7 +156,12 @@ def test_items_that_are_purged_after_a_crash_do_not_count_as_sent(
         monkeypatch.setattr(
             StateFile, "_write", lambda *args: not (args[2] and len(q)) and write(*args)
         )
-    assert q.purge() == 6 * (order != "purge first")
+    with monkeypatch.context() as patch:
+        if order == "still full":  # Only the header can be written, even after the purge.
+            write = StateFile._write
+            patch.setattr(StateFile, "_rewrite", lambda file: None)
+            patch.setattr(StateFile, "_write", lambda *args: not args[2] and write(*args))
+        assert q.purge() == 6 * (order != "purge first")
     del sink.records[4 - lost :]
     assert run(q, sink, strict=True).resent == lost
     assert sink.bodies() == items[:4]
