@@ -32,6 +32,7 @@ FAILURES = (errors.RedisError, errors.RedisClusterException)
 IS_SENTINEL = "the server is a Redis sentinel; use redis+sentinel://HOST:PORT/MASTER_NAME"
 IS_CLUSTER = "the server is a Redis Cluster node; use redis+cluster://HOST:PORT"
 
+_WRONG_PORT = "^Connection closed by server|^Timeout (connecting|reading)|WRONG_VERSION_NUMBER"
 _CLUSTER_DOWN = (
     "the cluster is down because a slot has no primary; if no failover is in progress, run "
     "redis-cli --cluster check"
@@ -304,7 +305,7 @@ def sink_error(error: BaseException, reached: bool, key: str = "the stream's key
         )
     if isinstance(error, (errors.ClusterDownError, errors.SlotNotCoveredError)):
         return SinkUnavailable(_CLUSTER_DOWN)
-    if not reached and re.match("Connection closed by server|Timeout (connecting|reading)", text):
+    if not reached and re.search(_WRONG_PORT, text):
         return SinkUnavailable(
             f"{text.rstrip('.')}; check that the server is running, that the URL has a Redis port, "
             "and that the scheme is rediss for a TLS port and redis for any other"
