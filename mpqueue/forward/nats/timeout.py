@@ -39,7 +39,7 @@ async def unless_stalled(client: Any, work: Awaitable[T], timeout_s: float) -> T
             if received() - before < _PROGRESS_BYTES:
                 raise TimeoutError
     finally:
-        task.cancel()
+        _abandon(task)
 
 
 async def unless_server_gone(
@@ -64,5 +64,11 @@ async def unless_server_gone(
             raise failure
         return task.result()
     finally:
-        task.cancel()
-        watcher.cancel()
+        _abandon(task)
+        _abandon(watcher)
+
+
+def _abandon(task: asyncio.Future[Any]) -> None:
+    """Cancel a task and discard its exception, because the client can ignore a cancellation."""
+    task.cancel()
+    task.add_done_callback(lambda done: done.cancelled() or done.exception())
