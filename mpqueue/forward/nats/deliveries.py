@@ -6,9 +6,11 @@ the terms, and `nats.evidence` gives the verdict.
 
 Readers can remove messages during a check, so the order of the requests matters:
 
-1. The removals are read before the consumers. Otherwise a message that is delivered and removed
+1. One request reads the total of removals, their list and the number of the subject's messages.
+   Otherwise a removal could appear in only some of them, and the next check would overlook it.
+2. The removals are read before the consumers. Otherwise a message that is delivered and removed
    between the two requests would appear to have been missed.
-2. The total of removals is read again after the consumers. This reveals a concurrent removal, which
+3. The total of removals is read again after the consumers. This reveals a concurrent removal, which
    may have advanced their counters.
 """
 
@@ -34,6 +36,7 @@ class Stream(NamedTuple):
 
     subject: str
     state: Any
+    stored: int  # The number of messages that the subject had in that state.
     settings: Any
     version: tuple[int, ...]
     times: tuple[float, float]  # The result of `retention.message_times()`.
@@ -48,7 +51,6 @@ class Stream(NamedTuple):
 
 
 class _SubjectCounts(NamedTuple):
-    stored: int  # The number of messages in the subject.
     removed: int  # See `Snapshot.own_removed`.
     removed_end: int  # See `Snapshot.removed_end`.
 
@@ -124,7 +126,7 @@ class DeliveryCheck:
             oldest=stream.times[0],
             size=stream.state.bytes,
             size_seq=stream.state.last_seq,
-            stored=0 if snapshot.deleted is None else counts.stored,
+            stored=0 if snapshot.deleted is None else stream.stored,
             removed_end=snapshot.removed_end,
         )
 
@@ -137,20 +139,19 @@ class DeliveryCheck:
         return retention.without_unreached(stream.settings, age_s, last_seq - before.removed, size)
 
     async def _count_subject(self, before: Baseline) -> tuple[Baseline, _SubjectCounts]:
-        """Count the subject's stored and removed messages, and locate its newest removed one.
+        """Count the subject's removed messages, and locate its newest removed one.
 
         Also return `before`, corrected for any messages that another copy of the queue has sent.
         """
-        stream, state = self.stream, self.stream.state
+        stream, state, stored = self.stream, self.stream.state, self.stream.stored
         inherited = await self.messages.next_link(1) if self.source.inherited else None
-        stored, removed_meanwhile = await self.removals.count_stored(stream.subject, state)
         if inherited and before.last_item is not None:
             # The original queue may have sent more messages after this queue's backup was made. Add
             # them to the expected count, or they would hide an equal number of removals.
             known = self.source.count_possible(inherited.offset[1] - 1, before.last_item)
             unknown = min(stored - known, state.last_seq - before.last_seq)
             before = before.after_send(max(0, unknown))
-        removed = before.stored - stored - removed_meanwhile
+        removed = before.stored - stored
 
         same_numbers = stream.valid_receipt and before.removed_end <= state.last_seq
         removed_end = before.removed_end if same_numbers else 0
@@ -160,7 +161,7 @@ class DeliveryCheck:
             deleted = self.removals.gaps() or ()
             removed_end = await locate_removal(self.messages.next_link, deleted, removed_end)
             removed = max(removed, 1 if removed_end > before.removed_end else 0)
-        return before, _SubjectCounts(stored, removed, removed_end)
+        return before, _SubjectCounts(removed, removed_end)
 
     async def _subject_end(self, saved: Receipt, seen: Evidence, listed: Any) -> int:
         """Return an upper bound for the sequence numbers of the subject's messages."""

@@ -25,7 +25,13 @@ class Removals:
 
     async def read_lost(self, state: Any) -> bool:
         """Read the list of lost messages, and return whether it has changed."""
-        details = await self._details(state)
+        return self.update(await self._details(state), state)
+
+    def update(self, details: Any, state: Any) -> bool:
+        """Store the lists of a raw stream state, and return whether the lost messages changed.
+
+        `details` is empty if the lists were too long to request.
+        """
         self._listed = _deleted(details, state)[1]
         if not details or (lost := sorted(_lost(details))) == self._lost:
             return False
@@ -59,13 +65,6 @@ class Removals:
                 states[each] = info["state"]
         return states
 
-    async def count_stored(self, subject: str, state: Any) -> tuple[int, int]:
-        """Count the subject's messages, and the stream's removals since `state` was read."""
-        check_leader(info := await self._request("STREAM.INFO", subjects_filter=subject))
-        now = info["state"]
-        removed = now["last_seq"] - now["messages"] - (state.last_seq - state.messages)
-        return now.get("subjects", {}).get(subject, 0), removed
-
     def has_listed(self, numbers: range) -> bool:
         """Return whether the server last listed all these messages as removed."""
         return self._listed is not None and self._listed.issuperset(numbers)
@@ -75,11 +74,16 @@ class Removals:
         return None if self._listed is None else sorted(self._listed)
 
     async def _details(self, state: Any) -> Any:
-        if (state.num_deleted or 0) > _DELETED_MAX:
+        if not can_list(state):
             return {}
         response = await self._request("STREAM.INFO", deleted_details=True)
         check_leader(response)
         return response["state"]
+
+
+def can_list(state: Any) -> bool:
+    """Return whether the stream's list of removed messages is short enough to request."""
+    return bool((state.num_deleted or 0) <= _DELETED_MAX)
 
 
 def _deleted(details: Any, state: Any) -> tuple[int, set[int] | None]:

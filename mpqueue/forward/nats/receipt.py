@@ -23,7 +23,7 @@ A snapshot that is restored into a running server counts as a restart (see `nats
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from mpqueue import _native
 from mpqueue._model.ledger import NO_EVIDENCE
@@ -194,3 +194,8 @@ def hash_offset(offset: Offset) -> int:
 
 def _hash(text: str, bits: int) -> int:
     return _native.xxh64(text.encode()) >> 64 - bits or 1
+
+
+def count_removed(state: Any) -> int:
+    """Return the value of `Receipt.removed` for a stream's state."""
+    return int(state.last_seq - state.messages) % REMOVED_MODULUS

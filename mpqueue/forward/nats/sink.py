@@ -29,7 +29,7 @@ from nats.js import errors as js_errors
 
 from mpqueue._model.ledger import NO_EVIDENCE, count_certain
 from mpqueue._model.offset import Offset
-from mpqueue.forward.nats import consumers, evidence, marker, retention
+from mpqueue.forward.nats import consumers, evidence, losses, marker, retention
 from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT
 from mpqueue.forward.nats.consumers import Baseline
 from mpqueue.forward.nats.create import create_stream
@@ -37,14 +37,13 @@ from mpqueue.forward.nats.deliveries import DeliveryCheck, Stream
 from mpqueue.forward.nats.errors import FORBIDDEN, RESTART, check_leader, sink_error
 from mpqueue.forward.nats.evidence import Evidence, Verdict, classify, describe_gap
 from mpqueue.forward.nats.gaps import AT_START, Anchor, Gap, GapSearch
-from mpqueue.forward.nats.losses import Removals
 from mpqueue.forward.nats.messages import NO_OFFSET, Messages
 from mpqueue.forward.nats.optional import OptionalChecks
 from mpqueue.forward.nats.publisher import Publisher
 from mpqueue.forward.nats.readback import ReadBack
 from mpqueue.forward.nats.receipt import (
-    REMOVED_MODULUS,
     Receipt,
+    count_removed,
     find_displacement,
     for_stream,
     hash_created,
@@ -99,9 +98,9 @@ class NatsSubject:
         self._running: Servers
         self._limits: dict[str, int] = {}
         self._removed = 0  # The stream's total of removed messages, modulo REMOVED_MODULUS.
-        self._was_stored = False  # Whether the last confirmed message existed when a check began.
+        self._stored = 0  # The number of messages in the subject when `_removed` was read.
         self._rollout = Rollout(0 if options.allow_weak else options.timeout_s / 2)
-        self._removals = Removals(self._request)
+        self._removals = losses.Removals(self._request)
         self._baselines: dict[str, Baseline] = {}  # The last check's observations, by subject.
         self._repair_until: Offset = NO_OFFSET  # Messages before this offset may be missing.
         self._reordered = 0  # The sequence number of the newest message that filled a gap.
@@ -143,8 +142,8 @@ class NatsSubject:
             own = own.after_send(sent)._replace(last_item=item)
         self._baselines = loaded | self._baselines | {self._subject: own}
         self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
-        self._thread.start()
+        (thread := threading.Thread(target=self._loop.run_forever, daemon=True)).start()
+        self._thread = thread  # close() would wait forever for a thread that was never started.
         self._run(self._connect())
 
     def last_offset(self) -> Offset | None:
@@ -251,7 +250,8 @@ class NatsSubject:
         that describes another stream.
         """
         asked_at = monotonic()
-        found, self._created, leader, settings = await self._stream_info()
+        found, self._created, leader, raw = await self._stream_info()
+        settings = raw["config"]
         if not retention.stores_subject(settings, self._subject):
             raise SinkUnavailable(f"the subject was removed from the stream {self._stream}")
         self.receipt = for_stream(self.receipt, self._created)
@@ -341,17 +341,18 @@ class NatsSubject:
         body = json.dumps(arguments).encode() if arguments else b""
         return await self._js._api_request(subject, body, timeout=self._options.timeout_s)
 
-    async def _stream_info(self) -> tuple[Any, int, str, dict[str, Any]]:
-        """Return the stream's description, creation time hash, leader ID and raw settings.
+    async def _stream_info(self, **arguments: Any) -> tuple[Any, int, str, dict[str, Any]]:
+        """Return the stream's description, creation time hash, leader ID and raw response.
 
         The ID includes the time of the leader's election, so it changes at every election.
         """
-        response = await self._request("STREAM.INFO")
-        settings = dict(response["config"])  # The client modifies the response when it parses it.
+        response = await self._request("STREAM.INFO", **arguments)
+        # The client modifies the response when it parses it.
+        raw = {part: dict(response[part]) for part in ("config", "state")}
         created, leader = hash_created(response["created"]), _leader_of(response)
         check_leader(response)
         self._times = retention.message_times(response)
-        return api.StreamInfo.from_response(response), created, leader, settings
+        return api.StreamInfo.from_response(response), created, leader, raw
 
     async def _check_same_leader(self) -> None:
         """Raise if the stream has elected a leader since this connection was opened."""
@@ -479,17 +480,30 @@ class NatsSubject:
         while await self._removals.read_lost(self._state):
             await self._check_settings()  # Refresh the state, so that it counts the lost messages.
 
+    async def _read_removals(self, saved: Receipt) -> None:
+        """Refresh the stream's state, its removals and the subject's size from one response."""
+        changed = count_removed(self._state) != saved.removed
+        while True:
+            listing = changed and losses.can_list(self._state)
+            found, created, leader, raw = await self._stream_info(
+                subjects_filter=self._subject, deleted_details=listing
+            )
+            if created != self._created:
+                raise SinkChanged(f"the stream {self._stream} was recreated during a check")
+            if self._clustered and leader != self._leader:
+                raise SinkUnavailable(f"the stream {self._stream} has a new leader")
+            self._state, self._removed = found.state, count_removed(found.state)
+            self._stored = (raw["state"].get("subjects") or {}).get(self._subject, 0)
+            if changed:  # Repeat after a new loss, so that the state counts the lost messages.
+                if not self._removals.update(raw["state"] if listing else {}, self._state):
+                    return
+            elif not (changed := self._removed != saved.removed):
+                return
+
     async def _examine_removals(self, saved: Receipt, seen: Evidence) -> Baseline:
         """Add facts about newly removed messages to `seen`. Return the state for the next check."""
         before, leader = self._baselines[self._subject], self._running.ids[:1]
-        if (self._state.last_seq - self._state.messages) % REMOVED_MODULUS != saved.removed:
-            await self._read_lost()
-        self._removed = (self._state.last_seq - self._state.messages) % REMOVED_MODULUS
-        # If the subject is emptied after this point, the next check must examine that removal.
-        gone = saved.seq < self._state.first_seq or self._removals.has_listed(
-            range(saved.seq, saved.seq + 1)
-        )
-        self._was_stored = bool(saved.undrained) and not gone
+        await self._read_removals(saved)
         changed, lost = self._removed != saved.removed, self._removals.hash_lost(leader)
         seen.lost = changed and lost != before.lost and self._removals.has_lost(before.first_seq)
         # An interrupted first batch leaves messages in the subject, although none is confirmed.
@@ -504,6 +518,7 @@ class NatsSubject:
         stream = Stream(
             self._subject,
             self._state,
+            self._stored,
             self._settings,
             self._running.version,
             self._times,
@@ -617,7 +632,8 @@ class NatsSubject:
             return None, self._receipt_for(0, NO_OFFSET)
         if intact and contiguous == end and end not in numbers:
             receipt = Receipt.unpack(self._receipt_for(saved.seq, end))
-            return end, receipt._replace(undrained=last is not None or self._was_stored).pack()
+            # If the subject was emptied during this check, the next one must examine that removal.
+            return end, receipt._replace(undrained=last is not None or self._stored > 0).pack()
         earlier = [seq for offset, seq in numbers.items() if offset < contiguous]
         return contiguous, self._receipt_after(earlier, numbers[contiguous], contiguous)
 

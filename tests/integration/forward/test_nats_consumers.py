@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -486,3 +487,43 @@ def test_a_purge_of_unread_messages_during_a_check_requires_a_choice(
 
     with mock.patch.object(stream.sink, "_examine_removals", purge_afterward):
         stream.check("the consumer reader missed at least 9")
+
+
+@pytest.mark.parametrize("request_number", range(8))
+def test_a_purge_in_a_shared_stream_is_noticed_at_any_point_of_a_check(
+    nats: Nats, open_queue: OpenQueue, request_number: int
+) -> None:
+    q, sink = open_queue(), open_sink(nats.url)
+    create_stream(nats, subjects=["mpq.>"])
+    nats.call(lambda js: js.publish("mpq.other", b"older"))
+    nats.call(lambda js: js.add_consumer("mpq", durable_name="reader"))
+    q.put_many([b"x"] * 10)
+    Forwarder(q, sink).run(once=True)
+    request, numbers = sink._request, itertools.count()
+
+    async def purge_first(*args: Any, **arguments: Any) -> Any:
+        if next(numbers) == request_number:
+            await sink._client.jsm().purge_stream("mpq", subject="mpq.spool.*")
+        return await request(*args, **arguments)
+
+    sink._request = sink._removals._request = purge_first
+    with pytest.raises(SinkRefused, match="reader missed"):
+        for _ in range(4):
+            Forwarder(q, sink).run(once=True)
+
+
+def test_a_drained_subject_stays_drained_if_the_removals_cannot_be_listed(
+    nats: Nats, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("mpqueue.forward.nats.losses._DELETED_MAX", 0)
+    q = open_queue()
+    create_stream(nats, subjects=["mpq.>"])
+    nats.call(lambda js: js.publish("mpq.other", b"older"))
+    q.put_many([b"x"] * 10)
+    Forwarder(q, open_sink(nats.url)).run(once=True)
+    nats.call(lambda js: js.publish("mpq.other", b"newer"))
+    nats.call(lambda js: js.purge_stream("mpq", subject="mpq.spool.*"))
+    Forwarder(q, open_sink(nats.url, on_warning=lambda text: None)).run(once=True)
+    nats.kill()
+    nats.start()
+    Forwarder(q, open_sink(nats.url)).run(once=True)
