@@ -119,6 +119,8 @@ def _find_work(result: object) -> list[object]:
                 work.append(value)
         elif _is_work(value, kind):
             work.append(value)
+        elif _is_greenlet(kind) and (error := getattr(value, "exception", None)) is not None:
+            work.append(error)  # gevent stores the exception of a greenlet that has failed.
         elif status := _exit_status(value, kind):
             problem = f"the function returned a {kind.__name__} that ended with status {status}"
             work.append(ChildProcessError(f"{problem}; return None if that status is expected"))
@@ -142,6 +144,10 @@ def _is_asyncio_process(kind: type) -> bool:
     return kind.__module__ == "asyncio.subprocess" and kind.__name__ == "Process"
 
 
+def _is_greenlet(kind: type) -> bool:
+    return issubclass(kind, getattr(sys.modules.get("greenlet"), "greenlet", ()))
+
+
 def _is_work(value: Any, kind: type) -> bool:
     if kind is GeneratorType:
         return value.gi_frame is not None
@@ -157,6 +163,8 @@ def _is_work(value: Any, kind: type) -> bool:
     if issubclass(kind, Thread | BaseProcess):
         closed = issubclass(kind, BaseProcess) and value._closed
         return not closed and bool(value.is_alive())
+    if _is_greenlet(kind):
+        return not value.dead
     if issubclass(kind, Warning):
         return False
     return issubclass(kind, BaseException | Awaitable | Future | AsyncResult)

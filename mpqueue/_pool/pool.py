@@ -37,7 +37,7 @@ class WorkerPool(Generic[T]):
 
     - Returning acks the item. Returned awaitables and futures, and asyncio tasks that the job
       started, must succeed first. A returned exception is raised, unless it is inside a dict.
-      Returning a lazy iterator or a running thread or process makes the item a dead letter.
+      Returning a lazy iterator or a running thread, greenlet or process dead-letters the item.
     - Raising an exception is a failed attempt. The job is retried after the backoff, or is
       dead-lettered with its traceback if it has no attempts left.
     - A crash of the worker or a timeout is also a failed attempt. The worker is replaced.

@@ -50,6 +50,19 @@ def test_the_returned_value_decides_the_outcome(rig: Rig) -> None:
         assert name in rig.dead()[index].reason
 
 
+def test_a_returned_greenlet_must_have_succeeded(rig: Rig) -> None:
+    gevent = pytest.importorskip("gevent")
+    results = {
+        "finished": lambda: gevent.joinall([gevent.spawn(int)]),
+        "ZeroDivisionError": lambda: gevent.joinall([gevent.spawn(divmod, 1, 0)]),
+        "type Greenlet": lambda: gevent.spawn(int),
+    }
+    rig.put(*results)
+    assert run(rig, lambda value: results[value[2]]()).done == 1
+    for index, name in list(enumerate(results))[1:]:
+        assert name in rig.dead()[index].reason
+
+
 def test_an_exception_inside_a_returned_dict_is_data(rig: Rig) -> None:
     error = KeyError("broken")
     results = {
