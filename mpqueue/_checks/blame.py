@@ -99,6 +99,17 @@ def report_lost_lease(path: str, seq: int) -> None:
     )
 
 
+def report_reentry(path: str, seq: int) -> None:
+    """Log that a `with` block found its item acked. An executor may hide the block's exception."""
+    log.warn(
+        "%s: a `with item:` block was entered for item %d, but other code has acked the item, so "
+        "its work may be lost. If you pass an item to a thread or task, use `with item:` only in "
+        "the code that does the work, and not around the call that submits it",
+        path,
+        seq,
+    )
+
+
 def report_suspect(path: str, seq: int) -> None:
     """Log that items which failed together are being retried one at a time, to find the cause."""
     log.warn(

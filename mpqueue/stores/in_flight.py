@@ -52,6 +52,7 @@ class InFlight(Generic[T]):
         self._pid = os.getpid()
         self._read_seq = queue._oldest  # The lowest sequence number that has not been read yet.
         self._raised_blocks = 0  # The number of `with item:` blocks that ended with an exception.
+        self._reported_reentry = False  # See StoreItem._report_reentry().
         self._returned = ReadyItems()
         self._postponed: set[int] = set()  # The items that were released with a delay.
         self._in_flight: dict[int, Delivery] = {}

@@ -81,6 +81,7 @@ class StoreItem(Generic[T]):
         self._exceptions = 0 if delivery is None else self._count_exceptions()
         self._rejected = False  # The caller tried to nack, release, requeue or dead-letter it.
         self._blocks = 0  # The number of open `with` blocks. Only the outermost one acks.
+        self._entries = 0  # The number of `with` blocks that have begun.
         self._value: tuple[T] | None = None
         self._headers: dict[str, str] | None = None
         self.seq = seq
@@ -281,6 +282,7 @@ class StoreItem(Generic[T]):
 
     def __enter__(self) -> Self:
         if not self._consumer._holds(self):
+            self._report_reentry()
             with self._consumer._lock:
                 self._consumer._check()
             # If an item of a batch was redelivered after its lease expired, do not raise, because
@@ -293,6 +295,9 @@ class StoreItem(Generic[T]):
             self._exception = id(sys.exception())
             self._puts_started = uncommitted.begin_block()
         self._blocks += 1
+        self._entries += 1
+        if self._settled:  # Another thread has settled the item since the check above.
+            self._report_reentry()
         try:
             refuse_yield()
         except UnsettledItem as refusal:
@@ -301,6 +306,7 @@ class StoreItem(Generic[T]):
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: object, _: object) -> None:
+        entries = self._entries
         self._blocks = max(0, self._blocks - 1)  # ExitStack.push() exits without entering.
         if kind is None and (error := unwinding.hidden_by_close(self._exception)) is not None:
             kind = type(error)
@@ -327,6 +333,8 @@ class StoreItem(Generic[T]):
                 self._fail_block(type(refusal), refusal)
                 raise
             self.ack()
+            if self._entries != entries:  # Another thread entered during the checks or the commit.
+                self._report_reentry()
         elif kind is None:
             # A nack, release, requeue or dead_letter call did not complete. Redeliver the item
             # without writing to the store.
@@ -338,6 +346,12 @@ class StoreItem(Generic[T]):
             self._settled = True
         else:
             self._fail_block(kind, error)
+
+    def _report_reentry(self) -> None:
+        """Log a warning, once per consumer, if the item is acked although a block is beginning."""
+        if self._acked and not self._consumer._reported_reentry:
+            self._consumer._reported_reentry = True
+            blame.report_reentry(self._consumer.queue.path, self.seq)
 
     def _fail_block(self, kind: type[BaseException], error: object) -> None:
         """Settle the item after an exception. __exit__() must call this method directly."""

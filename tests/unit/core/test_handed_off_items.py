@@ -3,11 +3,13 @@
 import asyncio
 import contextlib
 import json
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import mpqueue
 from mpqueue import pipeline
+from mpqueue._checks import uncommitted
 from mpqueue.stores import SqliteStore, StoreQueue
 
 
@@ -54,6 +56,47 @@ def test_task_done_nacks_a_job_that_timed_out(opener, named):
             asyncio.run(handle(q.get()))
         assert not q.join(0)
         assert q.stats().items_nacked == 1
+
+
+def test_entering_an_acked_item_is_logged_once_per_consumer(opener, caplog):
+    def handle(item):
+        with item:
+            pass
+
+    with opener() as q, ThreadPoolExecutor(1) as executor:
+        for count in (1, 2):
+            q.put_many([b"x"] * 3)
+            with q.consumer() as consumer:
+                items = consumer.reserve_many(3)
+                for item in items:
+                    handle(item)
+                if count == 1:
+                    assert type(executor.submit(handle, item).exception()) is mpqueue.StaleItem
+                    assert "only in the code that does the work" in caplog.text
+            for item in items:  # A worker may start after the consumer has closed.
+                assert executor.submit(handle, item).exception()
+            assert len(caplog.records) == count
+
+
+def test_a_worker_that_enters_before_the_first_block_ends_settles_the_item(opener, caplog):
+    with opener() as q, q.consumer() as consumer, ThreadPoolExecutor(1) as worker:
+        q.put(b"x")
+        with consumer.reserve() as item:
+            worker.submit(item.__enter__).result()
+        assert not item.settled
+        worker.submit(item.__exit__, KeyError, KeyError(), None).result()
+        assert (len(q), q.stats().items_nacked, caplog.text) == (1, 1, "")
+
+
+def test_a_worker_that_enters_during_the_ack_is_logged(opener, caplog, monkeypatch):
+    with opener() as q, q.consumer() as consumer, ThreadPoolExecutor(1) as worker:
+        q.put(b"x")
+        with consumer.reserve() as item:
+            uncommitted.count_put()  # Make the block call refuse_uncommitted() before its ack.
+            monkeypatch.setattr(
+                uncommitted, "refuse_uncommitted", lambda _: worker.submit(item.__enter__).result()
+            )
+        assert "only in the code that does the work" in caplog.text
 
 
 def test_changes_to_headers_last_for_one_delivery(opener):

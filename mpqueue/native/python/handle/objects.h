@@ -44,6 +44,7 @@ struct role {
     /* Set when the consumer starts to close. Closing the queue sets only handle->closing, so use
      * role_check(), which tests both flags. */
     bool closing;
+    bool reported_reentry; /* item_report_reentry() has logged its warning */
     uint64_t loop_seq; /* the last item reported for being released over and over, or 0 */
 };
 

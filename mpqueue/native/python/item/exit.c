@@ -4,11 +4,25 @@
 #include "python/item/exit.h"
 
 #include "python/support/error.h"
+#include "python/support/free_threading.h"
 #include "python/checks/block_events.h"
 #include "python/checks/interrupts.h"
 #include "python/checks/shutdown.h"
 #include "python/item/ack.h"
 #include "python/item/nack.h"
+
+void item_report_reentry(const struct item_object *item)
+{
+    if (!item->acked || item->role->reported_reentry)
+        return;
+    item->role->reported_reentry = true;
+    /* item_report() is unsuitable, because a worker may start after the consumer has closed. */
+    const char *path = mpq_path(item->role->handle->queue);
+    const unsigned long long seq = item->seq;
+    Py_XDECREF(UNLOCKED(function_call("mpqueue._checks.blame", "report_reentry", "(NK)",
+                                      PyUnicode_DecodeFSDefault(path), seq)));
+    error_ignore();
+}
 
 static PyObject *settle_on_exit(PyObject *object, PyObject *args)
 {
@@ -57,6 +71,8 @@ static PyObject *settle_on_exit(PyObject *object, PyObject *args)
         self->settled = 1;
     } else if (item_ack(self, false) < 0) {
         return NULL;
+    } else if (UNLIKELY(self->blocks != 0)) { /* Another thread entered during the checks. */
+        item_report_reentry(self);
     }
     Py_RETURN_FALSE;
 }

@@ -5,5 +5,7 @@
 #include "python/handle/objects.h"
 
 PyObject *item_exit(PyObject *object, PyObject *args);
+/* Logs a warning, once per consumer, if an item whose `with` block is being entered is acked. */
+void item_report_reentry(const struct item_object *item);
 
 #endif

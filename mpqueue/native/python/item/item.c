@@ -268,6 +268,7 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
             return Py_NewRef(object);
         return block_fail(object, item_exit);
     }
+    item_report_reentry(self);
     struct mpq_error error = {.pid = -1};
     (void)snprintf(error.message, sizeof error.message,
                    "%s: cannot enter item %llu because it is %s; use `with item:` once, on an item "
