@@ -7,6 +7,7 @@ reason why it may not have:
 - `interrupts`: The application has caught a Ctrl-C or another signal that interrupted the work.
 - `yield_check` and `task_flow`: A generator has passed the item to its caller.
 - `uncommitted`: A put that the work started is unfinished.
+- `unawaited`: The work was a call of a coroutine function without `await`.
 - `executors`: An executor has rejected the work because Python is exiting.
 
 `blame` decides whether a failure counts against an item. The remaining modules inspect frames,

@@ -24,7 +24,7 @@ from functools import wraps
 from types import FrameType
 from typing import Any, TypeVar, cast
 
-from mpqueue._checks import executors
+from mpqueue._checks import executors, unawaited
 from mpqueue._native import interrupts, note_signal
 
 _set_handler, _get_handler = _signal.signal, _signal.getsignal
@@ -166,6 +166,7 @@ def watch(number: int) -> bool:
     Only the main thread can wrap the current handler. Other threads get ValueError.
     """
     executors.watch()  # A handler that calls sys.exit() also affects the work of other threads.
+    unawaited.watch()  # Every kind of consumer calls this function before its first ack.
     _signal.getsignal, _signal.signal = _get_unwrapped, _set_wrapped
     if not callable(handler := _get_handler(number)) or type(handler) is _Wrapper:
         return False

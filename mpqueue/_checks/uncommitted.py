@@ -22,7 +22,7 @@ from contextvars import ContextVar
 from threading import get_ident
 from typing import Any, TypeVar, cast
 
-from mpqueue._checks import call_stack, executors, task_groups
+from mpqueue._checks import call_stack, executors, task_groups, unawaited
 from mpqueue._checks.watched_coroutine import WatchedCoroutine
 from mpqueue._native import count_put, is_shutdown
 from mpqueue._native import puts_started as puts_started
@@ -273,7 +273,8 @@ def refuse_uncommitted(before: int, exempt: Container[int] = ()) -> None:
     `before` is the value that `puts_started()` returned when the item was received. `exempt` has
     the id() of each connection whose transaction will be committed before the ack.
 
-    Also raise if an executor has rejected the caller's work; see `mpqueue._checks.executors`.
+    Also raise if an executor has rejected the caller's work, or if the caller has not awaited a
+    call. See the modules `executors` and `unawaited`.
     """
     if puts_started() == before:
         return
@@ -282,7 +283,7 @@ def refuse_uncommitted(before: int, exempt: Container[int] = ()) -> None:
         return
     for key, (number, is_unfinished, (cause, remedy)) in reversed(list(puts.items())):
         if number <= before:
-            return
+            break
         source, child = (key[0], key[1]()) if isinstance(key, tuple) else (key, None)
         if source in exempt or (child and not child.done()):
             continue
@@ -291,6 +292,7 @@ def refuse_uncommitted(before: int, exempt: Container[int] = ()) -> None:
                 f"the code that processed the item {cause}, so an ack could lose the work. Nothing "
                 f"was acked. {remedy} before the item is acked"
             )
+    unawaited.refuse_unawaited(before)
 
 
 def refuse_ack(seq: int) -> None:

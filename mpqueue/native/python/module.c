@@ -153,6 +153,9 @@ static PyMethodDef functions[] = {
      "Return how often the program has handled SIGINT or SIGTERM without an exception."},
     {"is_exiting_after_ctrl_c", module_is_exiting_after_ctrl_c, METH_NOARGS,
      "Return whether Ctrl-C has ended the main program. This is always False in the main thread."},
+    {"call_observed", module_call_observed, METH_VARARGS,
+     "Call observer(argument), ignoring its errors, and then return function(argument).\n"
+     "A wrapper written in Python would add a frame, and so change the location of a warning."},
     {"count_put", module_count_put, METH_NOARGS,
      "Count a put that has started but will finish later, as in a batch or an AsyncQueue.\n"
      "Return the number of such puts so far."},

@@ -1,8 +1,9 @@
-"""An unfinished loop over a batch and a retry that is a duplicate raise instead of losing items."""
+"""An unfinished batch loop, a missing `await` and a duplicate retry raise and lose no items."""
 
 from __future__ import annotations
 
 import asyncio
+import gc
 import sqlite3
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -43,6 +44,78 @@ def test_a_batch_does_not_ack_items_that_its_loop_never_reached(open_queue: Open
         with consumer.reserve_buffer(3) as batch:  # zip() does not exhaust the iterator.
             assert dict(zip(range(2), batch, strict=False)) == {0: b"b", 1: b"c"}
         assert len(q) == 0
+
+
+async def handle(*values: object) -> None:
+    pass
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize("style", ["function", "alias", "attribute", "unpacking"])
+def test_a_call_without_await_is_not_acked(open_queue: OpenQueue, style: str) -> None:
+    async def consume(handler: Any) -> None:
+        async with AsyncQueue(q).consumer() as consumer:
+            item = await consumer.reserve()
+            with pytest.raises(mpqueue.UnsettledItem, match="without `await`"), item:
+                if style == "function":
+                    handle(item.body)
+                elif style == "alias":
+                    handler(item.body or None)
+                elif style == "attribute":
+                    asyncio.to_thread(print, end=item.body)
+                else:
+                    handle(*item.body)
+            assert (len(q), q.stats().items_nacked) == (1, 1)
+            with await consumer.reserve():
+                await handle()
+            assert len(q) == 0
+
+    q = open_queue()
+    q.put(b"job")
+    asyncio.run(consume(handle))
+
+
+def test_a_synchronous_block_refuses_a_coroutine_and_keeps_its_warning(q: Any) -> None:
+    q.put(b"job")
+    with (
+        q.consumer() as consumer,
+        pytest.warns(RuntimeWarning, match="never awaited") as caught,
+        pytest.raises(mpqueue.UnsettledItem, match=r"handle\(\) at"),
+        consumer.reserve(),
+    ):
+        handle()
+    assert ([each.filename for each in caught], len(q)) == ([__file__], 1)
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+def test_unrelated_coroutines_do_not_prevent_the_ack(q: Any) -> None:
+    def library() -> None:
+        handle()
+
+    async def other_task() -> None:
+        handle()
+
+    async def consume(consumer: Any) -> None:
+        superseded = [handle()]
+        handle()
+        with consumer.reserve():
+            superseded.pop()
+            library()
+            await asyncio.to_thread(library)
+            await asyncio.create_task(other_task())
+            tasks = [asyncio.create_task(asyncio.wait_for(handle(), 60))]
+            tasks[0].cancel()
+            await asyncio.wait(tasks)
+            tasks.pop()
+            cycle: list[object] = [handle()]
+            cycle.append(cycle)
+            del cycle
+            gc.collect()
+
+    q.put(b"job")
+    with q.consumer() as consumer:
+        asyncio.run(consume(consumer))
+    assert len(q) == 0
 
 
 @pytest.mark.parametrize("style", ["item.key", "batch", "same key with a delay"])

@@ -11,6 +11,7 @@
 #include "python/checks/block_events.h"
 
 #include "python/support/error.h"
+#include "python/support/free_threading.h"
 #include "python/checks/interrupts.h"
 
 unsigned long long puts_started;
@@ -124,6 +125,16 @@ int refuse_uncommitted(unsigned long long before)
         function_call("mpqueue._checks.uncommitted", "refuse_uncommitted", "(K)", before);
     Py_XDECREF(result);
     return result ? 0 : -1;
+}
+
+PyObject *module_call_observed(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    PyObject *function, *observer, *argument;
+    if (!PyArg_ParseTuple(args, "OOO:call_observed", &function, &observer, &argument))
+        return NULL;
+    Py_XDECREF(UNLOCKED(PyObject_CallFunctionObjArgs(observer, argument, NULL)));
+    error_ignore();
+    return UNLOCKED(PyObject_CallFunctionObjArgs(function, argument, NULL));
 }
 
 PyObject *module_count_put(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(ignored))

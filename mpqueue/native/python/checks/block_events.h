@@ -32,6 +32,7 @@ extern unsigned long long puts_started;
  * the puts started since then are checked. This runs Python code. */
 int refuse_uncommitted(unsigned long long before);
 
+PyObject *module_call_observed(PyObject *module, PyObject *args);
 PyObject *module_count_put(PyObject *module, PyObject *ignored);
 PyObject *module_puts_started(PyObject *module, PyObject *ignored);
 

@@ -1,0 +1,87 @@
+"""Refuse to ack an item if its block called a coroutine function without `await`.
+
+Correct programs also free coroutines that never started, for example with a canceled task, in a
+library or during garbage collection. A coroutine therefore counts only if both of these hold:
+
+- A statement such as `handle(value)` called the coroutine's function and discarded the result.
+- The function that contains the statement is still on the call stack at the ack. The statement
+  thus belongs to the block, and not to a library, a finalizer or another thread, task or greenlet.
+
+A worker pool applies a broader rule, because it owns the process; see `_pool/stray_errors.py`.
+"""
+
+from __future__ import annotations
+
+import dis
+import functools
+import sys
+import warnings
+from traceback import walk_stack
+from types import CodeType
+from typing import Any
+
+from mpqueue._checks.code_cache import code_cache
+from mpqueue._native import call_observed, count_put
+from mpqueue.exceptions import UnsettledItem
+
+# The latest discarded call of each frame, as (serial number, description). The key has the id() of
+# the frame and of its code, because a reference to the frame would keep its variables alive.
+_discarded: dict[tuple[int, int], tuple[int, str]] = {}
+
+
+@functools.cache
+def watch() -> None:
+    """Arrange to record the calls that are never awaited, whatever the warning filters are."""
+    # Python calls this private function when it frees a coroutine that never started.
+    if warn := getattr(warnings, "_warn_unawaited_coroutine", None):
+        vars(warnings)["_warn_unawaited_coroutine"] = functools.partial(
+            call_observed, warn, _record
+        )
+
+
+def _record(coroutine: Any) -> None:
+    frame = sys._getframe().f_back
+    if frame is None or (callee := _discarded_callee(frame.f_code, frame.f_lasti)) is None:
+        return
+    name = callee.argval
+    if name != coroutine.__name__ and callee.opname not in ("LOAD_ATTR", "LOAD_METHOD"):
+        # The variable may be an alias of the function, such as a `handler` parameter.
+        name = getattr(frame.f_locals.get(name, frame.f_globals.get(name)), "__name__", None)
+    if name == coroutine.__name__:
+        call = f"{coroutine.__qualname__}() at {frame.f_code.co_filename}:{frame.f_lineno}"
+        # Count the call as a put, because a block makes its checks only if that count has changed.
+        _discarded[id(frame), id(frame.f_code)] = count_put(), call
+
+
+@code_cache
+def _discarded_callee(code: CodeType, offset: int) -> dis.Instruction | None:
+    """If the instruction at `offset` discards a call's result, return the load of the callee."""
+    if code.co_code[offset] != dis.opmap["POP_TOP"]:
+        return None
+    earlier = [each for each in dis.get_instructions(code) if each.offset < offset]
+    call = earlier.pop()
+    if not call.opname.startswith("CALL") or not (span := call.positions):
+        return None
+    # The callee starts at the same source position as the call, whereas the arguments start later.
+    loads = [
+        each
+        for each in earlier
+        if each.opname.startswith("LOAD_") and isinstance(each.argval, str) and each.positions
+        if (each.positions.lineno, each.positions.col_offset) == (span.lineno, span.col_offset)
+    ]
+    return loads[-1] if loads else None
+
+
+def refuse_unawaited(before: int) -> None:
+    """Raise UnsettledItem if a caller has discarded a coroutine since it received its item.
+
+    `before` is the value that `puts_started()` returned when the item was received.
+    """
+    for frame, _ in walk_stack(sys._getframe()) if _discarded else ():
+        number, call = _discarded.get((id(frame), id(frame.f_code)), (0, ""))
+        if number > before:
+            raise UnsettledItem(
+                f"the code that processed the item called {call} without `await`, so that call "
+                "never ran. Nothing was acked. Await the call, or pass it to asyncio.run() in "
+                "synchronous code"
+            )
