@@ -132,9 +132,16 @@ def test_a_retry_is_not_discarded_as_a_duplicate(q: Any, style: str) -> None:
         assert len(q) == 1
 
 
+def unrelated_thread() -> ThreadPoolExecutor:
+    """Start a thread now, because on free-threaded Python it inherits the caller's context."""
+    executor = ThreadPoolExecutor(1)
+    executor.submit(int).result()
+    return executor
+
+
 def test_an_ordinary_duplicate_of_an_item_in_flight_succeeds(q: Any, tmp_path: Path) -> None:
     seq = q.put(b"job", key="order")
-    with q.consumer() as consumer, ThreadPoolExecutor(1) as producer, consumer.reserve() as item:
+    with q.consumer() as consumer, unrelated_thread() as producer, consumer.reserve() as item:
         assert item.key == b"order"
         assert q.put(b"job", key=b"order") == seq
         assert producer.submit(q.put, b"job", key="order", delay=1).result() == seq
@@ -269,7 +276,7 @@ def test_a_possible_delayed_retry_is_reported(
     retries.warn_same_key.cache_clear()  # All memory stores have the same path.
     seq = q.put(b"job", key="job")
     assert (q.put(b"job", key="job", delay=60), caplog.messages) == (seq, [])
-    with q.consumer() as consumer, ThreadPoolExecutor(1) as thread, consumer.reserve() as item:
+    with q.consumer() as consumer, unrelated_thread() as thread, consumer.reserve() as item:
         if how == "executor":
             assert thread.submit(q.put, b"job", key="job", delay=60).result() == seq
         else:
