@@ -60,7 +60,9 @@ def writes(queue: stores.StoreQueue[Any], seqs: Iterable[int]) -> list[Op]:
     ops: list[Op] = []
     for seq in seqs if queue._prefix == ITEMS else ():
         word = queue._counts[seq] | (_UNATTRIBUTED if seq in queue._unattributed else 0)
-        ops.append((key_of(ATTEMPTS, seq), word.to_bytes(4, "little")))
+        # A stored count of 0 tells the next consumer that the item was postponed.
+        stored = word.to_bytes(4, "little") if word or seq in queue._postponements else None
+        ops.append((key_of(ATTEMPTS, seq), stored))
     return ops
 
 

@@ -226,17 +226,35 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             if retire:
                 self._retire(StoreItem(self, seq, entry, before, delivery))
                 return None
-        elif inherited and (due := entries.due_of(value)):
+        elif (
+            inherited
+            and (before >= 2 or (before == 0 and seq in queue._postponements))
+            and attempts.may_reorder(queue)
+            and (due := entries.due_of(value)) > self._oldest_unread_at()
+        ):
             with self._lock:
-                self._note_due(seq)
-                if seq in self._postponed or attempts.failed_repeatedly(queue, before):
-                    self._returned.rank_overdue(seq, due)
-                    self._let_others_go_first()
-                    self._return(seq)
-                    return None
+                self._returned.rank_overdue(seq, due)
+                self._let_others_go_first()
+                self._return(seq)
+            return None
         if deliver and max(1, delivery.size) <= max_bytes:
             return self._begin(StoreItem(self, seq, entry, before + 1, delivery), delivery)
         return StoreItem(self, seq, entry, before, None)
+
+    def _oldest_unread_at(self) -> int:
+        """Return the put time of the oldest item that is neither delayed nor a retry, or 0.
+
+        The first result is reused for the life of the consumer.
+        """
+        if self._oldest_unread is None:
+            queue = self.queue
+            times = (
+                entries.unpack(value).enqueued_at
+                for seq, value in entries.scan(queue.store, queue._prefix)
+                if seq not in queue._counts and seq not in queue._delays
+            )
+            self._oldest_unread = next(times, 0)
+        return self._oldest_unread
 
     def _must_wait(self, seq: int, count: int, deliver: bool) -> bool:
         """Decide whether an item must wait because its latest attempt may have caused a crash.

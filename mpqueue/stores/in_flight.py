@@ -54,7 +54,8 @@ class InFlight(Generic[T]):
         self._raised_blocks = 0  # The number of `with item:` blocks that ended with an exception.
         self._reported_reentry = False  # See StoreItem._report_reentry().
         self._returned = ReadyItems()
-        self._postponed: set[int] = set()  # The items that were released with a delay.
+        self._oldest_unread: int | None = None  # See StoreConsumer._oldest_unread_at().
+        self._round_left = 0  # See _count_postponement().
         self._in_flight: dict[int, Delivery] = {}
         # The deliveries whose lease has expired. Each can still be acked until its item is
         # redelivered or moved, or rewind() is called. native/retry/lease.c has the same rule.
@@ -221,27 +222,33 @@ class InFlight(Generic[T]):
         """
         for seq in due:
             if seq < self._read_seq and seq not in self._in_flight:
-                self._note_due(seq)
                 self._rank_retry(seq)
                 self._returned.add(seq)
 
-    def _note_due(self, seq: int) -> None:
-        """Recognize an item that an earlier consumer postponed. The caller holds the lock."""
-        # A delayed put has no count until its first delivery, and a nack leaves a positive one.
-        if self.queue._counts.get(seq) == 0 and attempts.may_reorder(self.queue):
-            self._postponed.add(seq)
-
     def _rank_retry(self, seq: int) -> None:
-        """Order an item after the other ready items if it was postponed or has failed repeatedly.
+        """Order an item after the other ready items if it keeps failing or being postponed.
 
         Call this just before a failed or delayed item becomes ready. The caller holds the lock.
         """
         queue, count = self.queue, self.queue._counts.get(seq, 0)
-        moved_back = seq in self._postponed or attempts.failed_repeatedly(queue, count)
+        # Failures and postponements are counted separately, and two of either kind suffice.
+        moved_back = attempts.failed_repeatedly(queue, max(count, queue._postponements.get(seq, 0)))
         # Do not move back an item that has no attempts left. It should be dead-lettered, or retried
         # alone, without waiting for the other items.
         if moved_back and not attempts.exhausted(queue, count):
             self._returned.rank_retry(seq)
+
+    def _count_postponement(self, seq: int) -> None:
+        """Count a release with a delay. The caller holds the lock.
+
+        Repeated postponements let unread items go first once per round of the waiting retries.
+        """
+        times = self.queue._postponements[seq] = self.queue._postponements.get(seq, 0) + 1
+        if attempts.failed_repeatedly(self.queue, times):
+            self._round_left -= 1
+            if self._round_left < 0:
+                self._round_left = len(self._returned)
+                self._let_others_go_first()
 
     def _postpone(self, seq: int, delay: float) -> None:
         """Make an item in flight ready after `delay` seconds. The caller holds the lock."""

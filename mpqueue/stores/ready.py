@@ -5,16 +5,17 @@ queue's state lock.
 
 Items are normally delivered in sequence order. An "unread" item is one that the consumer has not
 reached yet. A "repeated failure" is an item that has had at least two unsuccessful attempts. An
-attempt that ended in a crash of the consumer counts as unsuccessful. A "postponed" item was
-released with a delay, and is ordered like a repeated failure.
+attempt that ended in a crash of the consumer counts as unsuccessful. To "postpone" an item is to
+release it with a delay. An item that was postponed twice or more is treated as a repeated failure.
 
 The following rules let other items go before repeated failures. They do not apply in the
 dead-letter queue, or if the queue's `backoff` is empty or ends with a delay of 0.
 
-I1  Each time that an item fails or is postponed for the second or a later time, up to
-    OTHERS_PER_FAILURE unread items go before all repeated failures. A new consumer does the same
-    when it reads an item whose stored retry time has passed. If the latest attempt ended in a
-    crash, I2 applies instead.
+I1  From an item's second failure on, each failure lets up to OTHERS_PER_FAILURE unread items go
+    before all repeated failures. Repeated postponements do so once per round of retries. A new
+    consumer does the same when it reads a repeated failure or a postponed item that is due, unless
+    it was due before the oldest unread item was put. If the latest attempt ended in a crash, I2
+    applies instead.
 I2  If the consumer crashed during an item's second or later attempt, all unread items that are
     already queued go before that item. With `max_attempts`, the item keeps its place instead.
 I3  Repeated failures do not starve each other. Retries are delivered in the order in which they

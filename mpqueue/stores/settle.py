@@ -174,7 +174,7 @@ class SettleMixin(InFlight[T], Generic[T]):
                 self._expired.pop(seq, None)
                 self._failures.pop(seq, None)
                 self._expiries.pop(seq, None)
-                self._postponed.discard(seq)
+                queue._postponements.pop(seq, None)
                 self._unstored.discard(seq)
                 self._unstored_due.pop(seq, None)
                 self._returned.clear_rank(seq)
@@ -236,6 +236,8 @@ class SettleMixin(InFlight[T], Generic[T]):
                 self._fail(item.seq)
             else:
                 self._refund(item.seq)
+                if delay:
+                    self._count_postponement(item.seq)
             ops += attempts.writes(queue, [item.seq])
             self._begin_commit([item.seq])
         try:
@@ -250,10 +252,6 @@ class SettleMixin(InFlight[T], Generic[T]):
         with self._lock:
             if delay:
                 self._unstored_due.pop(item.seq, None)
-                if not counted and attempts.may_reorder(queue):
-                    if item.seq in self._postponed:
-                        self._let_others_go_first()
-                    self._postponed.add(item.seq)
             elif counted:
                 self._rank_retry(item.seq)
             elif move_back and attempts.may_reorder(queue):

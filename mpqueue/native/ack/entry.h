@@ -41,8 +41,8 @@ struct mpq_entry {
     /* The bitmap of recent acks has moved past this item, so the item's own header records whether
      * it is resolved. This implies `marked`. */
     bool held : 1;
-    /* The item has been released with a delay at least once. See fairness.c. */
-    bool postponed : 1;
+    /* How often the item was released with a delay, up to 2. See fairness.c. */
+    uint8_t postponements : 2;
 };
 _Static_assert(sizeof(struct mpq_entry) == 32, "an entry and its heap node take 48 bytes");
 

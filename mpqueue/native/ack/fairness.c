@@ -6,21 +6,25 @@
  * the consumer is never nacked, so it gets no backoff at all.
  *
  * To prevent this, two kinds of items are moved back:
- * - A repeated failure is an item that has failed at least twice.
- * - A postponed item was released with a delay, which does not count as an attempt.
+ * - An item that has failed at least twice (a repeated failure).
+ * - An item that was postponed at least twice. To postpone an item is to release it with a delay,
+ *   which does not count as an attempt. The number of postponements is not stored, so a new
+ *   consumer moves back every postponed item that is due.
  *
  * Such an item is placed behind the other ready items: its rank in consumer->ready is higher than
  * any seq. It gets that rank when it becomes ready again, or when a new consumer finds it. It keeps
- * its normal rank in three cases:
+ * its normal rank in four cases:
  * - It has reached max_attempts.
  * - It was returned to the queue without a delay, in one of these ways: by a release, by a rewind,
  *   by a supervisor's nack, or by an earlier consumer's nack.
  * - It was in flight during a crash, and max_attempts is set.
+ * - A new consumer finds that it was due before the oldest unread item was put. Otherwise, a series
+ *   of short-lived consumers could keep moving it back.
  *
- * I1. Each time that an item fails or is postponed for the second or a later time, up to
- *     OTHERS_PER_FAILURE unread items are delivered before any item that was moved back. This also
- *     holds if the consumer is restarted in between. A first failure or postponement does not
- *     count, because a steady supply of new items could then starve the retries.
+ * I1. Each time that an item fails for the second or a later time, up to OTHERS_PER_FAILURE unread
+ *     items are delivered before any item that was moved back. This also holds if the consumer is
+ *     restarted in between. Postponements are usually fast, so they let that many items go first
+ *     only once per round, in which every waiting retry is delivered.
  * I2. If max_attempts is not set, a repeated failure that was in flight when the previous consumer
  *     crashed waits longer. All items that are unread when the new consumer finds it are delivered
  *     first.
@@ -83,8 +87,8 @@ uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_sc
         return 0;
     if (item->attributed) {
         const uint64_t due = mpq_frame_due(item->segment, item->offset, header);
-        /* The item was nacked or released without a retry delay, so it keeps its place. */
-        if (due == 0)
+        /* The item keeps its place if it had no retry delay or has already waited its turn. */
+        if (due <= consumer->fairness.oldest_unread_at)
             return 0;
         const uint64_t unread = mpq_max64(consumer->read_seq, header->seq + 1);
         let_others_go_first(consumer, unread + OTHERS_PER_FAILURE);
@@ -101,7 +105,7 @@ uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_sc
 uint64_t mpq_fairness_retry(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    if (!is_moved_back(consumer, entry->attempts, entry->postponed))
+    if (!is_moved_back(consumer, entry->attempts, entry->postponements >= 2))
         return 0;
     return MPQ_RANK_RETRY | consumer->fairness.retries++;
 }
@@ -113,14 +117,23 @@ void mpq_fairness_move_back(struct mpq_consumer *consumer, struct mpq_entry *ent
         mpq_heap_set(&consumer->ready, entry, rank);
 }
 
+/* Counts a postponement, and returns true if it begins a new round (see I1). */
+static bool postpone(struct mpq_consumer *consumer, struct mpq_entry *entry)
+{
+    entry->postponements = entry->postponements == 0 ? 1 : 2;
+    if (entry->postponements < 2 || consumer->fairness.round_left-- != 0)
+        return false;
+    consumer->fairness.round_left = consumer->ready.count;
+    return true;
+}
+
 void mpq_fairness_note_return(struct mpq_consumer *consumer, struct mpq_entry *entry, bool failed,
                               bool delayed)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    const bool repeated = failed ? entry->attempts >= 2 : delayed && entry->postponed;
+    const bool repeated = failed ? entry->attempts >= 2 : delayed && postpone(consumer, entry);
     if (MPQ_UNLIKELY(repeated) && may_reorder(consumer))
         let_others_go_first(consumer, consumer->read_seq + OTHERS_PER_FAILURE);
-    entry->postponed |= delayed && !failed;
 }
 
 uint64_t mpq_fairness_note_release(struct mpq_consumer *consumer, struct mpq_entry *entry)

@@ -8,9 +8,9 @@
 #include "ack/timer.h"
 
 /* The heap consumer->ready delivers the item with the lowest rank first. The rank is normally a
- * seq. An item that was postponed or has failed at least twice usually gets a higher rank in one of
- * three ranges, which start at these values. fairness.c lists the exceptions. The first range also
- * holds the items that isolation no longer defers (see retry/isolation.c). */
+ * seq. An item that has failed or been postponed at least twice usually gets a higher rank in one
+ * of three ranges, which start at these values. fairness.c lists the exceptions. The first range
+ * also holds the items that isolation no longer defers (see retry/isolation.c). */
 #define MPQ_RANK_OVERDUE (1ULL << 62) /* a retry left by an earlier consumer, already due */
 #define MPQ_RANK_CRASHED (2ULL << 62) /* an item that was in flight when a consumer crashed */
 #define MPQ_RANK_RETRY (3ULL << 62) /* any other retry */

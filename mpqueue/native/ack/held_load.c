@@ -171,6 +171,29 @@ static mpq_status sync_window_delays(struct mpq_consumer *consumer, struct mpq_e
     return MPQ_OK;
 }
 
+/* Returns the put time of the first item in the ack window, or 0 if it cannot be read. */
+static uint64_t oldest_unread_at(const struct mpq_consumer *consumer)
+{
+    struct mpq_queue *queue = consumer->queue;
+    const uint64_t tail = mpq_tail_position(queue->control);
+    uint64_t position = consumer->record.window_position, time = 0;
+    /* The window can start at the end of a segment, so the item may be in the next one. */
+    for (int tries = 0; tries < 2 && time == 0 && position < tail; tries++) {
+        struct mpq_error ignored;
+        struct mpq_segment *segment =
+            mpq_segment_acquire(queue, MPQ_POSITION_GEN(position), &ignored);
+        if (segment != NULL) {
+            struct mpq_frame_iter iter = mpq_frames_below(segment, tail);
+            iter.next = mpq_max64(iter.next, MPQ_POSITION_OFF(position));
+            if (mpq_frame_next(queue, &iter))
+                time = iter.frame.header.enqueued_at;
+        }
+        mpq_segment_release(segment);
+        position = MPQ_POSITION(MPQ_POSITION_GEN(position) + 1, MPQ_SEGMENT_FIRST);
+    }
+    return time;
+}
+
 mpq_status mpq_held_load(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
@@ -184,6 +207,8 @@ mpq_status mpq_held_load(struct mpq_consumer *consumer, struct mpq_error *error)
         return error->status;
     if (!read_marks && mpq_load(queue->control->held_segments) == 0)
         return MPQ_OK;
+    if (record->held_items != 0)
+        consumer->fairness.oldest_unread_at = oldest_unread_at(consumer);
     struct mpq_generations found;
     mpq_status status = mpq_generations_list(queue, &found, error);
     record->held_items = record->first_held = 0;

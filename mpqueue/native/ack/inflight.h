@@ -78,6 +78,10 @@ struct mpq_copies {
 struct mpq_fairness { /* see fairness.c */
     /* Unread items below this sequence number are delivered before those that were moved back. */
     uint64_t others_end;
+    /* The number of postponements that may still occur before one of them raises others_end. */
+    uint64_t round_left;
+    /* The put time of the oldest item that was unread when the consumer opened, or 0. */
+    uint64_t oldest_unread_at;
     uint64_t retries; /* a counter that orders retries by when they became ready */
     /* The rank of the first retry to become ready after the latest drain() began. drain() delivers
      * only lower ranks, so it skips the retries that become ready while it runs. */

@@ -41,7 +41,7 @@ static inline struct mpq_entry mpq_entry_from_frame(const struct mpq_scan_result
                               .attributed = frame->attributed,
                               .marked = frame->marked,
                               .copied = copied,
-                              .postponed = mpq_is_postponed(frame)};
+                              .postponements = mpq_is_postponed(frame)};
 }
 
 struct mpq_segment *mpq_consumer_segment(struct mpq_consumer *consumer, uint64_t generation,

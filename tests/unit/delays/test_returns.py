@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from typing import Any
@@ -88,3 +89,15 @@ def test_nacking_an_item_forever_without_a_delay_does_not_spin(consume: Any) -> 
     for _ in range(50):
         consumer.reserve(0).nack(0)
     assert time.monotonic() - started >= 0.05
+
+
+def test_postponed_items_share_one_turn_per_1000_other_items(consume: Any) -> None:
+    consumer, deliveries = consume(3020), Counter[int]()
+    while len(consumer.queue) > 10:
+        item = consumer.reserve()
+        if item.seq <= 10:
+            deliveries[item.seq] += 1
+            item.release(1e-9)
+        else:
+            item.ack()
+    assert min(deliveries[seq] for seq in range(1, 11)) >= 3

@@ -173,7 +173,7 @@ def test_items_that_are_always_postponed_do_not_starve_newer_items(open_one: Ope
             wait_until_due(q)
             order.append((item := consumer.reserve()).seq)
             item.ack() if item.seq == 3 else item.release(1e-6)
-    assert order == [1, 1, 2, 3, 1, 2, 1]
+    assert order == [1, 1, 2, 2, 3, 1, 2]
 
 
 def test_a_postponed_item_does_not_starve_short_lived_consumers(open_one: Open) -> None:
@@ -184,3 +184,33 @@ def test_a_postponed_item_does_not_starve_short_lived_consumers(open_one: Open) 
     wait_until_due(q)
     with q.consumer() as consumer:
         assert [item.seq for item in consumer.peek_many(2)] == [2, 1]
+
+
+@pytest.mark.parametrize("how", ["postponed", "failed twice"])
+def test_short_lived_consumers_deliver_a_retry_before_items_put_after_its_due_time(
+    open_one: Open, how: str
+) -> None:
+    put(q := open_one(), 2)
+    with q.consumer() as consumer:
+        if how == "failed twice":
+            consumer.reserve().nack()
+        item = consumer.reserve()
+        item.release(1e-6) if how == "postponed" else item.nack(1e-6)
+    wait_until_due(q := open_one())
+    put(q, 1)
+    order = []
+    for _ in range(3):
+        with open_one().consumer() as consumer, next(iter(consumer.drain())) as item:
+            order.append(item.seq)
+    assert order == [2, 1, 3]
+
+
+def test_a_delayed_put_keeps_its_place_after_a_release_and_a_restart(open_one: Open) -> None:
+    q = open_one()
+    q.put(b"first", delay=1e-6)
+    wait_until_due(q)
+    put(q, 1)
+    with q.consumer() as consumer:
+        consumer.reserve().release()
+    with open_one().consumer() as consumer:
+        assert [item.seq for item in consumer.peek_many(2)] == [1, 2]
