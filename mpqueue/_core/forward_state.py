@@ -160,7 +160,8 @@ class StateFile:
             self.rebase(())
         self._rewrite_at = _REWRITE_BYTES + 2 * len(_snapshot(self.ledger))
         self._unsaved = False  # Whether the file lacks a change because the disk was full.
-        self._unsaved_as = UNSAVED  # The value of `State.running` that records such a lack.
+        # The value of `state.offered` up to which all unconfirmed items were purged, or None.
+        self._purged_until = state.offered if self.purged else None
         self._synced = time.monotonic()
         self._changed = False
         self._name_synced = False
@@ -292,10 +293,11 @@ class StateFile:
 
     def note_purge(self) -> None:
         """Record that every unconfirmed item was purged. This needs no disk space."""
-        self._unsaved_as = PURGED
+        self._purged_until = self.state.offered
 
     def _commit(self, state: State) -> None:
-        stored = state._replace(running=self._unsaved_as) if self._unsaved else state
+        unsaved_as = PURGED if state.offered == self._purged_until else UNSAVED
+        stored = state._replace(running=unsaved_as) if self._unsaved else state
         header = stored.pack()
         self._unsaved |= not self._write(header, 0)
         self._saved = state

@@ -162,6 +162,8 @@ def test_items_that_are_purged_after_a_crash_do_not_count_as_sent(
             patch.setattr(StateFile, "_rewrite", lambda file: None)
             patch.setattr(StateFile, "_write", lambda *args: not args[2] and write(*args))
         assert q.purge() == 6 * (order != "purge first")
+        if order == "still full":
+            run(q, sink)
     del sink.records[4 - lost :]
     assert run(q, sink, strict=True).resent == lost
     assert sink.bodies() == items[:4]
