@@ -7,11 +7,12 @@ the terms, and `nats.evidence` gives the verdict.
 Readers can remove messages during a check, so the order of the requests matters:
 
 1. One request reads the total of removals, their list and the number of the subject's messages.
-   Otherwise a removal could appear in only some of them, and the next check would overlook it.
+   Otherwise a removal could appear in only some of them, and the next check would overlook it. The
+   server counts the subject last, so that count can still reflect a few later removals.
 2. The removals are read before the consumers. Otherwise a message that is delivered and removed
    between the two requests would appear to have been missed.
 3. The total of removals is read again after the consumers. This reveals a concurrent removal, which
-   may have advanced their counters.
+   may have advanced their counters or lowered the subject's count.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class Stream(NamedTuple):
 
 
 class _SubjectCounts(NamedTuple):
-    removed: int  # See `Snapshot.own_removed`.
+    removed: int  # Like `Snapshot.own_removed`, but it can include removals during the check.
     removed_end: int  # See `Snapshot.removed_end`.
 
 
@@ -160,7 +161,6 @@ class DeliveryCheck:
             # Only the chain of messages shows which of the removed numbers had this subject.
             deleted = self.removals.gaps() or ()
             removed_end = await locate_removal(self.messages.next_link, deleted, removed_end)
-            removed = max(removed, 1 if removed_end > before.removed_end else 0)
         return before, _SubjectCounts(removed, removed_end)
 
     async def _subject_end(self, saved: Receipt, seen: Evidence, listed: Any) -> int:
@@ -201,7 +201,9 @@ class DeliveryCheck:
             # A consumer also skips the messages that its filter excludes, so count those.
             filters = {f for each in listed for f in consumers.filters_for(each, stream.subject)}
             matching = await self.removals.matching(filters - {">", *settings["subjects"]})
-            snapshot = snapshot._replace(matching=matching, own_removed=counts.removed)
+            own_removed = counts.removed - (snapshot.removed_after - stream.removed)
+            own_removed = max(own_removed, 1 if counts.removed_end > before.removed_end else 0)
+            snapshot = snapshot._replace(matching=matching, own_removed=own_removed)
         return snapshot
 
     async def _batch_was_missed(

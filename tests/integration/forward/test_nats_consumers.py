@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import itertools
 from collections.abc import Iterator
@@ -527,3 +528,26 @@ def test_a_drained_subject_stays_drained_if_the_removals_cannot_be_listed(
     nats.kill()
     nats.start()
     Forwarder(q, open_sink(nats.url)).run(once=True)
+
+
+def test_a_subject_count_that_reflects_a_later_ack_causes_no_false_alarm(
+    nats: Nats, open_queue: OpenQueue
+) -> None:
+    """The server counts a subject's messages after it has read the rest of the stream's state."""
+    stream = Stream(nats, open_queue(), "workqueue")
+    stream.read("a")
+    request, acked = stream.sink._request, False
+
+    async def ack_meanwhile(operation: str, *args: Any, **arguments: Any) -> Any:
+        nonlocal acked
+        response = await request(operation, *args, **arguments)
+        if "subjects_filter" in arguments and not acked:
+            acked = True
+            await asyncio.to_thread(stream.read, "a")
+            later = await request(operation, **arguments)
+            response["state"]["subjects"] = later["state"]["subjects"]
+        return response
+
+    stream.sink._request = ack_meanwhile
+    stream.check()
+    assert acked
