@@ -156,7 +156,8 @@ def put(
     if not isinstance(queue, Queue):
         raise TypeError(
             f"the destination must be an mpqueue.Queue, not {type(queue).__name__}; "
-            "for an AsyncQueue, pass its `queue` attribute"
+            "for an AsyncQueue, pass its `queue` attribute, and make the call with "
+            "`await asyncio.to_thread(...)` so that a full queue cannot block the event loop"
         )
     _check_codecs(item, queue, body)
     # Use the UUID that a queue shares with its backups, so that restoring the destination from a
