@@ -14,6 +14,7 @@ import functools
 import inspect
 import logging
 import logging.handlers
+import socket
 import sys
 import types
 import weakref
@@ -39,6 +40,8 @@ _FLUSHING_EMITS = (
     logging.handlers.BaseRotatingHandler.emit,
     logging.handlers.WatchedFileHandler.emit,
 )
+_HTTP_TIMEOUT_S = 60.0
+_REQUEST_ERRORS = (400, 413, 414, 422, 431)  # HTTP statuses that a single record can cause.
 _ROTATING = logging.handlers.BaseRotatingHandler
 _CHEAP_FLUSHES = (
     None,
@@ -341,6 +344,10 @@ def _handle_error(handler: Any, name: str, method: Callable[..., Any], record: A
     method(record)
 
 
+class HTTPRequestRejected(ValueError):
+    """The server has rejected a request's content, so it may still accept other records."""
+
+
 def _checked_connection(
     handler: Any, name: str, connect: Callable[..., Any], *args: Any, **kwargs: Any
 ) -> Any:
@@ -353,12 +360,18 @@ def _checked_connection(
     class Response(connection.response_class):  # type: ignore[misc, name-defined]
         def begin(self) -> None:
             super().begin()
+            if self.status in _REQUEST_ERRORS:
+                connection.close()
+                raise HTTPRequestRejected(f"the server answered {self.status} {self.reason}")
             # HTTPHandler does not follow redirects. Only 303 means that the request was processed.
             if self.status >= 300 and self.status != 303:
                 raise ConnectionError(f"the server answered {self.status} {self.reason}")
 
     if current():
         connection.response_class = Response
+        # A server that never answers would otherwise block every handler of the listener.
+        if not isinstance(connection.timeout, int | float):
+            connection.timeout = socket.getdefaulttimeout() or _HTTP_TIMEOUT_S
     return connection
 
 

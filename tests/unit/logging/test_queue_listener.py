@@ -14,6 +14,7 @@ import logging.handlers
 import sqlite3
 import threading
 import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -458,22 +459,55 @@ def test_a_record_that_a_disconnected_target_filters_out_is_acked(open_queue: Op
     assert (len(q), len(q.dead)) == (0, 0)
 
 
-@pytest.mark.parametrize(("status", "left"), [(204, 0), (401, 1), (308, 1), (503, 1)])
+@pytest.mark.parametrize(("status", "left"), [(204, 0), (400, 1), (401, 1), (308, 1), (503, 1)])
 def test_an_http_error_status_is_an_outage(open_queue: OpenQueue, status: int, left: int) -> None:
-    class Server(http.server.BaseHTTPRequestHandler):
-        def do_GET(self) -> None:
-            self.send_response(status)
-            self.end_headers()
-
     q = open_queue()
     _log(q, "record")
-    with http.server.HTTPServer(("127.0.0.1", 0), Server) as server:
-        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
-        handler = logging.handlers.HTTPHandler(f"127.0.0.1:{server.server_port}", "/")
-        with QueueListener(q, handler):
-            pass
-        server.shutdown()
+    with _http_handler(lambda path: status) as handler, QueueListener(q, handler):
+        pass
     assert (len(q), len(q.dead), "getConnection" in vars(handler)) == (left, 0, False)
+
+
+@contextlib.contextmanager
+def _http_handler(respond: Callable[[str], int]) -> Iterator[logging.Handler]:
+    """Yield a handler whose server answers with the status `respond(path)`."""
+
+    class Server(http.server.BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            status = respond(self.path)
+            with contextlib.suppress(ConnectionError):
+                self.send_response(status)
+                self.end_headers()
+
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Server) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        yield logging.handlers.HTTPHandler(f"127.0.0.1:{server.server_port}", "/")
+        server.shutdown()
+
+
+def test_a_record_that_an_http_server_rejects_does_not_block_later_ones(
+    open_queue: OpenQueue,
+) -> None:
+    q = open_queue()
+    QueueHandler(q).handle(logging.makeLogRecord({"msg": "big", "levelno": 20, "payload": "HUGE"}))
+    _log(q, "later")
+    server = _http_handler(lambda path: 413 if "HUGE" in path else 204)
+    with server as handler, QueueListener(q, handler):
+        pass
+    assert (len(q), len(q.dead)) == (0, 1)
+
+
+def test_an_http_server_that_never_answers_does_not_block_other_handlers(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("mpqueue.logging.wrappers._HTTP_TIMEOUT_S", 0.01)
+    q, other, finished = open_queue(), Collector(), threading.Event()
+    _log(q, "first", "second")
+    with _http_handler(lambda path: finished.wait() and 204) as handler:
+        with QueueListener(q, handler, other):
+            pass
+        finished.set()
+    assert (other.got, len(q)) == (["first", "second"], 2)
 
 
 def test_a_database_outage_dead_letters_nothing(open_queue: OpenQueue) -> None:
