@@ -359,13 +359,17 @@ def _checked_connection(
 
     class Response(connection.response_class):  # type: ignore[misc, name-defined]
         def begin(self) -> None:
-            super().begin()
-            if self.status in _REQUEST_ERRORS:
-                connection.close()
-                raise HTTPRequestRejected(f"the server answered {self.status} {self.reason}")
-            # HTTPHandler does not follow redirects. Only 303 means that the request was processed.
-            if self.status >= 300 and self.status != 303:
-                raise ConnectionError(f"the server answered {self.status} {self.reason}")
+            try:
+                super().begin()
+                # HTTPHandler follows no redirects. Only 303 means that the request was processed.
+                if self.status >= 300 and self.status != 303:
+                    kind = (
+                        HTTPRequestRejected if self.status in _REQUEST_ERRORS else ConnectionError
+                    )
+                    raise kind(f"the server answered {self.status} {self.reason}")
+            except Exception:
+                connection.close()  # HTTPHandler would leave the socket open.
+                raise
 
     if current():
         connection.response_class = Response
