@@ -160,7 +160,7 @@ class StateFile:
             self.rebase(())
         self._rewrite_at = _REWRITE_BYTES + 2 * len(_snapshot(self.ledger))
         self._unsaved = False  # Whether the file lacks a change because the disk was full.
-        # The value of `state.offered` up to which all unconfirmed items were purged, or None.
+        # `state.offered` at the last purge, or None. A later batch changes it, and so ends PURGED.
         self._purged_until = state.offered if self.purged else None
         self._synced = time.monotonic()
         self._changed = False

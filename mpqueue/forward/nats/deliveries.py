@@ -8,11 +8,12 @@ Readers can remove messages during a check, so the order of the requests matters
 
 1. One request reads the total of removals, their list and the number of the subject's messages.
    Otherwise a removal could appear in only some of them, and the next check would overlook it. The
-   server counts the subject last, so that count can still reflect a few later removals.
+   server counts the subject last, so that count can still reflect a few later removals. The total
+   is therefore read again at once, and any new removals are not attributed to the subject.
 2. The removals are read before the consumers. Otherwise a message that is delivered and removed
    between the two requests would appear to have been missed.
 3. The total of removals is read again after the consumers. This reveals a concurrent removal, which
-   may have advanced their counters or lowered the subject's count.
+   may have advanced their counters.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ class Stream(NamedTuple):
 
 
 class _SubjectCounts(NamedTuple):
-    removed: int  # Like `Snapshot.own_removed`, but it can include removals during the check.
+    removed: int  # See `Snapshot.own_removed`.
     removed_end: int  # See `Snapshot.removed_end`.
 
 
@@ -145,6 +146,7 @@ class DeliveryCheck:
         Also return `before`, corrected for any messages that another copy of the queue has sent.
         """
         stream, state, stored = self.stream, self.stream.state, self.stream.stored
+        later = await self.read_state() if stored < before.stored else state
         inherited = await self.messages.next_link(1) if self.source.inherited else None
         if inherited and before.last_item is not None:
             # The original queue may have sent more messages after this queue's backup was made. Add
@@ -152,7 +154,7 @@ class DeliveryCheck:
             known = self.source.count_possible(inherited.offset[1] - 1, before.last_item)
             unknown = min(stored - known, state.last_seq - before.last_seq)
             before = before.after_send(max(0, unknown))
-        removed = before.stored - stored
+        removed = before.stored - stored - (later.last_seq - later.messages - stream.removed)
 
         same_numbers = stream.valid_receipt and before.removed_end <= state.last_seq
         removed_end = before.removed_end if same_numbers else 0
@@ -161,6 +163,7 @@ class DeliveryCheck:
             # Only the chain of messages shows which of the removed numbers had this subject.
             deleted = self.removals.gaps() or ()
             removed_end = await locate_removal(self.messages.next_link, deleted, removed_end)
+            removed = max(removed, 1 if removed_end > before.removed_end else 0)
         return before, _SubjectCounts(removed, removed_end)
 
     async def _subject_end(self, saved: Receipt, seen: Evidence, listed: Any) -> int:
@@ -201,9 +204,7 @@ class DeliveryCheck:
             # A consumer also skips the messages that its filter excludes, so count those.
             filters = {f for each in listed for f in consumers.filters_for(each, stream.subject)}
             matching = await self.removals.matching(filters - {">", *settings["subjects"]})
-            own_removed = counts.removed - (snapshot.removed_after - stream.removed)
-            own_removed = max(own_removed, 1 if counts.removed_end > before.removed_end else 0)
-            snapshot = snapshot._replace(matching=matching, own_removed=own_removed)
+            snapshot = snapshot._replace(matching=matching, own_removed=counts.removed)
         return snapshot
 
     async def _batch_was_missed(
