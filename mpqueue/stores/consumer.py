@@ -230,7 +230,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             inherited
             and (before >= 2 or (before == 0 and seq in queue._postponements))
             and attempts.may_reorder(queue)
-            and (due := entries.due_of(value)) > self._oldest_unread_at()
+            and (due := entries.due_of(value)) > (0 if before else self._oldest_unread_at())
         ):
             with self._lock:
                 self._returned.rank_overdue(seq, due)

@@ -245,7 +245,8 @@ class InFlight(Generic[T]):
         """
         times = self.queue._postponements[seq] = self.queue._postponements.get(seq, 0) + 1
         if attempts.failed_repeatedly(self.queue, times):
-            self._round_left -= 1
+            # Retries that succeed are not counted, so limit the round to the items that still wait.
+            self._round_left = min(self._round_left, len(self._returned) + 1) - 1
             if self._round_left < 0:
                 self._round_left = len(self._returned)
                 self._let_others_go_first()

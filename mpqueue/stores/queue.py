@@ -214,7 +214,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         self._waiting: list[Put] = []
         self._consumer_ref: Callable[[], StoreConsumer[T] | None] = lambda: None
         self._counts, self._unattributed = attempts.load(self)
-        # How often each item was released with a delay. Only the fact of one release is stored.
+        # How often each item was released with a delay. After a restart, the count is at most 1.
         self._postponements = {seq: 1 for seq, count in self._counts.items() if count == 0}
         self._next = entries.last_seq(self.store, prefix) + 1
         if prefix == ITEMS:  # Do not reuse a sequence number that a deduplication key refers to.

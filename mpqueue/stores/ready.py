@@ -13,9 +13,9 @@ dead-letter queue, or if the queue's `backoff` is empty or ends with a delay of 
 
 I1  From an item's second failure on, each failure lets up to OTHERS_PER_FAILURE unread items go
     before all repeated failures. Repeated postponements do so once per round of retries. A new
-    consumer does the same when it reads a repeated failure or a postponed item that is due, unless
-    it was due before the oldest unread item was put. If the latest attempt ended in a crash, I2
-    applies instead.
+    consumer also lets that many items go first when it reads a repeated failure that is due, or a
+    postponed item that became due after the oldest unread item was put. If the latest attempt ended
+    in a crash, I2 applies instead.
 I2  If the consumer crashed during an item's second or later attempt, all unread items that are
     already queued go before that item. With `max_attempts`, the item keeps its place instead.
 I3  Repeated failures do not starve each other. Retries are delivered in the order in which they

@@ -18,8 +18,9 @@
  * - It was returned to the queue without a delay, in one of these ways: by a release, by a rewind,
  *   by a supervisor's nack, or by an earlier consumer's nack.
  * - It was in flight during a crash, and max_attempts is set.
- * - A new consumer finds that it was due before the oldest unread item was put. Otherwise, a series
- *   of short-lived consumers could keep moving it back.
+ * - It is postponed, and a new consumer finds that it was due before the oldest unread item was
+ *   put. Otherwise, a series of short-lived consumers could keep moving it back. A failed item gets
+ *   no such exception, because its next failure could end each of those consumers.
  *
  * I1. Each time that an item fails for the second or a later time, up to OTHERS_PER_FAILURE unread
  *     items are delivered before any item that was moved back. This also holds if the consumer is
@@ -28,8 +29,9 @@
  * I2. If max_attempts is not set, a repeated failure that was in flight when the previous consumer
  *     crashed waits longer. All items that are unread when the new consumer finds it are delivered
  *     first.
- * I3. Retries do not starve each other. They are delivered in the order in which they became due.
- *     Among items that were in flight during a crash, those with fewer attempts go first.
+ * I3. The items that were moved back do not starve each other. They are delivered in the order in
+ *     which they became due. Among items that were in flight during a crash, those with fewer
+ *     attempts go first.
  * I4. An application that always releases the first item would never reach the others. Once one
  *     item has been released RELEASE_LOOP times, every released item is therefore placed behind the
  *     other ready items. This state, a release loop, ends when the item that began it is resolved
@@ -87,8 +89,8 @@ uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_sc
         return 0;
     if (item->attributed) {
         const uint64_t due = mpq_frame_due(item->segment, item->offset, header);
-        /* The item keeps its place if it had no retry delay or has already waited its turn. */
-        if (due <= consumer->fairness.oldest_unread_at)
+        /* The item keeps its place without a retry delay, or after a long enough postponement. */
+        if (due == 0 || (item->attempts == 0 && due <= consumer->fairness.oldest_unread_at))
             return 0;
         const uint64_t unread = mpq_max64(consumer->read_seq, header->seq + 1);
         let_others_go_first(consumer, unread + OTHERS_PER_FAILURE);
@@ -121,10 +123,12 @@ void mpq_fairness_move_back(struct mpq_consumer *consumer, struct mpq_entry *ent
 static bool postpone(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
     entry->postponements = entry->postponements == 0 ? 1 : 2;
-    if (entry->postponements < 2 || consumer->fairness.round_left-- != 0)
+    if (entry->postponements < 2)
         return false;
-    consumer->fairness.round_left = consumer->ready.count;
-    return true;
+    /* Retries that succeed are not counted, so limit the round to the items that still wait. */
+    const uint64_t left = mpq_min64(consumer->fairness.round_left, consumer->ready.count + 1);
+    consumer->fairness.round_left = left != 0 ? left - 1 : consumer->ready.count;
+    return left == 0;
 }
 
 void mpq_fairness_note_return(struct mpq_consumer *consumer, struct mpq_entry *entry, bool failed,

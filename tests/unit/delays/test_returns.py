@@ -101,3 +101,18 @@ def test_postponed_items_share_one_turn_per_1000_other_items(consume: Any) -> No
         else:
             item.ack()
     assert min(deliveries[seq] for seq in range(1, 11)) >= 3
+
+
+def test_an_earlier_outage_does_not_lengthen_a_round_of_postponements(consume: Any) -> None:
+    consumer = consume(200)
+    for item in consumer.reserve_many(200):
+        item.release(1e-9)
+    consumer.reserve().release(1e-9)  # This begins a round of 199 retries, which all succeed.
+    consumer.ack_many(consumer.reserve_many(200))
+    stuck, _ = consumer.queue.put_many([b"stuck", b"healthy"])
+    polls = 0
+    while (item := consumer.reserve()).seq == stuck:
+        item.release(1e-9)
+        polls += 1
+    item.ack()
+    assert polls <= 3

@@ -186,9 +186,11 @@ def test_a_postponed_item_does_not_starve_short_lived_consumers(open_one: Open) 
         assert [item.seq for item in consumer.peek_many(2)] == [2, 1]
 
 
-@pytest.mark.parametrize("how", ["postponed", "failed twice"])
-def test_short_lived_consumers_deliver_a_retry_before_items_put_after_its_due_time(
-    open_one: Open, how: str
+@pytest.mark.parametrize(
+    ("how", "expected"), [("postponed", [2, 1, 3]), ("failed twice", [2, 3, 1])]
+)
+def test_only_a_postponed_item_goes_before_items_that_were_put_after_its_due_time(
+    open_one: Open, how: str, expected: list[int]
 ) -> None:
     put(q := open_one(), 2)
     with q.consumer() as consumer:
@@ -202,7 +204,7 @@ def test_short_lived_consumers_deliver_a_retry_before_items_put_after_its_due_ti
     for _ in range(3):
         with open_one().consumer() as consumer, next(iter(consumer.drain())) as item:
             order.append(item.seq)
-    assert order == [2, 1, 3]
+    assert order == expected
 
 
 def test_a_delayed_put_keeps_its_place_after_a_release_and_a_restart(open_one: Open) -> None:
