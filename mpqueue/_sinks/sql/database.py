@@ -603,9 +603,13 @@ class Postgres:
             with self.transaction():
                 # Take a lock, because concurrent CREATE ... IF NOT EXISTS statements can fail.
                 self.run("SELECT pg_advisory_xact_lock(hashtext(?))", ["mpqueue " + table])
-                for statement in statements:
-                    self.run(statement)
-                found = self.read(query, [self.table(table)])
+                # Check again, because CREATE INDEX blocks writers even if the index exists. Opening
+                # pg_class refreshes the cache that to_regclass() uses, at any isolation level.
+                missing = "SELECT to_regclass(?) IS NULL FROM pg_class LIMIT 1"
+                if self.read(missing, [self.table(table)])[0][0]:
+                    for statement in statements:
+                        self.run(statement)
+            found = self.read(query, [self.table(table)])
         persistence, name = map(text, found[0])
         if persistence != "p":
             raise WeakDurability(

@@ -11,6 +11,7 @@ import pytest
 from conftest import OpenQueue
 from databases import Backend
 from mpqueue import MpqueueError
+from mpqueue._sinks.sql import database
 from mpqueue.inbox import Inbox
 from mpqueue.outbox import Outbox, Relay
 
@@ -47,6 +48,28 @@ def test_a_lock_timeout_does_not_hide_ctrl_c(
     with Relay(own, open_queue()) as relay, pytest.raises(KeyboardInterrupt):
         monkeypatch.setattr(relay, "_validate", interrupt)
         relay.run(stop=lambda: True)
+
+
+@pytest.mark.parametrize("isolation", ["read committed", "repeatable read"])
+def test_a_table_that_was_created_concurrently_is_not_locked(
+    postgres: Backend, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, isolation: str
+) -> None:
+    def run_then_create(self: database.Postgres, sql: str, *arguments: Any) -> int:
+        if "advisory" in sql:
+            monkeypatch.undo()
+            self.run("SELECT 1")  # A statement takes its snapshot before it waits for a lock.
+            Inbox(postgres.admin, consumer)
+            postgres.admin.execute("DELETE FROM mpqueue_inbox")  # This transaction stays open.
+        return run(self, sql, *arguments)
+
+    run, late, q = database.Postgres.run, postgres.connect(), open_queue()
+    late.execute(f"SET lock_timeout = 100; SET default_transaction_isolation = '{isolation}'")
+    late.commit()
+    q.put(b"job")
+    with q.consumer() as consumer:
+        monkeypatch.setattr(database.Postgres, "run", run_then_create)
+        with Inbox(late, consumer) as inbox, inbox.once(next(consumer.drain())) as fresh:
+            assert fresh
 
 
 def test_no_statement_is_prepared(postgres: Backend, open_queue: OpenQueue) -> None:
