@@ -732,6 +732,7 @@ class Relay:
         while True:
             started = time.monotonic()
             try:
+                self._database.short_waits = True
                 done = self.step()
                 finished, locked_since = until_empty and not done and not self.pending(), None
                 if finished:
@@ -744,6 +745,8 @@ class Relay:
                     locked_since = started
                     log.warn("outbox %s: waiting for another transaction: %s", self._table, failure)
                 done, finished, self._blocked = 0, False, None
+            finally:
+                self._database.short_waits = False  # Other callers of step() do not retry.
             if stop() or finished:
                 return
             if done or (error := self._blocked) is None:

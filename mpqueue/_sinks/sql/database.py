@@ -37,6 +37,7 @@ _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,30}", re.ASCII)
 _NAME_IN_SCHEMA = re.compile(rf"({_NAME.pattern}\.)?{_NAME.pattern}", re.ASCII)
 _SAVEPOINT = "mpqueue_point"
 _RELAY_LOCK = "(hashtext('mpqueue relay'), hashtext(to_regclass(?)::oid::text))"
+_SHORT_WAIT_MS = 1000
 _TAG_SETTING = "default_transaction_read_only"
 # For each PostgreSQL connection, an object that identifies its last transaction with an outbox row.
 _tagged: weakref.WeakKeyDictionary[Any, object] = weakref.WeakKeyDictionary()
@@ -66,6 +67,8 @@ class Database(Protocol):
 
     kind: str
     """Either "sqlite" or "postgres"."""
+    short_waits: bool
+    """Whether to stop waiting for a lock after a second, because the caller will retry."""
 
     def transaction(
         self, before_commit: Callable[[], None] = ...
@@ -261,6 +264,7 @@ class Sqlite:
     """
 
     kind = "sqlite"
+    short_waits = False
     _relay_lock: descriptors.Descriptor | None = None
 
     def __init__(self, connection: sqlite3.Connection) -> None:
@@ -463,6 +467,7 @@ class Postgres:
     """The adapter for psycopg 3, with or without autocommit."""
 
     kind = "postgres"
+    short_waits = False
 
     def __init__(self, connection: psycopg.Connection[Any]) -> None:
         import psycopg
@@ -489,6 +494,15 @@ class Postgres:
     def _cursor(self) -> psycopg.Cursor[tuple[Any, ...]]:
         return self._psycopg.Cursor(self._connection, row_factory=self._psycopg.rows.tuple_row)
 
+    def _limit_lock_waits(self) -> None:
+        """Apply `short_waits` to the current transaction, unless its limit is already shorter."""
+        if self.short_waits:
+            self.run(
+                f"SELECT set_config('lock_timeout', '{_SHORT_WAIT_MS}ms', true) WHERE "
+                "current_setting('lock_timeout')::interval NOT BETWEEN '1ms' AND "
+                f"'{_SHORT_WAIT_MS}ms'"
+            )
+
     @contextlib.contextmanager
     def transaction(self, before_commit: Callable[[], None] = lambda: None) -> Iterator[None]:
         """Implement `Database.transaction`."""
@@ -497,6 +511,7 @@ class Postgres:
         try:
             if self._connection.autocommit and not self._in_step:
                 self.run("BEGIN")
+            self._limit_lock_waits()
             self.run(f"SAVEPOINT {_SAVEPOINT}")
             yield
             errors = self._psycopg.errors
@@ -572,12 +587,16 @@ class Postgres:
 
     def read(self, sql: str, arguments: Sequence[object] = ()) -> list[tuple[Any, ...]]:
         """Implement `Database.read`."""
-        began = self._connection.info.transaction_status
+        idle = self._connection.info.transaction_status == self._psycopg.pq.TransactionStatus.IDLE
         try:
+            if idle and self.short_waits:
+                if self._connection.autocommit:
+                    self.run("BEGIN")
+                self._limit_lock_waits()
             with self._cursor() as cursor:
                 return cursor.execute(_formatted(sql), arguments, prepare=False).fetchall()
         finally:
-            if began == self._psycopg.pq.TransactionStatus.IDLE:
+            if idle:
                 with contextlib.suppress(self._psycopg.Error):
                     self._connection.rollback()
 
@@ -657,6 +676,7 @@ class Postgres:
             # Let later queries see all commits made before the lock was taken. Otherwise they could
             # return rows that another relay has already put and deleted.
             self.run("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+            self._limit_lock_waits()
             yield self.read(f"SELECT pg_try_advisory_xact_lock{_RELAY_LOCK}", [table])[0][0]
         finally:
             self._in_step = False

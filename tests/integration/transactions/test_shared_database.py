@@ -32,6 +32,36 @@ def test_a_relay_waits_for_a_long_transaction(backend: Backend, open_queue: Open
     assert (len(q), backend.count("mpqueue_outbox")) == (2, 0)
 
 
+@pytest.mark.parametrize("autocommit", [False, True])
+@pytest.mark.parametrize("lock", ["UPDATE mpqueue_outbox SET body = ''", "LOCK mpqueue_outbox"])
+@pytest.mark.parametrize("pooled", [False, True])
+def test_a_relay_reports_a_postgres_lock_with_default_settings(
+    postgres: Backend,
+    open_queue: OpenQueue,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    autocommit: bool,
+    lock: str,
+    pooled: bool,
+) -> None:
+    monkeypatch.setattr(database, "_SHORT_WAIT_MS", 1)
+    if pooled:
+        monkeypatch.setattr("psycopg.ConnectionInfo.backend_pid", 0)
+    q, own = open_queue(), postgres.connect(autocommit=autocommit)
+    box = Outbox(writer := postgres.connect())
+    with Relay(own, q) as relay:
+        assert relay.step() == 0
+        box.add(b"1")
+        writer.commit()
+        writer.execute(lock)
+        with pytest.raises(own.OperationalError, match="lock timeout"):
+            relay.run(stall_timeout=0)
+        relay.run(until_empty=True, stop=writer.commit)
+    assert "waiting for another transaction" in caplog.text
+    assert (len(q), postgres.count("mpqueue_outbox")) == (1, 0)
+    assert own.execute("SHOW lock_timeout").fetchone() == ("0",)
+
+
 def test_a_lock_timeout_does_not_hide_ctrl_c(
     sqlite: Backend, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
