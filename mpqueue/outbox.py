@@ -730,7 +730,7 @@ class Relay:
         lock_timeout = lock_timeout if stall_timeout is None else stall_timeout
         locked_since = None
         while True:
-            started = time.monotonic()
+            started, relayed = time.monotonic(), self.relayed
             try:
                 self._database.short_waits = True
                 done = self.step()
@@ -738,10 +738,13 @@ class Relay:
                 if finished:
                     self._check_triggers(0)
             except Exception as failure:
-                waited = time.monotonic() - (locked_since or started)
-                if not _database.is_locked(failure) or waited >= lock_timeout:
+                if not _database.is_locked(failure):
                     raise
-                if locked_since is None:
+                if self.relayed > relayed:  # A relay that still puts new rows has not stalled.
+                    locked_since = None
+                elif time.monotonic() - (locked_since or started) >= lock_timeout:
+                    raise
+                elif locked_since is None:
                     locked_since = started
                     log.warn("outbox %s: waiting for another transaction: %s", self._table, failure)
                 done, finished, self._blocked = 0, False, None

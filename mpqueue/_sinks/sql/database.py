@@ -17,6 +17,7 @@ import os
 import re
 import sqlite3
 import sys
+import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
@@ -38,6 +39,7 @@ _NAME_IN_SCHEMA = re.compile(rf"({_NAME.pattern}\.)?{_NAME.pattern}", re.ASCII)
 _SAVEPOINT = "mpqueue_point"
 _RELAY_LOCK = "(hashtext('mpqueue relay'), hashtext(to_regclass(?)::oid::text))"
 _SHORT_WAIT_MS = 1000
+_WRITE_LOCK_POLL_S = 0.001
 _TAG_SETTING = "default_transaction_read_only"
 # For each PostgreSQL connection, an object that identifies its last transaction with an outbox row.
 _tagged: weakref.WeakKeyDictionary[Any, object] = weakref.WeakKeyDictionary()
@@ -300,6 +302,30 @@ class Sqlite:
         """Whether sqlite3 begins a transaction after each commit (autocommit=False, 3.12+)."""
         return getattr(self._connection, "autocommit", None) is False
 
+    def _begin(self) -> None:
+        """Take the write lock. With `short_waits`, poll for it instead of using the busy handler.
+
+        The busy handler backs off to one attempt every 100 ms, so it almost always misses the gap
+        between the consecutive transactions of another connection.
+        """
+        if not self.short_waits:
+            self.run("BEGIN IMMEDIATE")
+            return
+        timeout_ms = int(self.read("PRAGMA busy_timeout")[0][0])
+        deadline = time.monotonic() + min(timeout_ms, _SHORT_WAIT_MS) / 1000
+        try:
+            self.run("PRAGMA busy_timeout = 0")
+            while True:
+                try:
+                    self.run("BEGIN IMMEDIATE")
+                    return
+                except sqlite3.OperationalError as error:
+                    if not is_locked(error) or time.monotonic() >= deadline:
+                        raise
+                time.sleep(_WRITE_LOCK_POLL_S)
+        finally:
+            self.run(f"PRAGMA busy_timeout = {timeout_ms}")
+
     @contextlib.contextmanager
     def transaction(self, before_commit: Callable[[], None] = lambda: None) -> Iterator[None]:
         """Run a transaction. BEGIN IMMEDIATE takes the write lock first to avoid deadlocks."""
@@ -307,7 +333,7 @@ class Sqlite:
         try:
             self._inside = True
             if not self._always_open:
-                self.run("BEGIN IMMEDIATE")
+                self._begin()
             self.run(f"SAVEPOINT {_SAVEPOINT}")
             yield
             try:

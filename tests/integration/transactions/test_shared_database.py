@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 from contextlib import nullcontext
 from typing import Any
@@ -60,6 +61,44 @@ def test_a_relay_reports_a_postgres_lock_with_default_settings(
     assert "waiting for another transaction" in caplog.text
     assert (len(q), postgres.count("mpqueue_outbox")) == (1, 0)
     assert own.execute("SHOW lock_timeout").fetchone() == ("0",)
+
+
+def test_a_relay_puts_up_to_one_batch_while_sqlite_stays_locked(
+    sqlite: Backend, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def commit_and_lock_again() -> None:
+        writer.commit()
+        box.add(b"%d" % next(numbers))
+
+    monkeypatch.setattr(database, "_SHORT_WAIT_MS", 1)
+    box, q, own = Outbox(writer := sqlite.connect()), open_queue(), sqlite.connect()
+    numbers = itertools.count()
+    for _ in range(2):
+        commit_and_lock_again()
+    with Relay(own, q, batch=3) as relay:
+        with pytest.raises(own.OperationalError, match="locked"):
+            relay.run(interval=0, stall_timeout=0, stop=commit_and_lock_again)
+        assert len(q) == 3
+        writer.rollback()
+        relay.run(until_empty=True)
+    with q.consumer() as consumer:
+        assert [item.body for item in consumer.drain(ack="on_read")] == [b"0", b"1", b"2", b"3"]
+    assert own.execute("PRAGMA busy_timeout").fetchone() == (30_000,)
+
+
+def test_a_relay_polls_for_the_sqlite_write_lock(sqlite: Backend, open_queue: OpenQueue) -> None:
+    def unlock_for_the_third_attempt(sql: str) -> None:
+        if sql == "BEGIN IMMEDIATE" and next(attempts) == 3:
+            writer.rollback()
+
+    box, own, attempts = Outbox(writer := sqlite.connect()), sqlite.connect(), itertools.count(1)
+    box.add(b"1")
+    writer.commit()
+    box.add(b"2")
+    with Relay(own, open_queue()) as relay:
+        own.set_trace_callback(unlock_for_the_third_attempt)
+        relay.run(stop=lambda: True)
+        assert relay.pending() == 0
 
 
 def test_a_lock_timeout_does_not_hide_ctrl_c(
