@@ -40,6 +40,7 @@ __all__ = ["Outbox", "Relay", "TransactionError", "WeakDurability"]
 _TABLE = "mpqueue_outbox"
 _PUT_TIMEOUT_S = 1.0
 _LOCK_POLL_S = 0.05
+_LOCK_WAIT_S, _LOCK_WAIT_MAX_S = 1.0, 30.0
 _LOCKED_TIMEOUT_S = 300.0
 _WATCH_CHECK_S = 10.0
 _MIGRATION_S = 60.0  # How long a running relay waits for watch() after a table is recreated.
@@ -731,12 +732,15 @@ class Relay:
         locked_since = None
         while True:
             started, relayed = time.monotonic(), self.relayed
+            # Wait longer each time, because every timeout gives up the place in the lock's queue.
+            waited = started - (locked_since or started)
+            wait = _LOCK_WAIT_S + min(waited, max(0, lock_timeout - waited), _LOCK_WAIT_MAX_S)
             try:
-                self._database.short_waits = True
-                done = self.step()
-                finished, locked_since = until_empty and not done and not self.pending(), None
-                if finished:
-                    self._check_triggers(0)
+                with _database.limiting_lock_waits(self._database, wait):
+                    done = self.step()
+                    finished, locked_since = until_empty and not done and not self.pending(), None
+                    if finished:
+                        self._check_triggers(0)
             except Exception as failure:
                 if not _database.is_locked(failure):
                     raise
@@ -748,9 +752,8 @@ class Relay:
                     locked_since = started
                     log.warn("outbox %s: waiting for another transaction: %s", self._table, failure)
                 done, finished, self._blocked = 0, False, None
-            finally:
-                self._database.short_waits = False  # Other callers of step() do not retry.
             if stop() or finished:
+                self._finish_before_stopping(min(lock_timeout, _LOCK_WAIT_MAX_S))
                 return
             if done or (error := self._blocked) is None:
                 stall = Stall(self._queue, stall_timeout)
@@ -761,6 +764,16 @@ class Relay:
                 raise error
             if not done:
                 time.sleep(interval)
+
+    def _finish_before_stopping(self, seconds: float) -> None:
+        """Try to delete the rows that were put, because the next relay would put them again."""
+        try:
+            if self._put:
+                with _database.limiting_lock_waits(self._database, seconds):
+                    self.step(0)
+        except Exception as failure:
+            if not _database.is_locked(failure):
+                raise
 
     def pending(self) -> int:
         """Return the number of rows waiting to be relayed, excluding refused rows."""

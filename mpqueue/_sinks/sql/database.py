@@ -38,7 +38,6 @@ _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,30}", re.ASCII)
 _NAME_IN_SCHEMA = re.compile(rf"({_NAME.pattern}\.)?{_NAME.pattern}", re.ASCII)
 _SAVEPOINT = "mpqueue_point"
 _RELAY_LOCK = "(hashtext('mpqueue relay'), hashtext(to_regclass(?)::oid::text))"
-_SHORT_WAIT_MS = 1000
 _WRITE_LOCK_POLL_S = 0.001
 _TAG_SETTING = "default_transaction_read_only"
 # For each PostgreSQL connection, an object that identifies its last transaction with an outbox row.
@@ -69,8 +68,8 @@ class Database(Protocol):
 
     kind: str
     """Either "sqlite" or "postgres"."""
-    short_waits: bool
-    """Whether to stop waiting for a lock after a second, because the caller will retry."""
+    lock_wait_ms: int
+    """A limit on each wait for a lock, for a caller that retries. 0 adds no limit."""
 
     def transaction(
         self, before_commit: Callable[[], None] = ...
@@ -187,6 +186,16 @@ def text(value: Any) -> str:
     return value.decode() if isinstance(value, bytes) else str(value)
 
 
+@contextlib.contextmanager
+def limiting_lock_waits(database: Database, seconds: float) -> Iterator[None]:
+    """Set `Database.lock_wait_ms` for the duration of the block."""
+    database.lock_wait_ms = max(1, int(1000 * seconds))
+    try:
+        yield
+    finally:
+        database.lock_wait_ms = 0
+
+
 def is_locked(error: Exception) -> bool:
     """Return whether a statement timed out while it waited for another transaction's lock."""
     busy = getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_BUSY
@@ -266,7 +275,7 @@ class Sqlite:
     """
 
     kind = "sqlite"
-    short_waits = False
+    lock_wait_ms = 0
     _relay_lock: descriptors.Descriptor | None = None
 
     def __init__(self, connection: sqlite3.Connection) -> None:
@@ -303,16 +312,16 @@ class Sqlite:
         return getattr(self._connection, "autocommit", None) is False
 
     def _begin(self) -> None:
-        """Take the write lock. With `short_waits`, poll for it instead of using the busy handler.
+        """Take the write lock. With `lock_wait_ms`, poll for it instead of using the busy handler.
 
         The busy handler backs off to one attempt every 100 ms, so it almost always misses the gap
         between the consecutive transactions of another connection.
         """
-        if not self.short_waits:
+        if not self.lock_wait_ms:
             self.run("BEGIN IMMEDIATE")
             return
         timeout_ms = int(self.read("PRAGMA busy_timeout")[0][0])
-        deadline = time.monotonic() + min(timeout_ms, _SHORT_WAIT_MS) / 1000
+        deadline = time.monotonic() + min(timeout_ms, self.lock_wait_ms) / 1000
         try:
             self.run("PRAGMA busy_timeout = 0")
             while True:
@@ -493,7 +502,7 @@ class Postgres:
     """The adapter for psycopg 3, with or without autocommit."""
 
     kind = "postgres"
-    short_waits = False
+    lock_wait_ms = 0
 
     def __init__(self, connection: psycopg.Connection[Any]) -> None:
         import psycopg
@@ -521,12 +530,11 @@ class Postgres:
         return self._psycopg.Cursor(self._connection, row_factory=self._psycopg.rows.tuple_row)
 
     def _limit_lock_waits(self) -> None:
-        """Apply `short_waits` to the current transaction, unless its limit is already shorter."""
-        if self.short_waits:
+        """Apply `lock_wait_ms` to the current transaction, unless its limit is already shorter."""
+        if limit := self.lock_wait_ms:
             self.run(
-                f"SELECT set_config('lock_timeout', '{_SHORT_WAIT_MS}ms', true) WHERE "
-                "current_setting('lock_timeout')::interval NOT BETWEEN '1ms' AND "
-                f"'{_SHORT_WAIT_MS}ms'"
+                f"SELECT set_config('lock_timeout', '{limit}ms', true) WHERE "
+                f"current_setting('lock_timeout')::interval NOT BETWEEN '1ms' AND '{limit}ms'"
             )
 
     @contextlib.contextmanager
@@ -615,7 +623,7 @@ class Postgres:
         """Implement `Database.read`."""
         idle = self._connection.info.transaction_status == self._psycopg.pq.TransactionStatus.IDLE
         try:
-            if idle and self.short_waits:
+            if idle and self.lock_wait_ms:
                 if self._connection.autocommit:
                     self.run("BEGIN")
                 self._limit_lock_waits()

@@ -45,7 +45,7 @@ def test_a_relay_reports_a_postgres_lock_with_default_settings(
     lock: str,
     pooled: bool,
 ) -> None:
-    monkeypatch.setattr(database, "_SHORT_WAIT_MS", 1)
+    monkeypatch.setattr("mpqueue.outbox._LOCK_WAIT_S", 0.001)
     if pooled:
         monkeypatch.setattr("psycopg.ConnectionInfo.backend_pid", 0)
     q, own = open_queue(), postgres.connect(autocommit=autocommit)
@@ -70,7 +70,7 @@ def test_a_relay_puts_up_to_one_batch_while_sqlite_stays_locked(
         writer.commit()
         box.add(b"%d" % next(numbers))
 
-    monkeypatch.setattr(database, "_SHORT_WAIT_MS", 1)
+    monkeypatch.setattr("mpqueue.outbox._LOCK_WAIT_S", 0.001)
     box, q, own = Outbox(writer := sqlite.connect()), open_queue(), sqlite.connect()
     numbers = itertools.count()
     for _ in range(2):
@@ -84,6 +84,38 @@ def test_a_relay_puts_up_to_one_batch_while_sqlite_stays_locked(
     with q.consumer() as consumer:
         assert [item.body for item in consumer.drain(ack="on_read")] == [b"0", b"1", b"2", b"3"]
     assert own.execute("PRAGMA busy_timeout").fetchone() == (30_000,)
+
+
+def test_a_relay_deletes_the_rows_that_it_has_put_before_it_stops(
+    backend: Backend, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("mpqueue.outbox._LOCK_WAIT_S", 0.001)
+    box, q = Outbox(writer := backend.connect()), open_queue()
+    box.add(b"1")
+    writer.commit()
+    with Relay(backend.connect(), q) as relay:
+        writer.execute("UPDATE mpqueue_outbox SET refused = NULL")
+        relay.run(stop=lambda: writer.commit() or True)
+    assert (len(q), backend.count("mpqueue_outbox")) == (1, 0)
+
+
+def test_a_relay_waits_longer_for_a_lock_after_each_timeout(
+    postgres: Backend, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def step() -> int:
+        limits.append(relay._database.lock_wait_ms)
+        if len(limits) == 5:
+            writer.commit()
+        return Relay.step(relay)
+
+    monkeypatch.setattr("mpqueue.outbox._LOCK_WAIT_S", 0.005)
+    Outbox(writer := postgres.connect())
+    limits: list[int] = []
+    with Relay(postgres.connect(), open_queue()) as relay:
+        writer.execute("LOCK mpqueue_outbox")
+        monkeypatch.setattr(relay, "step", step)
+        relay.run(interval=0, until_empty=True)
+    assert limits[4] >= 8 * limits[0]
 
 
 def test_a_relay_polls_for_the_sqlite_write_lock(sqlite: Backend, open_queue: OpenQueue) -> None:
