@@ -49,6 +49,7 @@ BATCH_RECORDS = 256
 BATCH_S = 0.05
 BACKLOG_RECORDS = 30_000
 _NO_SPACE_RETRY_S = 10.0
+_PROBE_ATTRIBUTE_MAX = 1000  # Longer attributes are emptied in a test message.
 _LEASE_S = 86_400.0
 _DISK_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 # The names of exception classes that suggest an outage. They are matched by name because each
@@ -581,6 +582,10 @@ def _is_available(output: Output, error: BaseException) -> bool:
     if isinstance(probe := copy.copy(first.record), logging.LogRecord):
         probe.msg = probe.message = f"mpqueue is retrying log record {first.delivery.item.id}"
         probe.args = probe.exc_text = probe.stack_info = None
+        # A server may have rejected the record because an attribute made it too large.
+        for name, value in list(vars(probe).items()):
+            if isinstance(value, str | list | dict) and len(str(value)) > _PROBE_ATTRIBUTE_MAX:
+                setattr(probe, name, type(value)())
         write = Write("", first.delivery, probe)
         write.accepted, write.filtered, write.repeated = first.accepted, first.filtered, True
         if output.attempt(write, alone=True):

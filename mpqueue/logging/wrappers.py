@@ -41,7 +41,6 @@ _FLUSHING_EMITS = (
     logging.handlers.WatchedFileHandler.emit,
 )
 _HTTP_TIMEOUT_S = 60.0
-_REQUEST_ERRORS = (400, 413, 414, 422, 431)  # HTTP statuses that a single record can cause.
 _ROTATING = logging.handlers.BaseRotatingHandler
 _CHEAP_FLUSHES = (
     None,
@@ -344,10 +343,6 @@ def _handle_error(handler: Any, name: str, method: Callable[..., Any], record: A
     method(record)
 
 
-class HTTPRequestRejected(ValueError):
-    """The server has rejected a request's content, so it may still accept other records."""
-
-
 def _checked_connection(
     handler: Any, name: str, connect: Callable[..., Any], *args: Any, **kwargs: Any
 ) -> Any:
@@ -363,10 +358,7 @@ def _checked_connection(
                 super().begin()
                 # HTTPHandler follows no redirects. Only 303 means that the request was processed.
                 if self.status >= 300 and self.status != 303:
-                    kind = (
-                        HTTPRequestRejected if self.status in _REQUEST_ERRORS else ConnectionError
-                    )
-                    raise kind(f"the server answered {self.status} {self.reason}")
+                    raise ConnectionError(f"the server answered {self.status} {self.reason}")
             except Exception:
                 connection.close()  # HTTPHandler would leave the socket open.
                 raise

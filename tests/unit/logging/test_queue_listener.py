@@ -489,12 +489,25 @@ def test_a_record_that_an_http_server_rejects_does_not_block_later_ones(
     open_queue: OpenQueue,
 ) -> None:
     q = open_queue()
-    QueueHandler(q).handle(logging.makeLogRecord({"msg": "big", "levelno": 20, "payload": "HUGE"}))
+    record = {"msg": "big", "levelno": logging.ERROR, "payload": "x" * 5000}
+    QueueHandler(q).handle(logging.makeLogRecord(record))
     _log(q, "later")
-    server = _http_handler(lambda path: 413 if "HUGE" in path else 204)
+    server = _http_handler(lambda path: 414 if len(path) > 5000 else 204)
     with server as handler, QueueListener(q, handler):
         pass
     assert (len(q), len(q.dead)) == (0, 1)
+
+
+def test_an_ignored_record_does_not_show_that_an_http_server_works(open_queue: OpenQueue) -> None:
+    q = open_queue()
+    for level in logging.ERROR, logging.INFO:
+        QueueHandler(q).handle(logging.makeLogRecord({"msg": "record", "levelno": level}))
+    with _http_handler(lambda path: 400) as handler:
+        emit = handler.emit
+        handler.emit = lambda record: record.levelno >= logging.ERROR and emit(record)
+        with QueueListener(q, handler):
+            pass
+    assert len(q.dead) == 0
 
 
 def test_an_http_server_that_never_answers_does_not_block_other_handlers(
