@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import struct
 import sys
 import time
 from collections.abc import Sequence
@@ -11,6 +12,7 @@ from contextlib import suppress
 from itertools import chain, islice, takewhile
 from typing import Any, Generic, NoReturn, cast
 
+import xxhash
 from typing_extensions import TypeVar
 
 from mpqueue._checks import blame
@@ -165,11 +167,13 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         seqs: range | None = None,
         max_bytes: float = math.inf,
         retire: bool = True,
+        previous: StoreItem[T] | None = None,
     ) -> StoreItem[T] | None:
         """Put the next ready item in flight and return it, or return None.
 
         If `deliver` is false, no attempt is counted and the caller must make the item ready again.
-        The same applies to an item that is larger than `max_bytes`; its `_delivery` is None.
+        The same applies to an item that is larger than `max_bytes`, or that should not follow the
+        item `previous` in a batch. Such an item's `_delivery` is None.
         `seqs`, if given, is the range that a single pass over the queue has yet to visit.
         If `retire` is false, an item that has no attempts left is returned, not dead-lettered.
         """
@@ -182,10 +186,13 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                     unread = self._read_seq
                     if (seq := self._pop_ready(seqs)) is None:
                         return None
+                    limit = (
+                        0 if previous is not None and self._ends_batch(previous, seq) else max_bytes
+                    )
                     delivery = self._in_flight[seq] = Delivery()
                 try:
                     item = self._read(
-                        seq, delivery, deliver, max_bytes, retire, inherited=seq >= unread
+                        seq, delivery, deliver, limit, retire, inherited=seq >= unread
                     )
                 except BaseException:
                     with self._lock:
@@ -194,6 +201,20 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                     raise
                 if item is not None:
                     return item
+
+    def _ends_batch(self, previous: StoreItem[T], seq: int) -> bool:
+        """Return whether a batch should end between the items `previous` and `seq`.
+
+        Batches of retries end at varying positions, so that a bad item cannot make the same batch
+        fail forever. native/ack/fairness.c explains the probabilities. The caller holds the lock.
+        """
+        queue, count = self.queue, self.queue._counts.get(seq, 0)
+        if count < attempts.SEPARATE_FROM or not self._returned.has_rank(seq):
+            return False
+        if attempts.exhausted(queue, count) or not attempts.may_reorder(queue):
+            return False
+        choices = len(self._returned) + 2 if previous.attempts > attempts.SEPARATE_FROM else 2
+        return xxhash.xxh64_intdigest(struct.pack("<3Q", seq, count, self._read_seq)) % choices == 0
 
     def _read(
         self,
@@ -226,20 +247,24 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             if retire:
                 self._retire(StoreItem(self, seq, entry, before, delivery))
                 return None
-        elif (
-            inherited
-            and (before >= 2 or (before == 0 and seq in queue._postponements))
-            and attempts.may_reorder(queue)
-            and (due := entries.due_of(value)) > (0 if before else self._oldest_unread_at())
-        ):
+        elif inherited and self._is_moved_back(seq, before, due := entries.due_of(value)):
             with self._lock:
-                self._returned.rank_overdue(seq, due)
+                self._returned.rank_overdue(seq, due or before)
                 self._let_others_go_first()
                 self._return(seq)
             return None
         if deliver and max(1, delivery.size) <= max_bytes:
             return self._begin(StoreItem(self, seq, entry, before + 1, delivery), delivery)
         return StoreItem(self, seq, entry, before, None)
+
+    def _is_moved_back(self, seq: int, count: int, due_ns: int) -> bool:
+        """Return whether a ready item that an earlier consumer left must let others go first."""
+        queue = self.queue
+        if not (count or seq in queue._postponements) or not attempts.may_reorder(queue):
+            return False
+        if not due_ns:  # With max_attempts, an item that keeps failing becomes a dead letter.
+            return count >= 2 and queue.max_attempts is None
+        return count >= 2 or due_ns > self._oldest_unread_at()
 
     def _oldest_unread_at(self) -> int:
         """Return the put time of the oldest item that is neither delayed nor a retry, or 0.
@@ -416,6 +441,9 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
     ) -> list[StoreItem[T]]:
         """Reserve up to `n` items.
 
+        Items that have failed three times are spread over several batches, so a short batch does
+        not mean that the queue is empty.
+
         Args:
             n: The maximum number of items.
             max_bytes: The maximum total size of the bodies. The first item may exceed it.
@@ -440,7 +468,8 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             while len(items) < n:
                 remaining = max_bytes - size if items and max_bytes is not None else math.inf
                 with self._reserve_lock:
-                    item = self._next(deliver=True, max_bytes=remaining)
+                    previous = items[-1] if items else None
+                    item = self._next(deliver=True, max_bytes=remaining, previous=previous)
                     if item is not None and item._delivery is None:
                         self._return_all([item.seq])
                         break

@@ -47,7 +47,7 @@ class ReadyItems:
 
     - Ordinary items, which have rank 0.
     - Items that were deferred until end_deferral() was called, which have rank 1.
-    - Repeated failures that an earlier consumer delayed, and that were due when this one read them.
+    - Repeated failures that an earlier consumer left, and that were due when this one read them.
     - Repeated failures that were in flight during a crash.
     - Other repeated failures.
     - Deferred items, which may have caused a crash and are waiting for their turn.
@@ -111,13 +111,13 @@ class ReadyItems:
         self._ranks[seq] = self._next_retry_rank
         self._next_retry_rank += 1
 
-    def rank_overdue(self, seq: int, due_ns: int) -> None:
-        """Set the delivery order of a retry that an earlier consumer delayed and that is now due.
+    def rank_overdue(self, seq: int, order: int) -> None:
+        """Place a retry that an earlier consumer left, and that is due, after the ordinary items.
 
-        Such retries follow the ordinary items, in the order of their due times. Call this before
-        adding the item.
+        `order` is the due time in nanoseconds, or the attempt count if the retry had no delay. Call
+        this before adding the item.
         """
-        self._ranks[seq] = due_ns
+        self._ranks[seq] = order
 
     def rank_crashed(self, seq: int, attempts: int) -> None:
         """Set the delivery order of an item that was in flight when the consumer crashed.

@@ -347,7 +347,8 @@ class SettleMixin(InFlight[T], Generic[T]):
     def rewind(self) -> tuple[int, int]:
         """Make the items in flight ready again, except those that are being reserved or settled.
 
-        Their deliveries count as attempts, but no backoff delay applies.
+        Their deliveries count as attempts. The backoff applies only from an item's 1,000th attempt
+        on, so that a loop that rewinds after every error can reach the other items.
 
         Returns:
             The number of items and the total size of their bodies in bytes.
@@ -357,9 +358,16 @@ class SettleMixin(InFlight[T], Generic[T]):
             seqs = self._with_application()
             self._expired.clear()
             size = sum(self._in_flight[seq].size for seq in seqs)
+            looping = False
             for seq in seqs:
                 self._fail(seq, cause_known=False)
-                self._return(seq)
+                if (count := self._in_flight[seq].attempts) >= blame.RELEASE_LOOP:
+                    looping = True
+                    self._separate(seq, count)
+                else:
+                    self._return(seq)
+        if looping:  # The backoff may be zero.
+            time.sleep(_BUSY_LOOP_PAUSE_S)
         return len(seqs), size
 
     @defer_signals()

@@ -15,12 +15,12 @@
  * any seq. It gets that rank when it becomes ready again, or when a new consumer finds it. It keeps
  * its normal rank in four cases:
  * - It has reached max_attempts.
- * - It was returned to the queue without a delay, in one of these ways: by a release, by a rewind,
- *   by a supervisor's nack, or by an earlier consumer's nack.
- * - It was in flight during a crash, and max_attempts is set.
+ * - This consumer returned it to the queue without a delay, by a release, a rewind or a
+ *   supervisor's nack.
+ * - An earlier consumer left it without a delay, as in a crash, and max_attempts is set.
  * - It is postponed, and a new consumer finds that it was due before the oldest unread item was
- *   put. Otherwise, a series of short-lived consumers could keep moving it back. A failed item gets
- *   no such exception, because its next failure could end each of those consumers.
+ *   put. Otherwise, a series of short-lived consumers could keep moving it back. A repeated failure
+ *   gets no such exception, because its next failure could end each of those consumers.
  *
  * I1. Each time that an item fails for the second or a later time, up to OTHERS_PER_FAILURE unread
  *     items are delivered before any item that was moved back. This also holds if the consumer is
@@ -30,15 +30,18 @@
  *     crashed waits longer. All items that are unread when the new consumer finds it are delivered
  *     first.
  * I3. The items that were moved back do not starve each other. They are delivered in the order in
- *     which they became due. Among items that were in flight during a crash, those with fewer
- *     attempts go first.
+ *     which they became due. Among items without a due time, such as those that were in flight
+ *     during a crash, the ones with fewer attempts go first.
  * I4. An application that always releases the first item would never reach the others. Once one
  *     item has been released RELEASE_LOOP times, every released item is therefore placed behind the
  *     other ready items. This state, a release loop, ends when the item that began it is resolved
  *     or delayed.
- * I5. These rules reorder no items after mpq_keep_order(), or if the queue has no backoff. */
+ * I5. A bad item cannot make the same batch fail forever. A batch of items that were moved back
+ *     ends at a position that varies from one attempt to the next.
+ * I6. These rules reorder no items after mpq_keep_order(), or if the queue has no backoff. */
 #include "ack/fairness.h"
 
+#include "base/checksum.h"
 #include "log/frame.h"
 #include "ack/attempts.h"
 
@@ -87,19 +90,19 @@ uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_sc
     const struct mpq_frame *header = &item->frame.header;
     if (!is_moved_back(consumer, item->attempts, mpq_is_postponed(item)))
         return 0;
+    /* Ignore the due time of a delayed put, because it does not advance with each retry. */
+    const uint64_t due = item->marked ? mpq_mark_decode(header->state).due : 0;
+    /* With max_attempts set, an item that keeps ending the consumer becomes a dead letter. */
+    if (due == 0 && mpq_attempts_limit(consumer) != 0)
+        return 0;
     if (item->attributed) {
-        const uint64_t due = mpq_frame_due(item->segment, item->offset, header);
-        /* The item keeps its place without a retry delay, or after a long enough postponement. */
-        if (due == 0 || (item->attempts == 0 && due <= consumer->fairness.oldest_unread_at))
+        if (item->attempts < 2 && due <= consumer->fairness.oldest_unread_at)
             return 0;
         const uint64_t unread = mpq_max64(consumer->read_seq, header->seq + 1);
         let_others_go_first(consumer, unread + OTHERS_PER_FAILURE);
-        return make_rank(MPQ_RANK_OVERDUE, due >> OVERDUE_SEQ_BITS, header->seq, OVERDUE_SEQ_BITS);
+        const uint64_t order = due != 0 ? due >> OVERDUE_SEQ_BITS : item->attempts;
+        return make_rank(MPQ_RANK_OVERDUE, order, header->seq, OVERDUE_SEQ_BITS);
     }
-    /* With max_attempts set, an item that may have crashed the consumer keeps its place. It is
-     * retried alone once it reaches the limit (see retry/isolation.c). */
-    if (mpq_attempts_limit(consumer) != 0)
-        return 0;
     let_others_go_first(consumer, UINT64_MAX);
     return make_rank(MPQ_RANK_CRASHED, item->attempts, header->seq, CRASHED_SEQ_BITS);
 }
@@ -117,6 +120,23 @@ void mpq_fairness_move_back(struct mpq_consumer *consumer, struct mpq_entry *ent
     const uint64_t rank = entry->state == MPQ_ENTRY_READY ? mpq_fairness_retry(consumer, entry) : 0;
     if (rank != 0)
         mpq_heap_set(&consumer->ready, entry, rank);
+}
+
+bool mpq_fairness_ends_batch(struct mpq_consumer *consumer, const struct mpq_scan_result *next)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    const uint64_t seq = next->frame.header.seq;
+    if (next->attempts < MPQ_SEPARATE_ATTEMPTS || consumer->supervised ||
+        seq >= consumer->read_seq || !is_moved_back(consumer, next->attempts, false) ||
+        mpq_heap_min(&consumer->ready) < MPQ_RANK_OVERDUE)
+        return false;
+    /* Half of the batches that begin with ordinary items take no retries. Among the retries, every
+     * position is equally likely to be the end, so a long backlog still fills most batches. */
+    const uint64_t choices = consumer->fairness.batch_has_retry ? consumer->ready.count + 1 : 2;
+    /* A batch is filled by several calls, which must agree. Use a hash instead of a random number.
+     */
+    const uint64_t state[] = {seq, next->attempts, consumer->read_seq};
+    return mpq_xxh64_24(state, 0) % choices == 0;
 }
 
 /* Counts a postponement, and returns true if it begins a new round (see I1). */

@@ -17,6 +17,9 @@
 /* The items that isolation has deferred follow all others. */
 #define MPQ_RANK_DEFERRED (7ULL << 61)
 
+/* Items that fail together are retried apart once they have had this many attempts. */
+#define MPQ_SEPARATE_ATTEMPTS 3u
+
 /* Called when this consumer finds a ready item that an earlier consumer did not ack. If the item
  * must be moved back (see fairness.c), returns a rank that places it behind the other ready items,
  * and arranges for unread items to be delivered before it. Otherwise returns 0. */
@@ -29,6 +32,9 @@ uint64_t mpq_fairness_retry(struct mpq_consumer *consumer, const struct mpq_entr
 
 /* Moves a ready item behind the other ready items if fairness.c requires that. */
 void mpq_fairness_move_back(struct mpq_consumer *consumer, struct mpq_entry *entry);
+
+/* Returns true if a batch that already has items should end before the next ready item (see I5). */
+bool mpq_fairness_ends_batch(struct mpq_consumer *consumer, const struct mpq_scan_result *next);
 
 /* Called when an item returns to the queue. If it has now failed or been postponed at least twice,
  * arranges for a limited number of unread items to be delivered before those that were moved back.

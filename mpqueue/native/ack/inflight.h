@@ -86,6 +86,8 @@ struct mpq_fairness { /* see fairness.c */
     /* The rank of the first retry to become ready after the latest drain() began. drain() delivers
      * only lower ranks, so it skips the retries that become ready while it runs. */
     uint64_t pass_end;
+    /* The latest batch has an item that has failed at least MPQ_SEPARATE_ATTEMPTS times. */
+    bool batch_has_retry;
 };
 
 struct mpq_consumer {

@@ -16,12 +16,12 @@ struct mpq_scan_result {
     mpq_status status; /* why the scan stopped */
 };
 
-/* Returns true if the frame shows that the item was released with a delay: its mark has a due time
- * but no attempt. A delayed put stores its due time in the extension instead. If the item has an
- * attempt, the delay may be that of a nack, so the result is false. */
+/* Returns true if the item may have been released with a delay: its mark has a due time. A delayed
+ * put stores its due time in the extension instead. After one failure, a postponement cannot be
+ * told from a delayed nack, so both count. Items that have failed twice follow other rules. */
 static inline bool mpq_is_postponed(const struct mpq_scan_result *frame)
 {
-    return frame->marked && frame->attempts == 0 &&
+    return frame->marked && frame->attempts < 2 &&
            mpq_mark_decode(frame->frame.header.state).due != 0;
 }
 

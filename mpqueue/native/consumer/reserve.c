@@ -262,10 +262,11 @@ static inline void take(struct mpq_consumer *consumer, const struct mpq_scan_res
 }
 
 /* Reserves the next item without using the fast path. Returns MPQ_EMPTY if no item can be delivered
- * now, and MPQ_TOO_LARGE if the next item's body is larger than `maximum` bytes. */
+ * now, and MPQ_TOO_LARGE if the next item's body is larger than `maximum` bytes. If `joining` is
+ * true, the item extends a batch, and MPQ_TOO_LARGE can also mean that the batch should end. */
 static mpq_status reserve_one(struct mpq_consumer *consumer, struct mpq_range *range,
-                              uint32_t wanted, struct mpq_item *item, uint64_t maximum,
-                              struct mpq_buffer *buffer, struct mpq_error *error)
+                              uint32_t wanted, bool joining, struct mpq_item *item,
+                              uint64_t maximum, struct mpq_buffer *buffer, struct mpq_error *error)
 {
     struct mpq_scan_result out;
     /* Expire leases only at the start of a batch. Otherwise an item's lease could expire while the
@@ -277,8 +278,9 @@ static mpq_status reserve_one(struct mpq_consumer *consumer, struct mpq_range *r
     mpq_status status = next_ready(consumer, range, wanted, &out, error);
     if (status != MPQ_OK)
         return status;
-    if (out.frame.header.length > maximum)
+    if (out.frame.header.length > maximum || (joining && mpq_fairness_ends_batch(consumer, &out)))
         return MPQ_TOO_LARGE;
+    consumer->fairness.batch_has_retry |= out.attempts >= MPQ_SEPARATE_ATTEMPTS;
     mpq_item_from_frame(consumer, &out, buffer, item);
     take(consumer, &out, item);
     return MPQ_OK;
@@ -336,7 +338,7 @@ static mpq_status reserve_guarded(struct mpq_consumer *consumer, struct mpq_rang
         status =
             buffer != NULL && buffer->needed_bytes != 0 && buffer->needed_bytes <= buffer->max_bytes
                 ? MPQ_TOO_LARGE
-                : reserve_one(consumer, range, 1, item, UINT64_MAX, buffer, error);
+                : reserve_one(consumer, range, 1, false, item, UINT64_MAX, buffer, error);
     if (status == MPQ_EMPTY && range != NULL) {
         range->incomplete = is_incomplete(consumer, range);
         range->isolating = consumer->isolation.blocking
@@ -367,9 +369,12 @@ static mpq_status reserve_many_guarded(struct mpq_consumer *consumer, struct mpq
     /* Check whether delayed items must first be copied out of old segments, because the fast path
      * does not check. */
     const bool compact = must_compact(consumer, count);
+    if (!continued)
+        consumer->fairness.batch_has_retry = false;
     while (*taken < count) {
+        const bool joining = *taken != 0 || continued;
         uint64_t maximum = UINT64_MAX;
-        if (max_bytes != 0 && (*taken != 0 || continued)) {
+        if (max_bytes != 0 && joining) {
             /* The byte limit is reached, so do not add even an empty item. */
             if (bytes >= max_bytes)
                 break;
@@ -380,8 +385,8 @@ static mpq_status reserve_many_guarded(struct mpq_consumer *consumer, struct mpq
         uint32_t more =
             compact ? 0 : mpq_reserve_fast_many(consumer, buffer, next, count - *taken, left);
         if (more == 0) {
-            status =
-                reserve_one(consumer, NULL, *taken == 0 ? count : 0, next, maximum, buffer, error);
+            status = reserve_one(consumer, NULL, *taken == 0 ? count : 0, joining, next, maximum,
+                                 buffer, error);
             if (status != MPQ_OK)
                 break;
             more = 1;

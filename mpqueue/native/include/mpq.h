@@ -454,8 +454,9 @@ MPQ_CHECKED mpq_status mpq_set_unfinished(struct mpq_consumer *consumer, uint64_
                                           struct mpq_error *error);
 /* Reserves up to `count` items whose bodies total at most max_bytes (0 means no limit), and sets
  * *taken to their number. Copies the items into `buffer` if they fit. Returns MPQ_OK if at least
- * one item was reserved. The first item may exceed max_bytes unless `continued` is true. In that
- * case a larger first item stays unreserved, and the result is MPQ_TOO_LARGE. */
+ * one item was reserved. The first item of a batch may exceed max_bytes. Pass true for `continued`
+ * to extend a batch. The result is then MPQ_TOO_LARGE if the next item cannot join the batch,
+ * because of its size or its earlier failures (see ack/fairness.c). */
 MPQ_CHECKED mpq_status mpq_reserve_many_into(struct mpq_consumer *consumer,
                                              struct mpq_buffer *buffer, struct mpq_item *items,
                                              uint32_t count, uint64_t max_bytes, bool continued,
@@ -668,10 +669,11 @@ MPQ_CHECKED mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t
  * attempt. */
 MPQ_CHECKED mpq_status mpq_redrive_skip(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                         struct mpq_error *error);
-/* Nacks all items in flight without a delay, and sets *items and *bytes to their number and total
- * extent. Their tokens become stale. */
+#define MPQ_BUSY_LOOP_ATTEMPTS 1000u /* must equal RELEASE_LOOP in mpqueue/_checks/blame.py */
+/* Nacks all items in flight, and reports their number, total extent and highest attempt count. The
+ * backoff applies only to items that have had at least MPQ_BUSY_LOOP_ATTEMPTS attempts. */
 MPQ_CHECKED mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *bytes,
-                                  struct mpq_error *error);
+                                  uint32_t *most_attempts, struct mpq_error *error);
 /* Discards the next ready item and counts it as skipped. The statuses match mpq_reserve_into. */
 MPQ_CHECKED mpq_status mpq_skip(struct mpq_consumer *consumer, uint64_t *seq,
                                 struct mpq_error *error);

@@ -3,7 +3,7 @@
  * The item stays in its frame and keeps its seq. A delay is stored in the frame's mark.
  *
  * Items that fail together would also be retried together, so one bad item could keep the others
- * from ever finishing. Once they have had SEPARATE_ATTEMPTS attempts, such items get different
+ * from ever finishing. Once they have had MPQ_SEPARATE_ATTEMPTS attempts, such items get different
  * random delays.
  *
  * I1. A nack needs no space in the queue or on the disk.
@@ -20,7 +20,6 @@
 #include "retry/lease_start.h"
 
 #define BACKOFF UINT64_MAX /* as a delay, this value selects the queue's backoff */
-#define SEPARATE_ATTEMPTS 3u
 
 /* Shortens a delay by a random fraction of at most `millionths` / 1,000,000. */
 static uint64_t with_jitter(struct mpq_queue *queue, uint64_t ns, uint64_t millionths)
@@ -36,14 +35,14 @@ static uint64_t with_jitter(struct mpq_queue *queue, uint64_t ns, uint64_t milli
 static uint64_t separate_backoff(struct mpq_queue *queue, uint32_t attempts)
 {
     return with_jitter(queue, mpq_backoff(queue, attempts),
-                       attempts >= SEPARATE_ATTEMPTS ? MPQ_MILLION / 2 : 0);
+                       attempts >= MPQ_SEPARATE_ATTEMPTS ? MPQ_MILLION / 2 : 0);
 }
 
 uint64_t mpq_expiry_backoff(struct mpq_queue *queue, uint32_t attempts)
 {
     const uint64_t limit =
         mpq_min64(mpq_backoff(queue, attempts), mpq_load(queue->control->lease_timeout_ns));
-    return attempts >= SEPARATE_ATTEMPTS ? with_jitter(queue, limit, MPQ_MILLION / 2) : 0;
+    return attempts >= MPQ_SEPARATE_ATTEMPTS ? with_jitter(queue, limit, MPQ_MILLION / 2) : 0;
 }
 
 mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *entry,
@@ -118,8 +117,9 @@ bool mpq_separate(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint64_t rank = mpq_heap_rank(&consumer->ready, entry);
-    if (rank < MPQ_RANK_CRASHED || rank >= MPQ_RANK_RETRY || entry->attempts < SEPARATE_ATTEMPTS ||
-        consumer->in_flight == 0 || consumer->peeking || mpq_attempts_limit(consumer) != 0 ||
+    if (rank < MPQ_RANK_CRASHED || rank >= MPQ_RANK_RETRY ||
+        entry->attempts < MPQ_SEPARATE_ATTEMPTS || consumer->in_flight == 0 || consumer->peeking ||
+        mpq_attempts_limit(consumer) != 0 ||
         !mpq_heap_reserve(consumer->queue->io, &consumer->delays))
         return false;
     const uint64_t delay_ns = separate_backoff(consumer->queue, entry->attempts);
@@ -195,9 +195,9 @@ mpq_status mpq_nack_delayed(struct mpq_consumer *consumer, uint64_t seq, uint64_
 }
 
 mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *bytes,
-                      struct mpq_error *error)
+                      uint32_t *most_attempts, struct mpq_error *error)
 {
-    *items = *bytes = 0;
+    *items = *bytes = *most_attempts = 0;
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     /* An item whose lease has expired can still be acked while it waits for its retry. A rewind
      * must prevent such acks, so visit the delayed items too if any lease has expired. */
@@ -207,8 +207,12 @@ mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *
          entry = mpq_entry_next(consumer, entry->seq + 1, active))
         if (entry->state == MPQ_ENTRY_READY || entry->state == MPQ_ENTRY_DELAYED) {
             entry->token = 0;
-        } else if (entry->state == MPQ_ENTRY_IN_FLIGHT &&
-                   (status = nack_entry(consumer, entry, MPQ_CAUSE_UNKNOWN, 0, error)) == MPQ_OK) {
+        } else if (entry->state == MPQ_ENTRY_IN_FLIGHT) {
+            const uint64_t delay_ns = entry->attempts >= MPQ_BUSY_LOOP_ATTEMPTS ? BACKOFF : 0;
+            status = nack_entry(consumer, entry, MPQ_CAUSE_UNKNOWN, delay_ns, error);
+            if (status != MPQ_OK)
+                break;
+            *most_attempts = (uint32_t)mpq_max64(*most_attempts, entry->attempts);
             ++*items;
             *bytes += entry->extent;
         }

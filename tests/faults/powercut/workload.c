@@ -402,7 +402,8 @@ static void consume(struct worker *worker)
             all_durable(worker, &published);
             acks_durable(worker);
         } else if (choice < 97) {
-            if ((status = mpq_rewind(worker->consumer, &items, &bytes, &error)) != MPQ_OK)
+            if ((status = mpq_rewind(worker->consumer, &items, &bytes, &(uint32_t){0}, &error)) !=
+                MPQ_OK)
                 fail(worker, error.message, status);
         } else {
             if ((status = mpq_consumer_close(worker->consumer, &error)) != MPQ_OK)

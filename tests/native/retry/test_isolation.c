@@ -397,7 +397,7 @@ static void repeated_failures_take_turns_with_suspects(void)
         uint64_t items, bytes;
         for (uint32_t id = 2; id < 5; id++)
             (void)take(id);
-        CHECK_EQ(mpq_rewind(consumer, &items, &bytes, &error), MPQ_OK);
+        CHECK_EQ(mpq_rewind(consumer, &items, &bytes, &(uint32_t){0}, &error), MPQ_OK);
     }
     const struct delivery slow = take(2);
     monotonic += 3 * SECOND;

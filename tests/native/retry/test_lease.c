@@ -163,7 +163,8 @@ static void test_leases_expire_exactly_when_due(void)
                         model[i].state = READY;
                     }
                 }
-                CHECK_STATUS(mpq_rewind(consumer, &items, &bytes, &error), MPQ_OK, error);
+                CHECK_STATUS(mpq_rewind(consumer, &items, &bytes, &(uint32_t){0}, &error), MPQ_OK,
+                             error);
                 CHECK_EQ(items, in_flight);
             }
         }

@@ -659,7 +659,7 @@ def test_closing_the_consumer_inside_an_item_block_raises(q: mpqueue.Queue) -> N
         item.ack()
         c.close()
     with q.consumer() as c, c.reserve() as item:
-        assert item.body == b"b"
+        assert (item.body, len(q)) == (b"a", 1)  # After two failures, it let b"b" go first.
 
 
 def test_interrupted_linger_returns_its_items_to_the_queue(

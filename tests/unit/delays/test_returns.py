@@ -116,3 +116,63 @@ def test_an_earlier_outage_does_not_lengthen_a_round_of_postponements(consume: A
         polls += 1
     item.ack()
     assert polls <= 3
+
+
+def test_a_loop_that_rewinds_after_every_error_reaches_the_other_items(consume: Any) -> None:
+    consumer = consume(2)
+    for _ in range(1000):
+        item = consumer.reserve()
+        assert item.seq == 1
+        consumer.rewind()
+    assert consumer.queue.stats().delayed_items == 1
+    with consumer.reserve() as item:
+        assert item.seq == 2
+
+
+def test_a_rewind_loop_in_strict_order_does_not_spin(consume: Any) -> None:
+    consumer = consume(2, backoff=(0,))
+    for count in (1000, 100):
+        start = time.monotonic()
+        for _ in range(count):
+            item = consumer.reserve()
+            consumer.rewind()
+    assert item.seq == 1
+    assert time.monotonic() - start >= 0.1
+
+
+@pytest.mark.parametrize("size", [1, 5, 100])
+@pytest.mark.parametrize("arrivals", [0, 1])
+@pytest.mark.parametrize("on_error", ["close", "nack and close", "nack"])
+def test_a_periodic_consumer_finishes_all_but_the_bad_items(
+    consume: Any, size: int, arrivals: int, on_error: str
+) -> None:
+    """Each run stops at its first failure, and all retries are due when the next run starts."""
+    consumer, bad = consume(12), {1, 7}
+    q, unfinished = consumer.queue, set(range(1, 13))
+    for _ in range(200):
+        q.put_many([b"new"] * arrivals)
+        while (batch := consumer.reserve_many(size)) and bad.isdisjoint(each.seq for each in batch):
+            consumer.ack_many(batch)
+            unfinished -= {item.seq for item in batch}
+        for item in batch:
+            assert item.body  # An item that was never read uses up no attempt.
+            if "nack" in on_error:
+                item.nack(0)
+        if "close" in on_error:
+            consumer.close()
+            consumer = q.consumer()
+        if unfinished == bad:
+            break
+    consumer.close()
+    assert unfinished == bad
+
+
+def test_a_backlog_of_retries_still_fills_most_batches(consume: Any) -> None:
+    consumer, batches = consume(1000), 0
+    for _ in range(3):
+        for item in consumer.reserve_many(1000):
+            item.nack(0)
+    while batch := consumer.reserve_many(20, timeout=0):
+        consumer.ack_many(batch)
+        batches += 1
+    assert 50 <= batches <= 65

@@ -124,7 +124,8 @@ def test_out_of_order_acks_survive_reopening(open_one: Open) -> None:
     assert len(q) == 3
     q.put(b"new")
     with q.consumer() as c:
-        assert [item.body for item in c.drain(ack="on_read")] == [b"1", b"4", b"5", b"new"]
+        # The items that have failed twice come last.
+        assert [item.body for item in c.drain(ack="on_read")] == [b"5", b"new", b"1", b"4"]
 
 
 def test_nacked_items_are_redelivered_first_and_stale_items_cannot_settle(open_one: Open) -> None:

@@ -204,7 +204,9 @@ def test_the_default_backoff_grows_while_other_items_proceed(clock: Clock) -> No
             queue.put(b"good")
             assert b"good" in {item.body for item in consumer.peek_many(2)}
             clock.ahead += expected
-            bad, good = sorted(consumer.reserve_many(2, timeout=0), key=lambda item: item.seq)
+            bad, good = sorted(
+                [consumer.reserve(0), consumer.reserve(0)], key=lambda item: item.seq
+            )
             good.ack()
             bad.release()
 

@@ -391,6 +391,8 @@ static PyMethodDef consumer_methods[] = {
      "reserve_many($self, /, n, *, max_bytes=None, linger=0, timeout=None)\n"
      "--\n\n"
      "Reserve up to `n` items.\n\n"
+     "Items that have failed three times are spread over several batches, so a short batch\n"
+     "does not mean that the queue is empty.\n\n"
      "Args:\n"
      "    n: The maximum number of items, at least 1.\n"
      "    max_bytes: The maximum total body size in bytes. The first item is returned even\n"
@@ -574,7 +576,9 @@ static PyMethodDef consumer_methods[] = {
      "rewind($self, /)\n"
      "--\n\n"
      "Nack every item in flight and make it ready immediately.\n\n"
-     "Settling one of these :class:`Item` objects afterward raises :exc:`StaleItem`.\n\n"
+     "From its 1,000th attempt on, an item waits for the backoff instead, so that a loop\n"
+     "that rewinds after every error can reach the other items.\n\n"
+     "Settling a rewound :class:`Item` afterward raises :exc:`StaleItem`.\n\n"
      "Returns:\n"
      "    A tuple of the number of items and their stored size in bytes."},
     {"checkpoint", consumer_checkpoint, METH_NOARGS,

@@ -156,9 +156,12 @@ PyObject *consumer_rewind(PyObject *object, PyObject *Py_UNUSED(ignored))
         return NULL;
     uint64_t items = 0, bytes = 0;
     struct mpq_error error;
-    mpq_status status = mpq_rewind(role->consumer, &items, &bytes, &error);
+    uint32_t most_attempts;
+    mpq_status status = mpq_rewind(role->consumer, &items, &bytes, &most_attempts, &error);
     if (status != MPQ_OK)
         return error_raise(self->state, status, &error);
+    if (most_attempts >= MPQ_BUSY_LOOP_ATTEMPTS) /* The backoff may be zero. */
+        pause_busy_loop();
     return Py_BuildValue("(KK)", (unsigned long long)items, (unsigned long long)bytes);
 }
 

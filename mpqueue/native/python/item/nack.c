@@ -13,8 +13,7 @@
 #include "python/handle/role.h"
 #include "python/item/lease.h"
 
-/* mpqueue/stores/settle.py uses the same values. */
-#define BUSY_LOOP_ATTEMPTS 1000
+/* mpqueue/stores/settle.py uses the same value. */
 #define BUSY_LOOP_PAUSE_NS 1000000
 
 /* Encodes a failure reason as UTF-8, encrypting it if the handle has a cipher. Returns the encoded
@@ -124,7 +123,7 @@ int item_nack(struct item_object *item, uint64_t delay_ns)
         return item_settle_failed(item, status, &error);
     item->settled = 1;
     item_dead_letter_if_exhausted(item);
-    if (UNLIKELY(item->attempts >= BUSY_LOOP_ATTEMPTS) && delay_ns == 0)
+    if (UNLIKELY(item->attempts >= MPQ_BUSY_LOOP_ATTEMPTS) && delay_ns == 0)
         pause_busy_loop();
     return 0;
 }
