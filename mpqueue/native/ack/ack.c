@@ -305,9 +305,8 @@ mpq_status mpq_ack_up_to(struct mpq_consumer *consumer, uint64_t seq, uint64_t *
     }
     if (seq > consumer->acked_up_to)
         consumer->acked_up_to = seq;
-    /* An item whose lease has expired may be delayed for a retry, but can still be acked. The loop
-     * must therefore visit the delayed items too, unless expired_seq shows that no expired delivery
-     * remains. */
+    /* A delivery whose lease has expired can still be acked, even if its item is now delayed for a
+     * retry. Skip the delayed items only if there is no such delivery. */
     const bool active = consumer->expired_seq == 0;
     if (seq > consumer->expired_seq)
         consumer->expired_seq = 0;

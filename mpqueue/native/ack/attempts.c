@@ -75,9 +75,9 @@ mpq_status mpq_entry_mark(struct mpq_consumer *consumer, struct mpq_entry *entry
         mpq_atomic_max(&consumer->queue->control->delayed_end,
                        entry->position + (entry->extent >> 5));
         consumer->cursor_dirty = true;
-        /* An item must not be dead-lettered for a failure that another item may have caused. A mark
-         * with a due time cannot record that doubt, because it always counts as attributed. Store a
-         * count below max_attempts instead, so that the next consumer retries the item. */
+        /* If another item may have caused the failure, this item must not become a dead letter.
+         * However, a mark with a due time always blames its own item. Keep the stored count below
+         * max_attempts, so that the next consumer retries the item. */
         const uint32_t limit = mpq_attempts_limit(consumer);
         if (!entry->attributed && limit != 0)
             attempts = (uint16_t)mpq_min64(attempts, limit - 1);

@@ -41,21 +41,23 @@ void mpq_attempts_read(const struct mpq_queue *queue, struct mpq_scan_result *ou
 /* Counts the delivery of an in-flight item as an attempt. */
 void mpq_attempts_increment(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
-/* Called instead of mpq_attempts_increment() if the caller, such as a worker pool, will count the
- * attempt later. If another item was being processed alone until now, it can no longer be blamed
- * for a crash, because either item could be the cause. */
+/* Call this instead of mpq_attempts_increment() if the attempt will be counted later, as in a
+ * worker pool. If another item was being processed alone, this function records that either item
+ * could now be the cause of a crash. */
 void mpq_attempts_defer(struct mpq_consumer *consumer);
 
 /* Subtracts the current delivery from the item's attempt count, in memory only. The caller must
  * then save the count with mpq_entry_store(). */
 void mpq_attempts_refund(struct mpq_entry *entry);
 
-/* Called when the consumer closes. Attributes the attempts of the items in flight, so that the next
- * consumer does not treat the close as a crash. Does nothing after mpq_consumer_set_failed().
+/* Records that the items in flight were interrupted by a normal close, so that the next consumer
+ * does not assume a crash. It does so by flagging their attempts as attributed (see attempts.c).
+ * Does nothing after mpq_consumer_set_failed().
  *
- * Two kinds of delivery are left unchanged: one that was not counted as an attempt, and an item's
- * last allowed attempt. Attributing a last attempt would make the item a dead letter, although
- * another item may have caused the close. */
+ * Two kinds of delivery are not flagged:
+ * - A delivery that was not counted as an attempt.
+ * - An item's last allowed attempt. The flag would make the item a dead letter, although another
+ *   item may have caused the close. */
 void mpq_attempts_attribute_on_close(struct mpq_consumer *consumer);
 
 /* Stores an item's attempt count and retry time where the next consumer will find them. An ordinary

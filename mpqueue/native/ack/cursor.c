@@ -181,9 +181,9 @@ mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *er
         if (head->number >= consumer->cursor_number) {
             consumer->cursor_number = head->number;
             consumer->moves_flushed = head->moved_items;
-            /* To detect that the clock was set back, timer.c needs a timestamp taken after the last
-             * retry was scheduled. Use the time at which this slot was written, unless a later
-             * delivery, nack or lease expiry may have scheduled another retry. */
+            /* timer.c uses retries_stored_at to detect that the clock was set back. The value must
+             * not be older than the last scheduled retry. This slot's timestamp qualifies only if
+             * no delivery, nack or lease expiry has happened since the slot was written. */
             const bool current =
                 head->delivered_items + head->nacked_items + head->expired_leases ==
                 activity_count(queue->control);

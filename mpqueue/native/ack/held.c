@@ -244,10 +244,9 @@ mpq_status mpq_held_sync(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
     mpq_mutex_lock(&consumer->mutex);
-    /* Also flush the delayed puts that the consumer has passed. Suppose that a producer died while
-     * finishing a batch of delayed items, and the consumer has since canceled that batch. If the
-     * items had reached the disk but their cancellation had not, they would reappear after a power
-     * cut. */
+    /* Also flush the delayed items below the window start. If a producer dies while it publishes a
+     * batch of delayed items, the consumer cancels the batch. That cancellation must be on disk, or
+     * the items could reappear after a power cut. */
     const uint64_t puts_end =
         mpq_min64(mpq_load(queue->control->delayed_end), consumer->record.window_position);
     const bool unflushed =

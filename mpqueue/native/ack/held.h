@@ -31,8 +31,8 @@ struct mpq_held_segment {
      * segment. */
     uint64_t last_mark_number;
     uint64_t freed_at; /* start of the `retain` period in ns since 1970, or 0 if not started */
-    /* How many bytes of this segment count toward max_segments now that the disk blocks of its
-     * resolved items are freed, or 0 if they have not been freed. See trim.c. */
+    /* After trimming (see trim.c), the number of bytes that still count toward max_segments. The
+     * value is 0 if the segment has not been trimmed. */
     uint64_t trimmed_bytes;
     enum mpq_holes holes;
     bool touched; /* Pages of `mapping` may have been added to the resident set. */
@@ -95,7 +95,8 @@ void mpq_held_count_detached(struct mpq_consumer *consumer);
  * plus DISK_MARGIN segments. */
 void mpq_held_check_disk(struct mpq_consumer *consumer);
 
-/* Returns true if the disk would be nearly full with `segments` more segments. */
+/* Returns true if allocating `segments` additional segment files would leave the disk nearly
+ * full. */
 bool mpq_disk_is_short(struct mpq_queue *queue, uint64_t segments);
 
 /* Returns the segment's mapping without adding a reference, or NULL if it has none. Periodically

@@ -83,10 +83,9 @@ static mpq_status load_segment(struct mpq_consumer *consumer, struct mpq_held_se
     return status;
 }
 
-/* Forgets the deduplication keys of the items below the window start whose frames cannot be read,
- * and returns how many sequence numbers that covers. If `all` is false, only numbers that are
- * missing where a file has corrupt data are covered. If it is true, all missing numbers are,
- * including those of deleted files. */
+/* Releases the deduplication keys of missing items below the window start, and returns the number
+ * of sequence numbers affected. If `all` is false, an item counts as missing only if a file has
+ * corrupt data in its place. If `all` is true, the items of deleted files count too. */
 static uint64_t release_unreadable(struct mpq_consumer *consumer, bool all)
 {
     struct mpq_queue *queue = consumer->queue;
@@ -137,21 +136,22 @@ static void report_missing(struct mpq_consumer *consumer, uint64_t items)
         mpq_segment_set_corrupt(queue, mapping->generation);
         position = position != 0 ? position : MPQ_POSITION(mapping->generation, iter.corrupt_from);
     }
-    /* Forget the deduplication keys of the lost items, so that producers can put them again. Their
-     * seqs are unknown, so first forget the keys of all items in corrupt data. If that covers fewer
-     * items than were lost, a whole file must be missing. A lost file cannot be told from one that
-     * was reclaimed normally, so then forget the keys of all items that are no longer on disk. */
+    /* Release the deduplication keys of the lost items, so that producers can put them again. It is
+     * not known which items were lost, so there are two steps:
+     * - Release the keys of all items in corrupt data.
+     * - If more items than that were lost, a whole file is missing. A lost file looks the same as a
+     *   reclaimed one, so release the keys of all items that are no longer on disk. */
     if (queue->dedup != NULL && release_unreadable(consumer, false) < items)
         (void)release_unreadable(consumer, true);
     mpq_defer_held_loss(consumer, position, items);
 }
 
-/* Makes the retry delays that the previous consumer stored for items in the ack window durable, by
- * syncing the segments that may contain them. Poisons the queue if a sync fails.
+/* Syncs the segments in which the previous consumer may have stored retry delays for items in the
+ * ack window. Poisons the queue if a sync fails.
  *
- * A retry delay must be as durable as an ack, and the next cursor write makes the previous
- * consumer's acks durable. The sync cannot wait until this consumer's scan reaches the delayed
- * items, because the cursor may be written first. */
+ * A retry delay must be as durable as an ack. The next cursor write makes the previous consumer's
+ * acks durable, and it can happen before this consumer reads the delayed items. The delays must
+ * therefore be synced now. */
 static mpq_status sync_window_delays(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
@@ -225,9 +225,9 @@ mpq_status mpq_held_load(struct mpq_consumer *consumer, struct mpq_error *error)
             break;
         }
         segment->trimmed_bytes = mpq_segment_trimmed_bytes(queue, generation);
-        /* The segment header can say that the blocks of resolved items were freed although they are
-         * still allocated, because a crash interrupted the work or the file was copied. Trust the
-         * header only if the file is sparse. Otherwise the blocks are freed again. */
+        /* A segment can be recorded as trimmed and still have all its disk blocks, if a crash
+         * interrupted the trim or the file was copied. Unless the file is sparse, leave `holes`
+         * unset so that the segment is trimmed again. */
         if (segment->trimmed_bytes != 0 && mpq_segment_is_sparse(queue, generation))
             segment->holes = MPQ_HOLES_LARGE;
         if (read_marks && segment->mapping != NULL) {

@@ -76,9 +76,11 @@ struct mpq_copies {
 };
 
 struct mpq_fairness { /* see fairness.c */
-    /* Unread items below this sequence number are delivered before those that were moved back. */
+    /* Unread items below this sequence number are delivered before the items that keep failing or
+     * being postponed. */
     uint64_t others_end;
-    /* The number of postponements that may still occur before one of them raises others_end. */
+    /* Counts down each time that an item is postponed again (released with a delay). At 0, the next
+     * such release raises others_end, which lets more unread items go first. */
     uint64_t round_left;
     /* The put time of the oldest item that was unread when the consumer opened, or 0. */
     uint64_t oldest_unread_at;
@@ -167,8 +169,8 @@ struct mpq_consumer {
     /* The position of the last unfinished put that blocked delivery, and the time at which to
      * report it. That time is UINT64_MAX once the put has been reported. */
     uint64_t stall_position, stall_report_ns;
-    /* The number of consecutive waits after which the log had unread frames, but the consumer still
-     * could not read them, for example because they were not flushed yet. */
+    /* How many consecutive waits have ended with new frames that could not be read yet, for example
+     * because they were not flushed. */
     uint32_t idle_waits;
     /* The earliest time at which a reserve that finds no item checks again whether the queue's
      * directory was replaced. */

@@ -56,9 +56,9 @@ static bool is_reusable(struct mpq_queue *queue, uint64_t generation)
         return true;
     if (mpq_load(control->durability) != MPQ_DURABILITY_NONE)
         return false;
-    /* If the policy later changes from `none`, this file should not be reused again: the page cache
-     * keeps its large folios (multi-page units), so it stays slow to flush. Reuse gives the file a
-     * higher generation. Raise large_body_generation to cover that generation too. */
+    /* The file stays slow to flush when it is reused under a higher generation. Raise
+     * large_body_generation to include that generation, so that reuse stops if the policy changes
+     * from `none`. */
     mpq_atomic_max(&control->large_body_generation, MPQ_POSITION_GEN(mpq_tail_position(control)) +
                                                         mpq_load(control->keep_segments) + 1);
     return true;
@@ -108,9 +108,8 @@ static bool free_segment(struct mpq_queue *queue, uint64_t generation, bool *kep
     return true;
 }
 
-/* Producers look for reusable files only among the MPQ_KEPT_RANGE segment numbers before `oldest`,
- * the first segment in use. Deletes the reusable file, if any, that has just dropped out of that
- * range. */
+/* Deletes the file, if any, that was kept for reuse but is now too old for producers to find. They
+ * search only the MPQ_KEPT_RANGE generations before `oldest`, the first segment in use. */
 static void expire_kept(struct mpq_queue *queue, uint64_t oldest)
 {
     const uint64_t generation = oldest - MPQ_KEPT_RANGE - 1;
@@ -278,10 +277,11 @@ static void advance_ring(struct mpq_consumer *consumer, uint64_t end)
     }
 }
 
-/* Returns true if the `retain` option keeps a resolved, detached segment, and starts its period if
- * necessary. The start is stored in the segment's former ring entry, so that short-lived consumers
- * do not each begin a new period. It is kept only in memory if producers may soon reuse the entry.
- */
+/* Returns true if the `retain` option still keeps a detached segment whose items are all resolved.
+ * Starts the segment's retention period if it has not started yet.
+ *
+ * The start time is stored in the segment's ring entry, so that the period does not restart with
+ * each new consumer. If producers may soon reuse that entry, the time is kept only in memory. */
 static bool retained_detached(struct mpq_queue *queue, struct mpq_held_segment *segment)
 {
     if (mpq_load(queue->control->retain_ns) == 0)
@@ -296,8 +296,8 @@ static bool retained_detached(struct mpq_queue *queue, struct mpq_held_segment *
     return retained(queue, segment->freed_at);
 }
 
-/* Among the old segments that were kept for unresolved items, returns the number of the first one
- * above `after` that can be freed now, or 0. */
+/* Returns the first generation above `after` whose detached segment can be freed now, or 0 if there
+ * is none. */
 static uint64_t next_to_free(struct mpq_consumer *consumer, uint64_t after)
 {
     struct mpq_queue *queue = consumer->queue;

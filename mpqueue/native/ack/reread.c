@@ -120,7 +120,8 @@ void mpq_entry_discard(struct mpq_consumer *consumer, const struct mpq_entry *en
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     if (consumer->queue->dedup != NULL) {
-        struct mpq_error ignored; /* Without the frame, the key is found by the seq alone. */
+        /* If the segment cannot be mapped, the deduplication key is looked up by seq alone. */
+        struct mpq_error ignored;
         const struct mpq_segment *segment =
             mpq_consumer_segment(consumer, MPQ_POSITION_GEN(entry->position), &ignored);
         mpq_dedup_release_lost(consumer->queue,

@@ -193,13 +193,13 @@ _Static_assert(sizeof(struct mpq_segment_header) == 128, "segment header is 128 
 struct mpq_roll {
     uint64_t magic;
     uint64_t generation;
-    uint64_t base_seq; /* next sequence number at the time of the roll */
+    uint64_t base_seq; /* the next sequence number when the tail moved into this segment */
     uint64_t epoch; /* epoch in which this segment's frames were written */
     uint64_t previous_end; /* position just after the last frame that precedes this segment */
     /* The sequence number that followed the last frame before this segment. It equals base_seq
      * unless recovery skipped some numbers when it started a new epoch. */
     uint64_t previous_seq;
-    uint64_t durable_position; /* durable watermark at the time of the roll */
+    uint64_t durable_position; /* the durable watermark when the tail moved into this segment */
     uint64_t entered_at; /* when the tail moved into this segment, in ns since 1970 */
     /* Set to 1 if this file is kept, for its held items or for reuse, while later segments may be
      * deleted. For example, segment 3 may remain after segments 4 and 5 were deleted. If the cursor
@@ -363,7 +363,7 @@ struct mpq_cursor_attempt {
 
 struct mpq_totals { /* Lifetime counters. The cursor preserves them across system crashes. */
     uint64_t resolved_items; /* acked + gaps + lost + skipped */
-    uint64_t resolved_bytes; /* total extent of resolved items, omitting unknown extents */
+    uint64_t resolved_bytes; /* total frame size of resolved items, where that size is known */
     uint64_t acked_items;
     uint64_t gap_items; /* claims whose producer died or failed */
     uint64_t lost_items; /* items lost to corruption */
@@ -397,7 +397,8 @@ struct mpq_cursor_slot {
      * down to a multiple of 32, and each further bit represents the next sequence number. No item
      * beyond the bitmap is resolved. */
     uint32_t window;
-    uint64_t claimed_items; /* lifetime count; subtract totals.resolved_items for the backlog */
+    /* Lifetime count of items put. Subtract totals.resolved_items to get the queue's depth. */
+    uint64_t claimed_items;
     uint64_t claimed_bytes;
     uint64_t durable_items; /* claimed items that a completed flush covered */
     uint64_t recoveries; /* lifetime count of rebuilds of the control file */
@@ -458,7 +459,8 @@ struct mpq_dedup_ring {
     _Atomic uint64_t saved; /* the `keys` file is up to date through this key number */
     _Atomic uint64_t corrupt; /* number of corrupt records that the last rebuild found */
     _Atomic uint64_t lost; /* how often the key of a lost item has been released */
-    /* The value of `lost` when those releases were last saved in the `keys` file. */
+    /* The value that `lost` had when the keys of lost items were last written to the `keys`
+     * file. */
     _Atomic uint64_t lost_saved;
     _Atomic uint64_t reserved[11];
 };
@@ -609,7 +611,8 @@ struct mpq_control {
     /* The oldest segment in the ring. Only reclamation advances it. */
     _Atomic uint64_t oldest_generation;
     _Atomic uint64_t epoch_first_seq;
-    _Atomic uint64_t epoch_previous_seq; /* sequence number at which the recovered data ended */
+    /* The sequence number that follows the last item of the previous epoch. */
+    _Atomic uint64_t epoch_previous_seq;
     /* Set once any member has no semaphore and must wait for the header lock on a futex. The flag
      * stays set after that member leaves. */
     _Atomic uint32_t futex_fallback;
@@ -682,7 +685,8 @@ struct mpq_control {
     /* State shared by the members that flush. */
     /* Incarnation of the member that is flushing on behalf of all waiters, or 0. */
     _Alignas(MPQ_LINE) _Atomic uint64_t flush_owner;
-    _Atomic uint64_t flush_last_waiters[2]; /* two incarnations that recently awaited a flush */
+    /* The incarnations of two members that recently waited for a flush. */
+    _Atomic uint64_t flush_last_waiters[2];
     /* Nonzero if more than two members have recently waited for flushes. */
     _Atomic uint64_t flush_contention;
     _Atomic uint64_t flush_started;
@@ -719,16 +723,17 @@ struct mpq_control {
     _Atomic uint64_t priority_enforced; /* set if other puts may be waiting for the priority put */
     _Atomic uint64_t progress_items; /* the count of resolved items that a waiting put last saw */
     _Atomic uint64_t progress_ns; /* when progress_items last changed */
-    /* The disk space that a refused put needs. The consumer's next reclamation frees retained
-     * segments of up to this total size, and resets it to 0. */
+    /* The number of bytes that a put could not allocate on disk. The consumer frees up to this many
+     * bytes of the segments that the `retain` option keeps, and then resets this field to 0. */
     _Atomic uint64_t wanted_bytes;
-    _Alignas(MPQ_LINE) _Atomic uint32_t flush_event[2]; /* indexed by the flush ticket's parity */
+    /* A thread that waits for flush number n sleeps on flush_event[n % 2]. */
+    _Alignas(MPQ_LINE) _Atomic uint32_t flush_event[2];
     _Atomic uint32_t flush_waiting[2];
     _Alignas(MPQ_LINE) _Atomic uint32_t segment_event;
     _Atomic uint32_t segment_waiting;
-    /* No segment with a higher generation had a large body written to it with pwrite(). Files that
-     * were written that way are slow to flush once they store small items (see producer/body.c), so
-     * reclamation avoids reusing any file up to this generation. */
+    /* An upper bound on the generations of the segments into which pwrite() has written a large
+     * body. Reclamation avoids reusing those files, because small items would be slow to flush in
+     * them (see producer/body.c). */
     _Atomic uint64_t large_body_generation;
     /* Fields that change only on rare events, such as a member joining. */
     _Alignas(MPQ_LINE) _Atomic uint64_t next_incarnation; /* the last incarnation assigned */

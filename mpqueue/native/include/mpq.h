@@ -232,9 +232,9 @@ MPQ_CHECKED mpq_status mpq_encryption_key_add(struct mpq_queue *queue,
                                               const uint8_t dedup_mask[MPQ_DEDUP_MASK],
                                               const struct mpq_call *call, struct mpq_error *error);
 
-/* Makes this handle's consumer keep an acked segment unless its `retain` period had ended by
- * wall_ns, a time in ns since 1970. 0 removes the limit. Segments are still freed early if
- * producers need the space. This may be called before the consumer is opened. */
+/* Makes this handle's consumer keep every acked segment whose `retain` period ends after wall_ns, a
+ * time in ns since 1970. Pass 0 to remove this restriction. Segments are still freed early if
+ * producers need the space. This function may be called before the consumer is opened. */
 void mpq_limit_retention(struct mpq_queue *queue, uint64_t wall_ns);
 
 /* Durably seals the queue, so that puts return MPQ_SEALED in every process. `undo` unseals it. */
@@ -490,9 +490,9 @@ uint64_t mpq_take_expiry(struct mpq_consumer *consumer);
  * the caller can log a warning, or 0 if there is none. Each consumer reports at most one item, and
  * none after mpq_supervise or mpq_keep_order. */
 uint64_t mpq_take_suspect(struct mpq_consumer *consumer);
-/* Returns true if the delivery has ended and the expiry of its lease may be the reason. Call this
- * only for a delivery that the application has not settled. The core does not remember how past
- * deliveries ended, so it could also return true for a settled one. */
+/* Returns true if the delivery has ended, possibly because its lease expired. The core does not
+ * remember how a delivery ended, so it can mistake an ack or a nack for an expiry. Call this only
+ * for a delivery that the application has not settled. */
 bool mpq_lease_is_lost(struct mpq_consumer *consumer, uint64_t seq, uint64_t token);
 /* Makes the caller responsible for counting attempts. This is for a caller that knows when the
  * processing of each item starts and ends, such as a worker pool's supervisor.
@@ -543,10 +543,10 @@ void mpq_segment_release(struct mpq_segment *segment);
 void mpq_segment_retain(struct mpq_segment *segment);
 /* Copies from a mapped item. Returns false if its segment file has been truncated. */
 MPQ_CHECKED bool mpq_copy_out(void *to, const void *from, size_t bytes);
-/* Returns true if the stored data of `count` adjacent items, starting with `item`, is still valid:
- * either their segment is still in the ring, or they are all held. Call this after copying or
- * mapping the data. If the result is false, the segment may have been trimmed or reused, so the
- * caller must discard the data. The consumer must be open. */
+/* Returns true if the stored data of `count` adjacent items, starting with `item`, is still valid.
+ * Call this after copying or mapping the data. Another thread may have resolved the items in the
+ * meantime, which allows their segment to be trimmed or reused. If the result is false, the caller
+ * must discard the data. The consumer must be open. */
 bool mpq_item_intact(struct mpq_consumer *consumer, const struct mpq_item *item, uint32_t count);
 /* Determines why mpq_item_intact returned false. MPQ_OK means that the item was resolved normally,
  * so the caller can go on to read another item. MPQ_INTERNAL means that the control file was
@@ -734,7 +734,9 @@ MPQ_CHECKED mpq_status mpq_ensure_joined(struct mpq_queue *queue, const struct m
                                          struct mpq_error *error);
 void mpq_stats_get(struct mpq_queue *queue, struct mpq_stats *stats);
 uint64_t mpq_depth(struct mpq_queue *queue);
-/* Returns a lower bound on the unread items of failed puts, below sequence number `end`. */
+/* Counts the items that failed puts have left in the queue and that the consumer has not skipped
+ * yet. Only sequence numbers below `end` count. The result can be too low, because only part of the
+ * queue is searched. */
 uint64_t mpq_abandoned_items(struct mpq_queue *queue, uint64_t end);
 /* Returns MPQ_REMOVED if the directory, the meta file or the control file was deleted or replaced
  * since opening. Also fails if the control file was truncated or its identity was overwritten.

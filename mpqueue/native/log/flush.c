@@ -459,10 +459,9 @@ static bool is_contended(struct mpq_queue *queue)
     if (mpq_load(control->flush_last_waiters[0]) != me &&
         mpq_load(control->flush_last_waiters[1]) != me) {
         mpq_store(control->flush_last_waiters[mpq_load(control->flush_started) & 1], me);
-        /* flush_last_waiters lists two handles that recently waited for a flush, and this handle
-         * was not among them. If this handle has waited before, another producer has replaced it in
-         * the list, which suggests that at least three are active. A handle that waits for the
-         * first time was never in the list, so no conclusion is possible. */
+        /* This handle was not one of the two in flush_last_waiters. If it has waited for a flush
+         * before, other producers must have displaced it, so at least three are probably active. If
+         * it has never waited, its absence proves nothing. */
         if (mpq_load(queue->fork->flushed)) {
             mpq_store(control->flush_contention, CONTENTION_PUTS);
             return true;

@@ -139,10 +139,12 @@ uint64_t mpq_interval_check_ns(struct mpq_queue *queue)
 {
     if (mpq_load(queue->control->durability) != MPQ_DURABILITY_INTERVAL)
         return UINT64_MAX;
-    /* Return the time until the current flush interval ends. If it has already ended, return a
-     * whole interval: the next put will flush at once and start a new interval, so no new item can
-     * be overdue sooner. The result is limited to about MPQ_WAIT_INTERVAL_NS, so that the consumer
-     * notices if another process changes the options. */
+    /* Check again when the current flush interval ends. If it has already ended, wait for one whole
+     * interval. That is soon enough, because the next put will flush at once and start a new
+     * interval.
+     *
+     * Never wait much longer than MPQ_WAIT_INTERVAL_NS, because another process may change the
+     * options. */
     const uint64_t left_ns = time_left_ns(queue);
     const uint64_t due_ns = left_ns != 0 ? left_ns : mpq_load(queue->control->interval_ns);
     return mpq_min64(due_ns, MPQ_WAIT_INTERVAL_NS) + GRACE_NS;

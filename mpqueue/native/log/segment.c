@@ -373,10 +373,10 @@ static mpq_status map_file(struct mpq_queue *queue, uint64_t generation, int fd,
         if (status != MPQ_OK)
             return status;
     }
-    /* A reused mapping remembers which pages were prefaulted. Once the kernel has written a page to
-     * disk, the next store to it faults again, so the page must be prefaulted again. Assume that
-     * this has happened if the file's previous generation was flushed or was part of a long
-     * backlog. */
+    /* Decide whether the pages of a reused mapping are still dirty. Once the kernel has written a
+     * page to disk, the next store to it causes a page fault, so the page should be prefaulted
+     * again. Assume that the pages were written if the file's previous contents were flushed or
+     * waited in a long backlog. */
     const bool dirty =
         mapping_reused &&
         MPQ_POSITION_GEN(mpq_load(queue->control->durable_position)) < segment->generation &&

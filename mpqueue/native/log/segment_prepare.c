@@ -175,10 +175,10 @@ static int store_header(mpq_io *io, int fd, const struct mpq_segment_header *hea
 /* Writes the header, links the file to its final name, and sets *installed_bytes to the size of the
  * file with that name.
  *
- * If this preparer is slow, other members may meanwhile have prepared, used and reclaimed the same
- * generation. *installed_bytes is then 0, and the late file must be removed. This function checks
- * oldest_generation after linking, and reclamation looks for the file after advancing
- * oldest_generation, so at least one of them removes it. */
+ * If this process is slow, others may already have created, used and reclaimed the same segment. In
+ * that case, *installed_bytes is 0, and the new file is obsolete. Either this function or
+ * reclamation deletes it: this function checks oldest_generation after linking the file, and
+ * reclamation looks for the file after advancing oldest_generation. */
 static mpq_status install_file(struct mpq_queue *queue, int fd, uint64_t generation, uint64_t bytes,
                                const char *name, uint64_t *installed_bytes, struct mpq_error *error)
 {
@@ -225,8 +225,9 @@ static mpq_status install_file(struct mpq_queue *queue, int fd, uint64_t generat
         mpq_poison(queue, saved, MPQ_STAGE_DIRECTORY);
         return mpq_fail_flush(queue, "the directory", saved, error);
     }
-    /* If the file was truncated to 0 bytes, report it as installed anyway. The claim then finds
-     * that it is corrupt and skips it, instead of asking for this generation forever. */
+    /* A size of 0 would mean that no file was installed, and the put would try to create the
+     * segment forever. Report a nonzero size even for a truncated file, so that the put finds the
+     * corruption and skips the segment. */
     *installed_bytes = mpq_max64((uint64_t)now.st_size, MPQ_PAGE);
     return MPQ_OK;
 }

@@ -280,10 +280,11 @@ mpq_status mpq_dedup_lookup(struct mpq_queue *queue, struct mpq_claim *claim)
         if (found == FOUND_NONE)
             continue;
         if (found != FOUND_ITEM) {
-            /* Another put of this key may be unfinished, so this put must wait. However, if the
-             * loop has already found duplicates, remove them from new_items first and wait on the
-             * next call. The removal cannot be postponed, because a call updates new_items only if
-             * it finds a new duplicate. */
+            /* Another put of this key may be unfinished, so this put must wait for it.
+             *
+             * If this loop has found duplicates, leave the wait to the next call. The duplicates
+             * must be removed from new_items now, because the next call will not look them up
+             * again. */
             if (claim->need == MPQ_NEED_SMALLER_BATCH)
                 break;
             keyed->wait_position = position;
@@ -484,10 +485,11 @@ void mpq_dedup_release_lost(struct mpq_queue *queue, struct mpq_lost_key lost)
     uint64_t position;
     const uint64_t number = mpq_dedup_find(queue, lost.hash, lost.original_seq,
                                            queue->initial_options.key_window, &position);
-    /* The hash was computed from a corrupt frame and could match another item's key, so release the
-     * key only if its seq is the item's original seq. An imported item is the exception. Its ID
-     * names another queue, so its original seq in this queue is unknown (original_seq equals seq),
-     * and any earlier seq is accepted. */
+    /* The hash comes from a corrupt frame, so it could match another item's key. Release the key
+     * only if it is listed under this item's original seq.
+     *
+     * For an imported item, the original seq in this queue is unknown, and original_seq equals seq.
+     * In that case, accept a key that is listed under any earlier seq. */
     if (number != 0)
         release_if_within(queue, number, lost.original_seq == lost.seq ? 0 : lost.original_seq,
                           lost.seq);
@@ -513,10 +515,11 @@ static uint64_t claimant_of(struct mpq_queue *queue, struct mpq_dedup_batch *key
     uint64_t claimant = 0;
     if (mpq_frame_read(queue, segment, offset, 0, &info) != MPQ_FRAME_VALID ||
         info.code == MPQ_GAP) {
-        /* Invalidate the other put's key. If its frame is corrupt, that put may never have
-         * finished, and dropping this put as a duplicate could lose the item. If its frame is a
-         * gap, invalidating the key saves the next lookup from reading the frame again. The segment
-         * may no longer be mapped by then. */
+        /* The other put's frame is corrupt or a gap, so invalidate its key.
+         * - A corrupt frame may belong to a put that never finished. Dropping this put as a
+         *   duplicate could then lose the item.
+         * - For a gap, the next lookup would otherwise have to read the frame again, and its
+         *   segment may no longer be mapped. */
         uint64_t position = keyed->wait_position;
         (void)atomic_compare_exchange_strong(&keyed->wait_slot->position, &position,
                                              MPQ_DEDUP_INVALID);

@@ -37,9 +37,9 @@ static uint64_t file_bytes(const struct mpq_queue *queue)
     return MPQ_DEDUP_SLOTS(queue->initial_options.key_window) * sizeof(struct mpq_dedup_record);
 }
 
-/* Returns how many of the newest keys are kept up to date in the `keys` file. This is more than
- * key_window, because if a power cut loses the newest puts, older keys are among the last
- * key_window keys again. */
+/* Returns how many of the newest keys are kept up to date in the `keys` file. The number exceeds
+ * key_window because a power cut can lose the newest puts. Deduplication then needs the older keys
+ * that those puts had displaced. */
 static uint64_t lookback_of(const struct mpq_queue *queue)
 {
     return queue->initial_options.key_window + MPQ_BATCH_MAX / 2;
@@ -254,9 +254,8 @@ mpq_status mpq_dedup_save(struct mpq_queue *queue, struct mpq_error *error)
         return MPQ_OK;
     const uint64_t saved = mpq_load(keys->saved),
                    window_start = mpq_consumer_record_read(queue->control).window_start;
-    /* Some unsaved keys may already have expired, because key_window newer keys were added.
-     * `lookback` exceeds key_window so that the most recently expired keys are included. They are
-     * written as zeros, which erases the older records in their slots of the file. */
+    /* Only the newest key_window keys are valid, but start a little further back. The slots of
+     * those expired keys are written as zeros, which erases any older records from them. */
     const uint64_t lookback = lookback_of(queue);
     uint64_t count, first, end;
     do { /* Retry if producers may have overwritten slots during the search. */

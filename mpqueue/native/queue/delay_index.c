@@ -27,7 +27,8 @@ struct delayed_frame {
 };
 
 struct mpq_delay_index {
-    uint64_t epoch, holder, consumer_opens; /* The index is valid while these stay the same. */
+    /* The index becomes invalid if any of these three values changes. */
+    uint64_t epoch, holder, consumer_opens;
     struct mpq_generations files; /* lists the detached segments, if there is no consumer */
     struct mpq_generations present; /* all segment files; valid only if pass->listed is true */
     uint64_t indexed; /* the position up to which the frames have been read */

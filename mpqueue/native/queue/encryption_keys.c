@@ -95,7 +95,8 @@ mpq_status mpq_encryption_key_add(struct mpq_queue *queue, const struct mpq_encr
     status = mpq_check_control(queue, error);
     if (status == MPQ_OK)
         status = mpq_meta_update(queue, add_key, &addition, call, error);
-    /* A restored `meta` without this key would require the previous key, which may be deleted. */
+    /* Update the copies from which a repair restores `meta`. If they lacked the new encryption key,
+     * the repaired queue would require the previous key, which the user may have deleted. */
     if (status == MPQ_OK && !addition.stale)
         status = mpq_meta_snapshot_refresh(queue, error);
     mpq_exit(queue);

@@ -19,12 +19,11 @@ struct mpq_loss_bounds {
     uint64_t first_seq, end_seq, skipped_from, skipped_to;
 };
 
-/* Returns the number of accepted items from sequence number `next` on, excluding those below the
- * window start.
+/* Returns how many accepted items are at or after both `next` and the window start.
  *
- * The numbers from before the last rebuild may include a range that an even earlier rebuild
- * skipped. If there are more than `window` of those numbers, their item count is therefore unknown,
- * and together they count as one item. */
+ * The count is derived from sequence numbers. Every rebuild skips some numbers, but only those of
+ * the last rebuild are known. If more than `window` numbers precede that rebuild, some of them may
+ * never have been items, so all of them together count as one item. */
 uint64_t mpq_loss_bounds_items_from(const struct mpq_loss_bounds *bounds, uint64_t next,
                                     uint64_t window);
 

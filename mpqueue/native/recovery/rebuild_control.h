@@ -47,9 +47,9 @@ struct mpq_rebuild_state {
     /* The number of unresolved sequence numbers that the scan has accounted for so far, either by
      * finding their frames or by counting them as missing. */
     uint64_t accounted;
-    /* How many of the numbers in `accounted` may never have belonged to an item. A missing range
-     * that is longer than the ack window may include numbers that an earlier rebuild skipped, so
-     * all but one of its numbers are counted here (see ack/corruption.c). */
+    /* The part of `accounted` that may consist of skipped sequence numbers instead of items. Every
+     * rebuild skips some numbers, and they look like missing items. If a missing range is longer
+     * than the ack window, all but one of its numbers are uncertain (see ack/corruption.c). */
     uint64_t uncertain;
     /* The number of items that are missing after the last frame. The consumer reports them as
      * lost. */

@@ -250,9 +250,9 @@ static void restore_ring(struct mpq_queue *queue, const struct mpq_generations *
     }
 }
 
-/* Dirties and flushes the pages after both the durable watermark and the window start.
- * The kernel's background writeback may have failed unnoticed while no process had the queue
- * open. */
+/* Dirties and flushes the pages from the durable watermark or the window start, whichever is later,
+ * to the tail. The kernel's background writeback may have failed unnoticed while no process had the
+ * queue open. */
 static mpq_status rewrite_unsynced(struct mpq_queue *queue, struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;

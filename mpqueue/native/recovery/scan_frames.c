@@ -507,8 +507,9 @@ static bool is_intact(struct mpq_rebuild_state *r, uint64_t generation)
 static bool newest_segment_missing(struct mpq_rebuild_state *r, const struct mpq_meta_slot *meta)
 {
     uint64_t newest = MPQ_POSITION_GEN(r->scanned);
-    /* A rebuild that finds no items places the window start in a generation that has no file. The
-     * high-water mark shows whether the next generation was created. */
+    /* The generation `newest` may never have had a file, as after a rebuild that found no items. In
+     * that case, check the next generation instead, but only if the high-water mark shows that its
+     * file was created. */
     if (MPQ_POSITION_OFF(r->scanned) == 0 && !is_intact(r, newest) &&
         ++newest + MPQ_GENERATION_BLOCK != meta->generation_high_water)
         return false;
@@ -533,10 +534,11 @@ static void quarantine_end(struct mpq_rebuild_state *r)
         mpq_rebuild_quarantine(r, segment, MPQ_POSITION_OFF(start), MPQ_POSITION_OFF(end));
 }
 
-/* Corrects the counts if the missing ranges include sequence numbers that an earlier rebuild
- * skipped, which were never items. The counts must not exceed the number of items ever claimed.
- * That number is the cursor's claimed_items plus one for each seq from the cursor's next_seq up to
- * r->next. None of those seqs was skipped, because a rebuild would have rewritten the cursor. */
+/* Removes from the counts any sequence numbers that an earlier rebuild skipped, which the scan has
+ * mistaken for missing items. They show up as an excess over the number of items ever put.
+ *
+ * That number is the cursor's claimed_items plus the items put since the cursor was written. Every
+ * rebuild rewrites the cursor, so those later items have consecutive sequence numbers. */
 static void discount_unissued(struct mpq_rebuild_state *r, uint64_t resolved)
 {
     const struct mpq_cursor_slot *head = (void *)r->slots[0];
@@ -574,8 +576,8 @@ static void count_missing_end(struct mpq_rebuild_state *r, const struct mpq_meta
     uint64_t count = 0;
     if ((r->valid != 0 || r->bounds.resolved_known) && accepted > resolved + r->accounted)
         count = accepted - resolved - r->accounted;
-    /* If the acks are lost, the scan counts acked items in r->accounted although `resolved`
-     * includes them too. `count` is then too low, so also compute it from the sequence numbers. */
+    /* If the acks are lost, an acked item is counted in both r->accounted and `resolved`, which
+     * makes `count` too low. Compute a second estimate from the sequence numbers. */
     if (r->valid == 0 && r->bounds.resolved_known && r->bounds.window_start == 0) {
         const uint64_t window = r->queue->initial_options.window_items;
         count = mpq_max64(count, mpq_loss_bounds_items_from(&r->bounds, r->next, window));
@@ -656,8 +658,9 @@ static mpq_status close_up_to(struct mpq_rebuild_state *r, const struct mpq_gene
         struct mpq_segment *segment = mpq_rebuild_map(r, found->list[i], &status, error);
         if (segment == NULL)
             continue;
-        /* Even a segment without a readable item has a roll record, which shows where the previous
-         * one ended. The consumer counts the items of missing files from it, so do the same. */
+        /* Count the items of any missing files before this segment, as the consumer would. The
+         * segment's roll record shows where those items ended, even if the segment has no readable
+         * item itself. */
         struct mpq_roll roll;
         if (mpq_roll_read(r->queue, segment, &roll) && r->next < roll.previous_seq &&
             roll.previous_seq <= first_seq &&

@@ -401,13 +401,12 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
     for (uint32_t i = found->count; i-- > 0;)
         if (found->list[i] >= window_generation && found->list[i] <= r->last)
             oldest = found->list[i];
-    /* If the segment file at the window start is missing, still include it in the ring, so that the
-     * consumer tries to read it and reports the loss.
+    /* If the segment file at the window start is missing, include it in the ring anyway, so that
+     * the consumer reports the loss.
      *
-     * However, that file may never have existed (`no_file`). Either the queue was new, or an
-     * earlier rebuild found no items and placed the window start in a generation without a file. If
-     * `no_file` is true, include the generation only if the scan found items missing before the
-     * first frame. */
+     * `no_file` means that the file may never have existed, because the queue was new or an earlier
+     * rebuild found no items. In that case, include it only if the scan found that items are
+     * missing before the first frame. */
     const bool no_file =
         window_generation == 0 || r->window_position == MPQ_POSITION(oldest - 1, 0);
     if (r->last != 0 && window_generation < oldest && (!no_file || r->missing_head))

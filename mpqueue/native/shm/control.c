@@ -227,7 +227,8 @@ mpq_status mpq_control_install(struct mpq_queue *queue, struct mpq_error *error)
         int fd;
         mpq_status status = mpq_control_erase(queue, &fd, error);
         const bool in_place = fd >= 0;
-        if (!in_place) { /* Free the space of a truncated or sparse control file. */
+        /* The old file cannot be overwritten, so delete it to make room for a new one. */
+        if (!in_place) {
             (void)io->unlink(io, mpq_dir_fd(queue), "control");
             status = create_temporary(queue, queue->control_bytes, &fd, error);
         }

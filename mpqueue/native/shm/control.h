@@ -77,10 +77,10 @@ mpq_status mpq_fail_overwritten(struct mpq_queue *queue, struct mpq_error *error
 /* Commits a new tail. The caller holds the header lock or has exclusive access to the queue. */
 void mpq_tail_write(struct mpq_queue *queue, const struct mpq_tail_snapshot *now);
 
-/* Returns the sequence number of the preceding item plus 1, given the tail's `next_seq`. The result
- * differs from `next_seq` only before the first put of an epoch, because recovery skips a range of
- * numbers. For example, if one epoch ended with item 7 and the next begins at 1000, the result for
- * 1000 is 8. */
+/* Given the tail's `next_seq`, returns the sequence number that directly follows the newest item.
+ * That is normally `next_seq` itself. However, recovery skips a range of numbers, so the two differ
+ * until the next put. For example, if the newest item is 7 and recovery has set `next_seq` to 1000,
+ * the result is 8. */
 static inline uint64_t mpq_issued_seq_end(const struct mpq_control *control, uint64_t next_seq)
 {
     return next_seq == mpq_load(control->epoch_first_seq) ? mpq_load(control->epoch_previous_seq)

@@ -46,7 +46,8 @@ static bool weak_but_alive(struct mpq_queue *queue, uint64_t incarnation)
         return false;
     const uint64_t pid_namespace = mpq_process_pid_namespace(queue->io);
     if (mpq_load(member->pid_namespace) != pid_namespace)
-        return pid_namespace == 0 && mpq_errno_is_inconclusive(errno); /* I3 */
+        /* If the lookup failed inconclusively, assume that the member is alive (I3). */
+        return pid_namespace == 0 && mpq_errno_is_inconclusive(errno);
     char state = 'X';
     /* If the next call returns 0 without setting errno, treat the process as gone. */
     errno = ENOENT;

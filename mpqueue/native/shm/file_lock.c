@@ -122,10 +122,11 @@ int mpq_file_lock_try(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,
 
 void mpq_file_lock_release(struct mpq_queue *queue, struct mpq_file_lock *file_lock)
 {
-    /* Closing a weak lock's descriptor does not release the lock if a forked child shares the
-     * descriptor, so unlock it explicitly. Membership and consumer locks (kind 0) are only closed.
-     * For those locks, the caller may itself be a forked child, and unlocking would release its
-     * parent's lock. */
+    /* A forked child may share the descriptor that holds the lock, and close() would then leave the
+     * lock in place. Unlock it explicitly instead.
+     *
+     * Membership and consumer locks (kind 0) are the exception. A forked child can call this
+     * function for the ones that it inherited, and must not release its parent's locks. */
     const int fd = file_lock->kind != 0 ? mpq_descriptor_get(queue->io, &file_lock->file) : -1;
     if (fd >= 0)
         (void)queue->io->lock(queue->io, fd, F_UNLCK, 0, 0);

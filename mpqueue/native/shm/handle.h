@@ -121,8 +121,8 @@ struct mpq_queue {
     _Atomic uint32_t close_finished;
     _Atomic uint32_t closing;
     _Atomic uint32_t shutdown; /* enum mpq_shutdown_mode; affects only this handle */
-    /* The result of the final flush in mpq_close: 0 until that flush ends, then 1 for success, or
-     * errno plus 1 for failure. */
+    /* The result of the final flush in mpq_close: 0 if it has not ended, 1 if it succeeded, or
+     * errno + 1 if it failed. */
     _Atomic uint32_t close_flush_result;
     _Atomic uint32_t removed; /* queue files were deleted or replaced, so claims fail */
     /* A different queue was found at `path`. Each put checks whether that is still so. */

@@ -18,8 +18,8 @@ struct mpq_segment {
     /* Set after the first flush through this mapping. That flush dirties the pages again, in
      * case an earlier attempt to write them to disk failed. */
     bool flushed_before;
-    /* True if, when the file was mapped, the tail had not passed it and its last page had never
-     * been written. That is the case for a newly created file. */
+    /* True if the file appeared to be newly created when it was mapped: its last page had never
+     * been written, and producers had not moved on to a later segment. */
     bool is_new_file;
     uint64_t mapped_at_ns; /* monotonic time at which the mapping got its current generation */
     /* Until this time, the pages of a reused file are probably still cached from its previous

@@ -56,10 +56,11 @@ mpq_status mpq_pause(struct mpq_queue *queue, const struct mpq_call *call, uint6
 /* Wakes every thread that is waiting for a flush. */
 void mpq_wake_flush_waiters(struct mpq_queue *queue);
 
-/* Call this when flush `number` has completed. It wakes all threads that wait for that flush, and
- * also wakes those that wait for the next flush, so that one of them runs it. Set `in_order` if the
- * previously completed flush was `number` - 1. Only one waiter for the next flush is then woken,
- * instead of all of them. */
+/* Call this when flush `number` has completed. It wakes all threads that wait for that flush.
+ *
+ * It also wakes the threads that wait for the next flush, so that one of them runs it. If
+ * `in_order` is true, it wakes only one of those threads. Pass true if flush `number` - 1 was the
+ * previous one to complete. */
 void mpq_wake_flush_tickets(struct mpq_queue *queue, uint64_t number, bool in_order);
 
 #endif

@@ -67,9 +67,9 @@ static PyObject *key_object(PyObject *last, PyObject *key, const char *path)
     PyObject *previous = last && is_from(last, path) ? PyTuple_GetItem(last, 0) : NULL;
     if (previous && PyObject_RichCompareBool(previous, key, Py_EQ) == 1)
         return Py_NewRef(previous);
-    /* `q.put(..., key=item.key)` is refused if its key is the very object that Item.key returned,
-     * so that object must be unique. Allocate it empty and then fill it, because Python otherwise
-     * shares equal one-byte objects, and an unrelated put with key=b"a" would be refused too. */
+    /* Create a unique bytes object, because retry_key_refuse() recognizes Item.key by its identity.
+     * Python shares one-byte objects unless they are allocated empty and then filled. With a shared
+     * object, an unrelated put with key=b"a" would be refused too. */
     const Py_ssize_t size = PyBytes_Size(key);
     PyObject *copy = size < 0 ? NULL : PyBytes_FromStringAndSize(NULL, size);
     if (copy)

@@ -132,11 +132,11 @@ static enum step collector_step(struct consumer_object *self, struct collector *
     }
 }
 
-/* Sets or clears the `prefetched` flag of the collected items. The flag means that the application
- * has not received them yet. While this call collects more items, the flag keeps their leases from
- * expiring, and keeps ack_up_to() in another thread from acking them. Each call visits only the
- * items whose flag must change, and returns false if the delivery of one of those has already
- * ended. */
+/* Sets or clears the `prefetched` flag of the collected items, which means that the application has
+ * not received them yet. While the flag is set, an item's lease cannot expire, and ack_up_to() in
+ * another thread cannot ack it.
+ *
+ * Returns false if a flag cannot be changed because the item is no longer in flight. */
 static bool collector_set_prefetched(struct role *role, struct collector *collector,
                                      bool prefetched)
 {

@@ -34,8 +34,10 @@ mpq_status waiter_end(struct waiter *waiter, mpq_status status);
 /* Returns whether this thread is inside a blocking call on the handle. */
 bool waiter_is_active(const struct handle *handle);
 /* Calls producer._put_blocked(), which warns or raises if a put seems to be stuck on a full queue.
- * Returns -1 if it raises. Does nothing if `producer` is NULL, the handle is closing or is not yet
- * registered after a fork, or no put has waited since space was last freed. */
+ * Returns -1 if it raises. The call is skipped in these cases:
+ * - `producer` is NULL.
+ * - The handle is closing, or has not joined the queue since a fork.
+ * - No put has waited since space was last freed. */
 int waiter_report_blocked(PyObject *producer, const struct handle *handle);
 
 #endif

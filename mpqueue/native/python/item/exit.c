@@ -16,7 +16,8 @@ void item_report_reentry(const struct item_object *item)
     if (!item->acked || item->role->reported_reentry)
         return;
     item->role->reported_reentry = true;
-    /* item_report() is unsuitable, because a worker may start after the consumer has closed. */
+    /* Do not use item_report(), which logs nothing once the consumer is closed. Another thread can
+     * enter the item's `with` block after the close, and the warning is still needed then. */
     const char *path = mpq_path(item->role->handle->queue);
     const unsigned long long seq = item->seq;
     Py_XDECREF(UNLOCKED(function_call("mpqueue._checks.blame", "report_reentry", "(NK)",
@@ -71,7 +72,8 @@ static PyObject *settle_on_exit(PyObject *object, PyObject *args)
         self->settled = 1;
     } else if (item_ack(self, false) < 0) {
         return NULL;
-    } else if (UNLIKELY(self->blocks != 0)) { /* Another thread entered during the checks. */
+        /* Another thread entered `with item:` during the checks, and its item is now acked. */
+    } else if (UNLIKELY(self->blocks != 0)) {
         item_report_reentry(self);
     }
     Py_RETURN_FALSE;

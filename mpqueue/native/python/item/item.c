@@ -336,10 +336,10 @@ static PyObject *item_get_id(PyObject *object, void *Py_UNUSED(closure))
                                 (unsigned long long)seq);
 }
 
-/* Returns the deduplication key that the producer passed, or None if it passed none.
- *
- * This is the stored key, unless `mpqueue import` generated one. For an item without a key, the
- * import may store "ID". For an item whose key another item also had, it may store "ID\0KEY". */
+/* Returns the deduplication key that the producer passed, or None if it passed none. `mpqueue
+ * import` can add the item's ID to the stored key, and this function removes it:
+ * - "ID" becomes None. The item had no key.
+ * - "ID\0KEY" becomes "KEY". The import added the ID because KEY may already have been in use. */
 static PyObject *without_id(PyObject *item, PyObject *stored)
 {
     char *key;

@@ -4,12 +4,12 @@
 
 #include "python/handle/objects.h"
 
-/* Call this function just before closing, so that the close does not use up attempts needlessly.
+/* Call this just before closing. It releases the following Items without counting an attempt:
+ * - During an orderly shutdown, every Item in flight.
+ * - Otherwise, those whose processing never started or was canceled by a signal.
  *
- * During an orderly shutdown, it releases every Item in flight without counting an attempt.
- * Otherwise it releases only the Items whose processing never started or was canceled by a signal.
- * If an Item then remains in flight and this thread is handling an exception, it calls
- * mpq_consumer_set_failed(). It also calls reserved_refund() for the batches. */
+ * If other Items remain in flight while this thread handles an exception, the close is treated as a
+ * crash (see mpq_consumer_set_failed()). Batches are passed to reserved_refund(). */
 void items_refund(struct handle *handle);
 
 #endif

@@ -19,10 +19,12 @@ struct put_part {
     uint64_t deadline_ns;
 };
 
-/* Chooses how many of the `count` remaining items to put next. That is as many as fit in one atomic
- * batch and in the free space, but at least one. It is exactly one if `previous`, the status of the
- * last part, is an error. Only a part with one item waits for space, because the queue might never
- * have room for several at once. */
+/* Chooses how many of the `count` remaining items to put next: as many as fit in one atomic batch
+ * and in the free space, but at least one. `previous` is the status of the last part. If that part
+ * failed, only one item is chosen.
+ *
+ * A part waits for space only if it has a single item, because the queue might never have room for
+ * several at once. */
 struct put_part put_next_part(struct queue_object *self, const struct mpq_item_in *in,
                               uint32_t count, uint64_t deadline_ns, mpq_status previous);
 

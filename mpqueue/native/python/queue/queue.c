@@ -568,7 +568,7 @@ static PyMethodDef queue_methods[] = {
     {"_add_key", queue_add_encryption_key, METH_VARARGS,
      "Durably add an encryption key record. Returns False if another handle added one first."},
     {"_abandoned_items", queue_abandoned_items, METH_O,
-     "Return a lower bound on the unread items of failed puts, below the given seq."},
+     "Count the unread items below the given seq whose put failed. The result can be too low."},
     {"_stats", queue_stats, METH_NOARGS, "Return the raw counters and gauges as a dict."},
     {"_check_path", queue_check_path, METH_NOARGS,
      "_check_path($self, /)\n--\n\n"
