@@ -136,15 +136,16 @@ class State(NamedTuple):
 
 
 def scope_of(uuid: str, name: str) -> int:
-    """Return the value of `State.in_doubt` that concerns only this UUID and name.
+    """Return a hash of a queue's UUID and its name in the sink, for use in `State.in_doubt`.
 
-    The header has room for only five digits. A collision can cause a false alarm, but not a loss.
+    The hash has at most five digits, because space in the header is limited. A collision can cause
+    a false alarm, but not a loss.
     """
     return 2 + xxh64(f"{uuid} {name}".encode()) % 99_998
 
 
 def join_scopes(first: int, second: int) -> int:
-    """Return a value of `State.in_doubt` that covers both values."""
+    """Combine two values of `State.in_doubt`. Two different nonzero values give ALL_NAMES."""
     return ALL_NAMES if first and second and first != second else first or second
 
 

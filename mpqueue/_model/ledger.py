@@ -226,15 +226,16 @@ def at_new_address(base: Base, stored: Position) -> Base:
 
 
 def resume(sent: Bases, uuid: str, name: str, stored: Position) -> tuple[Bases, int]:
-    """Select the saved history that applies after a switch to a sink that already has records.
+    """Work out what a sink already has, when the forwarder switches to one that is not empty.
 
     `sent` lists every range of records that was sent, with the UUID and name that were used.
     `stored` is the position of the sink's last record.
 
     Return the earlier ranges that still count as sent, and the receipt (the sink's data for
-    detecting a loss) that was saved for `uuid` and `name`. The result stops before the first range
-    that was sent under another name and ends at or after `stored`, so that the records from that
-    range on are resent.
+    detecting a loss) that was saved for `uuid` and `name`.
+
+    A range that was sent under another name counts only if it ends before `stored`. Otherwise, that
+    range and all later ones are left out, so that their records are resent.
     """
     own = [number for number, base in enumerate(sent) if (base.uuid, base.name) == (uuid, name)]
     receipt = NO_EVIDENCE
@@ -307,10 +308,7 @@ def checked(bases: Bases) -> Bases:
 
 
 def relative_to(bases: Iterable[Base], name: str) -> Bases:
-    """Clear the name of each range of sent records, unless it was sent under a former name.
-
-    `name` is the queue's current name in the sink.
-    """
+    """Return the ranges with `name`, the current name in the sink, replaced by an empty string."""
     return tuple(
         base if base.uuid and base.name != name else base._replace(name="") for base in bases
     )

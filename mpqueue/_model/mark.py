@@ -44,10 +44,9 @@ def _check_bits(payload: int) -> int:
 
 
 def held(attempts: int) -> int:
-    """Return the state word for a held item that has had this number of attempts.
+    """Return the state word for a held item with the given number of attempts.
 
-    The value has no retry time. It does not blame the item for its last failure, which another item
-    may have caused.
+    The word has no retry time, and records that another item may have caused the last failure.
     """
     return attempts << PAYLOAD_SHIFT | _check_bits(attempts) << 8 | layout.MARK_HELD
 

@@ -63,7 +63,7 @@ class Options:
         retain: The number of seconds to keep a segment after all of its items are acked. Default 0.
             Segments are deleted sooner if the disk or `max_segments` leaves too little space.
         lease_timeout: The number of seconds after which an item in flight is redelivered, unless it
-            is settled or its lease is extended. The resolution is 0.26 ms. Default None (never).
+            is settled or its lease is extended. Default None (never).
         max_attempts: The number of deliveries, 1 to 65,535, after which a failing item is moved to
             the dead-letter queue. Default None (no limit).
         backoff: Up to 16 retry delays in seconds, for the first failure, the second and so on. The

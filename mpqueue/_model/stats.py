@@ -70,7 +70,7 @@ class Stats:
         lock_takeovers: Counter of takeovers of the header lock from a dead process.
         lock_waits: Counter of sleeps while waiting for the header lock.
         lock_wait_max_seconds: The longest wait for the header lock.
-        waits: Counter of sleeps for any reason. A long wait consists of several sleeps.
+        waits: Counter of sleeps, excluding `lock_waits`. A long wait consists of several sleeps.
         full: Counter of puts that found the queue or the disk full, even if they then waited.
         depth: The number of unacked items, which equals `len(q)`.
         backlog_bytes: The frame bytes of unacked items.
@@ -104,7 +104,7 @@ class Stats:
         segments_made: Counter of segment files created.
         segments_reused: Counter of segment files reused.
         segments_removed: Counter of segment files deleted.
-        unreclaimed: The number of files whose deletion failed and will be retried.
+        unreclaimed: The number of segments that an error has kept from being reclaimed.
         keys_remembered: The number of remembered deduplication keys, at most `key_window`.
         keys_corrupt: The number of deduplication keys that the last recovery could not read. A put
             with such a key is accepted once more.
@@ -221,9 +221,9 @@ class Member:
         items_enqueued: The number of items that the member has put.
         bytes_enqueued: The frame bytes of those items.
         unsynced_bytes: An upper bound on the member's bytes that a power cut could lose now.
-        full: The number of the member's puts that found the queue full.
+        full: The number of the member's puts that found the queue or the disk full.
         items_dropped: The number of the member's puts that on_full="drop" discarded.
-        waits: The number of times that the member slept for any reason.
+        waits: The number of times that the member slept, excluding `lock_waits`.
         lock_waits: The number of times that the member slept while waiting for the header lock.
         lock_wait_max_seconds: The member's longest wait for the header lock.
         flushes: The number of flushes that the member performed. One flush can cover the puts of

@@ -161,9 +161,9 @@ class Descriptor:
     def fileno(self) -> int:
         """Return the descriptor's number, or raise OSError if any code has closed it.
 
-        If the file was locked before a fork, the child tries to take the lock here. If another
-        process has the lock and the parent has exited, BlockingIOError is raised. While the parent
-        is alive, the child may use the file without the lock.
+        A forked child does not inherit its parent's lock on the file, so this method tries to take
+        the lock. If that fails, the child may still use the file while the parent is alive. After
+        the parent has exited, the failure raises BlockingIOError.
         """
         if self.closed or self.lost:
             who = "" if self.closed else " by other code in this process"

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 _FLOCK = struct.Struct("hhqqi4x")  # struct flock: type, whence, start, length and pid.
-_SYS_CLOSE_RANGE, _CLOSE_RANGE_UNSHARE = 436, 2  # The same on every architecture.
+_SYS_CLOSE_RANGE, _CLOSE_RANGE_UNSHARE = 436, 2  # These numbers are the same on every architecture.
 _NETWORKED = ("nfs", "cifs", "smb")
 TCP_ESTABLISHED, TCP_CLOSED, TCP_CLOSE_WAIT = 1, 7, 8
 POLL_PEER_CLOSED = select.POLLRDHUP
@@ -144,10 +144,10 @@ def take_read_lease(descriptor: int) -> None:
 def has_other_writer(descriptor: int) -> bool:
     """Return whether the file of `descriptor` is known to be open for writing elsewhere too.
 
-    The test requests a read lease, which the kernel refuses if the file has any writer. So that it
-    does not count as a writer itself, `descriptor` is reopened read-only during the test, which
-    resets its offset and drops its locks. Only the file's owner and root can take a lease, so the
-    result is False for other users.
+    The test requests a read lease, which the kernel refuses if the file has any writer.
+    `descriptor` itself must not count as a writer, so it is reopened read-only during the test.
+    That resets its offset and drops its locks. Only the file's owner and root can take a lease, so
+    the result is False for other users.
     """
     link = descriptor_link(descriptor)
     flags, tag = fcntl.fcntl(descriptor, fcntl.F_GETFL), io_signal(descriptor)
@@ -206,7 +206,8 @@ def find_lock(descriptor: int, start: int, length: int) -> int | None:
 
 def anonymous_file(name: str) -> int:
     """Create a file without a path, in memory, and return its descriptor."""
-    if hasattr(os, "memfd_create"):  # Some builds of Python lack it, such as those of conda-forge.
+    # Some builds of Python, such as those of conda-forge, lack os.memfd_create().
+    if hasattr(os, "memfd_create"):
         return os.memfd_create(name)
     create, mfd_cloexec = getattr(_libc(), "memfd_create", None), 1
     if create and (descriptor := int(create(name.encode(), mfd_cloexec))) >= 0:

@@ -15,7 +15,7 @@ __all__ = ["Array", "DTypeLike", "require_array"]
 def require_array(value: object, user: str) -> None:
     """Raise TypeError unless `value` is a numpy array without a mask.
 
-    The message starts with `user`, the name of what needs the array, such as "put_array()".
+    `user` names the caller in the error message, for example "put_array()".
     """
     import numpy
 

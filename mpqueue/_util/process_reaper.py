@@ -14,9 +14,9 @@ import sys
 
 RUN_ID_VARIABLE = b"MPQUEUE_EXEC"
 
-# The reaper's program. Each input line is the ID of a process group, which is registered, or
-# unregistered if it was already registered. The line "0" makes the reaper exit without killing
-# anything.
+# The reaper's program. Each input line is the ID of a process group. Sending an ID registers the
+# group, and sending it again unregisters the group. The line "0" makes the reaper exit without
+# killing anything.
 #
 # The consumer can die after starting a subprocess but before registering it. To find such a
 # subprocess, the reaper also searches for process group leaders that have

@@ -61,9 +61,9 @@ def _dispatch(words: list[str]) -> int:
     if not (secret and (reader := stdout_pipe.Reader()).is_pipe):
         return int(args.run(args))
     pipe_format.announce_decrypted(reader.descriptor)
-    # The reader learns that the output is decrypted from a lock that this process holds on the
-    # pipe. Exiting would release that lock, so wait until the output has been read. Do not wait if
-    # a signal stopped the command.
+    # This process holds a lock on the pipe, which tells the reader that the output is decrypted.
+    # Exiting would release the lock, so wait until the output has been read. Do not wait if a
+    # signal stopped the command.
     if (code := int(args.run(args))) < 128:
         sys.stdout.flush()
         reader.wait(
@@ -88,8 +88,8 @@ def _report_errors(command: Callable[[], int]) -> int:
             pipe_format.announce_rejection(0)
         elif isinstance(error, Full) and pipe_format.carries_jobs(0):
             output.report(
-                "the next run repeats each job whose output was not stored completely, so the "
-                "pipeline makes no progress unless that output fits in the queue all at once. "
+                "the next run repeats each job whose output was not stored completely. The "
+                "pipeline can continue only if the queue has room for all of that output. "
                 "Raise the queue's limit or, if the jobs run in batches, use a smaller --batch"
             )
     finally:

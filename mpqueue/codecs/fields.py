@@ -64,7 +64,8 @@ class FieldCipher:
             return reason
         data = reason.encode("utf-8", "backslashreplace")[:REASON_MAX]
         # The keys may have been rotated since this consumer started, so read the key file again and
-        # encrypt with its current key. Without a key file, follow the queue as a producer does.
+        # encrypt with its current key. Without a key file, refresh() switches to the queue's newest
+        # key.
         if (ring := self._writer._ring.reloaded()) != self._writer._ring:
             self._writer = _Bound("reason", Bytes(), ring, self._uuid)
         with contextlib.suppress(KeyMismatch):  # A missing key must not prevent a nack.

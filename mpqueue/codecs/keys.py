@@ -200,11 +200,13 @@ class ProducerKey:
         self._checked_at = time.monotonic()
         self._queue = None
         if isinstance(queue, Queue):  # No other process can rotate the keys of an open StoreQueue.
-            self._queue = weakref.ref(queue)  # A dropped handle must close without a collection.
+            # Use a weak reference, so that no cycle keeps an unused queue handle open.
+            self._queue = weakref.ref(queue)
             self._path = queue.path
             self._uuid, _, self._recorded, _ = queue._keys()
             if self._recorded and self._recorded[-1][0] != self.id:
-                # The queue was rotated before this process opened it. Check at the first put.
+                # This process's key is not the queue's newest, so make the first put check whether
+                # it has been retired.
                 self._recorded, self._checked_at = (), -math.inf
 
     def refresh(self) -> None:
@@ -240,7 +242,8 @@ class ProducerKey:
         self.id, self._recorded = newest, recorded
 
     def _key_state(self, queue: Queue[object]) -> KeyState:
-        # Prefer the path, because after a fork the handle could wait beyond the put's timeout.
+        # Read the meta file by its path if possible. After a fork, the handle must first rejoin the
+        # queue, which could take longer than the put's timeout.
         with contextlib.suppress(MpqueueError, OSError):
             if (state := read_meta(os.fsencode(self._path)))[0] == self._uuid:
                 return state

@@ -62,7 +62,7 @@ class Acks:
 
     @property
     def unread_from(self) -> int:
-        """An exclusive upper bound on the sequence numbers of all resolved and held items."""
+        """A sequence number that is higher than that of every resolved or held item."""
         return max(self.window_start, (max(self._words, default=-1) + 1) << 5)
 
     def resolved(self, seq: int, state: int) -> bool:

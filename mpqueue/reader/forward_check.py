@@ -47,7 +47,8 @@ def _check_file(directory: Path, queue: str, name: str) -> list[Finding]:
 
 
 def _check_contents(data: bytes, queue: str, name: str) -> list[Finding]:
-    if data in (b"", PLACEHOLDER):  # The header needs a successful connection and free space.
+    # The file has no header until the command has connected to its sink and found disk space.
+    if data in (b"", PLACEHOLDER):
         return []
     state = unpack_header(data)
     if state is None:

@@ -52,7 +52,7 @@ class Frame(NamedTuple):
     enqueued_at: int = 0
     state: int = 0
     epoch: int = 0
-    # True if the `span` lost items may have any sequence numbers from `seq` on.
+    # True if it is unknown which of the sequence numbers from `seq` on were lost.
     unnumbered: bool = False
 
     @property

@@ -258,7 +258,7 @@ class Inspection:
             yield from self._moved_items(from_seq or 0, seen)
 
     def _found_all(self, found: int) -> bool:
-        """Return True if finding this many unresolved items proves that the scan missed none."""
+        """Return whether a scan that found `found` unresolved items is known to be complete."""
         control = self.source.control
         return control is not None and found == control.depth and not self._uncounted
 
@@ -271,10 +271,9 @@ class Inspection:
         before, generation = self, 0
         for number in range(_MOVE_PASSES):
             with Inspection(self.path) as later:
-                # Stop if the previous pass cannot have missed an item: either no item was moved
-                # since it began, or none of its segments can have been reclaimed. The pass started
-                # at segment `generation`, which cannot be reclaimed before the window start has
-                # passed it.
+                # Stop if the previous pass cannot have missed an item. A miss requires that an item
+                # was moved and its old segment was reclaimed. That pass began at segment
+                # `generation`, which is not reclaimed until the window start has passed it.
                 if (
                     later.counters.get("moved_items", 0) == before.counters.get("moved_items", 0)
                     or layout.position_parts(later.acks.window_position)[0] <= generation

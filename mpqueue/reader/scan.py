@@ -77,8 +77,8 @@ class Scan:
         self._source = source
         self._deep = deep
         self._skip_below = 0
-        # The lost ranges may include sequence numbers that were never issued. This is how many of
-        # them _shorten() has yet to remove, or None before they are counted.
+        # How many sequence numbers in the lost ranges never belonged to an item, and must still be
+        # removed by _shorten(). None means that they have not been counted yet.
         self._unissued: int | None = None
         self._current: SegmentScan | None = None
         self.segments: list[SegmentFile] = []  # The segments scanned so far, already closed.

@@ -78,7 +78,7 @@ class SegmentFile:
         self.watermark = self._read_watermark(head, meta)
         flag = layout.header_seed(meta.hash_seed, generation, 0).to_bytes(8, "little")
         self.has_successor = head.startswith(flag, layout.SEGMENT_SUCCESSOR)
-        # Whether the backup that `meta` describes has copied this segment.
+        # Whether this segment is part of the backup that `meta` describes.
         self.has_backup_tag = any(
             head.startswith(bytes.fromhex(meta.uuid), header + layout.SEGMENT_BACKUP_TAG)
             for header in (layout.SEGMENT_HEADER_A, layout.SEGMENT_HEADER_B)

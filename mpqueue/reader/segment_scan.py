@@ -84,8 +84,8 @@ class SegmentScan:
         self.epoch = 0
         self.end = layout.SEGMENT_FIRST
         self.first_gap = 0  # The number of unreadable bytes before the first frame.
-        # The sequence number of the first frame that proves that producers have written to this
-        # segment, such as a valid item or a gap. It is -1 until the scan finds such a frame.
+        # The sequence number of the first frame that shows the segment to be in use, such as a
+        # valid item or a gap. It is -1 until the scan finds such a frame.
         self.first_valid_seq = -1
         self.tail = self._start  # The end offset of the last frame at or after the window start.
         self.padded = False  # Whether a valid filler frame (FLAG_PAD) starts at `tail`.

@@ -85,7 +85,7 @@ def read_stats(view: Inspection) -> stats.Stats | None:
     )
     numbers: dict[str, Any] = {
         **control.totals,
-        **values,  # Both mappings have `torn_items`, and this one takes precedence.
+        **values,  # This overrides the `torn_items` entry of `control.totals`.
         # The meta file has a checksum, unlike the copy of the options in the control file.
         "durability": DURABILITIES.index(view.options["durability"]),
         "enqueued_items": tail["items"],

@@ -391,8 +391,9 @@ def _reread_acks(inspection: Inspection) -> tuple[Acks, bool]:
 def _is_resolved(finding: Finding, later: Acks, needed: Container[int]) -> bool:
     """Return whether a problem can be ignored because its segment has no unresolved items.
 
-    The consumer must have moved past the segment according to `later`, the acks after the scan. The
-    segment must also not be in `needed`, the segments in which the scan found unresolved items.
+    `later` has the acks after the scan, and `needed` lists the segments in which the scan found
+    unresolved items. The result is true if the consumer has moved past the segment and it is not in
+    `needed`.
     """
     match = SEGMENT_NAME.fullmatch(finding.file)
     if match is None or int(match[1]) in needed:

@@ -148,7 +148,8 @@ def _print_selected(args: argparse.Namespace) -> int:
             else:
                 show(shown)
             code = exit_codes.OK if code == exit_codes.EMPTY else code
-        pairs.close()  # This logs any corruption if -n ended the loop early.
+        # If -n ended the loop early, closing the generator makes it log any corruption.
+        pairs.close()
     return selection.exit_code(exit_codes.CORRUPT if view.unreadable else code)
 
 

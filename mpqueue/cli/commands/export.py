@@ -31,20 +31,25 @@ mpqueue export jobs --frame full | ssh host mpqueue import jobs --frame full
 """
 
 _CHUNK_BYTES = 1 << 16
-_WITHHELD_BYTES = 2  # The closing brace and the newline of a JSON line. Every item is longer.
+# How many bytes _Writer holds back until the export is complete. In a JSON line, they are the
+# closing brace and the newline. An item is longer than this in every format.
+_WITHHELD_BYTES = 2
 
 
 class _Writer:
-    """Writes encoded items so that the output ends inside an item until finish() is called.
+    """Writes encoded items, but holds back the last few bytes until finish() is called.
 
-    The formats have no trailer, because users filter and concatenate exports. An interrupted
-    export must therefore not end between two items, or it would look complete to its reader.
+    An interrupted export then ends in the middle of an item, so its reader can tell that it is
+    incomplete. The formats cannot use a trailer for that purpose, because users filter and
+    concatenate exports.
     """
 
     def __init__(self, out: BinaryIO) -> None:
         self._out = out
         self._pending = bytearray()
-        self._limit = 0  # Write the first item at once, as an empty export also looks complete.
+        # Do not buffer the first item. If the export were interrupted before any output, it would
+        # look like the complete export of an empty queue.
+        self._limit = 0
 
     def write(self, item: bytes) -> None:
         self._pending += item
@@ -106,11 +111,11 @@ def run(args: argparse.Namespace) -> int:
             writer.write(encode(record, record.body))
         writer.finish()
         output.sync_stdout()  # Make the export durable, as the user may destroy the queue next.
-        # The reader learns the format from a lock that this process holds on the pipe. Exiting
-        # releases the lock, so wait until the output has been read.
+        # This process holds a lock on the pipe, which tells the reader the format. Exiting would
+        # release the lock, so wait until the output has been read.
         if pipe.is_pipe:
             pipe.wait("the reader cannot detect the format after export has exited")
-        if count_dead_letters(args.path) != 0:  # Also warn if the number is unknown.
+        if count_dead_letters(args.path) != 0:  # Also warn if the dead letters cannot be counted.
             output.report(
                 f"{args.path}: dead letters are not exported; `mpqueue backup` copies them"
             )

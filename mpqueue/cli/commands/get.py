@@ -53,7 +53,7 @@ mpqueue get jobs --follow
 T = TypeVar("T")
 
 BATCH = 256
-FILE_BATCH = 4096  # A file is synced after each batch, so it gets larger batches.
+FILE_BATCH = 4096  # Output to a file is synced after each batch, so use larger batches for it.
 BATCH_BYTES = 16 << 20
 PIPE_CHECK_S = 0.5
 LEASE_S = 86_400.0
@@ -379,7 +379,8 @@ def _extend_until_corruption(
     with contextlib.suppress(Sealed):
         while len(items) < wanted:
             size += len(items[-1].body)
-            if leased:  # If the lease expired, the next reserve would return the same item.
+            # Extend the item's lease. If it expired, the next reserve would return the item again.
+            if leased:
                 _extend_leases(items[-1:])
             if size >= BATCH_BYTES or not consumer.wait(0) or _next_is_corrupt(consumer):
                 return

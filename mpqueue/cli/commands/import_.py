@@ -190,9 +190,10 @@ class _Importer:
     ID, which is skipped if its key was seen before. Repeats are detected only within the queue's
     `key_window`.
 
-    An earlier import is not reason enough to skip an item that its source may have removed. The
-    imported copy may since have moved to a queue that was then restored from a backup. Such an item
-    is skipped only if that copy is still in this queue.
+    Commands such as `get` remove the items that they write, so the input may be an item's last
+    copy. Such an item is skipped only if the copy from the earlier import is still in this queue.
+    Remembering that import is not enough, because its copy may since have been lost in another
+    queue that was restored from a backup.
     """
 
     def __init__(
@@ -211,9 +212,11 @@ class _Importer:
         self._ids: set[bytes] | None = None
         # The location of each unacked copy by its _identity(), loaded on first use.
         self._queued: dict[bytes, str] | None = None
-        self._floor: int | None = None  # The queue's floor, read at most once for each batch.
+        # The queue's lowest unresolved sequence number, which is read at most once per batch.
+        self._floor: int | None = None
         self._seq = 0  # The sequence number from the latest _claim(), or 0 for a duplicate.
-        self._ticket: int | None = None  # The number of the flush that the puts so far need.
+        # The number of the flush that will make all puts so far durable.
+        self._ticket: int | None = None
         self._skip, self._expected = skip
         self._skipped = 0
         self._checksum = 0  # The CRC of the first `done` entries.
@@ -390,7 +393,8 @@ class _Importer:
         """Put the item unless it is a duplicate. Return the deduplication key used, or None."""
         content, entry = checksum(entry.body, entry.headers), self._encrypted(entry)
         if entry.listed_by == "dead" and not self._window:
-            entry = entry._replace(key=None)  # Dead-lettering has released the key.
+            # Drop the deduplication key, which stopped applying when the item was dead-lettered.
+            entry = entry._replace(key=None)
         if entry.metadata is None or not entry.id:
             key = entry.key if self._window else None
             self._claim(entry, key)
@@ -417,7 +421,7 @@ class _Importer:
         return key
 
     def _put_once(self, entry: framing.Entry, identity: bytes, returning: bool) -> bytes | None:
-        """Put the item unless the queue remembers `identity`, and return the key used."""
+        """Put the item unless `identity` was imported before. Return the deduplication key used."""
         if entry.key is None:
             return self._claim_first(entry, [identity] if self._window else [])
         if entry.location or returning:
@@ -494,7 +498,7 @@ class _Importer:
         return found != source and int(found.rpartition(":")[2]) >= self._floor
 
     def _identities(self, record: QueueRecord) -> list[bytes]:
-        """Return the identities that match a stored item, or none if it cannot be decrypted."""
+        """Return the `_identity()` values of a stored item, or [] if it cannot be decrypted."""
         with contextlib.suppress(CodecError):
             content = checksum(self._plaintext(record.body), record.headers)
             # The time 0 matches input lines that have no enqueue time.

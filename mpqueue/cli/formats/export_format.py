@@ -234,7 +234,8 @@ def _attempts(value: Mapping[str, Any]) -> int:
     found = value.get("attempts", 0)
     if not isinstance(found, int) or not 0 <= found < 1 << 32:
         raise framing.InvalidEntry("has attempts that are not an unsigned 32-bit integer")
-    if "dead_at" in value:  # A dead letter starts afresh, as in an export of the dead-letter queue.
+    # Reset a dead letter's attempts, as an export of the dead-letter queue does.
+    if "dead_at" in value:
         return 0
     if value.get("peeked"):
         return found
@@ -249,8 +250,8 @@ def _used_attempts(attempts: int, export_codec: object, checksum: object) -> int
     `get` and `exec` count their own delivery in `attempts`. Subtract 1 for their lines, so that
     moving an item to another queue does not use up an attempt.
 
-    Their lines are recognized by having a checksum but no `export_codec`, which is the value of the
-    `codec` field that `export` writes.
+    Their lines have a checksum, but `export_codec` is None. In a line from `export`, it is the
+    value of the `codec` field.
     """
     return attempts - 1 if attempts and checksum and export_codec is None else attempts
 

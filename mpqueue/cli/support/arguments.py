@@ -160,7 +160,7 @@ OPTIONS: Mapping[str, Option] = {
         "1000",
     ),
     "interval": Option(
-        duration, "with the interval policy, flush after this time, above 0", "TIME", "100ms"
+        duration, "with the interval policy, flush after this time (above 0)", "TIME", "100ms"
     ),
     "ack_linger": Option(duration, "how long acks are buffered before a flush", "TIME", "10ms"),
     "max_members": Option(
@@ -174,7 +174,10 @@ OPTIONS: Mapping[str, Option] = {
     ),
     "retain": Option(duration, "how long to keep fully acked segments on disk", "TIME", "0s"),
     "lease_timeout": Option(
-        _or_none(duration), "redeliver an item that is in flight this long, above 0", "TIME", "none"
+        _or_none(duration),
+        "redeliver an item after this much time in flight (above 0)",
+        "TIME",
+        "none",
     ),
     "max_attempts": Option(
         _or_none(positive_int), "dead-letter an item after N deliveries, 1 to 65535", "N", "none"
@@ -189,7 +192,7 @@ OPTIONS: Mapping[str, Option] = {
         "0",
     ),
     "dead_retain": Option(
-        _or_none(duration), "age after which dead letters can be deleted, above 0", "TIME", "none"
+        _or_none(duration), "age (above 0) after which dead letters can be deleted", "TIME", "none"
     ),
     "codec": Option(
         _codec, "codec that the Python API uses, such as json or msgpack", "NAME", "bytes"
@@ -266,7 +269,7 @@ def add_wait(
 def add_stall_timeout(parser: argparse.ArgumentParser) -> None:
     """Add --stall-timeout to a subcommand that waits for space in a full queue."""
     text = (
-        "give up if the consumer frees no more space in the full queue for this long (default: 5m, "
+        "give up if the queue is full and no space is freed for this long (default: 5m, "
         "or 10s if no consumer can free space)"
     )
     add_time(parser, "--stall-timeout", text)

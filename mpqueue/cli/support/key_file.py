@@ -177,7 +177,9 @@ class Decryptor(NamedTuple):
 
     bodies: Codec[bytes]
     fields: FieldCipher
-    keys_recorded: bool  # This is false for a dead-letter queue that is outside its queue.
+    # Whether the queue has a record of its encryption keys. A dead-letter queue has none if it was
+    # copied or moved out of its main queue.
+    keys_recorded: bool
 
 
 def reader(view: Inspection, key_file: str | None) -> Decryptor | None:
@@ -209,9 +211,9 @@ def reader(view: Inspection, key_file: str | None) -> Decryptor | None:
 def codec_field(codec: str) -> dict[str, str]:
     """Return the JSON field `body_codec`, which names the codec of the decrypted bodies.
 
-    The result is empty if the bodies are plain bytes. `put` and `import` refuse a line with this
-    field if the destination queue has a different codec, unless that codec is "bytes". The `codec`
-    field of an export is stricter, and does not make that exception.
+    The result is empty if the bodies are plain bytes. `put` and `import` accept a line with this
+    field only if the destination queue has the same codec or the codec "bytes". The `codec` field
+    of an export makes no such exception for "bytes".
     """
     name = codec.removesuffix(_AES)
     return {} if name == "bytes" else {"body_codec": name}

@@ -55,8 +55,8 @@ def show_status(line: str) -> None:
 def describe_error(error: BaseException) -> str:
     """Return the message for an error.
 
-    An OSError with no file name and only the standard errno text is attributed to stdout, because
-    errors from other files carry a file name, and those from the C extension have a longer text.
+    If an OSError has only the standard errno text, the message names stdout as the failing file.
+    Errors from other files have a file name, and errors from the C extension have a longer text.
     """
     if isinstance(error, OSError) and error.errno is not None and error.filename is None:
         bare = os.strerror(error.errno)

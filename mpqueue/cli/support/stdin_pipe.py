@@ -159,7 +159,8 @@ class _Socket:
     def peek_beyond(self, size: int) -> bytes | None:
         """Return None, which makes the caller consume the buffered data before it waits for more.
 
-        The unread data may be blocking the sender, and a socket does not show whether it is.
+        Waiting first could deadlock. The sender may be blocked by a full buffer, and a socket does
+        not reveal whether its buffer is full.
         """
         return None
 

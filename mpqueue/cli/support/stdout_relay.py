@@ -159,9 +159,10 @@ class StdoutRelay(OutputRelay):
             self._identify(output)
         if self._sent and self._form != _ORDINARY:
             neighbors = (*self._sent[-1][1], *self._pending[0][1])
-            # Send a retried job's output alone, so that a rejection identifies the job. Send the
-            # first job's output alone too, so that at least one job can be acked: `put` takes none
-            # of the outputs that it reads together unless they all fit in its queue.
+            # Two kinds of output must be alone in the pipe:
+            # - A retried job's output, so that a second rejection identifies the job.
+            # - The first job's output, so that at least one job can be acked. If `put` reads
+            #   several outputs at once, it consumes them only if they all fit in its queue.
             if not self._delivered() or any(item.attempts > 1 for item in neighbors):
                 return False
         if self._form in ("u32", "full") and self._offset in (0, self._written):

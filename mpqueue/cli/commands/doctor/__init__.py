@@ -44,7 +44,7 @@ _LIMITATIONS = {
 _UNWRAPPED_WIDTH = 10_000  # Wide enough that redirected output has one line per finding.
 _MANY_ATTEMPTS = 10
 _RETRY_SAMPLE = 100  # The number of oldest items whose attempts are checked.
-_DEAD_LETTER_METADATA = 16 << 10  # An estimate in bytes.
+_DEAD_LETTER_METADATA = 16 << 10  # The estimated size of a dead letter's metadata, in bytes.
 _MAX_AGE_S = 300
 """The age of the oldest item, in seconds, above which `doctor` warns about the backlog.
 

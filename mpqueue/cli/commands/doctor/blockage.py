@@ -33,8 +33,8 @@ from mpqueue.reader.stats import (
 )
 
 _STALL_S = 2.0  # How long a process may keep others waiting before it is reported.
-# Delivery pauses while an item is retried alone. If this many seconds or more remain, the pause has
-# no time limit, so do not advise the user to wait. `mpqueue forward`, for example, sets no limit.
+# Delivery pauses while an item is retried alone. A pause of at least this many seconds has no time
+# limit, as under `mpqueue forward`, so the user must not be advised to wait.
 _FOREVER_S = 1e9
 _SEGMENTS_MAX = layout.RING // 2
 
@@ -92,9 +92,9 @@ def limits(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]
         left = output.human_bytes(min(free.values()))
         if free.get("capacity") == min(free.values()):
             left = f"capacity of {count(options['capacity'] - depth, 'item')}"
-            # Although `capacity` is the tightest limit, one large item may have exceeded
-            # `max_bytes` or `max_segments`. Suggest raising the tighter of those two as well if it
-            # leaves no more than `max_item` bytes.
+            # `capacity` is the tightest limit, but the refused put may have been one large item.
+            # Also suggest raising the tighter of `max_bytes` and `max_segments`, if an item of
+            # `max_item` bytes might not fit under it.
             in_bytes = min(free.keys() - {"capacity"}, key=free.__getitem__)
             if in_bytes not in reached and free[in_bytes] <= options["max_item"]:
                 reached.append(in_bytes)
@@ -210,8 +210,8 @@ def _disk(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]:
         else:
             yield f"{text}, but {lack}"
     else:
-        # If `ulimit -f` is below the segment size, try to allocate a full-size segment. A put that
-        # hits this limit fails, whereas on a full disk it would try a smaller segment.
+        # A put falls back to a smaller segment if the disk is full, but not if the segment exceeds
+        # `ulimit -f`. If that limit is below segment_size, test the full size.
         limited = 0 <= resource.getrlimit(resource.RLIMIT_FSIZE)[0] < segment_size
         size = max(segment_size, segment.size) if limited else segment.size
         if opening.size >= 0 and (failure := try_allocation(view.path, size + opening.size)):
@@ -304,14 +304,15 @@ def _consumer(view: Inspection, now: Stats) -> Iterator[str]:
 def _isolation(view: Inspection, now: Stats) -> Iterator[str]:
     """Report a consumer that has paused delivery in order to retry one item alone."""
     control = view.source.control
-    waiting = now.ready_items + now.delayed_items  # The item to retry may itself be delayed.
+    # Count delayed items too, because the item that must be retried alone may be one of them.
+    waiting = now.ready_items + now.delayed_items
     if control is None or not (now.consumer_pid and waiting and now.reserved_items):
         return
     if (left := control.values["isolated_until_ns"] / 1e9 - time.monotonic()) > 0:
         remedy = f"settle the {count(now.reserved_items, 'item')} in flight"
         yield (
-            "delivery is paused because an item that reached max_attempts together with others "
-            f"must be retried alone; {remedy}"
+            "delivery is paused because several items failed together, and one that reached "
+            f"max_attempts must be retried alone; {remedy}"
             + (f", or wait {math.ceil(left)} s" if left < _FOREVER_S else "")
         )
 

@@ -15,7 +15,7 @@ import time
 
 from mpqueue._util import linux
 
-_PIPE_MAX = 1 << 20  # The default limit for unprivileged users.
+_PIPE_MAX = 1 << 20  # The largest pipe that an unprivileged user can request by default.
 _MIN_PAUSE_S, _MAX_PAUSE_S = 50e-6, 0.02
 
 

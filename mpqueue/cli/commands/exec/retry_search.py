@@ -22,7 +22,8 @@ class RetrySearch:
 
     def __init__(self, batch_size: int) -> None:
         self._budget = self._depth = (batch_size - 1).bit_length()
-        self._refusals: dict[str, int] = {}  # The key is the ID of a postponed batch's first item.
+        # How often each postponed batch has exited with 75, by the ID of its first item.
+        self._refusals: dict[str, int] = {}
         self.batch: Items = ()
         """The batch that is being searched, if any."""
         self.parts: list[Items] = []

@@ -45,7 +45,8 @@ _REPORT_AFTER_S = 5.0
 REJECT = (os.EX_DATAERR, 100)
 _NOT_STARTED = (errno.ENOENT, errno.EACCES, errno.ENOEXEC, errno.ENOTDIR, errno.EISDIR)
 _BINARY_CODEC = re.compile(r"^(msgpack|numpy|unsafe-pickle)\b|\+zstd\b")
-_CONTROL = re.compile(r"[\x00-\x08\x0e-\x1a\x1c-\x1f]")  # Text does not use these characters.
+# Control characters that do not occur in text.
+_CONTROL = re.compile(r"[\x00-\x08\x0e-\x1a\x1c-\x1f]")
 
 
 def _format_of(body: bytes | memoryview) -> str | None:
@@ -109,8 +110,8 @@ class Runner(Supervisor):
         self._resume_at = math.inf  # The end of a pause in which no command starts, if any.
         self._search = RetrySearch(args.batch or 1)
         self._probe: Command | None = None  # The command that is running a part of the search.
-        # The user is warned if this command succeeds without reading stdin. Initially, the first
-        # command is watched. Whenever the watched command fails, the next one to start replaces it.
+        # If this command succeeds without reading stdin, the user is warned. The first command is
+        # watched. If the watched command fails, the next one to start is watched instead.
         self._watched: Command | None = None
 
     def busy(self) -> Collection[Command]:
