@@ -457,11 +457,11 @@ class Ledger:
         return newly
 
     def offer(self, spans: Sequence[Span]) -> Change:
-        """Return the change that must be applied before the records in `spans` are sent.
+        """Return the ledger update to apply before sending the records in `spans`.
 
-        A sink stores records in order. Once it has the records in `spans`, an earlier record that
-        it lacks can no longer be sent. The change therefore removes such records from the ledger.
-        Those that the sink had confirmed are counted as lost, unless `spans` resends them.
+        A sink accepts records only in order. Sending `spans` thus gives up on any earlier record
+        that the sink lacks, so the update removes those records from the ledger. If the sink once
+        confirmed such a record, the record counts as lost.
         """
         return self._replace_missing(spans[-1].last, spans)
 

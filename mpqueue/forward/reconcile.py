@@ -175,9 +175,8 @@ class Reconciler(Prober):
         After the backup, the original queue may have counted records as lost and sent later ones.
         The sink offset does not show this, even if it equals the one in the backup.
         """
-        # Do not accept --acked skip in place of --trust-backup. --trust-backup says only that the
-        # original forwarder reported no loss, whereas --acked skip would also dismiss a loss that
-        # the sink reports now.
+        # Refuse --acked skip here. It ignores every loss, including one that the sink shows now.
+        # --trust-backup is safer, because it assumes only that the original queue lost nothing.
         if self._acked() != "resend":
             raise SinkRefused(
                 f"{self._queue.path}: {_RESTORED}. If the original's "

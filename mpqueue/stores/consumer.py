@@ -27,6 +27,7 @@ from mpqueue.stores.base import Op
 from mpqueue.stores.entry import KEYS, key_of
 from mpqueue.stores.in_flight import POLL_S
 from mpqueue.stores.item import Delivery, StoreItem
+from mpqueue.stores.ready import OTHERS_PER_FAILURE
 from mpqueue.stores.settle import SettleMixin
 
 T = TypeVar("T", default=bytes)
@@ -248,10 +249,9 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                 self._retire(StoreItem(self, seq, entry, before, delivery))
                 return None
         elif inherited and self._is_moved_back(seq, before, due := entries.due_of(value)):
+            unread, _ = self._find_unread()
             with self._lock:
-                self._returned.rank_overdue(seq, due or before)
-                self._let_others_go_first()
-                self._return(seq)
+                self._inherit(seq, before, due, max(unread, self._read_seq) + OTHERS_PER_FAILURE)
             return None
         if deliver and max(1, delivery.size) <= max_bytes:
             return self._begin(StoreItem(self, seq, entry, before + 1, delivery), delivery)
@@ -264,21 +264,37 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             return False
         if not due_ns:  # With max_attempts, an item that keeps failing becomes a dead letter.
             return count >= 2 and queue.max_attempts is None
-        return count >= 2 or due_ns > self._oldest_unread_at()
+        return count >= 2 or due_ns > self._find_unread()[1]
 
-    def _oldest_unread_at(self) -> int:
-        """Return the put time of the oldest item that is neither delayed nor a retry, or 0.
+    def _inherit(self, seq: int, count: int, due_ns: int, turn: int) -> None:
+        """Place a retry from an earlier consumer behind the unread items below the seq `turn`.
 
-        The first result is reused for the life of the consumer.
+        A repeated failure keeps the turn that an earlier consumer chose, so that frequent restarts
+        cannot postpone it forever. The caller holds the lock.
+        """
+        queue = self.queue
+        if count >= 2 and self._inherited_turn:
+            turn = self._inherited_turn
+        elif count >= 2:
+            queue._retry_turn = max(queue._retry_turn, turn)
+        self._returned.rank_inherited(seq, count, due_ns)
+        self._returned.let_others_go_first(min(turn, queue._written))
+        self._return(seq)
+
+    def _find_unread(self) -> tuple[int, int]:
+        """Return the seq and put time of the oldest item that is neither delayed nor a retry.
+
+        If there is none, return the next seq and 0. The first result is reused for the life of the
+        consumer.
         """
         if self._oldest_unread is None:
             queue = self.queue
-            times = (
-                entries.unpack(value).enqueued_at
+            unread = (
+                (seq, entries.unpack(value).enqueued_at)
                 for seq, value in entries.scan(queue.store, queue._prefix)
                 if seq not in queue._counts and seq not in queue._delays
             )
-            self._oldest_unread = next(times, 0)
+            self._oldest_unread = next(unread, (queue._written, 0))
         return self._oldest_unread
 
     def _must_wait(self, seq: int, count: int, deliver: bool) -> bool:
@@ -295,9 +311,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                 if not attempts.failed_repeatedly(queue, count):
                     return False
                 if not self._returned.has_rank(seq):
-                    self._returned.rank_crashed(seq, count)
-                    self._returned.let_others_go_first(queue._written)
-                    self._return(seq)
+                    self._inherit(seq, count, 0, queue._written + OTHERS_PER_FAILURE)
                 elif deliver and count >= attempts.SEPARATE_FROM and len(self._in_flight) > 1:
                     self._set_attributed(seq, True)
                     self._separate(seq, count)
@@ -376,7 +390,11 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                 self._sole_seq = item.seq
             self._set_attributed(item.seq, self._sole_seq == item.seq)
         self._unstored.difference_update(seqs)
-        return attempts.writes(queue, seqs)
+        ops = attempts.writes(queue, seqs)
+        if queue._retry_turn and any(item.attempts > 2 for item in items):
+            queue._retry_turn = 0  # The repeated failures have had their turn.
+            ops.append((entries.RETRY_TURN, None))
+        return ops
 
     @defer_signals()
     def next_delay(self) -> float | None:
@@ -676,6 +694,8 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                 elif error is None:
                     self._fail(seq, cause_known=False)
             ops = attempts.writes(queue, self._unstored)
+            if queue._retry_turn and not self._inherited_turn:
+                ops.append((entries.RETRY_TURN, queue._retry_turn.to_bytes(8)))
             self._closing = True
         # Ignore errors in this commit. At worst, an item is charged one attempt too many or is
         # retried without its delay.

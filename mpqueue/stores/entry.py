@@ -42,6 +42,9 @@ CODEC = META + b"\4"
 NEXT_DEAD = META + b"\5"
 """The store key for the next dead letter's sequence number, which prevents reuse of a number."""
 
+RETRY_TURN = META + b"\6"
+"""The store key for the sequence number at which repeated failures stop waiting. See `ready`."""
+
 _RETRY_METADATA = (
     layout.EXT_ATTEMPTS,
     layout.EXT_REASON,

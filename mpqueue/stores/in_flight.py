@@ -54,7 +54,8 @@ class InFlight(Generic[T]):
         self._raised_blocks = 0  # The number of `with item:` blocks that ended with an exception.
         self._reported_reentry = False  # See StoreItem._report_reentry().
         self._returned = ReadyItems()
-        self._oldest_unread: int | None = None  # See StoreConsumer._oldest_unread_at().
+        self._oldest_unread: tuple[int, int] | None = None  # See StoreConsumer._find_unread().
+        self._inherited_turn = queue._retry_turn  # See StoreConsumer._inherit().
         self._round_left = 0  # See _count_postponement().
         self._in_flight: dict[int, Delivery] = {}
         # The deliveries whose lease has expired. Each can still be acked until its item is

@@ -19,7 +19,8 @@ I1  From an item's second failure on, each failure lets up to OTHERS_PER_FAILURE
 I2  If the consumer crashed during an item's second or later attempt, all unread items that are
     already queued go before that item. With `max_attempts`, the item keeps its place instead.
 I3  Repeated failures do not starve each other. Retries are delivered in the order in which they
-    became due. Among the items that I2 moves back, the one with the fewest attempts is first.
+    became due. Inherited items that have no due time, as after a crash, form a second group, in
+    which those with fewer attempts go first. Each consumer chooses at random which group is first.
 
 Two more kinds of items let others go first: those that the application keeps releasing, and
 "deferred" items, which may have crashed the consumer and await their retry (see isolation.py).
@@ -28,13 +29,13 @@ Two more kinds of items let others go first: those that the application keeps re
 from __future__ import annotations
 
 import bisect
+import os
 from collections.abc import Callable, Iterable, Iterator
 
 OTHERS_PER_FAILURE = 1000
 # Ready items are delivered in the order of their ranks, lowest first; see ReadyItems. These values
-# exceed any time in nanoseconds, because rank_overdue() uses due times as ranks and its items must
-# come earlier.
-_FIRST_CRASHED_RANK = 1 << 64
+# exceed any time in nanoseconds, because rank_inherited() uses due times as ranks.
+_SECOND_GROUP_RANK = 1 << 64
 _FIRST_RETRY_RANK = 2 << 64
 _DEFERRED_RANK = 3 << 64
 
@@ -47,8 +48,7 @@ class ReadyItems:
 
     - Ordinary items, which have rank 0.
     - Items that were deferred until end_deferral() was called, which have rank 1.
-    - Repeated failures that an earlier consumer left, and that were due when this one read them.
-    - Repeated failures that were in flight during a crash.
+    - Repeated failures that an earlier consumer left, in two groups (I3).
     - Other repeated failures.
     - Deferred items, which may have caused a crash and are waiting for their turn.
     """
@@ -66,6 +66,7 @@ class ReadyItems:
         self._pass_end = 0
         # Unread items below this sequence number go before items that have failed repeatedly (I1).
         self._others_end = 0
+        self._undelayed_first = os.urandom(1)[0] < 128  # The application may have seeded `random`.
 
     def __len__(self) -> int:
         return len(self._sorted) - self._head
@@ -111,21 +112,13 @@ class ReadyItems:
         self._ranks[seq] = self._next_retry_rank
         self._next_retry_rank += 1
 
-    def rank_overdue(self, seq: int, order: int) -> None:
-        """Place a retry that an earlier consumer left, and that is due, after the ordinary items.
+    def rank_inherited(self, seq: int, attempts: int, due_ns: int) -> None:
+        """Place a retry that an earlier consumer left after the ordinary items (I3).
 
-        `order` is the due time in nanoseconds, or the attempt count if the retry had no delay. Call
-        this before adding the item.
+        `due_ns` is 0 if the retry had no delay. Call this before adding the item.
         """
-        self._ranks[seq] = order
-
-    def rank_crashed(self, seq: int, attempts: int) -> None:
-        """Set the delivery order of an item that was in flight when the consumer crashed.
-
-        Such items follow ordinary items and overdue retries. Among them, the one with the fewest
-        attempts comes first. Call this before adding the item.
-        """
-        self._ranks[seq] = _FIRST_CRASHED_RANK + attempts
+        group = 0 if (due_ns == 0) == self._undelayed_first else _SECOND_GROUP_RANK
+        self._ranks[seq] = group + (due_ns or attempts)
 
     def rank_deferred(self, seq: int) -> None:
         """Order an item last until end_deferral() is called. Call this before adding the item."""

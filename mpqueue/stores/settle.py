@@ -347,8 +347,8 @@ class SettleMixin(InFlight[T], Generic[T]):
     def rewind(self) -> tuple[int, int]:
         """Make the items in flight ready again, except those that are being reserved or settled.
 
-        Their deliveries count as attempts. The backoff applies only from an item's 1,000th attempt
-        on, so that a loop that rewinds after every error can reach the other items.
+        Their deliveries count as attempts. The backoff applies only after an item's 1,000th
+        attempt, so that a loop that rewinds after every error can reach the other items.
 
         Returns:
             The number of items and the total size of their bodies in bytes.
@@ -361,11 +361,9 @@ class SettleMixin(InFlight[T], Generic[T]):
             looping = False
             for seq in seqs:
                 self._fail(seq, cause_known=False)
-                if (count := self._in_flight[seq].attempts) >= blame.RELEASE_LOOP:
-                    looping = True
-                    self._separate(seq, count)
-                else:
-                    self._return(seq)
+                excess = self._in_flight[seq].attempts - blame.RELEASE_LOOP
+                looping |= excess >= 0
+                self._postpone(seq, attempts.backoff(self.queue, excess) if excess > 0 else 0)
         if looping:  # The backoff may be zero.
             time.sleep(_BUSY_LOOP_PAUSE_S)
         return len(seqs), size

@@ -380,10 +380,10 @@ def _adds_up(old: Progress | None, new: Progress, workqueue: bool) -> bool:
     """Return whether the consumer's deliveries and acks can explain the new removals."""
     ahead = new.ahead - (old.ahead if old else 0)
     total = ahead + new.skipped - (old.skipped if old else 0)
-    # `total` is the number of newly missed messages minus the number of new redeliveries, so a
-    # negative value can hide missed messages. Accept a negative value only for a stream that
-    # removes acked messages. Such a stream nearly always has new removals, and elections usually
-    # cause redeliveries, so requiring 0 would usually stop the forwarder after an election.
+    # `total` is the number of newly missed messages minus the number of new redeliveries. A
+    # negative value is therefore ambiguous: the redeliveries may hide missed messages. Accept it
+    # anyway for a work queue stream. In such a stream, removals are routine and leader elections
+    # cause redeliveries, so a strict check would stop the forwarder after most elections.
     balanced = total <= 0 if workqueue else total == 0
     return ahead <= 0 and balanced and (new.settled or not new.deliveries)
 

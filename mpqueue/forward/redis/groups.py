@@ -68,7 +68,8 @@ class Progress(NamedTuple):
         position, used, counted = group
         if not used:
             return Progress(position, counted, (), self.acked)
-        # XGROUP CREATE and SETID erase the count. Reading the first or last entry sets it again.
+        # Redis counts the entries that a group has read. After XGROUP CREATE or SETID, that count
+        # is unknown until the group reads the first or last entry of the stream.
         returned = position == self.position == self.start and not self.counted
         if counted and (returned or (continuous and position < self.position)):
             read = merge([*self.read, (0, position)])  # The group has replayed the stream.

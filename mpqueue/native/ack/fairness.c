@@ -23,15 +23,17 @@
  *   gets no such exception, because its next failure could end each of those consumers.
  *
  * I1. Each time that an item fails for the second or a later time, up to OTHERS_PER_FAILURE unread
- *     items are delivered before any item that was moved back. This also holds if the consumer is
- *     restarted in between. Postponements are usually fast, so they let that many items go first
- *     only once per round, in which every waiting retry is delivered.
+ *     items are delivered before any item that was moved back. Consumers share that allowance
+ *     through control->retry_turn_seq, so frequent restarts do not keep renewing it. Postponements
+ *     are usually fast, so they let that many items go first only once per round, in which every
+ *     waiting retry is delivered.
  * I2. If max_attempts is not set, a repeated failure that was in flight when the previous consumer
  *     crashed waits longer. All items that are unread when the new consumer finds it are delivered
  *     first.
  * I3. The items that were moved back do not starve each other. They are delivered in the order in
- *     which they became due. Among items without a due time, such as those that were in flight
- *     during a crash, the ones with fewer attempts go first.
+ *     which they became due. Inherited items that have no due time, as after a crash, form a second
+ *     group, in which those with fewer attempts go first. Each consumer chooses pseudorandomly
+ *     which of the two groups goes first.
  * I4. An application that always releases the first item would never reach the others. Once one
  *     item has been released RELEASE_LOOP times, every released item is therefore placed behind the
  *     other ready items. This state, a release loop, ends when the item that began it is resolved
@@ -50,10 +52,10 @@
  * retry is not delayed for long. */
 #define OTHERS_PER_FAILURE 1000u
 #define RELEASE_LOOP 1000u /* must equal the limit in mpqueue/_checks/blame.py */
-/* The ranks in the ranges MPQ_RANK_CRASHED and MPQ_RANK_OVERDUE must be unique, so their lowest
- * bits are copied from the item's seq. These constants are the number of copied bits. */
-#define CRASHED_SEQ_BITS 46
-#define OVERDUE_SEQ_BITS MPQ_MARK_DUE_SHIFT
+/* Ranks must be unique, so the lowest bits of an inherited item's rank are copied from its seq.
+ * These constants are the number of copied bits. */
+#define UNDELAYED_SEQ_BITS 46
+#define DELAYED_SEQ_BITS MPQ_MARK_DUE_SHIFT
 
 static bool may_reorder(const struct mpq_consumer *consumer)
 {
@@ -80,8 +82,32 @@ static void let_others_go_first(struct mpq_consumer *consumer, uint64_t end)
 
 static uint64_t make_rank(uint64_t kind, uint64_t order, uint64_t seq, unsigned seq_bits)
 {
-    order = mpq_min64(order, (MPQ_RANK_OVERDUE - 1) >> seq_bits);
+    order = mpq_min64(order, (MPQ_RANK_INHERITED - 1) >> seq_bits);
     return kind | order << seq_bits | (seq & ((1ULL << seq_bits) - 1));
+}
+
+void mpq_fairness_open(struct mpq_consumer *consumer)
+{
+    const struct mpq_control *control = consumer->queue->control;
+    consumer->fairness.inherited_turn_seq = mpq_load(control->retry_turn_seq);
+    /* Strict alternation would fail for a program that opens two consumers in each run. */
+    const uint64_t state[] = {mpq_load(control->consumer_opens), control->epoch, 0};
+    consumer->fairness.undelayed_first = mpq_xxh64_24(state, 0) & 1;
+}
+
+/* Returns the seq below which unread items go before an item that an earlier consumer left. */
+static uint64_t inherited_turn(struct mpq_consumer *consumer, const struct mpq_scan_result *item)
+{
+    struct mpq_control *control = consumer->queue->control;
+    uint64_t turn = mpq_max64(consumer->read_seq, item->frame.header.seq + 1) + OTHERS_PER_FAILURE;
+    if (item->attempts < 2)
+        return turn;
+    if (consumer->fairness.inherited_turn_seq != 0)
+        return consumer->fairness.inherited_turn_seq;
+    if (!item->attributed)
+        turn = mpq_max64(turn, mpq_tail_read(control).next_seq);
+    mpq_atomic_max(&control->retry_turn_seq, turn);
+    return turn;
 }
 
 uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_scan_result *item)
@@ -95,16 +121,14 @@ uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_sc
     /* With max_attempts set, an item that keeps ending the consumer becomes a dead letter. */
     if (due == 0 && mpq_attempts_limit(consumer) != 0)
         return 0;
-    if (item->attributed) {
-        if (item->attempts < 2 && due <= consumer->fairness.oldest_unread_at)
-            return 0;
-        const uint64_t unread = mpq_max64(consumer->read_seq, header->seq + 1);
-        let_others_go_first(consumer, unread + OTHERS_PER_FAILURE);
-        const uint64_t order = due != 0 ? due >> OVERDUE_SEQ_BITS : item->attempts;
-        return make_rank(MPQ_RANK_OVERDUE, order, header->seq, OVERDUE_SEQ_BITS);
-    }
-    let_others_go_first(consumer, UINT64_MAX);
-    return make_rank(MPQ_RANK_CRASHED, item->attempts, header->seq, CRASHED_SEQ_BITS);
+    if (item->attempts < 2 && due <= consumer->fairness.oldest_unread_at)
+        return 0;
+    let_others_go_first(consumer, inherited_turn(consumer, item));
+    const uint64_t range = (due == 0) == consumer->fairness.undelayed_first
+                               ? MPQ_RANK_INHERITED
+                               : MPQ_RANK_INHERITED_LAST;
+    return due != 0 ? make_rank(range, due >> DELAYED_SEQ_BITS, header->seq, DELAYED_SEQ_BITS)
+                    : make_rank(range, item->attempts, header->seq, UNDELAYED_SEQ_BITS);
 }
 
 uint64_t mpq_fairness_retry(struct mpq_consumer *consumer, const struct mpq_entry *entry)
@@ -128,7 +152,7 @@ bool mpq_fairness_ends_batch(struct mpq_consumer *consumer, const struct mpq_sca
     const uint64_t seq = next->frame.header.seq;
     if (next->attempts < MPQ_SEPARATE_ATTEMPTS || consumer->supervised ||
         seq >= consumer->read_seq || !is_moved_back(consumer, next->attempts, false) ||
-        mpq_heap_min(&consumer->ready) < MPQ_RANK_OVERDUE)
+        mpq_heap_min(&consumer->ready) < MPQ_RANK_INHERITED)
         return false;
     /* Half of the batches that begin with ordinary items take no retries. Among the retries, every
      * position is equally likely to be the end, so a long backlog still fills most batches. */

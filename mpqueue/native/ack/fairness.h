@@ -11,14 +11,24 @@
  * seq. An item that has failed or been postponed at least twice usually gets a higher rank in one
  * of three ranges, which start at these values. fairness.c lists the exceptions. The first range
  * also holds the items that isolation no longer defers (see retry/isolation.c). */
-#define MPQ_RANK_OVERDUE (1ULL << 62) /* a retry left by an earlier consumer, already due */
-#define MPQ_RANK_CRASHED (2ULL << 62) /* an item that was in flight when a consumer crashed */
+#define MPQ_RANK_INHERITED (1ULL << 62) /* the first group of retries from earlier consumers */
+#define MPQ_RANK_INHERITED_LAST (2ULL << 62) /* the second group; see I3 in fairness.c */
 #define MPQ_RANK_RETRY (3ULL << 62) /* any other retry */
 /* The items that isolation has deferred follow all others. */
 #define MPQ_RANK_DEFERRED (7ULL << 61)
 
 /* Items that fail together are retried apart once they have had this many attempts. */
 #define MPQ_SEPARATE_ATTEMPTS 3u
+
+/* Called when a consumer opens, before it loads any item. */
+void mpq_fairness_open(struct mpq_consumer *consumer);
+
+/* Called for each redelivery. The retry of a repeated failure ends its wait for other items. */
+static inline void mpq_fairness_note_redelivery(struct mpq_consumer *consumer, uint32_t attempt)
+{
+    if (attempt > 2)
+        mpq_store(consumer->queue->control->retry_turn_seq, 0);
+}
 
 /* Called when this consumer finds a ready item that an earlier consumer did not ack. If the item
  * must be moved back (see fairness.c), returns a rank that places it behind the other ready items,
@@ -53,7 +63,7 @@ uint64_t mpq_fairness_note_release(struct mpq_consumer *consumer, struct mpq_ent
  * go first. */
 static inline bool mpq_scan_goes_first(const struct mpq_consumer *consumer, uint64_t rank)
 {
-    return rank >= (consumer->read_seq < consumer->fairness.others_end ? MPQ_RANK_OVERDUE
+    return rank >= (consumer->read_seq < consumer->fairness.others_end ? MPQ_RANK_INHERITED
                                                                        : MPQ_RANK_DEFERRED);
 }
 

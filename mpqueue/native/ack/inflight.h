@@ -79,6 +79,8 @@ struct mpq_fairness { /* see fairness.c */
     /* Unread items below this sequence number are delivered before the items that keep failing or
      * being postponed. */
     uint64_t others_end;
+    uint64_t inherited_turn_seq; /* control->retry_turn_seq when the consumer opened */
+    bool undelayed_first; /* see I3 in fairness.c */
     /* Counts down each time that an item is postponed again (released with a delay). At 0, the next
      * such release raises others_end, which lets more unread items go first. */
     uint64_t round_left;

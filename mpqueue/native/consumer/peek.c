@@ -29,8 +29,8 @@ static struct mpq_entry *ready_after(struct mpq_consumer *consumer, const struct
 {
     const uint64_t rank = entry != NULL ? mpq_heap_rank(&consumer->ready, entry) + 1 : 0;
     struct mpq_entry *next = mpq_ready_from(consumer, rank);
-    return next == NULL && rank < MPQ_RANK_OVERDUE ? mpq_ready_from(consumer, MPQ_RANK_OVERDUE)
-                                                   : next;
+    return next == NULL && rank < MPQ_RANK_INHERITED ? mpq_ready_from(consumer, MPQ_RANK_INHERITED)
+                                                     : next;
 }
 
 static bool awaits_dead_letter(const struct mpq_consumer *consumer, const struct mpq_entry *entry)

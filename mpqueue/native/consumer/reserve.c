@@ -46,8 +46,10 @@ static void deliver(struct mpq_consumer *consumer, struct mpq_entry *entry, stru
     item->attempts = (uint32_t)mpq_min64(entry->attempts + 1u, UINT16_MAX);
     mpq_count_in_flight(consumer, 1, entry->extent);
     mpq_counter_add(control->delivered_items, 1);
-    if (MPQ_UNLIKELY(item->attempts > 1))
+    if (MPQ_UNLIKELY(item->attempts > 1)) {
         mpq_counter_add(control->redelivered_items, 1);
+        mpq_fairness_note_redelivery(consumer, item->attempts);
+    }
     if (mpq_has_leases(consumer))
         mpq_lease_begin(consumer, entry);
     entry->uncounted = true;
@@ -113,7 +115,7 @@ static mpq_status next_in_range(struct mpq_consumer *consumer, struct mpq_range 
     if (is_incomplete(consumer, range))
         return MPQ_EMPTY;
     do
-        entry = mpq_ready_from(consumer, MPQ_RANK_OVERDUE);
+        entry = mpq_ready_from(consumer, MPQ_RANK_INHERITED);
     while (entry != NULL && mpq_separate(consumer, entry));
     if (entry == NULL || mpq_heap_rank(&consumer->ready, entry) >= consumer->fairness.pass_end)
         entry = mpq_ready_from(consumer, MPQ_RANK_DEFERRED);
@@ -137,7 +139,7 @@ static inline mpq_status next_known(struct mpq_consumer *consumer, struct mpq_sc
         if (MPQ_LIKELY(status != MPQ_EMPTY || consumer->ready.count == 0))
             return status;
     }
-    if (MPQ_UNLIKELY(mpq_heap_min(&consumer->ready) >= MPQ_RANK_CRASHED)) {
+    if (MPQ_UNLIKELY(mpq_heap_min(&consumer->ready) >= MPQ_RANK_INHERITED)) {
         while (consumer->ready.count != 0 && mpq_separate(consumer, mpq_heap_top(&consumer->ready)))
             ;
         if (!mpq_has_deliverable(consumer))
@@ -423,7 +425,7 @@ mpq_status mpq_reserve_many_into(struct mpq_consumer *consumer, struct mpq_buffe
 
 /* Reserves the next item and adds it to the run (a series of adjacent items of equal size), then
  * adds as many more as the fast path can. Returns MPQ_INVALID without reserving the next item if it
- * has a different size or is not adjacent. */
+ * has a different size, is not adjacent or should be retried in another batch. */
 static mpq_status extend_run(struct mpq_consumer *consumer, struct mpq_run *run,
                              struct mpq_error *error)
 {
@@ -450,7 +452,10 @@ static mpq_status extend_run(struct mpq_consumer *consumer, struct mpq_run *run,
         /* The caller gets only the first item's address, sequence number and delivery token, so
          * those of the other items must follow consecutively. */
         return MPQ_INVALID;
+    } else if (mpq_fairness_ends_batch(consumer, &out)) {
+        return MPQ_INVALID;
     }
+    consumer->fairness.batch_has_retry = out.attempts >= MPQ_SEPARATE_ATTEMPTS;
     struct mpq_item item;
     take(consumer, &out, &item);
     if (run->count++ == 0)

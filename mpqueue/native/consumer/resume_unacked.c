@@ -14,6 +14,7 @@
 #include "shm/sigbus.h"
 #include "ack/corruption.h"
 #include "ack/cursor.h"
+#include "ack/fairness.h"
 #include "ack/held_load.h"
 #include "ack/inflight.h"
 #include "consumer/copies.h"
@@ -52,6 +53,7 @@ static mpq_status load_state(struct mpq_consumer *consumer, struct mpq_error *er
         recount = window_is_corrupt(queue);
     }
     mpq_counter_add(control->consumer_opens, 1);
+    mpq_fairness_open(consumer);
     consumer->read_position = record->window_position;
     consumer->read_seq = record->window_start;
     consumer->reclaimed = mpq_load(control->oldest_generation);

@@ -661,6 +661,9 @@ struct mpq_control {
      * encoding is that of the attempts table. */
     _Atomic uint64_t held_attempts;
     _Atomic uint64_t unfinished_items; /* gauge: acked items that are still being processed */
+    /* A new consumer lets only the items below this sequence number go before the items that have
+     * failed repeatedly (see ack/fairness.c). 0 means that it sets a new limit. */
+    _Atomic uint64_t retry_turn_seq;
     _Alignas(MPQ_LINE) struct mpq_consumer_record consumer_record[2];
     _Alignas(MPQ_LINE) _Atomic uint64_t delivered_items; /* written only by the consumer */
     _Atomic uint64_t redelivered_items;

@@ -671,7 +671,7 @@ MPQ_CHECKED mpq_status mpq_redrive_skip(struct mpq_consumer *consumer, uint64_t 
                                         struct mpq_error *error);
 #define MPQ_BUSY_LOOP_ATTEMPTS 1000u /* must equal RELEASE_LOOP in mpqueue/_checks/blame.py */
 /* Nacks all items in flight, and reports their number, total extent and highest attempt count. The
- * backoff applies only to items that have had at least MPQ_BUSY_LOOP_ATTEMPTS attempts. */
+ * backoff applies only to items that have had more than MPQ_BUSY_LOOP_ATTEMPTS attempts. */
 MPQ_CHECKED mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *bytes,
                                   uint32_t *most_attempts, struct mpq_error *error);
 /* Discards the next ready item and counts it as skipped. The statuses match mpq_reserve_into. */

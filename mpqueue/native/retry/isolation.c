@@ -136,7 +136,7 @@ void mpq_isolation_end_deferral(struct mpq_consumer *consumer)
     for (uint32_t i = 1; i <= consumer->ready.count; i++) {
         const struct mpq_heap_node node = consumer->ready.nodes[i];
         if (node.rank >= MPQ_RANK_DEFERRED)
-            mpq_heap_set(&consumer->ready, node.entry, MPQ_RANK_OVERDUE | node.entry->seq);
+            mpq_heap_set(&consumer->ready, node.entry, MPQ_RANK_INHERITED | node.entry->seq);
     }
 }
 

@@ -117,7 +117,7 @@ bool mpq_separate(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint64_t rank = mpq_heap_rank(&consumer->ready, entry);
-    if (rank < MPQ_RANK_CRASHED || rank >= MPQ_RANK_RETRY ||
+    if (entry->attributed || rank < MPQ_RANK_INHERITED || rank >= MPQ_RANK_RETRY ||
         entry->attempts < MPQ_SEPARATE_ATTEMPTS || consumer->in_flight == 0 || consumer->peeking ||
         mpq_attempts_limit(consumer) != 0 ||
         !mpq_heap_reserve(consumer->queue->io, &consumer->delays))
@@ -208,7 +208,11 @@ mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *
         if (entry->state == MPQ_ENTRY_READY || entry->state == MPQ_ENTRY_DELAYED) {
             entry->token = 0;
         } else if (entry->state == MPQ_ENTRY_IN_FLIGHT) {
-            const uint64_t delay_ns = entry->attempts >= MPQ_BUSY_LOOP_ATTEMPTS ? BACKOFF : 0;
+            /* Start at the shortest delay, because a brief outage can cause this many attempts. */
+            const uint64_t delay_ns =
+                entry->attempts > MPQ_BUSY_LOOP_ATTEMPTS
+                    ? mpq_backoff(consumer->queue, entry->attempts - MPQ_BUSY_LOOP_ATTEMPTS)
+                    : 0;
             status = nack_entry(consumer, entry, MPQ_CAUSE_UNKNOWN, delay_ns, error);
             if (status != MPQ_OK)
                 break;

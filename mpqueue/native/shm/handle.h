@@ -40,7 +40,7 @@ struct mpq_flush_timer { /* see flush_timer.c; guarded by queue->mutex */
 struct mpq_fork_page {
     _Atomic uint64_t incarnation; /* 0 until the handle has joined the queue in this process */
     _Atomic uint64_t joining; /* 1 while a thread is performing the join */
-    _Atomic uint32_t joiners; /* the number of calls that perform or wait for the join */
+    _Atomic uint32_t joiners; /* threads that are joining the queue or waiting for that */
     _Atomic bool joins_stopped; /* set when mpq_close begins */
     /* Set once this process has run or waited for a flush. Closing the handle then syncs the
      * durable watermark record. */

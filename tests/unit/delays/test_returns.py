@@ -120,13 +120,13 @@ def test_an_earlier_outage_does_not_lengthen_a_round_of_postponements(consume: A
 
 def test_a_loop_that_rewinds_after_every_error_reaches_the_other_items(consume: Any) -> None:
     consumer = consume(2)
-    for _ in range(1000):
+    for _ in range(1002):
         item = consumer.reserve()
         assert item.seq == 1
         consumer.rewind()
-    assert consumer.queue.stats().delayed_items == 1
     with consumer.reserve() as item:
         assert item.seq == 2
+    assert consumer.next_delay() < 2  # The backoff starts at its shortest delay.
 
 
 def test_a_rewind_loop_in_strict_order_does_not_spin(consume: Any) -> None:
@@ -176,3 +176,33 @@ def test_a_backlog_of_retries_still_fills_most_batches(consume: Any) -> None:
         consumer.ack_many(batch)
         batches += 1
     assert 50 <= batches <= 65
+
+
+@pytest.mark.parametrize(("bad_delay", "healthy_delay"), [(0, 1e-9), (1e-9, 0)])
+def test_retries_with_and_without_a_delay_do_not_starve_each_other(
+    consume: Any, bad_delay: float, healthy_delay: float
+) -> None:
+    consumer = consume(2)
+    q = consumer.queue
+    for _ in range(2):
+        for item in consumer.reserve_many(2):
+            item.nack(bad_delay if item.seq == 1 else healthy_delay)
+    consumer.close()
+    for _ in range(50):
+        while q.stats().delayed_items:
+            time.sleep(0.001)
+        with q.consumer() as consumer, consumer.reserve() as item:
+            if item.seq == 2:
+                break
+            item.nack(bad_delay)
+    assert item.seq == 2
+
+
+def test_reserve_array_separates_a_bad_item(open_queue: OpenQueue) -> None:
+    q = open_queue()
+    q.put_many([bytes([number]) for number in range(10)])
+    for _ in range(200):
+        with q.consumer() as consumer:
+            while 5 not in (batch := consumer.reserve_array(10, "u1")).array:
+                batch.ack()
+    assert len(q) == 1

@@ -221,3 +221,16 @@ def test_a_delayed_put_keeps_its_place_after_a_release_and_a_restart(open_one: O
         consumer.reserve().release()
     with open_one().consumer() as consumer:
         assert [item.seq for item in consumer.peek_many(2)] == [1, 2]
+
+
+def test_short_lived_consumers_retry_a_repeated_failure_once_per_1000_items(open_one: Open) -> None:
+    put(open_one(), 3000)
+    acked, acked_before_attempt = 0, []
+    for _ in range(8):
+        with open_one().consumer() as consumer:
+            if (first := consumer.reserve()).body == b"0":
+                acked_before_attempt.append(acked)
+            else:
+                consumer.ack_many([first, *consumer.reserve_many(499)])
+                acked += 500
+    assert acked_before_attempt == [0, 0, 1000, 2000]

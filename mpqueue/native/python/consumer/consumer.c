@@ -576,7 +576,7 @@ static PyMethodDef consumer_methods[] = {
      "rewind($self, /)\n"
      "--\n\n"
      "Nack every item in flight and make it ready immediately.\n\n"
-     "From its 1,000th attempt on, an item waits for the backoff instead, so that a loop\n"
+     "After 1,000 attempts, an item waits for the backoff instead, so that a loop\n"
      "that rewinds after every error can reach the other items.\n\n"
      "Settling a rewound :class:`Item` afterward raises :exc:`StaleItem`.\n\n"
      "Returns:\n"
