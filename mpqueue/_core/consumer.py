@@ -51,6 +51,7 @@ class Consumer(_native.Consumer[T], IterationMixin[T]):
     """
 
     __module__ = "mpqueue"
+    _event_loop: object = None  # The event loop in which an AsyncConsumer opened this consumer.
 
     if TYPE_CHECKING:
         queue: mpqueue.Queue[T]

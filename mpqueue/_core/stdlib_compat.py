@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Generic
 
 from typing_extensions import TypeVar
 
-from mpqueue._checks import unwinding
+from mpqueue._checks import call_stack, unwinding
 from mpqueue._core.ready_count import ReadyCount
 from mpqueue._core.stall import NO_PROGRESS_S
 from mpqueue._core.tasks import SLOW_WARN_SECONDS, STALL_WARN_SECONDS, TOO_MANY, Tasks
@@ -36,6 +36,8 @@ if TYPE_CHECKING:
 T = TypeVar("T", default=bytes)
 
 _JOIN_POLL_SECONDS = 0.05
+# How long a put that seems to be deadlocked waits if another task or thread could still free space.
+DEADLOCK_SECONDS = 30.0
 PUT_WARN_SECONDS = 5.0
 PUT_WARNING = (
     "%s: a put is waiting for space, and no item has been acked for %g seconds. It will keep "
@@ -158,10 +160,25 @@ class StdlibMixin(Generic[T]):
         This is called periodically while a put without a timeout waits for space.
         """
         if not (tasks := self._tasks.get(getpid())):
+            self._refuse_blocked_loop()
             self._refuse_deadlock()
         else:
             tasks.put_blocked(self)
         self._warn_if_stalled()
+
+    def _refuse_blocked_loop(self) -> None:
+        """Raise Full if the waiting put blocks the event loop of the queue's AsyncConsumer."""
+        loop = call_stack.running_loop()
+        consumer = loop and consuming_handles.get(self.uuid, self)._own_consumer()
+        if loop is None or getattr(consumer, "_event_loop", None) is not loop:
+            return
+        # Another thread may still ack an item that is in flight.
+        limit = DEADLOCK_SECONDS if self.stats().reserved_items else STALL_WARN_SECONDS
+        if self._stall()[0] >= limit:
+            raise Full(
+                f"{self.path}: the queue is full, and the put is blocking the event loop that runs "
+                "the queue's consumer. Make the call with `await asyncio.to_thread(...)`"
+            )
 
     def _refuse_deadlock(self) -> None:
         """Raise Full if the put that is waiting for space would wait forever.

@@ -101,6 +101,7 @@ class AsyncConsumer(Generic[T]):
                 if deadline is not None and next_wait(deadline) == 0:
                     raise
             else:
+                self._consumer._event_loop = asyncio.get_running_loop()
                 close = partial(_close, self._consumer, self._shutdown)
                 self._close_job = CloseJob(self._threads, close)
         if self._closing:  # close() ran while the consumer was still being opened.

@@ -21,13 +21,10 @@ from typing import Any
 from mpqueue._checks.uncommitted import current_block, put_caller
 from mpqueue._core.queue import Queue
 from mpqueue._core.stall import item_due_soon
-from mpqueue._core.stdlib_compat import consuming_handles
+from mpqueue._core.stdlib_compat import DEADLOCK_SECONDS, consuming_handles
 from mpqueue.aio.executor import ThreadPool
 from mpqueue.exceptions import Full, LockTimeout
 
-# If every running `with item:` block waits this long for space in the queue, their puts raise Full.
-# The delay gives an idle task time to free space by reserving and acking another item.
-DEADLOCK_SECONDS = 30.0
 _OWN_FLUSH = 2**64 - 1
 """The ticket of a put that needs its own flush, as under the "sync" durability policy."""
 

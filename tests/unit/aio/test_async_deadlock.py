@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 import mpqueue
 from conftest import OpenQueue
+from mpqueue import pipeline
 from mpqueue._core import stdlib_compat
 from mpqueue.aio import AsyncQueue, executor
 from mpqueue.aio.put_coordinator import Turn
@@ -202,3 +204,43 @@ def test_a_put_takes_the_space_of_a_larger_put_instead_of_timing_out(
     with queue.consumer() as consumer:
         asyncio.run(main())
     assert (len(queue), queue.stats().full) == (2, 1)
+
+
+@pytest.mark.parametrize("in_flight", [False, True])
+def test_a_put_that_blocks_the_loop_of_its_consumer_raises(
+    open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, in_flight: bool
+) -> None:
+    async def main() -> None:
+        async with AsyncQueue(open_queue(capacity=1)) as q, q.consumer() as consumer:
+            await q.put(b"first")
+            first = await consumer.reserve() if in_flight else None
+            with mpqueue.Queue(q.queue.path) as other, pytest.raises(mpqueue.Full, match="loop"):
+                other.put(b"bill")
+            with pytest.raises(mpqueue.Full, match="to_thread"):
+                pipeline.forward(item, q.queue, b"bill")
+            await asyncio.gather(
+                asyncio.to_thread(pipeline.forward, item, q.queue, b"bill"),
+                consumer.ack(first or await consumer.reserve()),
+            )
+            assert (len(source), len(q.queue)) == (0, 1)
+
+    if in_flight:
+        monkeypatch.setattr(stdlib_compat, "DEADLOCK_SECONDS", 0)
+    with mpqueue.Queue(tmp_path / "source") as source, source.consumer() as orders:
+        source.put(b"order")
+        item = orders.reserve()
+        asyncio.run(main())
+
+
+def test_a_put_that_blocks_the_loop_waits_for_an_ack_from_a_thread(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def main() -> None:
+        async with AsyncQueue(open_queue(capacity=1)) as q, q.consumer() as consumer:
+            await q.put(b"first")
+            item = await consumer.reserve()
+            monkeypatch.setattr(q.queue, "_warn_if_stalled", lambda: threads.submit(item.ack))
+            q.queue.put(b"second")
+
+    with ThreadPoolExecutor(1) as threads:
+        asyncio.run(main())
