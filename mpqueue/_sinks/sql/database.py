@@ -17,12 +17,12 @@ import os
 import re
 import sqlite3
 import sys
-import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
+from mpqueue._sinks.sql import sqlite_locks
 from mpqueue._util import descriptors
 from mpqueue.exceptions import MpqueueError
 
@@ -38,7 +38,6 @@ _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,30}", re.ASCII)
 _NAME_IN_SCHEMA = re.compile(rf"({_NAME.pattern}\.)?{_NAME.pattern}", re.ASCII)
 _SAVEPOINT = "mpqueue_point"
 _RELAY_LOCK = "(hashtext('mpqueue relay'), hashtext(to_regclass(?)::oid::text))"
-_WRITE_LOCK_POLL_S = 0.001
 _TAG_SETTING = "default_transaction_read_only"
 # For each PostgreSQL connection, an object that identifies its last transaction with an outbox row.
 _tagged: weakref.WeakKeyDictionary[Any, object] = weakref.WeakKeyDictionary()
@@ -312,28 +311,17 @@ class Sqlite:
         return getattr(self._connection, "autocommit", None) is False
 
     def _begin(self) -> None:
-        """Take the write lock. With `lock_wait_ms`, poll for it instead of using the busy handler.
-
-        The busy handler backs off to one attempt every 100 ms, so it almost always misses the gap
-        between the consecutive transactions of another connection.
-        """
-        if not self.lock_wait_ms:
-            self.run("BEGIN IMMEDIATE")
-            return
-        timeout_ms = int(self.read("PRAGMA busy_timeout")[0][0])
-        deadline = time.monotonic() + min(timeout_ms, self.lock_wait_ms) / 1000
+        """Take the write lock, after the other threads that are already waiting for it."""
+        path = self._opened[0] if self._opened else ""
         try:
-            self.run("PRAGMA busy_timeout = 0")
-            while True:
-                try:
-                    self.run("BEGIN IMMEDIATE")
-                    return
-                except sqlite3.OperationalError as error:
-                    if not is_locked(error) or time.monotonic() >= deadline:
-                        raise
-                time.sleep(_WRITE_LOCK_POLL_S)
+            if self._always_open and self._connection.in_transaction:
+                self.run("COMMIT")  # The open transaction has not written anything.
+            sqlite_locks.retry(
+                self._connection, lambda: self.run("BEGIN IMMEDIATE"), self.lock_wait_ms, path
+            )
         finally:
-            self.run(f"PRAGMA busy_timeout = {timeout_ms}")
+            if self._always_open and not self._connection.in_transaction:
+                self.run("BEGIN")
 
     @contextlib.contextmanager
     def transaction(self, before_commit: Callable[[], None] = lambda: None) -> Iterator[None]:
@@ -341,8 +329,7 @@ class Sqlite:
         self.require_idle()
         try:
             self._inside = True
-            if not self._always_open:
-                self._begin()
+            self._begin()
             self.run(f"SAVEPOINT {_SAVEPOINT}")
             yield
             try:
@@ -354,9 +341,9 @@ class Sqlite:
             before_commit()
             self._require_same_file()
             if self._always_open:
-                self._connection.commit()
+                sqlite_locks.retry(self._connection, self._connection.commit)
             else:
-                self.run("COMMIT")
+                sqlite_locks.retry(self._connection, lambda: self.run("COMMIT"))
         except BaseException:
             with contextlib.suppress(sqlite3.Error):
                 if self._always_open:
@@ -415,7 +402,11 @@ class Sqlite:
         """Implement `Database.read`."""
         cursor = sqlite3.Cursor(self._connection)
         try:
-            return cursor.execute(sql, arguments).fetchall()
+            return sqlite_locks.retry(
+                self._connection,
+                lambda: cursor.execute(sql, arguments).fetchall(),
+                self.lock_wait_ms,
+            )
         finally:
             cursor.close()
             if self._always_open and not self._inside and not has_written(self._connection):

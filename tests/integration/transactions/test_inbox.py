@@ -679,3 +679,44 @@ def test_only_the_task_in_the_block_is_refused_a_copy(sqlite: Backend, q: mpqueu
             await after_the_block
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("mode", SQLITE_MODES, ids=str)
+def test_threads_get_the_sqlite_write_lock_in_order(
+    sqlite: Backend, q: mpqueue.Queue, mode: dict[str, Any]
+) -> None:
+    def process(inbox: Inbox, item: mpqueue.Item) -> None:
+        with inbox.once(item):
+            order.append(item.body)
+
+    def trace(sql: str) -> None:
+        if sql.startswith(("BEGIN IMMEDIATE", "INSERT")):
+            waiting.set()
+
+    q.put_many([b"1", b"2", b"3"])
+    order: list[bytes] = []
+    waiting, other = threading.Event(), sqlite.connect(check_same_thread=False, **mode)
+    with q.consumer() as c:
+        inbox, items = Inbox(sqlite.connect(**mode), c), c.reserve_many(3)
+        thread = threading.Thread(target=process, args=(Inbox(other, c), items[1]))
+        other.set_trace_callback(trace)
+        with inbox.once(items[0]):
+            thread.start()
+            waiting.wait()
+        process(inbox, items[2])
+        thread.join()
+    assert order == [b"2", b"3"]
+
+
+@pytest.mark.parametrize("mode", SQLITE_MODES, ids=str)
+def test_a_lock_timeout_leaves_the_connection_unchanged(
+    sqlite: Backend, q: mpqueue.Queue, mode: dict[str, Any]
+) -> None:
+    (connection := sqlite.connect(**mode)).execute("PRAGMA busy_timeout = 3")
+    with q.consumer() as c, Inbox(connection, c) as inbox:
+        sqlite.admin.execute("BEGIN IMMEDIATE")
+        with pytest.raises(sqlite3.OperationalError, match="locked"):
+            inbox.prune()
+        sqlite.admin.rollback()
+        assert connection.in_transaction == (mode.get("autocommit") is False)
+        assert connection.execute("PRAGMA busy_timeout").fetchone() == (3,)

@@ -1,0 +1,55 @@
+"""Wait for SQLite's locks by polling, instead of using the busy handler.
+
+The busy handler backs off to one attempt every 100 ms, so it almost always misses the gap between
+the consecutive transactions of another connection. It also delays Python's signal handlers.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import sqlite3
+import time
+from collections.abc import Callable
+from typing import TypeVar
+
+T = TypeVar("T")
+
+_POLL_S = 0.001
+# The calls that are waiting for a write lock, oldest first, each with the path of its database.
+_writers: dict[object, str] = {}
+os.register_at_fork(after_in_child=_writers.clear)
+
+
+def retry(
+    connection: sqlite3.Connection, call: Callable[[], T], limit_ms: int = 0, write_lock: str = ""
+) -> T:
+    """Repeat `call` while the database is locked, until the connection's busy timeout expires.
+
+    A nonzero `limit_ms` can shorten the wait. If `call` takes the write lock, `write_lock` is the
+    path of the database. Such calls in one process run in FIFO order.
+    """
+    cursor, ticket = sqlite3.Cursor(connection), object()
+    [(timeout_ms,)] = cursor.execute("PRAGMA busy_timeout")
+    if not timeout_ms:
+        return call()
+    deadline = time.monotonic() + min(timeout_ms, limit_ms or math.inf) / 1000
+    try:
+        if write_lock:
+            _writers[ticket] = write_lock
+        cursor.execute("PRAGMA busy_timeout = 0").fetchall()
+        while time.monotonic() < deadline:
+            waiting = (each for each, path in _writers.copy().items() if path == write_lock)
+            try:
+                if next(waiting, ticket) is ticket:
+                    return call()
+            except sqlite3.OperationalError as error:
+                # SQLITE_BUSY_SNAPSHOT is not retried, because waiting cannot resolve it.
+                code = getattr(error, "sqlite_errorcode", 0)
+                if code not in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_BUSY_RECOVERY):
+                    raise
+            time.sleep(_POLL_S)
+        return call()
+    finally:
+        _writers.pop(ticket, None)
+        cursor.execute(f"PRAGMA busy_timeout = {timeout_ms}").fetchall()
