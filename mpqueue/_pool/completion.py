@@ -46,6 +46,11 @@ _LAZY_MODULES = ("builtins", "itertools", "multiprocessing.pool")
 _CONTAINER_ITERATORS = tuple(
     type(iter(each)) for each in ([0], (), {0}, {0: 0}, {0: 0}.values(), reversed([0]))
 )
+_OTHER_PROCESSES = (
+    "asyncio.subprocess.Process",
+    "gevent.subprocess.Popen",
+    "gevent.subprocess.CompletedProcess",
+)
 
 # The set that collects the asyncio tasks of the current job. A task inherits this variable from its
 # creator. If a background task that is older than the job starts another task, the new task is
@@ -103,7 +108,7 @@ def _find_work(result: object) -> list[object]:
     while values or (values := in_dicts):
         value: Any = values.popleft()
         kind = type(value)  # isinstance() would evaluate a lazy object to get its __class__.
-        if id(value) in seen:
+        if kind in (str, int, float, bytes) or id(value) in seen:
             continue
         seen.add(id(value))
         if issubclass(kind, dict):
@@ -119,8 +124,9 @@ def _find_work(result: object) -> list[object]:
                 work.append(value)
         elif _is_work(value, kind):
             work.append(value)
-        elif _is_greenlet(kind) and (error := getattr(value, "exception", None)) is not None:
-            work.append(error)  # gevent stores the exception of a greenlet that has failed.
+        elif _is_subclass(kind, "gevent.Greenlet", "gevent.event.AsyncResult"):
+            if value.exception is not None:
+                work.append(value.exception)
         elif status := _exit_status(value, kind):
             problem = f"the function returned a {kind.__name__} that ended with status {status}"
             work.append(ChildProcessError(f"{problem}; return None if that status is expected"))
@@ -133,19 +139,20 @@ def _find_work(result: object) -> list[object]:
 def _exit_status(value: Any, kind: type) -> int | None:
     """Return the exit status if `value` is a process that has ended, and None otherwise."""
     status: int | None = None
-    if issubclass(kind, Popen | CompletedProcess) or _is_asyncio_process(kind):
+    if issubclass(kind, Popen | CompletedProcess) or _is_subclass(kind, *_OTHER_PROCESSES):
         status = value.returncode
     elif issubclass(kind, BaseProcess) and not value._closed:
         status = value.exitcode
     return status
 
 
-def _is_asyncio_process(kind: type) -> bool:
-    return kind.__module__ == "asyncio.subprocess" and kind.__name__ == "Process"
-
-
-def _is_greenlet(kind: type) -> bool:
-    return issubclass(kind, getattr(sys.modules.get("greenlet"), "greenlet", ()))
+def _is_subclass(kind: type, *names: str) -> bool:
+    """Return whether `kind` derives from one of the named classes, without importing them."""
+    for qualified in names:
+        module, _, name = qualified.rpartition(".")
+        if module in sys.modules and issubclass(kind, getattr(sys.modules[module], name, ())):
+            return True
+    return False
 
 
 def _is_work(value: Any, kind: type) -> bool:
@@ -158,13 +165,17 @@ def _is_work(value: Any, kind: type) -> bool:
         with suppress(ChildProcessError):
             return child_status.poll(value) is None
         return False
-    if _is_asyncio_process(kind):
+    if _is_subclass(kind, *_OTHER_PROCESSES):
         return value.returncode is None
     if issubclass(kind, Thread | BaseProcess):
         closed = issubclass(kind, BaseProcess) and value._closed
         return not closed and bool(value.is_alive())
-    if _is_greenlet(kind):
+    if _is_subclass(kind, "greenlet.greenlet"):
         return not value.dead
+    if _is_subclass(kind, "gevent.pool.Group"):
+        return not all(each.dead for each in value)
+    if _is_subclass(kind, "gevent.event.AsyncResult"):
+        return not value.ready()
     if issubclass(kind, Warning):
         return False
     return issubclass(kind, BaseException | Awaitable | Future | AsyncResult)

@@ -63,6 +63,35 @@ def test_a_returned_greenlet_must_have_succeeded(rig: Rig) -> None:
         assert name in rig.dead()[index].reason
 
 
+def test_other_returned_gevent_objects_must_have_succeeded(rig: Rig) -> None:
+    pytest.importorskip("gevent")
+    from gevent import event, pool, subprocess, threadpool
+
+    def started(group: Any, join: bool = False) -> Any:
+        group.spawn(int)
+        if join:
+            group.join()
+        return group
+
+    def finished(*call: Any) -> Any:
+        (result := threadpool.ThreadPool(1).spawn(*call)).wait()
+        return result
+
+    results = {
+        "finished": lambda: [started(pool.Pool(1), True), finished(int), subprocess.run("true")],
+        "type Group": lambda: started(pool.Group()),
+        "type Pool": lambda: {"pool": started(pool.Pool(1))},
+        "type AsyncResult": event.AsyncResult,
+        "ZeroDivisionError": lambda: finished(divmod, 1, 0),
+        "type Popen": lambda: subprocess.Popen("cat", stdin=subprocess.PIPE),
+        "status 1": lambda: subprocess.run("false"),
+    }
+    rig.put(*results)
+    assert run(rig, lambda value: results[value[2]]()).done == 1
+    for index, name in list(enumerate(results))[1:]:
+        assert name in rig.dead()[index].reason
+
+
 def test_an_exception_inside_a_returned_dict_is_data(rig: Rig) -> None:
     error = KeyError("broken")
     results = {
