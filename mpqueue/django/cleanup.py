@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import threading
 from collections.abc import Iterator
 from typing import Any
 
@@ -13,6 +14,8 @@ from django.utils import timezone, translation
 from mpqueue._sinks.sql.database import has_written
 
 _IDLE, _IN_TRANSACTION, _IN_ERROR = 0, 2, 3  # These are transaction states of libpq.
+# The Django connections that have borrowed from a connection pool, each with its thread.
+_borrowers: dict[Any, threading.Thread] = {}
 
 
 @contextlib.contextmanager
@@ -61,6 +64,38 @@ def roll_back(*, close: bool) -> None:
             connection.needs_rollback = False
             with contextlib.suppress(db.Error):
                 connection.close()
+
+
+def record_borrower(connection: Any, **_: object) -> None:
+    """Receive the `connection_created` signal, and record which thread uses a pooled connection."""
+    if _is_pooled(connection):
+        _borrowers[connection] = threading.current_thread()
+
+
+def recover_pools() -> None:
+    """Keep leaked connections from exhausting Django's connection pools.
+
+    A thread that ends without closing its connection never returns it to the pool, so close it
+    here. Other leaked connections may still be in use. If a pool has failed to supply a connection,
+    replace the pool, which leaves its borrowed connections open.
+    """
+    borrowers = _borrowers.copy()
+    for connection, thread in borrowers.items():
+        if connection.connection is None:
+            del _borrowers[connection]
+        elif not (thread.is_alive() or connection.allow_thread_sharing):
+            del _borrowers[connection]
+            with contextlib.suppress(db.Error):
+                connection._close()  # close() refuses to run in another thread.
+    for connection in filter(_is_pooled, [*borrowers, *db.connections.all(initialized_only=True)]):
+        if connection.pool.get_stats().get("requests_errors"):
+            connection.close_pool()
+
+
+def _is_pooled(connection: Any) -> bool:
+    # Do not read the `pool` attribute, because that creates the pool.
+    pools = getattr(connection, "_connection_pools", ())
+    return connection.vendor == "postgresql" and connection.alias in pools
 
 
 def _open_connections() -> list[Any]:

@@ -16,6 +16,7 @@ from django import db
 from django.apps import apps
 from django.conf import settings
 from django.core.cache import close_caches
+from django.db.backends.signals import connection_created
 from django.tasks import TaskContext, TaskResult, TaskResultStatus, task_backends
 from django.tasks.base import DEFAULT_TASK_PRIORITY, TaskError
 from django.tasks.signals import task_finished, task_started
@@ -43,6 +44,7 @@ def load_tasks(initializer: str | None) -> object:
 
     `initializer` is the importable name of a function, or None. Return that function's result.
     """
+    connection_created.connect(cleanup.record_borrower)
     if not apps.ready:  # The worker was not forked from the supervisor.
         django.setup()
     discovery.discover()
@@ -64,6 +66,7 @@ def run_task(alias: str, queue_name: str, message: Any) -> None:
     finally:
         cleanup.roll_back(close=False)
         db.close_old_connections()
+        cleanup.recover_pools()
         close_caches()
 
 

@@ -6,6 +6,7 @@ Everything that a test observes is printed as one JSON list per line.
 import asyncio
 import json
 import os
+from concurrent.futures import ThreadPoolExecutor
 
 from asgiref.sync import sync_to_async
 from django.db import connection, transaction
@@ -112,3 +113,14 @@ def leave_open(begin, sql, fail):
 def save(number):
     assert (translation.get_language(), timezone.get_current_timezone_name()) == ("en-us", "UTC")
     connection.cursor().execute("INSERT INTO saved VALUES (%s)", [number])
+
+
+@task
+def leak(how):
+    if how == "thread":
+        with ThreadPoolExecutor(1) as threads:
+            threads.submit(query, "SELECT 1").result()
+    else:
+        connection.pool.open()
+        connection.pool.getconn()
+    connection.pool.timeout = 0.001  # This is enough to get a connection that is in the pool.

@@ -374,3 +374,17 @@ def test_a_worker_does_not_inherit_objects_from_the_supervisor(site: Site) -> No
         file.write("    show(imported_by == os.getpid())\n")
     site.python("check.enqueue()")
     assert site.work() == [[True]]
+
+
+@pytest.mark.parametrize(("how", "attempts"), [("thread", 1), ("getconn", 2)])
+def test_a_leaked_pool_connection_does_not_disable_the_worker(
+    site: Site, server: Server, how: str, attempts: int
+) -> None:
+    site.configure(f"""
+        DATABASES["default"] = {{
+            "ENGINE": "django.db.backends.postgresql", "OPTIONS": {{"pool": {{"min_size": 1}}}},
+            "HOST": "{server.data.parent}", "USER": "tester", "NAME": "postgres",
+        }}
+    """)
+    site.python(f"leak.enqueue({how!r}); run_sql.enqueue('SELECT 7')")
+    assert site.work(f"--max-attempts {attempts}") == [[7]]
