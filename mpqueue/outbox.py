@@ -28,6 +28,7 @@ from mpqueue._model import extension
 from mpqueue._sinks.sql import database as _database
 from mpqueue._sinks.sql import sqlite_triggers
 from mpqueue._sinks.sql.database import Connection, Database, TransactionError, WeakDurability
+from mpqueue._sinks.sql.postgres_triggers import ADD_CHANGE, BODY, FORMAT_CHANGE
 from mpqueue._util import log
 from mpqueue._util.plural import count
 from mpqueue.codecs import registry
@@ -42,6 +43,8 @@ _PUT_TIMEOUT_S = 1.0
 _LOCK_POLL_S = 0.05
 _LOCK_WAIT_S, _LOCK_WAIT_MAX_S = 1.0, 30.0
 _LOCKED_TIMEOUT_S = 300.0
+# The most locked rows that a relay passes. Each step reads them again, and a restart repeats them.
+_LOCKED_ROWS_MAX = 10_000
 _WATCH_CHECK_S = 10.0
 _MIGRATION_S = 60.0  # How long a running relay waits for watch() after a table is recreated.
 # Queries for the watched tables that lack a trigger. The parameter is the name of the outbox table.
@@ -69,58 +72,6 @@ _INCOMPLETE = {
     "JOIN triggers ON tgrelid = inhparent) OR format('%s.%I', relnamespace::regnamespace, relname) "
     "= ANY (string_to_array(names, chr(10))) END",
 }
-
-# A SQL_ASCII database can contain text that is not valid UTF-8. Converting such text would fail the
-# application's write, so its bytes are stored unchanged.
-_BODY = (
-    "convert_to(change, CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN 'SQL_ASCII' "
-    "ELSE 'UTF8' END)"
-)
-# Each change to a watched PostgreSQL table fires two triggers. This first one formats the row as
-# JSON and passes it to the second in the setting `mpqueue.change`.
-# - It runs with the writer's privileges, because to_json() can run user-defined casts.
-# - Its SET clauses keep the writer's settings from rounding or reformatting values. lc_monetary
-#   comes from the caller of watch(), because it also determines the scale of `money`.
-# - Earlier versions installed only this trigger, and passed it no argument. If there is no
-#   argument, it therefore inserts the outbox row itself.
-_FORMAT_CHANGE = """() RETURNS trigger LANGUAGE plpgsql
-SET extra_float_digits = 3 SET bytea_output = hex SET DateStyle = ISO
-SET IntervalStyle = postgres SET lc_monetary FROM CURRENT AS $$
-DECLARE change text := CASE TG_OP
-  WHEN 'UPDATE' THEN json_build_object(
-    'op', 'update', 'table', TG_TABLE_NAME, 'row', to_json(NEW), 'old', to_json(OLD))
-  ELSE json_build_object('op', lower(TG_OP), 'table', TG_TABLE_NAME,
-    'row', CASE TG_OP WHEN 'DELETE' THEN to_json(OLD) ELSE to_json(NEW) END) END;
-BEGIN
-  IF TG_NARGS = 0 THEN
-    INSERT INTO {outbox} (body) VALUES ({body});
-    RETURN NULL;
-  END IF;
-  PERFORM pg_catalog.set_config('mpqueue.change', change, true);
-  BEGIN
-    PERFORM set_config('mpqueue.lastval', lastval()::text, true);
-  EXCEPTION WHEN object_not_in_prerequisite_state OR insufficient_privilege THEN
-    PERFORM set_config('mpqueue.lastval', '', true);
-  END;
-  RETURN NULL;
-END $$"""
-# The second trigger inserts the row with its owner's privileges. The insert changes lastval(),
-# which the application may rely on. lastval() reports the most recently advanced sequence, so the
-# trigger advances a scratch sequence and sets it to the old lastval(). The final setval() hides
-# that value from other sessions, and does not affect lastval().
-_ADD_CHANGE = """() RETURNS trigger LANGUAGE plpgsql
-SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
-DECLARE change text := current_setting('mpqueue.change', true);
-  previous bigint := nullif(current_setting('mpqueue.lastval', true), '');
-BEGIN
-  IF change != '' THEN
-    INSERT INTO {outbox} (body) VALUES ({body});
-    PERFORM set_config('mpqueue.change', '', true);
-    PERFORM nextval('{scratch}'), setval('{scratch}', previous), setval('{scratch}', 0, false)
-      WHERE previous IS NOT NULL;
-  END IF;
-  RETURN NULL;
-END $$"""
 
 
 def _create(database: Database, table: str) -> str:
@@ -297,9 +248,9 @@ class Outbox:
             f"CREATE SEQUENCE IF NOT EXISTS {scratch} MINVALUE {-(2**63)} CYCLE",
             f"GRANT SELECT ON {scratch} TO PUBLIC",  # lastval() requires this privilege.
             f"CREATE OR REPLACE FUNCTION {function}"
-            + _FORMAT_CHANGE.format(body=_BODY, outbox=outbox),
+            + FORMAT_CHANGE.format(body=BODY, outbox=outbox),
             f"CREATE OR REPLACE FUNCTION {add}"
-            + _ADD_CHANGE.format(body=_BODY, outbox=outbox, scratch=scratch.replace("'", "''")),
+            + ADD_CHANGE.format(body=BODY, outbox=outbox, scratch=scratch.replace("'", "''")),
             f"REVOKE ALL ON FUNCTION {add}() FROM PUBLIC",
         ]
         # The function `add` inserts into the outbox table with its owner's privileges, and so any
@@ -521,6 +472,7 @@ class Relay:
         self._name = table if self._database.kind == "sqlite" else self._table
         self._put: set[tuple[int, str]] = set()  # The id and key of rows put but not yet deleted.
         self._incomplete: dict[str, float] = {}  # When each table was found to lack a trigger.
+        self._locked_rows = 0  # The number of rows that the last step found locked.
         self._next_check = 0.0
         self._warned_full = False
         self._blocked: Full | LockTimeout | None = None  # The error that ended the last step.
@@ -567,8 +519,9 @@ class Relay:
         rows = self._database.read(
             f"SELECT id, key, body, headers FROM {self._table} WHERE refused IS NULL "
             "ORDER BY id LIMIT ?",
-            [self._batch],
+            [self._batch + min(self._locked_rows, _LOCKED_ROWS_MAX)],
         )
+        self._locked_rows = 0
         done: list[tuple[int, str]] = []
         refused: list[tuple[str, int]] = []
         try:
@@ -601,8 +554,7 @@ class Relay:
                 if not _database.is_locked(error):
                     raise
             raise
-        self._finish(done, refused)
-        return len(done) + len(refused)
+        return self._finish(done, refused)
 
     def _require_access(self) -> None:
         """Raise before anything is put if PostgreSQL may hide rows or refuses to delete them."""
@@ -663,11 +615,17 @@ class Relay:
         if ticket == 0:  # The put needs no flush, but the next segment file must be preallocated.
             self._queue._await_flush(0)
 
-    def _finish(self, done: list[tuple[int, str]], refused: list[tuple[str, int]]) -> None:
-        if not (done or refused):
-            return
+    def _finish(self, done: list[tuple[int, str]], refused: list[tuple[str, int]]) -> int:
+        """Delete the rows in `done` and flag those in `refused`. Return the number changed."""
+        if not (ids := {row[0] for row in done} | {row[1] for row in refused}):
+            return 0
         self._queue.flush()
         with self._database.transaction():
+            unlocked = self._lock_rows(ids)
+            self._locked_rows = len(ids - unlocked)
+            changed = unlocked or ids  # Wait for locked rows only if there is no other work.
+            done = [row for row in done if row[0] in changed]
+            refused = [row for row in refused if row[1] in changed]
             if numbers := ", ".join(f"{number:d}" for number, _ in done):
                 deleted = self._database.run(f"DELETE FROM {self._table} WHERE id IN ({numbers})")
                 if deleted > len(done):
@@ -678,15 +636,25 @@ class Relay:
                     )
             sql = f"UPDATE {self._table} SET refused = ? WHERE id = ?"
             self._database.run_many(sql, refused)
-            self._require_finished([row[0] for row in done] + [row[1] for row in refused])
+            self._require_finished(changed)
+        self._locked_rows = len(ids - changed)
         self._put.difference_update(done)
         for reason, number in refused:
             self.refused += 1
             log.warn(
                 "outbox %s: the queue permanently rejected row %d: %s", self._table, number, reason
             )
+        return len(done) + len(refused)
 
-    def _require_finished(self, numbers: list[int]) -> None:
+    def _lock_rows(self, ids: set[int]) -> set[int]:
+        """Return `ids` without the rows that another transaction is known to have locked."""
+        permitted = "SELECT 1 WHERE has_any_column_privilege(?::text, 'UPDATE')"
+        if self._database.kind == "sqlite" or not self._database.read(permitted, [self._table]):
+            return ids
+        query = f"SELECT id FROM {self._table} WHERE id = ANY (?) FOR UPDATE SKIP LOCKED"
+        return {number for (number,) in self._database.read(query, [list(ids)])}
+
+    def _require_finished(self, numbers: set[int]) -> None:
         """Raise if any of these rows is still pending, because it would be relayed forever."""
         ids = ", ".join(f"{number:d}" for number in numbers)
         query = f"SELECT id FROM {self._table} WHERE refused IS NULL AND id IN ({ids})"
@@ -729,16 +697,16 @@ class Relay:
         stall = Stall(self._queue, stall_timeout)
         lock_timeout = _LOCKED_TIMEOUT_S if until_empty else math.inf
         lock_timeout = lock_timeout if stall_timeout is None else stall_timeout
-        locked_since = None
+        locked_since, warned = None, False
         while True:
             started, relayed = time.monotonic(), self.relayed
-            # Wait longer each time, because every timeout gives up the place in the lock's queue.
             waited = started - (locked_since or started)
-            wait = _LOCK_WAIT_S + min(waited, max(0, lock_timeout - waited), _LOCK_WAIT_MAX_S)
+            wait = self._lock_wait(min(waited, lock_timeout - waited))
             try:
                 with _database.limiting_lock_waits(self._database, wait):
                     done = self.step()
                     finished, locked_since = until_empty and not done and not self.pending(), None
+                    warned = warned and self._locked_rows > 0
                     if finished:
                         self._check_triggers(0)
             except Exception as failure:
@@ -750,10 +718,12 @@ class Relay:
                     raise
                 elif locked_since is None:
                     locked_since = started
+                if locked_since and not warned:
+                    warned = True
                     log.warn("outbox %s: waiting for another transaction: %s", self._table, failure)
                 done, finished, self._blocked = 0, False, None
             if stop() or finished:
-                self._finish_before_stopping(min(lock_timeout, _LOCK_WAIT_MAX_S))
+                self._finish_before_stopping(lock_timeout)
                 return
             if done or (error := self._blocked) is None:
                 stall = Stall(self._queue, stall_timeout)
@@ -765,10 +735,26 @@ class Relay:
             if not done:
                 time.sleep(interval)
 
+    def _lock_wait(self, extension: float) -> float:
+        """Return the seconds to wait for a lock before retrying.
+
+        A short wait lets run() notice new rows and `stop`. However, a timeout gives up the relay's
+        place in PostgreSQL's lock queue, so add `extension` if conflicting requests are queued.
+        """
+        query = (
+            "SELECT 1 FROM pg_locks WHERE relation = to_regclass(?) AND NOT granted AND mode IN "
+            "('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')"
+        )
+        can_extend = extension > 0 and self._database.kind == "postgres"
+        if can_extend and self._database.read(query, [self._table]):
+            return _LOCK_WAIT_S + min(extension, _LOCK_WAIT_MAX_S)
+        return _LOCK_WAIT_S
+
     def _finish_before_stopping(self, seconds: float) -> None:
         """Try to delete the rows that were put, because the next relay would put them again."""
         try:
             if self._put:
+                seconds = min(seconds, self._lock_wait(seconds))
                 with _database.limiting_lock_waits(self._database, seconds):
                     self.step(0)
         except Exception as failure:

@@ -99,6 +99,13 @@ def _connection(args: argparse.Namespace) -> Iterator[Any]:
         psycopg = library("psycopg", "postgres", "--postgres")
     try:
         with contextlib.closing(psycopg.connect(args.postgres, autocommit=True)) as session:
-            yield session
+            try:
+                yield session
+            except exit_codes.Terminated:
+                # psycopg does this on Ctrl-C. A session that is waiting for a lock does not notice
+                # a disconnection, so it would keep the relay lock and exclude the next relay.
+                with contextlib.suppress(psycopg.Error, AttributeError):
+                    session.cancel_safe(timeout=1)  # This method is new in psycopg 3.2.
+                raise
     except (psycopg.Error, UnicodeEncodeError) as error:
         raise OSError(f"PostgreSQL: {' '.join(str(error).split())}") from error

@@ -4,8 +4,14 @@ from __future__ import annotations
 
 import itertools
 import json
-from contextlib import nullcontext
+import signal
+import sqlite3
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, nullcontext
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -13,6 +19,8 @@ from conftest import OpenQueue
 from databases import Backend
 from mpqueue import MpqueueError
 from mpqueue._sinks.sql import database
+from mpqueue.cli.commands.relay import _connection
+from mpqueue.cli.support.exit_codes import Terminated
 from mpqueue.inbox import Inbox
 from mpqueue.outbox import Outbox, Relay
 
@@ -99,8 +107,14 @@ def test_a_relay_deletes_the_rows_that_it_has_put_before_it_stops(
     assert (len(q), backend.count("mpqueue_outbox")) == (1, 0)
 
 
-def test_a_relay_waits_longer_for_a_lock_after_each_timeout(
-    postgres: Backend, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+def _wait_for_a_blocked_session(postgres: Backend) -> None:
+    while not postgres.count("pg_locks WHERE NOT granted"):
+        time.sleep(0.001)
+
+
+@pytest.mark.parametrize("contended", [False, True])
+def test_a_relay_waits_longer_after_each_timeout_only_for_a_contended_lock(
+    postgres: Backend, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, contended: bool
 ) -> None:
     def step() -> int:
         limits.append(relay._database.lock_wait_ms)
@@ -111,11 +125,98 @@ def test_a_relay_waits_longer_for_a_lock_after_each_timeout(
     monkeypatch.setattr("mpqueue.outbox._LOCK_WAIT_S", 0.005)
     Outbox(writer := postgres.connect())
     limits: list[int] = []
-    with Relay(postgres.connect(), open_queue()) as relay:
+    with Relay(postgres.connect(), open_queue()) as relay, ThreadPoolExecutor(1) as threads:
         writer.execute("LOCK mpqueue_outbox")
+        if contended:
+            threads.submit(postgres.connect().execute, "LOCK mpqueue_outbox; COMMIT")
+            _wait_for_a_blocked_session(postgres)
         monkeypatch.setattr(relay, "step", step)
         relay.run(interval=0, until_empty=True)
-    assert limits[4] >= 8 * limits[0]
+    assert limits[4] >= 8 * limits[0] if contended else limits[4] == limits[0]
+
+
+@pytest.mark.parametrize("pooled", [False, True])
+@pytest.mark.parametrize(("locked", "refused"), [(1, 0), (5, 0), (2, 2)])
+def test_locked_rows_do_not_block_later_rows(
+    postgres: Backend,
+    open_queue: OpenQueue,
+    monkeypatch: pytest.MonkeyPatch,
+    pooled: bool,
+    locked: int,
+    refused: int,
+) -> None:
+    monkeypatch.setattr("mpqueue.outbox._LOCK_WAIT_S", 0.001)
+    if pooled:
+        monkeypatch.setattr("psycopg.ConnectionInfo.backend_pid", 0)
+    box, q, steps = Outbox(writer := postgres.connect()), open_queue(), itertools.count()
+    for number in range(9):
+        box.add(b"%d" % number)
+    writer.execute(f"UPDATE mpqueue_outbox SET headers = 'invalid' WHERE id <= {refused}")
+    writer.commit()
+    writer.execute(f"SELECT FROM mpqueue_outbox WHERE id <= {locked} FOR KEY SHARE")
+    writer.execute(f"SELECT FROM mpqueue_outbox WHERE id <= {refused} FOR UPDATE")
+    with Relay(postgres.connect(), q, batch=2) as relay:
+        relay.run(interval=0, stop=lambda: next(steps) == 9)
+        assert (len(q), relay.pending()) == (9 - refused, locked)
+        writer.commit()
+        relay.run(until_empty=True)
+    with q.consumer() as consumer:
+        assert [int(i.body) for i in consumer.drain(ack="on_read")] == list(range(refused, 9))
+
+
+def test_a_relay_works_without_the_update_privilege(
+    postgres: Backend, open_queue: OpenQueue
+) -> None:
+    Outbox(own := postgres.connect()).add(b"1")
+    role = own.execute("SELECT current_schema()").fetchone()[0]
+    own.execute(
+        f"CREATE ROLE {role}; GRANT USAGE ON SCHEMA {role} TO {role}; "
+        f"GRANT SELECT, DELETE ON mpqueue_outbox TO {role}; SET ROLE {role}; COMMIT"
+    )
+    with Relay(own, open_queue()) as relay:
+        assert relay.step() == 1
+
+
+def test_an_interrupted_relay_can_be_restarted_during_a_lock(
+    postgres: Backend, open_queue: OpenQueue
+) -> None:
+    def terminate(*_: object) -> None:
+        raise Terminated
+
+    def send() -> None:
+        _wait_for_a_blocked_session(postgres)
+        signal.raise_signal(signal.SIGUSR1)
+
+    Outbox(writer := postgres.connect())
+    q, previous = open_queue(), signal.signal(signal.SIGUSR1, terminate)
+    try:
+        with (
+            pytest.raises(Terminated),
+            _connection(mock.Mock(sqlite=None, postgres=postgres.place)) as own,
+            Relay(own, q) as relay,
+        ):
+            writer.execute("LOCK mpqueue_outbox IN EXCLUSIVE MODE")
+            threading.Thread(target=send).start()
+            relay.step()
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+    Relay(postgres.connect(), q, wait=30).close()
+
+
+@pytest.mark.parametrize("lock", ["BEGIN EXCLUSIVE", "BEGIN; SELECT * FROM mpqueue_outbox"])
+def test_ctrl_c_interrupts_a_wait_for_a_rollback_journal(
+    sqlite: Backend, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, lock: str
+) -> None:
+    """The relay must sleep in Python, because SQLite's busy handler delays signal handlers."""
+    Outbox(sqlite.admin).add(b"1")
+    sqlite.admin.executescript("PRAGMA journal_mode = TRUNCATE")
+    with closing(sqlite3.connect(sqlite.place)) as own, Relay(own, open_queue()) as relay:
+        sqlite.admin.executescript(lock)
+        with monkeypatch.context() as patched, pytest.raises(KeyboardInterrupt):
+            patched.setattr(time, "sleep", mock.Mock(side_effect=KeyboardInterrupt))
+            relay.step()
+        sqlite.admin.rollback()
+        assert (relay.step(), relay.relayed) == (1, 1)
 
 
 def test_a_relay_polls_for_the_sqlite_write_lock(sqlite: Backend, open_queue: OpenQueue) -> None:

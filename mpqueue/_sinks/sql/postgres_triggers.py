@@ -1,0 +1,53 @@
+"""The PostgreSQL trigger functions that `Outbox.watch()` installs."""
+
+# A SQL_ASCII database can contain text that is not valid UTF-8. Converting such text would fail the
+# application's write, so its bytes are stored unchanged.
+BODY = (
+    "convert_to(change, CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN 'SQL_ASCII' "
+    "ELSE 'UTF8' END)"
+)
+# Each change to a watched PostgreSQL table fires two triggers. This first one formats the row as
+# JSON and passes it to the second in the setting `mpqueue.change`.
+# - It runs with the writer's privileges, because to_json() can run user-defined casts.
+# - Its SET clauses keep the writer's settings from rounding or reformatting values. lc_monetary
+#   comes from the caller of watch(), because it also determines the scale of `money`.
+# - Earlier versions installed only this trigger, and passed it no argument. If there is no
+#   argument, it therefore inserts the outbox row itself.
+FORMAT_CHANGE = """() RETURNS trigger LANGUAGE plpgsql
+SET extra_float_digits = 3 SET bytea_output = hex SET DateStyle = ISO
+SET IntervalStyle = postgres SET lc_monetary FROM CURRENT AS $$
+DECLARE change text := CASE TG_OP
+  WHEN 'UPDATE' THEN json_build_object(
+    'op', 'update', 'table', TG_TABLE_NAME, 'row', to_json(NEW), 'old', to_json(OLD))
+  ELSE json_build_object('op', lower(TG_OP), 'table', TG_TABLE_NAME,
+    'row', CASE TG_OP WHEN 'DELETE' THEN to_json(OLD) ELSE to_json(NEW) END) END;
+BEGIN
+  IF TG_NARGS = 0 THEN
+    INSERT INTO {outbox} (body) VALUES ({body});
+    RETURN NULL;
+  END IF;
+  PERFORM pg_catalog.set_config('mpqueue.change', change, true);
+  BEGIN
+    PERFORM set_config('mpqueue.lastval', lastval()::text, true);
+  EXCEPTION WHEN object_not_in_prerequisite_state OR insufficient_privilege THEN
+    PERFORM set_config('mpqueue.lastval', '', true);
+  END;
+  RETURN NULL;
+END $$"""
+# The second trigger inserts the row with its owner's privileges. The insert changes lastval(),
+# which the application may rely on. lastval() reports the most recently advanced sequence, so the
+# trigger advances a scratch sequence and sets it to the old lastval(). The final setval() hides
+# that value from other sessions, and does not affect lastval().
+ADD_CHANGE = """() RETURNS trigger LANGUAGE plpgsql
+SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE change text := current_setting('mpqueue.change', true);
+  previous bigint := nullif(current_setting('mpqueue.lastval', true), '');
+BEGIN
+  IF change != '' THEN
+    INSERT INTO {outbox} (body) VALUES ({body});
+    PERFORM set_config('mpqueue.change', '', true);
+    PERFORM nextval('{scratch}'), setval('{scratch}', previous), setval('{scratch}', 0, false)
+      WHERE previous IS NOT NULL;
+  END IF;
+  RETURN NULL;
+END $$"""
