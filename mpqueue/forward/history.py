@@ -19,6 +19,8 @@ from mpqueue.codecs.registry import decode_body
 from mpqueue.exceptions import CodecError
 from mpqueue.forward.record import Record
 from mpqueue.pipeline import _sink_headers
+from mpqueue.reader.control import read_control
+from mpqueue.reader.files import read_meta
 from mpqueue.reader.segment import list_segments, read_rolls
 
 
@@ -29,6 +31,15 @@ def oldest_queued(queue: Queue[Any]) -> Position:
         for found in view.items():
             return position_of((found.epoch, found.seq))
     return position_of((stats.epoch, stats.next_seq))
+
+
+def recovered_end(queue: Queue[Any]) -> int:
+    """Return the sequence number that follows the items of earlier epochs, or 0 if it is unknown.
+
+    Recovery skips many numbers after this one, and no segment records that until the next put.
+    """
+    control = read_control(path := Path(queue.path), read_meta(path)[0])
+    return control.values["epoch_previous_seq"] if control and control.current else 0
 
 
 def queued_until(queue: Queue[Any], until: Position, since: float = 0) -> Iterator[Position]:

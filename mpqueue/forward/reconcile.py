@@ -499,7 +499,8 @@ class Reconciler(Prober):
         # batch, so that later batches need no sync, but not beyond the newest existing item.
         # Otherwise a restored copy of the queue would treat its own new items as possibly sent.
         stats = self._queue.stats()
-        seq = max(seq, min(seq + _LOOKAHEAD, stats.next_seq - 1))
+        end = stats.next_seq if epoch == stats.epoch else history.recovered_end(self._queue)
+        seq = max(seq, min(seq + _LOOKAHEAD, end - 1))
         latest = max(latest, state.offered_time, time.time())
         file.save(
             state._replace(
