@@ -22,6 +22,9 @@ Invariants:
         as in I4. `progress` is ignored unless it was written by this queue, or by a queue of which
         this one is a backup. If `forward` is missing or corrupt, only the totals are taken from
         `progress`.
+    I6. After a purge, an ack does not show that the sink confirmed the item. Until there is space
+        to save the ledger, each `State` is therefore synced before the items that it confirms are
+        acked.
 
 If the disk has no space for the file, the state is kept in memory until forwarding has freed some.
 After a crash in that period, the next forwarder may refuse to continue with the sink, but it never
@@ -107,8 +110,7 @@ class StateFile:
             through `set_resent()`.
         corrupt: Whether the file had contents that could not be used.
         incomplete: Whether the ledger that was loaded may lack records up to `state.offered`.
-        purged: Whether a purge removed the items that followed the last confirmed record, and had
-            no space to save the completed ledger.
+        purged: Whether a purge may have removed items since the ledger was last saved (I6).
         synced: The state as read from `forward`, or None. It is set only if a power cut has left
             the copy in `progress` newer, and the copy merely counts more records as confirmed. This
             older state matches the loaded ledger, so the missing part of the ledger can be
@@ -160,8 +162,6 @@ class StateFile:
             self.rebase(())
         self._rewrite_at = _REWRITE_BYTES + 2 * len(_snapshot(self.ledger))
         self._unsaved = False  # Whether the file lacks a change because the disk was full.
-        # `state.offered` at the last purge, or None. A later batch changes it, and so ends PURGED.
-        self._purged_until = state.offered if self.purged else None
         self._synced = time.monotonic()
         self._changed = False
         self._name_synced = False
@@ -291,16 +291,15 @@ class StateFile:
             self.save(self.state)
         self.sync()
 
-    def note_purge(self) -> None:
-        """Record that every unconfirmed item was purged. This needs no disk space."""
-        self._purged_until = self.state.offered
-
     def _commit(self, state: State) -> None:
-        unsaved_as = PURGED if state.offered == self._purged_until else UNSAVED
+        self.purged &= self._unsaved
+        unsaved_as = PURGED if self.purged else UNSAVED
         stored = state._replace(running=unsaved_as) if self._unsaved else state
         header = stored.pack()
         self._unsaved |= not self._write(header, 0)
         self._saved = state
+        if self.purged:
+            self._flush()
         if self.name == NAME:
             self._write_progress(header)
         elif self._unsaved and state.sent and not os.fstat(self._fileno()).st_size:
@@ -369,11 +368,14 @@ class StateFile:
         self._saved, self._rewrite_at = state, _REWRITE_BYTES + 2 * len(journal)
         self.sync()
 
-    def sync(self) -> None:
-        """Make the saved state durable."""
+    def _flush(self) -> None:
         if self._changed:
             os.fdatasync(self._fileno())
             self._changed = False
+
+    def sync(self) -> None:
+        """Make the saved state durable."""
+        self._flush()
         if not self._name_synced:
             with descriptors.directory(self._directory) as directory:
                 os.fsync(directory)

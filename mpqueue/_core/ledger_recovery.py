@@ -42,22 +42,20 @@ def purging(queue: Queue[Any]) -> Iterator[None]:
     """Keep the items that the block purges from counting as sent. Hold the consumer role.
 
     After a crash, `reconstruct()` takes every resolved item as confirmed by the sink, so the ledger
-    is completed first. Errors are ignored, because that assumption cannot hide a loss.
+    is completed first. The result is synced before the block runs, because the purge can be killed.
+    Errors are ignored, because that assumption cannot hide a loss.
     """
     with ExitStack() as stack:  # Closing a state file retries a save that a full disk prevented.
-        files = []
         for name in forward_file.NAMES:
             state = forward_file.read(queue.path, queue._files_uuid, name)
             if state and state.sink and state.running:
                 with suppress(OSError, MpqueueError):
                     file = stack.enter_context(closing(StateFile(queue, name)))
                     complete(queue, file)
-                    file.save(file.state)
+                    file.purged = True
+                    file.save(file.state._replace(running=0))
                     file.sync()
-                    files.append(file)
         yield
-        for file in files:
-            file.note_purge()
 
 
 def possibly_sent(queue: Queue[Any], after: Position, until: Position) -> list[Span]:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import time
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
@@ -157,16 +159,69 @@ def test_items_that_are_purged_after_a_crash_do_not_count_as_sent(
             StateFile, "_write", lambda *args: not (args[2] and len(q)) and write(*args)
         )
     with monkeypatch.context() as patch:
-        if order == "still full":  # Only the header can be written, even after the purge.
-            write = StateFile._write
-            patch.setattr(StateFile, "_rewrite", lambda file: None)
-            patch.setattr(StateFile, "_write", lambda *args: not args[2] and write(*args))
+        if order == "still full":
+            _fill_disk(patch)
         assert q.purge() == 6 * (order != "purge first")
         if order == "still full":
             run(q, sink)
     del sink.records[4 - lost :]
     assert run(q, sink, strict=True).resent == lost
     assert sink.bodies() == items[:4]
+
+
+def _fill_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let only the header of the state file be written."""
+    write = StateFile._write
+    monkeypatch.setattr(StateFile, "_rewrite", lambda file: None)
+    monkeypatch.setattr(StateFile, "_write", lambda *args: not args[2] and write(*args))
+
+
+@pytest.mark.parametrize("full", [False, True])
+@pytest.mark.parametrize("purged", [0, 3, 6])
+def test_a_killed_purge_neither_sends_its_items_nor_hides_a_loss(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, full: bool, purged: int
+) -> None:
+    def sync(fd: int) -> None:
+        if os.path.samestat(os.fstat(fd), path.stat()):
+            durable[:] = path.read_bytes()
+
+    def cut_power(*_: object) -> None:
+        at_cut[:] = durable
+        raise KeyboardInterrupt
+
+    def crash_in(action: Callable[[], object]) -> mpqueue.Queue:
+        with pytest.raises(KeyboardInterrupt):
+            action()
+        path.write_bytes(at_cut)
+        path.with_name("progress").unlink()
+        q.close()
+        path.with_name("control").unlink()
+        return open_queue()
+
+    def send(total: int) -> None:
+        forwarder = forward.Forwarder(q, sink, batch=1)
+        forwarder.run(heartbeat=lambda: len(sink.records) == total and cut_power())
+
+    q, sink = open_queue(retain=3600), MemorySink()
+    path, durable, at_cut = Path(q.path, "forward"), bytearray(), bytearray()
+    monkeypatch.setattr(os, "fdatasync", sync)
+    q.put_many(items := [b"%d" % number for number in range(12)])
+    if full:
+        _fill_disk(monkeypatch)
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr("mpqueue._core.forward_state.SYNC_S", 0)
+        send(4)
+    path.write_bytes(at_cut)  # The forwarder was killed.
+    monkeypatch.setattr(
+        "mpqueue._core.purge._discard", lambda each: cut_power(each.discard_until(5 + purged))
+    )
+    q = crash_in(q.purge)
+    del items[4 : 4 + purged]
+    q = crash_in(lambda: send(len(items)))
+    assert sink.bodies() == items
+    sink.records.pop()
+    run(q, sink, strict=True)
+    assert sink.bodies() == items
 
 
 @pytest.mark.parametrize(("retain", "advice"), [(0, "set the queue's"), (3600, "max_segments")])
