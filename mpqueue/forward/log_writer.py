@@ -101,7 +101,7 @@ class LogFile:
         self,
         resume: Callable[[str, Offset], Offset],
         rewind: Rewind,
-        locate: Callable[[Offset, bytes, bool], Offset],
+        locate: Callable[[Offset, bytes, bool], Offset | None],
     ) -> RotatingFile:
         """Open and lock the file. The arguments are passed to `RotatingFile`."""
         self.release()
@@ -494,8 +494,8 @@ class LogWriter(Forwarder):
             read(name, subtract)
         return (+wanted).total(), gone
 
-    def _locate(self, last: Offset, ending: bytes, backdated: bool) -> Offset:
-        """Return the offset after which to resume writing if an unknown file replaced the log."""
+    def _locate(self, last: Offset, ending: bytes, backdated: bool) -> Offset | None:
+        """Return the offset at which a file that replaced the log ends, or None for a new log."""
         file, end = self._state, position_of(last)
         found = self._find(ending)
         if not found:
@@ -505,7 +505,7 @@ class LogWriter(Forwarder):
             comparable = len(ending) < CHUNK and not file.notes.startswith(_MIXED)
             may_be_new = not backdated and b"\n" in ending  # A fragment can be a torn record.
             if may_be_new and (is_header or (comparable and self._stores_all(0, end))):
-                return last
+                return None
             self.lost_is_exact = False
         if found >= end:
             return last

@@ -10,12 +10,13 @@ import errno
 import os
 import time
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import BinaryIO, NamedTuple
 
 from mpqueue._model.forward_file import journal_line
+from mpqueue._native import xxh64
 from mpqueue._sinks.files import line_files
 from mpqueue._util import descriptors, sector_record
-from mpqueue._util.linux import inode_generation
+from mpqueue._util.linux import boot_id, inode_generation
 
 SLOT = sector_record.SIZE
 _SEPARATOR = b"\x1e"  # Precedes each entry after the slots.
@@ -158,6 +159,19 @@ class CheckpointFile:
             os.ftruncate(fd, offset + len(entry))
         except OSError as error:
             raise OSError(error.errno, error.strerror, self._path) from error
+
+
+def describe(path: str, queue: str) -> Checkpoint | None:
+    """Return a checkpoint without a position for a data file, or None if the file is missing."""
+
+    def scan(file: BinaryIO) -> Checkpoint:
+        head, inode = line_files.read_head(file.fileno()), os.fstat(file.fileno()).st_ino
+        found = line_files.summarize(file)
+        tail = xxh64(found.ending[-line_files.TAIL :])
+        saved = Checkpoint(0, queue, 0, 0, inode, found.size, tail, synced=True, boot=boot_id())
+        return saved._replace(appending=False, lines=found.lines, head=head.start, line=head.line)
+
+    return line_files.read(path, scan)
 
 
 def is_corrupt_checkpoint(data: bytes) -> bool:

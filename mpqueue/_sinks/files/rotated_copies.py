@@ -44,16 +44,15 @@ class CopySearch(NamedTuple):
     position_of: Callable[[bytes], Position | None] | None
     flush: Callable[[int], None]  # Makes a copy durable before the writer relies on it.
 
-    def find(self, file: Descriptor | None, *, detect_deletion: bool) -> Fate | Contents:
+    def find(self, file: Descriptor | None) -> Fate | Contents:
         """Return what became of the lines, or the contents of an incomplete rotated copy.
 
-        `file` is the file to which they were written. The result can be DELETED only if
-        `detect_deletion` is true.
+        `file` is the file to which they were written.
         """
         has_start, has_all = self._examine(file)
         if has_all and is_current(self.path, file):
             return Fate.IN_PLACE
-        if detect_deletion and was_deleted(self.path, file):
+        if was_deleted(self.path, file):
             return self._search_directory() or Fate.DELETED
         if has_start:
             return Fate.ROTATED if has_all or self.has_complete_copy() else Fate.IN_PLACE
@@ -117,13 +116,17 @@ def is_current(path: str, file: Descriptor | None) -> bool:
     return False
 
 
-def was_deleted(path: str, file: Descriptor | None) -> bool:
-    """Return whether the open file was deleted without a rename, and `path` has no data."""
+def was_unlinked(path: str, file: Descriptor | None) -> bool:
+    """Return whether the open file was deleted or replaced while its name was `path`."""
     if file is None or file.closed or os.fstat(file.fileno()).st_nlink:
         return False
-    deleted = descriptor_path(file.fileno()) == f"{path} (deleted)"
+    return descriptor_path(file.fileno()) == f"{path} (deleted)"
+
+
+def was_deleted(path: str, file: Descriptor | None) -> bool:
+    """Return whether the open file was deleted without a rename, and `path` has no data."""
     successor = stat_first(path)  # The writer checks a file that has data when it opens that file.
-    return deleted and not (successor and successor.st_size)
+    return was_unlinked(path, file) and not (successor and successor.st_size)
 
 
 def was_emptied(path: str, file: Descriptor | None, checkpoint_file: Descriptor) -> bool:

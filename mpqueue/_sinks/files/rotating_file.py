@@ -40,9 +40,9 @@ an older copy. P is then moved back, so that those entries can be written again:
 If another program rotates F, the rotated file is checked for lost entries in the same way (see
 `rotated_copies`). If no rotated file is found, the outcome depends on the state of F:
 
-- F was emptied, or was rotated or restored empty. If entries contain their positions, the caller
-  decides whether to reset P. Otherwise P moves back, so that the lines of F are written again. A
-  line is rewritten in this way only once. If it is erased a second time, it is reported as lost.
+- F was emptied, deleted while open, or rotated or restored empty. If entries contain their
+  positions, the caller decides whether to reset P. Otherwise P moves back, so that the lines of F
+  are written again. A line that is erased a second time is reported as lost instead.
 - F has other data, so it may be a copy from before a rotation. P moves back to its last entry. If
   entries do not contain their positions, the caller finds that entry from the last bytes of F.
 - F is missing or is a new, empty file. P is kept, with a warning unless a rename was observed.
@@ -61,7 +61,7 @@ from typing import Self
 
 from mpqueue import _native
 from mpqueue._sinks.files import line_files, rotated_copies, rotated_names
-from mpqueue._sinks.files.checkpoint import Checkpoint, CheckpointFile
+from mpqueue._sinks.files.checkpoint import Checkpoint, CheckpointFile, describe
 from mpqueue._sinks.files.line_audit import Audit, FileVanished, checksum
 from mpqueue._sinks.files.line_files import TAIL, Head, Position, bytes_before, head_of, read_head
 from mpqueue._sinks.files.rotated_copies import CopySearch, Fate
@@ -88,7 +88,7 @@ class RotatingFile:
         private: bool = False,
         position_of: Callable[[bytes], Position | None] | None = None,
         rewind: Rewind | None = None,
-        locate: Callable[[Position, bytes, bool], Position] | None = None,
+        locate: Callable[[Position, bytes, bool], Position | None] | None = None,
         resume: Callable[[str, Position], Position] | None = None,
         audit: Audit | None = None,
         on_missing: Callable[[bool], bool] | None = None,
@@ -111,9 +111,9 @@ class RotatingFile:
                 entry. It is needed to detect that the file was replaced by an older copy.
             rewind: Replaces `position_of` if entries do not contain their positions. It receives
                 the last position and a description of the change, and returns the new position.
-            locate: Is used with `rewind` if the file was replaced by one with other data, and no
-                rotated copy is found. It receives the last position, the last bytes of the new
-                file, and whether that file predates the checkpoint. It returns the new position.
+            locate: Is used with `rewind` if the file was replaced and no rotated copy is found. It
+                receives the last position, the last bytes of the new file, and whether that file
+                predates the checkpoint. It returns the new position, or None for a new log.
             resume: Receives the UUID and the position in the checkpoint, or "" and (0, 0) if there
                 is none, and returns the position to use. It is called before `rewind`.
             audit: Compares a changed file with the ledger. It requires `on_missing`.
@@ -193,17 +193,16 @@ class RotatingFile:
 
         `position` moves back if the file has lost its last entries, and `position_of` or `rewind`
         was given. Nothing happens if the file's descriptors were closed, or if an interrupted batch
-        is still to be resumed. A missing file is handled only if `on_missing` was given and
-        `was_deleted()` is true.
+        is still to be resumed. A missing file is handled only if `was_deleted()` is true.
 
         Raises:
             OSError: The file is `stale` (ESTALE), and its directory exists.
         """
         if os.path.isdir(os.path.dirname(self.path)):
             self._require_checkpoint()
-        if self._resuming or self._lost:
-            return
-        if os.path.exists(self.path) or (self._on_missing and self.was_deleted()):
+        elif not self._on_missing:
+            return  # logd does not retry after an error, and the directory may be created again.
+        if not (self._resuming or self._lost) and (os.path.exists(self.path) or self.was_deleted()):
             self._follow()
 
     def start_over(self) -> None:
@@ -488,7 +487,7 @@ class RotatingFile:
         undecided, self._undecided = self._undecided, False
         if not self._head.start:
             return  # The file had no lines.
-        match self._copy_search().find(self._file, detect_deletion=bool(self._on_missing)):
+        match self._copy_search().find(self._file):
             case Fate.IN_PLACE:
                 pass  # _adopt() or _check_previous_file() checks whether the last lines remain.
             case Fate.ROTATED:
@@ -496,10 +495,8 @@ class RotatingFile:
             case line_files.Contents() as incomplete_copy:
                 self._move_back_to_copy(incomplete_copy)
                 self._forget_lines()
-            case Fate.DELETED:
-                self._handle_missing_copy(known_loss=True)
-            case Fate.NOT_FOUND:
-                self._handle_missing_copy(known_loss=undecided)
+            case Fate.DELETED | Fate.NOT_FOUND as fate:
+                self._handle_missing_copy(known_loss=undecided or fate is Fate.DELETED)
 
     def _copy_search(self) -> CopySearch:
         def flush(copy: int) -> None:  # logrotate may have left the copy unflushed.
@@ -548,7 +545,10 @@ class RotatingFile:
             if ending and self._locate is not None:  # The file may be an older log.
                 found, saved_ns = descriptors.stat_first(path), self._checkpoints.modified_ns()
                 older = found is not None and line_files.is_backdated(found, saved_ns)
-                self._move_back(self._locate(self._position, ending, older))
+                if (located := self._locate(self._position, ending, older)) is not None:
+                    self._move_back(located)
+                elif not erased and rotated_copies.was_unlinked(path, self._file):
+                    self._rewind_emptied(self._rewind)
         elif erased and not known_loss and self._audit and self._audit.was_copied_empty():
             # copytruncate copied the file before its first entry, so rewrite all its entries.
             self._position = min(self._position, self._start)
@@ -598,8 +598,8 @@ class RotatingFile:
     def _rewind_emptied(self, rewind: Rewind) -> None:
         """Arrange to rewrite an emptied file's lines, except those already rewritten once."""
         self._warn(
-            f"{self.path}: the file was emptied and no readable copy is next to it, so its lines "
-            "count as missing; to prevent this, rotate the file by renaming it"
+            f"{self.path}: the file was emptied or deleted and no readable copy is next to it, so "
+            "its lines count as missing; to prevent this, rotate the file by renaming it"
         )
         last, repeated = self._position, self._start
         self._handle_damage(0, 0, b"", rewind, repeated)
@@ -689,12 +689,14 @@ class RotatingFile:
             self._audit.load(self._checkpoints.file.fileno(), saved)
         queue, position = (saved.queue, (saved.epoch, saved.seq)) if saved else ("", (0, 0))
         if self._choose_position is not None:
+            # Scan the file first, so that a change during the search for the position is detected.
+            saved = saved or describe(self.path, self._queue)
             self._position = self._choose_position(queue, position)
         elif queue == self._queue:
             self._position = position
         if saved is not None:
             self._turn, self._undecided = saved.turn, not saved.inode
-            if queue != self._queue:
+            if saved.queue != self._queue:
                 self._warn(f"{self.path}: the file was written from another queue, {queue}")
             self._head, self._end = Head(saved.head, saved.line), (saved.size, saved.tail)
             self._start, self._saved = (saved.start_epoch, saved.start_seq), saved
@@ -733,8 +735,7 @@ class RotatingFile:
         Set `_resuming` if the bytes after the saved size may belong to such a batch. Return the
         file's path if neither it nor a copy matches the checkpoint.
         """
-        path = line_files.find_inode(self.path, saved.inode)
-        if path is None:
+        if (path := line_files.find_inode(self.path, saved.inode)) is None:
             return None
         # If the file was rotated and made read-only, write the batch again to the new file.
         writable = path == self.path or os.access(path, os.R_OK | os.W_OK, effective_ids=True)

@@ -501,3 +501,45 @@ def test_an_edit_before_the_lines_of_another_program_is_not_a_loss(spool: Path, 
     _write(spool, out, "")
     out.write_text(edited := out.read_text().replace("s", "redacted"))
     assert (_write(spool, out, "3"), out.read_text()) == (exit_codes.OK, edited + "3\n")
+
+
+@pytest.mark.parametrize("later", ["", "3"])
+@pytest.mark.parametrize(
+    ("how", "expected"),
+    [("deleted", "12"), ("recreated", "#12"), ("compressed", ""), ("moved", ""), ("edited", "x2")],
+)
+def test_logd_rewrites_a_log_that_is_deleted_while_it_is_open(
+    spool: Path, out: Path, how: str, expected: str, later: str
+) -> None:
+    def remove() -> None:
+        if len(q) or next(calls):
+            return
+        if how == "compressed":
+            _compress(out)
+        else:
+            (out.rename(spool.parent / "moved") if how == "moved" else out).unlink()
+        if how in ("recreated", "edited"):
+            out.write_text("#\n" if how == "recreated" else "x\n2\n")
+        q.put_many([body.encode() for body in later])
+        q.seal()
+
+    _write(spool, out, "0")
+    out.rename(f"{out}.1")
+    with mpqueue.Queue(spool) as q:
+        q.put_many([b"1", b"2"])
+        file, calls = LogFile(str(out), q.uuid, synced=False), itertools.count()
+        writer = LogWriter(q, file, lambda item: item.value + b"\n")
+        writer.run(heartbeat=remove)
+    out.touch()
+    assert (_text(out), writer.lost, writer.missing) == (expected + later, 0, 0)
+
+
+@pytest.mark.parametrize("size", [0, 4])
+def test_logd_notices_a_truncation_while_it_searches_a_log_without_a_checkpoint(
+    spool: Path, out: Path, monkeypatch: pytest.MonkeyPatch, size: int
+) -> None:
+    find = LogWriter._find
+    _write(spool, out, "0123")
+    os.unlink(f"{out}.mark")
+    monkeypatch.setattr(LogWriter, "_find", lambda *args: os.truncate(out, size) or find(*args))
+    assert (_write(spool, out, "4"), _text(out)) == (exit_codes.OK, "01234")
