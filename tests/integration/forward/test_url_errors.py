@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import socketserver
+import threading
+
 import pytest
 
 from conftest import OpenQueue
@@ -129,3 +132,23 @@ def test_the_value_of_an_unknown_option_is_not_shown(
     text = capfd.readouterr().err
     assert f"unrecognized arguments: {shown}" in text
     assert "secret" not in text
+
+
+def test_a_rediss_url_with_a_plaintext_port_names_the_scheme(
+    open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    # Redis itself answers only if the random bytes of the handshake include a newline.
+    class Plaintext(socketserver.BaseRequestHandler):
+        def handle(self) -> None:
+            if self.request.recv(1 << 16):
+                self.request.sendall(b"-ERR unknown command\r\n")
+
+    (q := open_queue()).put(b"stays")
+    with socketserver.TCPServer(("127.0.0.1", 0), Plaintext) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        try:
+            text = forward_once(f"rediss://127.0.0.1:{server.server_address[1]}", code=74)
+        finally:
+            server.shutdown()
+    assert "rediss for a TLS port and redis for any other" in text
+    assert len(q) == 1

@@ -1,0 +1,51 @@
+"""An interrupted NATS sink closes without hanging or printing a traceback."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+from contextlib import closing
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from mpqueue.forward import Source, open_sink
+
+pytest.importorskip("nats")
+from mpqueue.forward.nats import timeout
+
+
+def test_close_does_not_wait_for_a_thread_that_never_started() -> None:
+    sink: Any = open_sink("nats://127.0.0.1:1")
+    interrupted = mock.patch("threading.Thread.start", side_effect=KeyboardInterrupt)
+    with interrupted, pytest.raises(KeyboardInterrupt):
+        sink.open(Source("0" * 32, "spool", "host", None))
+    hang = AssertionError("no thread runs the event loop")
+    with closing(sink._loop), mock.patch("asyncio.run_coroutine_threadsafe", side_effect=hang):
+        sink.close()
+
+
+@pytest.mark.parametrize("guard", ["unless_stalled", "unless_server_gone"])
+def test_the_error_of_an_abandoned_request_is_not_logged(
+    guard: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def request() -> None:
+        try:
+            started.set()
+            await asyncio.Future()
+        except asyncio.CancelledError:  # The client ignores a cancellation during a flush.
+            raise ConnectionError from None
+
+    async def interrupt() -> None:
+        client = mock.MagicMock(is_closed=False)
+        argument = 3600 if guard == "unless_stalled" else mock.AsyncMock()
+        task = asyncio.create_task(getattr(timeout, guard)(client, request(), argument))
+        await started.wait()
+        task.cancel()
+        await asyncio.wait(asyncio.all_tasks() - {asyncio.current_task()})
+
+    started = asyncio.Event()
+    asyncio.run(interrupt())
+    gc.collect()
+    assert "never retrieved" not in caplog.text
