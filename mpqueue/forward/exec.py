@@ -1,6 +1,6 @@
 """The `exec:COMMAND` sink, which pipes each batch to a shell command as JSON lines.
 
-The command's exit status determines the outcome:
+The command's exit status determines the outcome. A pipeline fails if any of its commands fails.
 
 - 0 confirms the batch. If the command has left part of its input unread, forwarding stops instead.
 - 65 or 100 rejects a record permanently. The batch is halved until that record is isolated.
@@ -17,6 +17,7 @@ continue where it stopped, the sink saves the position of its last write in its 
 
 from __future__ import annotations
 
+import functools
 import os
 import re
 import select
@@ -46,6 +47,12 @@ _FIRST_RUNS = 10
 # secrets. Other users can read a process's command line, but not its environment.
 _VARIABLE = b"_MPQUEUE_COMMAND"
 _SCRIPT = b'eval "unset %b; $%b"' % (_VARIABLE, _VARIABLE)
+_PIPE = re.compile(r"(?<!\|)\|(?!\|)")
+# Older versions of dash lack pipefail. Bash is then used, with dash's echo and no startup files.
+_PIPEFAIL_SHELLS = (
+    ("/bin/sh", "-o", "pipefail"),
+    ("/bin/bash", "--norc", "-p", "-O", "xpg_echo", "-o", "pipefail"),
+)
 
 
 class Command:
@@ -67,6 +74,20 @@ class Command:
         self._reaper: ProcessReaper | None = None
         self._identity = self._runs = 0
         self._has_worked = False
+
+    @functools.cached_property
+    def _shell(self) -> tuple[str, ...]:
+        """The command line of a shell that reports a failure in any part of a pipeline."""
+        if not _PIPE.search(self._command):
+            return ("/bin/sh",)
+        for shell in _PIPEFAIL_SHELLS:
+            probe = [*shell, "-c", "echo supported"]
+            if os.path.exists(shell[0]) and subprocess.run(probe, capture_output=True).stdout:
+                return shell
+        raise SinkRefused(
+            "the command contains '|', but /bin/sh cannot report a failure inside a pipeline; "
+            "install Bash, or run a script that checks the status of each command"
+        )
 
     @property
     def _never_works(self) -> bool:
@@ -124,7 +145,8 @@ class Command:
                 cause = (
                     f"exit status {code}" if code > 0 else _SIGNALS.get(-code, f"signal {-code}")
                 )
-                raise SinkUnavailable(f"the command ended with {cause}")
+                part = " or a part of its pipeline" if "pipefail" in self._shell else ""
+                raise SinkUnavailable(f"the command{part} ended with {cause}")
             if len(batch) == 1:
                 raise RecordRefused(f"exit status {code}")
             batch = batch[: len(batch) // 2]
@@ -137,7 +159,9 @@ class Command:
 
     def _has_syntax_error(self) -> bool:
         script = os.fsencode(self._command)
-        parsed = subprocess.run(["/bin/sh", "-n"], input=script, capture_output=True, check=False)
+        parsed = subprocess.run(
+            [*self._shell, "-n"], input=script, capture_output=True, check=False
+        )
         return parsed.returncode > 0
 
     def _run(self, data: bytes) -> int:
@@ -167,7 +191,7 @@ class Command:
         writable = select.poll()
         writable.register(pipe, select.POLLOUT)
         process = subprocess.Popen(
-            ["/bin/sh", "-c", _SCRIPT],
+            [*self._shell, "-c", _SCRIPT],
             stdin=source,
             env={
                 **os.environb,

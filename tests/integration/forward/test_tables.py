@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -338,6 +339,18 @@ def test_an_old_checkpoint_file_does_not_duplicate_lines(
 def test_check_reports_a_shell_syntax_error(open_queue: OpenQueue) -> None:
     with pytest.raises(SinkRefused, match="syntax error"):
         Forwarder(open_queue(), open_sink("exec:cat 'a")).check()
+
+
+def test_a_failure_inside_a_pipeline_keeps_the_batch_queued(
+    open_queue: OpenQueue, tmp_path: Path
+) -> None:
+    q, repaired, out = open_queue(), tmp_path / "repaired", tmp_path / "out"
+    q.put(b"item")
+    url = f"exec:{{ lines=$(cat); test -e {repaired} && echo $lines; }} | cat >>{out}"
+    with closing(open_sink(url)) as sink:
+        warn = mock.Mock(side_effect=lambda text: "pipeline" in text and repaired.touch())
+        Forwarder(q, sink, retry_timeout=60, on_warning=warn).run(once=True)
+    assert (len(q), len(out.read_text().splitlines())) == (0, 1)
 
 
 def test_a_retry_warning_omits_the_period_of_the_cause(open_queue: OpenQueue) -> None:
