@@ -243,12 +243,10 @@ class QueueListener(logging.handlers.QueueListener):
                     self._retry(output, stopping)
             if not stopping:
                 self._limit_backlogs(busy)
-            elif self._limit:
-                self._make_room_while_stopping()
             self._commit()
             if stopping and not len(self._unsettled) < BACKLOG_RECORDS <= count:
-                # Stop now, with one exception: if the backlog was full and now has room,
-                # continue so that the remaining records are read.
+                # Stop now, with one exception: if the backlog was full and the retries have just
+                # made room in it, continue so that the remaining records are read.
                 return
             # A handler can be slow to fail, so give new records as much time as the retries took.
             now = time.monotonic()
@@ -276,7 +274,6 @@ class QueueListener(logging.handlers.QueueListener):
         still reading new records.
         """
         failed = [x for x in self._outputs() if x.backlog and x.failures >= self._max_attempts]
-        failed = [each for each in failed if each.reported]  # The others are still being tested.
         queue, paused = self._consumer.queue, len(self._unsettled) >= BACKLOG_RECORDS
         if not failed:
             if self._overflowing:
@@ -284,53 +281,24 @@ class QueueListener(logging.handlers.QueueListener):
             self._reported_backlog, self._overflowing = False, []
         elif failed == self._overflowing and not self._watch.root.backlog:
             for output in failed:
-                self._dead_letter_backlog(output, BATCH_RECORDS)
+                self._dead_letter_backlog(output)
         elif not busy and (paused or queue.full() or queue._producer_blocked()):
-            self._report_backlog(failed[0])
-            if self._blocks_working_handler(self._dropped):
-                self._overflowing = failed
+            if not self._reported_backlog:
+                self._reported_backlog = True
+                self._report(
+                    f"{queue.path}: the backlog of the failed handler {failed[0].handler!r} is "
+                    "full. If it blocks other handlers, its log records are dead-lettered until "
+                    f"it recovers; repair that handler, then see `mpqueue dead show {queue.path}`"
+                )
+            if paused or queue._producer_blocked() or queue.stats().items_dropped > self._dropped:
+                newest = islice(reversed(self._unsettled.values()), BATCH_RECORDS)
+                if any(write.reached_destination() for write in newest):
+                    self._overflowing = failed
 
-    def _make_room_while_stopping(self) -> None:
-        """Dead-letter the backlogs that block a working handler, without waiting for a backoff.
-
-        A listener that runs only briefly does all its work while it is stopping. Its producers drop
-        records between its runs, so every drop counts.
-        """
-        for output in self._outputs():
-            self._commit()
-            while output.backlog and self._blocks_working_handler(dropped=0):
-                if output.failures >= self._max_attempts:
-                    self._report_backlog(output)
-                    if not self._watch.root.backlog:
-                        self._dead_letter_backlog(output, len(output.backlog))
-                    break
-                self._retry(output, stopping=True)
-                self._commit()
-
-    def _blocks_working_handler(self, dropped: int) -> bool:
-        """Return whether the backlogs keep new records from a handler that can write them.
-
-        The first `dropped` records that producers have dropped are ignored.
-        """
-        queue = self._consumer.queue
-        dropping = queue.full() and queue.stats().items_dropped > dropped
-        full = len(self._unsettled) >= BACKLOG_RECORDS or dropping or queue._producer_blocked()
-        newest = islice(reversed(self._unsettled.values()), BATCH_RECORDS)
-        return full and any(write.reached_destination() for write in newest)
-
-    def _report_backlog(self, output: Output) -> None:
-        if not self._reported_backlog:
-            self._reported_backlog, path = True, self._consumer.queue.path
-            self._report(
-                f"{path}: the backlog of the failed handler {output.handler!r} is full. If it "
-                "blocks other handlers, its log records are dead-lettered until it recovers; "
-                f"repair that handler, then see `mpqueue dead show {path}`"
-            )
-
-    def _dead_letter_backlog(self, output: Output, limit: int) -> None:
-        """Dead-letter up to `limit` of a backlog's records, as long as there is space for them."""
+    def _dead_letter_backlog(self, output: Output) -> None:
+        """Dead-letter a batch of a handler's backlog, unless the dead-letter queue is full."""
         # Keep the oldest record, because retrying it shows when the handler has recovered.
-        for write in list(islice(output.backlog, 1, limit + 1)):
+        for write in list(islice(output.backlog, 1, BATCH_RECORDS + 1)):
             if write.delivery.item is None or write.delivery.pending > 1:
                 output.finish(write, HandlerOutage())  # _settle() waits for the other handlers.
             elif not self._dead_letter(write.delivery, HandlerOutage()):
@@ -466,12 +434,6 @@ class QueueListener(logging.handlers.QueueListener):
                         continue
                     output.finish(output.backlog.popleft(), error)
                 elif not (exhausted and _resolve(output, error)):
-                    # A backoff for each of many unwritable records would delay all the others.
-                    familiar = type(error) in output.record_errors
-                    if familiar and output.failures < 2 * self._max_attempts:
-                        if stopping or time.monotonic() < deadline:
-                            continue
-                        return
                     if exhausted and not output.reported:
                         self._report_outage(output, error)
                     output.retry_at = time.monotonic() + _pause(output.failures)
@@ -601,7 +563,6 @@ def _resolve(output: Output, error: BaseException) -> bool:
         if files.is_rollover_error(output.errors[0]):
             return False
     output.finish(output.backlog.popleft(), error)
-    output.record_errors.add(type(error))
     return True
 
 

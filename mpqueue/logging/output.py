@@ -134,8 +134,6 @@ class Output:
         # How often the oldest unwritten record has failed on retry, and when to try it next.
         self.failures, self.retry_at = 0, 0.0
         self.reported = False  # The listener has reported the current outage.
-        # The types of the errors that were found to be caused by a record and not by an outage.
-        self.record_errors: set[type[BaseException]] = set()
         # The entries of `handler.buffer` that belong to the writes in `unflushed`.
         self._buffered: list[object] = []
         self._filters_first = getattr(handle, "__func__", None) is logging.Handler.handle

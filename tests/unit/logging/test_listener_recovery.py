@@ -233,69 +233,9 @@ def test_destroy_removes_the_progress(spool: Path) -> None:
     assert not spool.exists()
 
 
-@pytest.mark.parametrize("limit", ["backlog", "capacity"])
-def test_a_full_backlog_does_not_block_a_short_lived_listener(
-    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, limit: str
-) -> None:
-    monkeypatch.setattr(module, "_pause", lambda failures: 3600)
-    if limit == "backlog":
-        monkeypatch.setattr(module, "BACKLOG_RECORDS", 3)
-    q = open_queue(capacity=None if limit == "backlog" else 3)
-    failed, working = Destination(down=True), Destination()
-    working.name = "working"
-    run(q, "12", failed, working)
-    assert len(q.dead) == 0
-    if limit == "backlog":
-        run(q, "3456789", failed, working)
-    else:
-        run(q, "3", failed, working)
-        assert q.put(b"dropped", timeout=0, on_full="drop") is None
-        for messages in "", "45", "67", "89":
-            run(q, messages, failed, working)
-            assert len(q) == 1
-    assert working.messages == list("123456789")
-    failed.down = False
-    run(q, "", failed, working)
-    assert sorted(failed.messages + [decode(x.body).msg for x in q.dead]) == working.messages
-
-
-@pytest.mark.parametrize("rejects_test_message", [False, True])
-def test_only_the_first_of_many_unwritable_records_causes_a_backoff(
-    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, rejects_test_message: bool
-) -> None:
-    def emit(record: logging.LogRecord) -> None:
-        if rejects_test_message or len(record.msg) == 1:
-            numbers.append(int(record.msg))
-
-    q, handler, numbers, pauses = open_queue(), logging.Handler(), [], []
-    monkeypatch.setattr(module, "_pause", lambda failures: pauses.append(len(numbers)) or 0)
-    monkeypatch.setattr(module, "BATCH_S", 3600)
-    handler.emit = emit
-    put(q, "x1x2x3x4")
-    with QueueListener(q, handler):
-        assert q.join(30)
-    assert (numbers, len(q.dead), set(pauses)) == ([1, 2, 3, 4], 4, {0})
-
-
-def test_an_outage_that_resembles_an_unwritable_record_causes_no_dead_letter(
+def test_a_full_backlog_pauses_reading(
     open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    q, handler, outage = open_queue(), logging.Handler(), threading.Event()
-    monkeypatch.setattr(module, "_pause", lambda failures: outage.clear() or 0)
-    handler.emit = lambda record: int("x" if outage.is_set() else record.msg)
-    put(q, "x1")
-    with QueueListener(q, handler):
-        assert q.join(30)
-        outage.set()
-        put(q, "234")
-        assert q.join(30)
-    assert len(q.dead) == 1
-
-
-def test_a_full_backlog_pauses_reading_if_it_cannot_be_dead_lettered(
-    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(QueueListener, "_dead_letter", lambda *_: False)
     monkeypatch.setattr(module, "BACKLOG_RECORDS", 2)
     q, failed, working = open_queue(), Destination(down=True), Destination()
     working.name = "working"
