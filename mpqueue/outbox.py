@@ -473,6 +473,7 @@ class Relay:
         self._put: set[tuple[int, str]] = set()  # The id and key of rows put but not yet deleted.
         self._incomplete: dict[str, float] = {}  # When each table was found to lack a trigger.
         self._locked_rows = 0  # The number of rows that the last step found locked.
+        self._skips_locks = True  # The last step before a stop waits for locked rows instead.
         self._next_check = 0.0
         self._warned_full = False
         self._blocked: Full | LockTimeout | None = None  # The error that ended the last step.
@@ -621,7 +622,7 @@ class Relay:
             return 0
         self._queue.flush()
         with self._database.transaction():
-            unlocked = self._lock_rows(ids)
+            unlocked = self._lock_rows(ids) if self._skips_locks else ids
             self._locked_rows = len(ids - unlocked)
             changed = unlocked or ids  # Wait for locked rows only if there is no other work.
             done = [row for row in done if row[0] in changed]
@@ -723,7 +724,7 @@ class Relay:
                     log.warn("outbox %s: waiting for another transaction: %s", self._table, failure)
                 done, finished, self._blocked = 0, False, None
             if stop() or finished:
-                self._finish_before_stopping(lock_timeout)
+                self._finish_before_stopping(min(lock_timeout, _LOCK_WAIT_MAX_S))
                 return
             if done or (error := self._blocked) is None:
                 stall = Stall(self._queue, stall_timeout)
@@ -752,14 +753,16 @@ class Relay:
 
     def _finish_before_stopping(self, seconds: float) -> None:
         """Try to delete the rows that were put, because the next relay would put them again."""
+        self._skips_locks = False
         try:
             if self._put:
-                seconds = min(seconds, self._lock_wait(seconds))
                 with _database.limiting_lock_waits(self._database, seconds):
                     self.step(0)
         except Exception as failure:
             if not _database.is_locked(failure):
                 raise
+        finally:
+            self._skips_locks = True
 
     def pending(self) -> int:
         """Return the number of rows waiting to be relayed, excluding refused rows."""

@@ -39,16 +39,18 @@ def retry(
             _writers[ticket] = write_lock
         cursor.execute("PRAGMA busy_timeout = 0").fetchall()
         while time.monotonic() < deadline:
-            waiting = (each for each, path in _writers.copy().items() if path == write_lock)
+            waiting = [each for each, path in _writers.copy().items() if path == write_lock]
+            ahead = waiting.index(ticket) if ticket in waiting else 0
             try:
-                if next(waiting, ticket) is ticket:
+                if not ahead:
                     return call()
             except sqlite3.OperationalError as error:
                 # SQLITE_BUSY_SNAPSHOT is not retried, because waiting cannot resolve it.
                 code = getattr(error, "sqlite_errorcode", 0)
                 if code not in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_BUSY_RECOVERY):
                     raise
-            time.sleep(_POLL_S)
+            # Calls far back in line poll less often, so that they do not slow down the writer.
+            time.sleep(_POLL_S * max(1, ahead))
         return call()
     finally:
         _writers.pop(ticket, None)

@@ -145,6 +145,7 @@ def test_locked_rows_do_not_block_later_rows(
     locked: int,
     refused: int,
 ) -> None:
+    monkeypatch.setattr("mpqueue.outbox._LOCK_WAIT_MAX_S", 0.01)
     monkeypatch.setattr("mpqueue.outbox._LOCK_WAIT_S", 0.001)
     if pooled:
         monkeypatch.setattr("psycopg.ConnectionInfo.backend_pid", 0)
@@ -162,6 +163,28 @@ def test_locked_rows_do_not_block_later_rows(
         relay.run(until_empty=True)
     with q.consumer() as consumer:
         assert [int(i.body) for i in consumer.drain(ack="on_read")] == list(range(refused, 9))
+
+
+def test_a_stopping_relay_waits_for_the_locked_rows_that_it_has_put(
+    postgres: Backend, open_queue: OpenQueue
+) -> None:
+    def unlock() -> None:
+        while not stopped.wait(0.001) and not postgres.count("pg_locks WHERE NOT granted"):
+            pass
+        writer.commit()
+
+    box, q, stopped = Outbox(writer := postgres.connect()), open_queue(), threading.Event()
+    for _ in range(9):
+        box.add(b"row")
+    writer.commit()
+    with Relay(postgres.connect(), q, batch=2) as relay, ThreadPoolExecutor(1) as threads:
+        writer.execute("SELECT FROM mpqueue_outbox WHERE id = 1 FOR UPDATE")
+        threads.submit(unlock)
+        try:
+            relay.run(stop=lambda: True)
+        finally:
+            stopped.set()
+        assert len(q) + relay.pending() == 9
 
 
 def test_a_relay_works_without_the_update_privilege(
