@@ -337,6 +337,8 @@ class Scheduler(Supervisor):
             if worker.lingering and not worker.has_subprocesses():
                 self._remove(worker)
             elif kill or time.monotonic() >= worker.quit_by:
+                if worker.exit_failure is not None:  # The worker itself has finished its output.
+                    worker.lingering = worker.has_subprocesses()
                 self._remove(worker, _SLOW_SUBPROCESSES if worker.lingering else _SLOW_EXIT)
 
     def _start_failed(self, code: int, cause: str) -> None:

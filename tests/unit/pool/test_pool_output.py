@@ -131,6 +131,11 @@ def test_exit_functions_and_subprocesses_get_the_grace_period(
     assert sorted((tmp_path / "out").read_text().split()) == ["0", "1"]
 
 
+def leave_a_subprocess_and_exit_slowly(_: bytes) -> None:
+    kept.append(subprocess.Popen(["sleep", "60"]))
+    os._exit = lambda code: time.sleep(60)  # The worker has reported a clean exit by then.
+
+
 def fail_at_exit() -> None:
     threading.main_thread().join()
     raise KeyError
@@ -142,6 +147,7 @@ def fail_at_exit() -> None:
     ("handler", "grace", "message"),
     [
         (lambda _: kept.append(subprocess.Popen(["sleep", "60"])), 0.3, "killed"),
+        (leave_a_subprocess_and_exit_slowly, 1, "killed"),
         (lambda _: atexit.register(time.sleep, 60), 0.05, "did not exit in time"),
         (lambda _: atexit.register(int, "x"), None, "raised ValueError"),
         (lambda _: atexit.register(os._exit, 3), None, "exit status 3"),
