@@ -58,6 +58,7 @@ def _shell(home: Path, script: str) -> str:
 
 
 @pytest.mark.exhaustive
+@pytest.mark.timeout(600)  # The examples start many interpreters.
 def test_shell_examples_work(home: Path) -> None:
     pipe, worker, loop, filtered, piped, orders, batches = _blocks("sh")
     assert _shell(home, pipe).split() == ["one", "two", "three"]

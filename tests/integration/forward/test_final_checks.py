@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import os
 import re
@@ -37,16 +38,17 @@ __all__ = ["forward_once"]  # a fixture
 
 
 def after_the_first_batch(action: Callable[[], object], *, terminate: bool = False) -> Any:
-    """Return a patch that calls `action` at the command's second heartbeat."""
+    """Return a patch that calls `action` at the command's first heartbeat after a batch."""
+    pending, heartbeats = [action], itertools.count(1)
 
-    def alive(*_: object) -> None:
-        if patched.call_count == 2:
-            action()
+    def alive(_: Notifier, status: str = "") -> None:
+        # A slow connection causes extra heartbeats before the batch. logd passes no status.
+        if next(heartbeats) > 1 and status != "0 sent" and pending:
+            pending.pop()()
             if terminate:
                 raise Terminated
 
-    patched = mock.Mock(side_effect=alive)
-    return mock.patch.object(Notifier, "alive", patched)
+    return mock.patch.object(Notifier, "alive", alive)
 
 
 def test_once_resends_what_the_sink_lost_after_the_last_batch(open_queue: OpenQueue) -> None:

@@ -41,6 +41,13 @@ def _put(q: mpqueue.Queue, rng: random.Random) -> None:
 
 
 def _records(c: mpqueue.Consumer, count: int) -> bytes | None:
+    # reserve_array() nacks an item of another length. After a second failure, the order of delivery
+    # would depend on the clock, so leave the items that have already failed to the other calls.
+    try:
+        if (first := c.peek()) is not None and first.attempts:
+            return None
+    except mpqueue.Corrupt:
+        return None
     try:
         with c.reserve_array(count, "V16", timeout=0) as records:
             return bytes(records.array.tobytes())
