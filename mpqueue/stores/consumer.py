@@ -260,7 +260,8 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
     def _is_moved_back(self, seq: int, count: int, due_ns: int) -> bool:
         """Return whether a ready item that an earlier consumer left must let others go first."""
         queue = self.queue
-        if not (count or seq in queue._postponements) or not attempts.may_reorder(queue):
+        postponed = count == 0 and seq in queue._postponements
+        if not (count >= 2 or postponed) or not attempts.may_reorder(queue):
             return False
         if not due_ns:  # With max_attempts, an item that keeps failing becomes a dead letter.
             return count >= 2 and queue.max_attempts is None

@@ -16,12 +16,12 @@ struct mpq_scan_result {
     mpq_status status; /* why the scan stopped */
 };
 
-/* Returns true if the item may have been released with a delay: its mark has a due time. A delayed
- * put stores its due time in the extension instead. After one failure, a postponement cannot be
- * told from a delayed nack, so both count. Items that have failed twice follow other rules. */
+/* Returns true if the item was released with a delay, as opposed to being put or nacked with one.
+ * Only a release leaves a mark that has a due time but no attempts. If the item has any attempts, a
+ * release cannot be told from a nack, and the result is false. */
 static inline bool mpq_is_postponed(const struct mpq_scan_result *frame)
 {
-    return frame->marked && frame->attempts < 2 &&
+    return frame->marked && frame->attempts == 0 &&
            mpq_mark_decode(frame->frame.header.state).due != 0;
 }
 

@@ -41,10 +41,11 @@ static void check_delivery(struct store *store, enum side side, const struct mpq
         failed("delivered an item that was never put", id, item->seq);
     if (seen->item[id])
         failed("an item was delivered twice", id, item->seq);
-    if (item->seq <= *last)
-        failed("out of order", item->seq, *last);
     seen->item[id] = true;
-    *last = item->seq;
+    if (item->seq > *last)
+        *last = item->seq;
+    else if (item->attempts <= 2) /* An item that has failed twice may be overtaken. */
+        failed("out of order", item->seq, *last);
     if (is_new(store, side, id)) {
         if (item->seq <= contents->last_seq || item->ext_length == 0 ||
             item->origin_seq != store->sides[QUEUE].items[id].seq)

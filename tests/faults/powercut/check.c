@@ -188,7 +188,7 @@ static void drain(struct check *check, struct mpq_queue *queue, struct mpq_consu
     uint64_t last = 0;
     while (next(check, queue, consumer, &item)) {
         const uint32_t id = receive(check, &item, seen, dead);
-        if (!is_in_order(&item, &last))
+        if (!check->ledger->items[id].postponed && !is_in_order(&item, &last))
             fail(check, "seq %llu delivered after %llu", (unsigned long long)item.seq,
                  (unsigned long long)last);
         check->verdict->delivered++;

@@ -53,6 +53,7 @@ struct item {
     _Atomic uint64_t ack_seq; /* the seq to which ack_durable refers */
     _Atomic uint64_t seq; /* sequence number, or 0 if the put has not returned */
     _Atomic bool dead_lettered; /* set before an explicit move, which releases the key */
+    _Atomic bool postponed; /* set before a release with a delay, which can change the order */
     uint32_t first, count; /* first item and size of the batch that contains this item */
 };
 

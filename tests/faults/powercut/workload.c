@@ -296,6 +296,8 @@ static void reject(struct worker *worker, const struct mpq_item *item, uint32_t 
         else if (uses(worker, RETRIES) && below(worker, 2) == 0)
             delay = below(worker, 30) * MS;
         const bool postponed = delay != 0 && below(worker, 3) == 0;
+        if (postponed)
+            atomic_store(&worker->ledger->items[id].postponed, true);
         status =
             mpq_nack_delayed(worker->consumer, item->seq, item->token, !postponed, delay, &error);
         atomic_fetch_add(&worker->ledger->retried, status == MPQ_OK && delay != 0);

@@ -176,14 +176,9 @@ def test_items_that_are_always_postponed_do_not_starve_newer_items(open_one: Ope
     assert order == [1, 1, 2, 2, 3, 1, 2]
 
 
-@pytest.mark.parametrize("failures", [0, 1])
-def test_a_postponed_item_does_not_starve_short_lived_consumers(
-    open_one: Open, failures: int
-) -> None:
+def test_a_postponed_item_does_not_starve_short_lived_consumers(open_one: Open) -> None:
     put(open_one(), 2)
     with open_one().consumer() as consumer:
-        for _ in range(failures):
-            consumer.reserve().nack()
         consumer.reserve().release(1e-6)
     q = open_one()
     wait_until_due(q)
