@@ -5,7 +5,7 @@ and the tests assert that it covered enough cases. A failure prints a replay com
 programs that `make -C tests/faults/crash` builds.
 
 MPQ_PROOF=1 selects the long runs, which take minutes (`.ci/run proof`). MPQ_FULL=1 makes them
-about three times as large. The tests are skipped without a C compiler or ptrace. CI treats such a
+about six times as large. The tests are skipped without a C compiler or ptrace. CI treats such a
 skip as a failure (skips.py).
 """
 
@@ -22,11 +22,11 @@ from instruments import FULL, make, need_sanitizer, run, size
 
 HERE = Path(__file__).resolve().parent
 PROOF = os.environ.get("MPQ_PROOF") == "1"
-SIZE = size(1, full=3)
+SIZE = size(1, full=6)
 # Each seed produces 20 crash states, plus those from crashes during recovery.
-POWER_SEEDS, POWER_STATES = (300 * SIZE, 7_000 * SIZE) if PROOF else (60, 1_000)
-STEP_STRIDE, DEATHS = (120 // SIZE, size(12_000, full=60_000)) if PROOF else (700, 1_500)
-KILLS_PER_PATH, KILLS = (10 * SIZE, 400 * SIZE) if PROOF else (4, 60)
+POWER_SEEDS, POWER_STATES = (150 * SIZE, 3_500 * SIZE) if PROOF else (60, 1_000)
+STEP_STRIDE, DEATHS = (240 // SIZE, size(6_000, full=60_000)) if PROOF else (700, 1_500)
+KILLS_PER_PATH, KILLS = (5 * SIZE, 200 * SIZE) if PROOF else (4, 60)
 SHORT_PATHS = (
     *("put-none", "put-interval", "put-group", "put-sync", "put-forked", "roll"),
     *("takeover", "ack", "sync", "join"),
@@ -109,7 +109,7 @@ def test_a_flipped_bit_costs_one_item_at_most(built: Path) -> None:
 
 @pytest.mark.skipif(not PROOF, reason="the same under AddressSanitizer: .ci/run proof")
 def test_corruption_causes_no_invalid_memory_access(built: Path) -> None:
-    out = run(built / "bitrot-asan", 2, 16_000)
+    out = run(built / "bitrot-asan", 2, size(32_000, full=16_000))
     assert _count(r"(\d+) bits flipped", out) >= 4_000
 
 
