@@ -12,14 +12,13 @@ from contextlib import suppress
 from itertools import chain, islice, takewhile
 from typing import Any, Generic, NoReturn, cast
 
-import xxhash
 from typing_extensions import TypeVar
 
 from mpqueue._checks import blame
 from mpqueue._checks.interrupts import defer_signals
 from mpqueue._core.iteration import IterationMixin, ack_on_read
 from mpqueue._core.stdlib_compat import check_timeout
-from mpqueue._native import is_shutdown
+from mpqueue._native import is_shutdown, xxh64
 from mpqueue.exceptions import NoSpace, Sealed
 from mpqueue.stores import attempts
 from mpqueue.stores import entry as entries
@@ -215,7 +214,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         if attempts.exhausted(queue, count) or not attempts.may_reorder(queue):
             return False
         choices = len(self._returned) + 2 if previous.attempts > attempts.SEPARATE_FROM else 2
-        return xxhash.xxh64_intdigest(struct.pack("<3Q", seq, count, self._read_seq)) % choices == 0
+        return xxh64(struct.pack("<3Q", seq, count, self._read_seq)) % choices == 0
 
     def _read(
         self,
