@@ -71,6 +71,10 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         self, first: int, end: int, /
     ) -> tuple[StoreItem[T] | None, int, bool, bool]:
         with self._reserve_lock:
+            if first == 0:
+                with self._lock:
+                    self._check()
+                    self._returned.begin_pass(self._read_seq)
             item = self._next(deliver=True, seqs=range(first, end))
             with self._lock:
                 more = bool(self._returned) or self._read_seq < end
@@ -200,6 +204,9 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                             self._return(seq)
                     raise
                 if item is not None:
+                    if seqs is not None and seq >= unread:
+                        with self._lock:
+                            self._returned.note_unread_delivery()
                     return item
 
     def _ends_batch(self, previous: StoreItem[T], seq: int) -> bool:

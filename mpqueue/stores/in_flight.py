@@ -53,7 +53,7 @@ class InFlight(Generic[T]):
         self._read_seq = queue._oldest  # The lowest sequence number that has not been read yet.
         self._raised_blocks = 0  # The number of `with item:` blocks that ended with an exception.
         self._reported_reentry = False  # See StoreItem._report_reentry().
-        self._returned = ReadyItems()
+        self._returned = ReadyItems(queue._retry_turn)
         self._oldest_unread: tuple[int, int] | None = None  # See StoreConsumer._find_unread().
         self._inherited_turn = queue._retry_turn  # See StoreConsumer._inherit().
         self._round_left = 0  # See _count_postponement().

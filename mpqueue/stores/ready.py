@@ -21,6 +21,9 @@ I2  If the consumer crashed during an item's second or later attempt, all unread
 I3  Repeated failures do not starve each other. Retries are delivered in the order in which they
     became due. Inherited items that have no due time, as after a crash, form a second group, in
     which those with fewer attempts go first. Each consumer chooses at random which group is first.
+I4  A pass (one call of drain()) delivers repeated failures last. If passes end early, the repeated
+    failures become overdue once OTHERS_PER_FAILURE items have overtaken them. The next pass then
+    delivers them before any unread item.
 
 Two more kinds of items let others go first: those that the application keeps releasing, and
 "deferred" items, which may have crashed the consumer and await their retry (see isolation.py).
@@ -53,7 +56,7 @@ class ReadyItems:
     - Deferred items, which may have caused a crash and are waiting for their turn.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, inherited_turn: int) -> None:
         self._sorted: list[tuple[int, int]] = []
         # The entries before this index were removed. They are deleted in bulk, because deleting
         # them one by one would shift the whole list for each delivery.
@@ -64,6 +67,10 @@ class ReadyItems:
         self._next_retry_rank = _FIRST_RETRY_RANK
         # drain() skips the retries that become due while it runs. Their ranks start at this value.
         self._pass_end = 0
+        # If the first unread item of the current pass has at least this sequence number, repeated
+        # failures are overdue and go first. If this is 0, they go last (I4).
+        self._pass_turn = 0
+        self._next_pass_turn = inherited_turn
         # Unread items below this sequence number go before items that have failed repeatedly (I1).
         self._others_end = 0
         self._undelayed_first = os.urandom(1)[0] < 128  # The application may have seeded `random`.
@@ -169,21 +176,31 @@ class ReadyItems:
             return seq
         return self._take(self._head)
 
+    def begin_pass(self, read_seq: int) -> None:
+        """Prepare for a call of drain(). `read_seq` is the lowest unread sequence number."""
+        self._pass_end = self._next_retry_rank
+        self._pass_turn = self._next_pass_turn
+        if not self._next_pass_turn and self._find((1, 0)) < len(self._sorted):
+            self._next_pass_turn = read_seq + OTHERS_PER_FAILURE
+
+    def note_unread_delivery(self) -> None:
+        """Record that an unread item was delivered. Retries now wait for the end of the pass."""
+        self._pass_turn = 0
+
     def pop_in_pass(self, read: Callable[[int], int | None], seqs: range) -> int | None:
         """Remove and return the next sequence number that drain() should deliver, or None.
 
         `seqs` is the range of sequence numbers that the pass has not visited yet. Items that were
-        moved back in the delivery order come at the end of the pass. A repeated failure that became
-        ready during the pass is left in the queue, as are deferred items.
+        moved back in the delivery order come last unless they are overdue (I4). A repeated failure
+        that became ready during the pass is left in the queue, as are deferred items.
         """
-        if seqs.start == 0:
-            self._pass_end = self._next_retry_rank
         index = self._find((0, seqs.start))
         if index < len(self._sorted) and self._sorted[index] < (0, seqs.stop):
             return self._take(index)
-        if (seq := read(seqs.stop)) is not None:
+        if (seq := read(min(self._pass_turn or seqs.stop, seqs.stop))) is not None:
             return seq
+        self._next_pass_turn = 0
         index = self._find((1, 0))
         if index < len(self._sorted) and self._sorted[index][0] < self._pass_end:
             return self._take(index)
-        return None
+        return read(seqs.stop)

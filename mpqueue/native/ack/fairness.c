@@ -40,7 +40,11 @@
  *     or delayed.
  * I5. A bad item cannot make the same batch fail forever. A batch of items that were moved back
  *     ends at a position that varies from one attempt to the next.
- * I6. These rules reorder no items after mpq_keep_order(), or if the queue has no backoff. */
+ * I6. These rules reorder no items after mpq_keep_order(), or if the queue has no backoff.
+ * I7. A pass (one call of drain()) delivers the items that were moved back last, so that a program
+ *     that stops at its first error still finishes the others. If passes end early, those items
+ *     become overdue once OTHERS_PER_FAILURE items have overtaken them. The next pass then delivers
+ *     them before any unread item. */
 #include "ack/fairness.h"
 
 #include "base/checksum.h"
@@ -90,9 +94,20 @@ void mpq_fairness_open(struct mpq_consumer *consumer)
 {
     const struct mpq_control *control = consumer->queue->control;
     consumer->fairness.inherited_turn_seq = mpq_load(control->retry_turn_seq);
+    consumer->fairness.next_pass_turn_seq = consumer->fairness.inherited_turn_seq;
     /* Strict alternation would fail for a program that opens two consumers in each run. */
     const uint64_t state[] = {mpq_load(control->consumer_opens), control->epoch, 0};
     consumer->fairness.undelayed_first = mpq_xxh64_24(state, 0) & 1;
+}
+
+void mpq_fairness_begin_pass(struct mpq_consumer *consumer)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    struct mpq_fairness *fairness = &consumer->fairness;
+    fairness->pass_end = MPQ_RANK_RETRY | fairness->retries;
+    fairness->pass_turn_seq = fairness->next_pass_turn_seq;
+    if (fairness->next_pass_turn_seq == 0 && mpq_ready_from(consumer, MPQ_RANK_INHERITED) != NULL)
+        fairness->next_pass_turn_seq = consumer->read_seq + OTHERS_PER_FAILURE;
 }
 
 /* Returns the seq below which unread items go before an item that an earlier consumer left. */

@@ -23,6 +23,9 @@
 /* Called when a consumer opens, before it loads any item. */
 void mpq_fairness_open(struct mpq_consumer *consumer);
 
+/* Called when a drain() begins (see I7 in fairness.c). */
+void mpq_fairness_begin_pass(struct mpq_consumer *consumer);
+
 /* Called for each redelivery. The retry of a repeated failure ends its wait for other items. */
 static inline void mpq_fairness_note_redelivery(struct mpq_consumer *consumer, uint32_t attempt)
 {

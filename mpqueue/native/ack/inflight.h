@@ -90,6 +90,10 @@ struct mpq_fairness { /* see fairness.c */
     /* The rank of the first retry to become ready after the latest drain() began. drain() delivers
      * only lower ranks, so it skips the retries that become ready while it runs. */
     uint64_t pass_end;
+    /* If the first unread item of the current drain() has at least this seq, the waiting retries
+     * are overdue and go first. If this is 0, they go last. */
+    uint64_t pass_turn_seq;
+    uint64_t next_pass_turn_seq; /* the value of pass_turn_seq for the next drain() */
     /* The latest batch has an item that has failed at least MPQ_SEPARATE_ATTEMPTS times. */
     bool batch_has_retry;
 };

@@ -89,9 +89,23 @@ static bool is_incomplete(const struct mpq_consumer *consumer, const struct mpq_
     return consumer->read_seq < range->end && (consumer->blocked_on_claim || unflushed);
 }
 
+/* Returns the first item that was moved back before the current pass began, or NULL. Also records
+ * that the pass has reached those items, so that the next pass does not treat them as overdue. */
+static struct mpq_entry *first_retry_in_pass(struct mpq_consumer *consumer)
+{
+    struct mpq_entry *entry;
+    do
+        entry = mpq_ready_from(consumer, MPQ_RANK_INHERITED);
+    while (entry != NULL && mpq_separate(consumer, entry));
+    consumer->fairness.next_pass_turn_seq = 0;
+    if (entry == NULL || mpq_heap_rank(&consumer->ready, entry) >= consumer->fairness.pass_end)
+        return NULL;
+    return entry;
+}
+
 /* Finds the next ready item in a range of seqs, and sets range->next to the value at which the next
  * call continues. Items that were moved back, such as repeated failures and suspects that are
- * waiting for their turn, come last (see ack/fairness.h). */
+ * waiting for their turn, normally come last (see I7 in ack/fairness.c). */
 static mpq_status next_in_range(struct mpq_consumer *consumer, struct mpq_range *range,
                                 struct mpq_scan_result *out, struct mpq_error *error)
 {
@@ -99,7 +113,7 @@ static mpq_status next_in_range(struct mpq_consumer *consumer, struct mpq_range 
     if (status != MPQ_OK)
         return status;
     if (range->first == 0)
-        consumer->fairness.pass_end = MPQ_RANK_RETRY | consumer->fairness.retries;
+        mpq_fairness_begin_pass(consumer);
     struct mpq_entry *entry = mpq_ready_from(consumer, range->first);
     if (entry != NULL && mpq_heap_rank(&consumer->ready, entry) < range->end) {
         range->next = mpq_heap_rank(&consumer->ready, entry) + 1;
@@ -107,17 +121,20 @@ static mpq_status next_in_range(struct mpq_consumer *consumer, struct mpq_range 
     }
     status = mpq_scan_next(consumer, out, error);
     if (status == MPQ_OK && out->frame.header.seq < range->end) {
-        range->next = out->frame.header.seq + 1;
+        const uint64_t seq = out->frame.header.seq, turn = consumer->fairness.pass_turn_seq;
+        if (turn != 0 && seq >= turn && (entry = first_retry_in_pass(consumer)) != NULL) {
+            range->next = seq;
+            return read_ready(consumer, entry, out, error);
+        }
+        consumer->fairness.pass_turn_seq = 0;
+        range->next = seq + 1;
         return MPQ_OK;
     }
     if (status != MPQ_OK && status != MPQ_EMPTY)
         return status;
     if (is_incomplete(consumer, range))
         return MPQ_EMPTY;
-    do
-        entry = mpq_ready_from(consumer, MPQ_RANK_INHERITED);
-    while (entry != NULL && mpq_separate(consumer, entry));
-    if (entry == NULL || mpq_heap_rank(&consumer->ready, entry) >= consumer->fairness.pass_end)
+    if ((entry = first_retry_in_pass(consumer)) == NULL)
         entry = mpq_ready_from(consumer, MPQ_RANK_DEFERRED);
     if (entry == NULL || mpq_isolation_withholds(consumer, entry))
         return MPQ_EMPTY;
@@ -333,7 +350,7 @@ static mpq_status reserve_guarded(struct mpq_consumer *consumer, struct mpq_rang
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     bool slow = false;
     if (MPQ_UNLIKELY(range != NULL)) {
-        slow = consumer->read_seq >= range->end || mpq_copies_unread(consumer);
+        slow = range->first == 0 || consumer->read_seq >= range->end || mpq_copies_unread(consumer);
         range->next = consumer->read_seq + 1;
     }
     if (MPQ_UNLIKELY(slow || !mpq_reserve_fast_one(consumer, buffer, item)))

@@ -1,5 +1,6 @@
 """Contract tests for retries and dead letters, which run against Queue and every store."""
 
+import itertools
 import time
 from typing import Any
 
@@ -229,3 +230,62 @@ def test_short_lived_consumers_retry_a_repeated_failure_once_per_1000_items(open
                 consumer.ack_many([first, *consumer.reserve_many(499)])
                 acked += 500
     assert acked_before_attempt == [0, 0, 1000, 2000]
+
+
+def fail_twice(q: Any) -> None:
+    q.put(b"retry")
+    with q.consumer() as consumer:
+        for _ in range(2):
+            consumer.reserve().nack(0)
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("restart", [True, False])
+def test_passes_that_end_early_reach_a_repeated_failure(open_one: Open, restart: bool) -> None:
+    fail_twice(q := open_one())
+    put(q, 2000)
+    consumer, bodies = q.consumer(), []
+    while b"retry" not in bodies:
+        if restart:
+            consumer.close()
+            consumer = open_one().consumer()
+        items = list(itertools.islice(consumer.drain(), 300))
+        bodies += [item.body for item in items]
+        consumer.ack_many(items)
+    consumer.close()
+    assert 1000 <= bodies.index(b"retry") <= 1500
+    bodies.remove(b"retry")
+    assert bodies == [b"%d" % n for n in range(len(bodies))]
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("how", ["release", "nack"])
+def test_a_pass_delivers_an_overdue_retry_first_and_only_once(open_one: Open, how: str) -> None:
+    fail_twice(q := open_one())
+    put(q, 1003)
+    with q.consumer() as consumer:
+        consumer.ack_many(list(itertools.islice(consumer.drain(), 1001)))
+    bodies = []
+    with open_one().consumer() as consumer:
+        for item in consumer.drain():
+            bodies.append(item.body)
+            getattr(item, how)(0)
+    assert bodies == [b"retry", b"1001", b"1002"]
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("restart", [True, False])
+def test_complete_passes_deliver_a_repeated_failure_last(open_one: Open, restart: bool) -> None:
+    """Otherwise, a program that ends at its first error would never finish a large backlog."""
+    fail_twice(q := open_one())
+    consumer = q.consumer()
+    for count in 1, 1100, 1:
+        put(consumer.queue, count)
+        if restart:
+            consumer.close()
+            consumer = open_one().consumer()
+        *others, last = consumer.drain()
+        assert (len(others), last.body) == (count, b"retry")
+        consumer.ack_many(others)
+        last.nack(0)
+    consumer.close()
