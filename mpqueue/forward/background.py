@@ -33,8 +33,9 @@ class Peers(Generic[P, T]):
     ) -> dict[P, T | Exception]:
         """Return the result or exception of each server that answers, in the order of `peers`.
 
-        Only probes that this call starts are used, because a server's role can change at any time.
-        If `required` is given, keep waiting until it accepts a result or every probe has ended.
+        Answers to the probes of earlier calls are ignored, because a server's role can change at
+        any time. If `required` is given, keep waiting until that function returns true for a result
+        or every probe has ended.
         """
         limits = {peer: self._wait_limit(peer) for peer in peers}
         # Skip a server whose previous probe is overdue and still running. The `while` loop probes

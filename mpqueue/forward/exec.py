@@ -11,8 +11,8 @@ The command's exit status determines the outcome. A pipeline fails if any of its
 An interrupted command cannot report its progress, so forwarding resumes from the offset stored in
 the queue. A batch may therefore be repeated. A repeated record has the same `id` as before.
 
-The stored offset does not move back when acked records are resent. To let an interrupted resend
-continue where it stopped, the sink saves the position of its last write in its receipt.
+The offset in the queue does not move back when acked records are resent, so it cannot show how far
+a resend has come. The sink saves that progress separately, in `Command.receipt`.
 """
 
 from __future__ import annotations
@@ -48,7 +48,8 @@ _FIRST_RUNS = 10
 _VARIABLE = b"_MPQUEUE_COMMAND"
 _SCRIPT = b'eval "unset %b; $%b"' % (_VARIABLE, _VARIABLE)
 _PIPE = re.compile(r"(?<!\|)\|(?!\|)")
-# Older versions of dash lack pipefail. Bash is then used, with dash's echo and no startup files.
+# Older versions of dash lack pipefail, so Bash is the fallback. Its options make it skip startup
+# files and make `echo` interpret backslashes, as dash does.
 _PIPEFAIL_SHELLS = (
     ("/bin/sh", "-o", "pipefail"),
     ("/bin/bash", "--norc", "-p", "-O", "xpg_echo", "-o", "pipefail"),
@@ -199,9 +200,9 @@ class Command:
                 _VARIABLE: os.fsencode(self._command),
             },
             process_group=0,
-            # If this process dies, the reaper's pipe closes and the reaper kills every process
+            # If this process dies, the reaper process sees its pipe close, and kills every process
             # whose environment has the run ID. The child has that environment only after exec().
-            # Let it inherit the pipe until then, so that the reaper does not search too early.
+            # Let the child keep the pipe open until then, so that the reaper cannot overlook it.
             close_fds=False,
         )
         try:

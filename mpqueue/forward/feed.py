@@ -101,7 +101,8 @@ class Feed:
             except BaseException:
                 _release(items)
                 raise
-            # Postponed items return every second, so they must not restart the timeout.
+            # All of these items were set aside. An item that cannot be moved for lack of space is
+            # delivered again every second, so restarting the timeout could make this loop endless.
             if timeout and (timeout := deadline - time.monotonic()) <= 0:
                 return None
 

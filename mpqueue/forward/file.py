@@ -2,9 +2,10 @@
 
 See `mpqueue._sinks.files.rotating_file` for crash recovery and rotation.
 
-The receipt has two parts. Its low 31 bits are the value of `Audit.identity` at the last successful
-check. That value changes whenever the files may have been restored. The high bits are a checksum of
-the absent items that the operator has chosen to skip, so that they do not require another choice.
+The sink's receipt, which the forwarder saves between runs, has two parts. The low 31 bits are the
+value of `Audit.identity` at the last successful check. That value changes whenever the files may
+have been restored. The high bits are a checksum of the missing items that the operator has accepted
+with --acked skip, so that the sink does not report the same items again.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class LinesFile:
     """A `Sink` that appends to a rotating file."""
 
     _problem = "the sink may have lost items that were not read"
-    _resends_everything = True  # With --acked resend, the sink at once forgets what it has written.
+    _resends_everything = True  # With --acked resend, this sink resets its offset immediately.
     _shared_with_backups = True  # A restored queue appends to the file of the original queue.
     _checking = False  # True while Forwarder.check() runs.
 
@@ -172,9 +173,10 @@ class LinesFile:
         Then update the receipt.
         """
         skipped, identity = divmod(self.receipt, _IDENTITIES)
-        # An identity of 0 means that the output is new, or that the receipt came from another kind
-        # of sink. In the second case, the comparison fails and the files are checked. A new output
-        # is checked only if the audit has seen a sign of a restore, which sets `stamp`.
+        # Decide whether the files may have been restored. Normally, compare the saved identity with
+        # the current one. If another kind of sink was used before, the two differ, so the files are
+        # checked. A new output has no saved identity. For that case, use `stamp`, which the audit
+        # sets when it sees a sign of a restore.
         compare = identity or self._has_history
         changed = identity != self._audit.identity if compare else self._audit.stamp
         absent = self._audit.absent(position[1]) if changed and position else []

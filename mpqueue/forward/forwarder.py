@@ -16,9 +16,10 @@ I4  `Sink.last_offset()` runs all of the sink's checks. It is called on every co
 I5  Records that a broker loses in a failover are resent only while a forwarder is running. Before a
     run ends successfully, the forwarder therefore waits for the broker's replicas, and warns if one
     of them may lack records.
-I6  An item's `retain` period ends only when a check of the sink has succeeded after that period.
-    However long an outage lasts, the items that a failover may have lost therefore stay stored.
-    A resend starts a new period for all retained items, which a restart does not cancel.
+I6  An acked item expires only if its `retain` period has ended and a later check of the sink has
+    succeeded. During an outage of any length, the queue therefore keeps the items that a failover
+    may have lost. A resend restarts the `retain` period of all retained items. The time of the
+    resend is saved, so later runs observe the new period too.
 """
 
 from __future__ import annotations
@@ -81,20 +82,21 @@ class Forwarder:
         batch_bytes: The maximum total body size of a batch, in bytes. A single item may exceed it.
         linger: Seconds to wait for more items after the first item of a batch.
         retry_timeout: Seconds to keep retrying an unavailable sink. With None, a failure of the
-            first connection is raised, and later failures are retried indefinitely, except that
-            `run(once=True)` gives up if the first ten runs of an `exec:` command all fail.
+            first connection is raised, and later failures are retried indefinitely. However, with
+            None, `run(once=True)` gives up if the first ten runs of an `exec:` command all fail.
         wait: Seconds to wait for another consumer to exit.
         strict: Raise `SinkLost` if the sink has lost records that cannot be resent.
-        acked: What to do if the sink lacks items that are already acked, and the forwarder cannot
-            tell whether the sink has lost them. This happens if the sink has a new address or name
-            and no items from this queue, if the queue has no record of what was sent, or if the
-            sink's storage has changed and items are gone. "resend" treats the items as lost by the
-            sink, "skip" does not resend them, and None raises `SinkRefused`. The choice expires
-            when `run()` has connected once. "skip" applies to at most one problem that no earlier
-            run has reported.
-        trust_backup: For the first run of a restored queue, assert that the original's forwarder
-            neither counted a loss nor raised `SinkRefused` after the backup. That run needs either
-            this argument or `acked="resend"` if any items were forwarded before the backup.
+        acked: What to do if the sink lacks acked items, and the forwarder cannot tell whether they
+            were lost. "resend" sends them again or counts them as lost, "skip" continues without
+            them, and None raises `SinkRefused`. The choice is needed after a switch to an empty
+            sink or an unused name, for example. It is also needed if the queue has no record of
+            what was sent, or if items are gone after a change to the sink's storage. It applies
+            only until `run()` has connected once. Apart from the problems that earlier runs have
+            reported, "skip" dismisses at most one.
+        trust_backup: For a queue that was restored from a backup, assert that the original queue's
+            forwarder neither counted a loss nor raised `SinkRefused` after the backup. If any items
+            were forwarded before the backup, the restored queue's first run needs either this
+            argument or `acked="resend"`.
         on_warning: Receives warnings for the operator. By default they are logged.
 
     Raises:
@@ -114,8 +116,11 @@ class Forwarder:
     resent: int = 0
     """The number of records that were sent again because the sink had lost them."""
     lost: int = 0
-    """The number of records that the sink lost and that could not be resent. It includes losses
-    that a previous forwarder found, unless its `run()` returned or raised `SinkLost`."""
+    """The number of records that the sink lost and that could not be resent.
+
+    It includes the losses that a previous forwarder found but did not report. A loss counts as
+    reported when `run()` returns or raises `SinkLost`.
+    """
     lost_is_exact: bool = True
     """False if `lost` may be only an upper bound."""
     missing: int = 0
@@ -135,9 +140,9 @@ class Forwarder:
     _restored = False
     _unverified: tuple[str, ...] = ()  # What check() could not verify.
     # The exception types that mean a requested stop, such as SIGTERM. run() checks the sink once
-    # more before it raises one of them. After one of these or SinkLost, the caller of run() tells
-    # the user how many items were lost. After any other exception, that count stays in the state
-    # file, and the next run reports it.
+    # more before it re-raises one of them. After one of them or SinkLost, run() clears the saved
+    # count of unreported losses, because its caller shows that count to the user. After any other
+    # exception, the count stays in the state file for the next run to report.
     _reported_after: tuple[type[BaseException], ...] = ()
     # Called just before run() collects its results and clears the counts that it reports.
     _before_reporting: Callable[[], object] = staticmethod(lambda: None)
@@ -338,10 +343,14 @@ class Forwarder:
         self._allow_expiry(reconciler, started)
 
     def _allow_expiry(self, reconciler: Reconciler, checked_ns: int) -> None:
-        """Let the items expire whose `retain` period had ended when a successful check began."""
+        """Let acked items expire if their `retain` period ended before the time `checked_ns`.
+
+        `checked_ns` is the time at which the latest successful check of the sink began.
+        """
         if reconciler.resent_ns > (now := time.time_ns()):  # The clock was set back.
             reconciler.note_resend(now)
-        # Resent items need a new period, because they have yet to reach the broker's replicas.
+        # Let nothing expire for a full `retain` period after a resend, because the resent items may
+        # not have reached the broker's replicas yet.
         ended = checked_ns - reconciler.resent_ns >= self._queue.options.retain * 1e9
         self._queue._limit_retention(checked_ns if ended else NEVER_CHECKED_NS)
 
@@ -407,7 +416,8 @@ class Forwarder:
         )
 
     def _report_removed(self, records: int) -> None:
-        if not self._removed:  # A capped stream can lose records at every check.
+        # Warn only once, because a capped stream can lose records at every check.
+        if not self._removed:
             self._warn(
                 f"{self._sink.name}: up to {count(records, 'item', 'were')} removed before any "
                 "reader acknowledged them. This and later removals are counted as lost, and "

@@ -36,7 +36,8 @@ def oldest_queued(queue: Queue[Any]) -> Position:
 def recovered_end(queue: Queue[Any]) -> int:
     """Return the sequence number that follows the items of earlier epochs, or 0 if it is unknown.
 
-    Recovery skips many numbers after this one, and no segment records that until the next put.
+    Recovery skips many sequence numbers when it starts a new epoch. The segments do not show where
+    the skip began until the next put, so the result is read from the control file.
     """
     control = read_control(path := Path(queue.path), read_meta(path)[0])
     return control.values["epoch_previous_seq"] if control and control.current else 0

@@ -7,20 +7,22 @@ stopping the log.
 
 The log file has a checkpoint, which stores the position of the last record that was written.
 
-I1  The ledger covers every acked record that may have been written to the current log. Its records
-    after the checkpoint's position are missing. The forwarder writes them again, or counts them as
-    lost if it cannot. The ledger starts empty only for a log that it does not describe. If it is
-    lost or outdated, the acked items that it lacks are added as possibly written.
-I2  If the file's committed bytes have changed, writing resumes after the last record that is found
-    in the file. The number of lost lines is only a lower bound, because other programs can append
-    lines. If no record is found, all records of the file are missing, with the exceptions in
-    `LogWriter._count_suffices`. Lines that are missing before the resume point are counted as lost.
-I3  The checkpoint can vanish while the path stays the same, or an unknown file can replace the log.
-    The end of the log is then compared with the records that the queue still stores. The records
-    after the one that matches are missing. If none matches, every record is missing, unless the
-    unknown file is evidently a new log to which another program has written.
-I4  A restore can omit rotated files. Lines have no ids, and old logs are routinely deleted, so logd
-    only warns if the restored files have fewer lines than the ledger has records.
+I1  The ledger lists every acked record that may have been written to the current log. A listed
+    record after the checkpoint's position is missing from the log, so logd writes it again or
+    counts it as lost. The ledger is cleared only if it does not describe the current log. If the
+    ledger is lost or outdated, the acked items that it lacks are added as possibly written.
+I2  If the part of the log that the checkpoint covers has changed, writing resumes after the last
+    record that is found in the log. Counting lines would not be enough, because lines that other
+    programs append can hide a loss. Lines that are missing before that record are counted as lost.
+    If no record is found, all records of the file count as missing, with the exceptions in
+    `LogWriter._count_suffices`.
+I3  If the checkpoint vanishes or an unknown file replaces the log, the end of the log is compared
+    with the records that the queue still stores. The records after the matching one count as
+    missing. If none matches, every record counts as missing. The exception is an unknown file that
+    is evidently a new log to which another program has written.
+I4  If a restored log has fewer lines than the ledger has records, logd only warns. The backup may
+    have omitted rotated files, but they may equally have been deleted on purpose. Lines have no
+    IDs, so logd cannot tell which records are absent.
 """
 
 from __future__ import annotations
@@ -67,8 +69,9 @@ from mpqueue.forward.sink import RecordRefused, SinkChanged, SinkRefused
 from mpqueue.pipeline import ONCE_ID
 
 _RUN = 8  # The number of consecutive records that are compared with the end of a log.
-_MIXED = "mixed"  # The ledger's notes if its records may have been written in several formats.
-_SHARED = " shared"  # Ends the ledger's notes if another queue has also written to the log.
+# The notes in the state file normally hold `LogWriter.style`, the name of the log's line format.
+_MIXED = "mixed"  # Replaces that name if the log may have lines in several formats.
+_SHARED = " shared"  # Is appended to the notes if another queue has also written to the log.
 _ENTRY, _BODY = itemgetter(0, 1), attrgetter("body")
 
 _UNIDENTIFIED = "that could not be rewritten, because the missing lines cannot be identified"
@@ -200,7 +203,7 @@ class LogWriter(Forwarder):
     undecodable = False
     """Whether an item could not be decoded."""
     style = "default"
-    """Identifies the format of `line`. Records that were written in another one cannot be found."""
+    """The name of the line format. Searches of the log find only the records in this format."""
 
     _state: StateFile
     _needs_bytes = False
@@ -283,11 +286,14 @@ class LogWriter(Forwarder):
         if file.state.origin < origin:
             file.apply(Change(ledger.confirmed, ledger.end))
         ancestors = dict(self._offsets.ancestors)
-        if uuid in ancestors:  # The later epochs of the original queue have other items.
+        # Ignore the epochs that the original queue began after the backup, because this queue uses
+        # the same epoch numbers for different items.
+        if uuid in ancestors:
             position = min(position, position_of((ancestors[uuid] + 1, 0)) - 1)
         related = uuid == self._queue.uuid or uuid in ancestors
-        # A first run has no ledger either, so a lost ledger requires evidence of an earlier run. A
-        # run that wrote no record can leave an empty file and a checkpoint without a position.
+        # A missing ledger is normal on the first run, so treat it as lost only if logd has run
+        # before. An empty state file and a checkpoint without a position do not count as an earlier
+        # run, because they mean that no record was written.
         has_run = self._state_size or (related and (position or self._state_size is None))
         forgotten = bool(has_run) and not file.state.sink
         outdated = file.state.sink == address and not ledger.explains(position)
@@ -326,8 +332,9 @@ class LogWriter(Forwarder):
         elif own and recorded:  # The last batch was written, but not confirmed.
             explained = True
         else:
-            # Another queue or a copy of this one wrote last, so its position does not show which
-            # queued items the log has. The ledger is still needed to detect a later loss.
+            # The checkpoint was written by another queue or by a copy of this one, so it does not
+            # show which queued items the log has. Resume after the last confirmed record. Keep the
+            # ledger if possible, because it is needed to detect a later loss.
             explained = (related or same_path) and file.state.receipt >= 0
             position, shared = ledger.confirmed, True
             file.apply(Change(position, ledger.end))
@@ -372,8 +379,8 @@ class LogWriter(Forwarder):
     def _rotated_position(self) -> Position:
         """Return the position in a rotated checkpoint file of this queue, or 0 if there is none.
 
-        This position is a last resort. Return 0 if the queue still stores any confirmed record,
-        because comparing those records with the log takes precedence.
+        Also return 0 if the queue still stores any confirmed record. The caller has then searched
+        the log for those records, and that search is more reliable than an old checkpoint.
         """
         saved, confirmed = read_rotated(self._file.address), self._state.ledger.confirmed
         if saved is None or saved.queue != self._queue.uuid or any(self._stored(0, confirmed)):
@@ -396,15 +403,16 @@ class LogWriter(Forwarder):
         once are counted as lost instead.
         """
         file, end = self._state, position_of(last)
-        # Each record has at least one line, so these are the estimates for the net loss of lines
-        # and for the loss of the whole file.
+        # Estimate where the log now ends, assuming one line per record. `counted` goes back by the
+        # number of lines that the file has lost, and `oldest` goes back by all of its lines.
         counted = file.ledger.rewind(end, max(0, delta.lines))
         oldest = file.ledger.rewind(end, delta.expected)
         start, trailing = self._last_remaining(end, delta)
         if not start:
             start = counted if self._count_suffices(counted, end, delta) else oldest
             if delta.copytruncate and start > oldest:
-                # The copy can end with lines that were appended just before the last batch.
+                # The copy may end with lines from another program, which make the loss look
+                # smaller. Go back further by the number of expected lines that are absent.
                 start = file.ledger.rewind(start, self._count_absent(oldest, start, delta)[0])
             unexplained = delta.lines - self._count_lines(start, end)
         elif start == end and (not trailing or (delta.same_tail and not delta.lines)):
@@ -412,7 +420,8 @@ class LogWriter(Forwarder):
             if delta.copytruncate:  # The copy may lack only the lines of another program.
                 unexplained = min(unexplained, sum(self._count_absent(oldest, end, delta)))
         elif (unexplained := delta.lines + trailing - self._count_lines(start, end)) > 0:
-            # These lines either came from another program or were removed from the middle.
+            # More lines are gone than the records after `start` account for. The extra lines were
+            # either written by another program or removed from the middle of the log.
             if counted < start and not self._stores_all(counted - 1, start):
                 start = counted  # A record that is no longer stored may have had the same text.
             absent = 0 if delta.copytruncate else sum(self._count_absent(oldest, start, delta))
@@ -428,9 +437,11 @@ class LogWriter(Forwarder):
         return offset_of(start)
 
     def _last_remaining(self, end: Position, delta: Delta) -> tuple[Position, int]:
-        """Return the position of a changed log's last record, or 0, and the lines that follow it.
+        """Find the last record that remains in a log that another program has changed.
 
-        If several records have the same text, select the earliest one that the line count allows.
+        Return the record's position and the number of lines after it, or (0, 0) if none is found.
+        If several records have the same text, select the earliest one that is consistent with the
+        number of lines that the log has lost.
         """
         ledger, ending = self._state.ledger, _Ending(delta.ending)
         first = ledger.rewind(end, max(0, delta.lines) + delta.ending.count(b"\n"))
@@ -447,15 +458,20 @@ class LogWriter(Forwarder):
         return next((each for each in matches if each >= lowest), matches[-1]), trailing
 
     def _count_suffices(self, start: Position, end: Position, delta: Delta) -> bool:
-        """Return whether to accept that a log with no known record lacks only (start, end].
+        """Return whether to trust the line count of a changed log in which no record was found.
 
-        That is so for a short copy by copytruncate, which the caller checks. Otherwise the record
-        at `start` must be unavailable for comparison, and the later ones must either have the size
-        that the file has lost, or include one that will be reported as lost.
+        According to that count, the log lacks only the records in (start, end]. The count is
+        trusted in these cases:
 
-        A log with an unchanged number of lines was only edited if its last bytes are unchanged too.
-        The same is assumed if the only alternative is that another program has appended at least
-        CHUNK bytes, in exactly as many lines as were lost.
+        - The log is empty.
+        - The log is a copy made by copytruncate, and has lost lines. The caller checks the copy.
+        - The number of lines and the last bytes are unchanged, so the log was only edited.
+        - The number of lines is unchanged, and a search of CHUNK bytes could have recognized every
+          unedited record. To hide a loss, another program would have had to append that many bytes,
+          in exactly as many lines as were lost.
+        - The log has lost lines, and the queue no longer stores the record at `start`, which
+          explains why the search failed. In addition, the records in (start, end] must have exactly
+          the size that the file has lost, or include one that will be reported as lost anyway.
         """
         if (delta.copytruncate and delta.lines > 0) or not delta.ending:
             return True
@@ -469,14 +485,18 @@ class LogWriter(Forwarder):
         return sum(sizes) == delta.size or len(sizes) < self._count_records(start, end)
 
     def _count_lines(self, after: Position, until: Position) -> int:
-        """Count the lines of the records in (after, until], assuming one if a record is gone."""
+        """Count the lines of the records in (after, until].
+
+        A record that the queue no longer stores counts as one line.
+        """
         extra = sum(each.body.count(b"\n") - 1 for each in self._stored(after, until))
         return self._count_records(after, until) + extra
 
     def _count_absent(self, after: Position, until: Position, delta: Delta) -> tuple[int, int]:
         """Search the newest files for the records in (after, until].
 
-        Return the number of lines that are absent, and of records that the queue no longer stores.
+        Return two counts: the lines that were not found, and the records that could not be searched
+        for because the queue no longer stores them.
         """
         gone, wanted = self._count_records(after, until), Counter[int]()
         started = False
@@ -495,13 +515,16 @@ class LogWriter(Forwarder):
         return (+wanted).total(), gone
 
     def _locate(self, last: Offset, ending: bytes, backdated: bool) -> Offset | None:
-        """Return the offset at which a file that replaced the log ends, or None for a new log."""
+        """Return the offset of the last record in a file that has replaced the log.
+
+        Return None if the file appears to be a new log and not an older copy.
+        """
         file, end = self._state, position_of(last)
         found = self._find(ending)
         if not found:
             is_header = b"\n" not in ending[:-1]
-            # The search proves that the file has no record only if it covered the whole file, and
-            # every record in the format in which it was written.
+            # A failed search proves that the file has no record only if the whole file was searched
+            # and the line format has never changed. The queue must also still store every record.
             comparable = len(ending) < CHUNK and not file.notes.startswith(_MIXED)
             may_be_new = not backdated and b"\n" in ending  # A fragment can be a torn record.
             if may_be_new and (is_header or (comparable and self._stores_all(0, end))):
@@ -518,13 +541,14 @@ class LogWriter(Forwarder):
     def _find(self, ending: bytes) -> Position:
         """Return the position of the last record in a file that ends with `ending`, or 0.
 
-        Lines after the last known record are ignored. If several records have its text, the records
-        before each one are compared with the preceding lines, and the longest match wins. In a tie,
-        the earliest record wins, so that records are repeated instead of skipped.
+        Lines after the last known record are ignored. Several records can have the same text. In
+        that case, the records before each candidate are compared with the preceding lines, and the
+        longest match wins. In a tie, the earliest record wins, so that records are repeated instead
+        of skipped.
 
-        If the queue no longer stores all confirmed records, the last line may belong to one that is
-        gone. A match then counts only if the preceding stored record, if any, matches too, or if
-        the file contains nothing else.
+        If the queue has deleted some confirmed records, the matching line may really belong to a
+        deleted record with the same text. The match then counts only in three cases: the preceding
+        stored record matches too, no stored record precedes it, or the file contains nothing else.
         """
         ledger, log = self._state.ledger, _Ending(ending)
         recent: deque[bytes] = deque(maxlen=_RUN)

@@ -1,14 +1,15 @@
 """Compare a sink with the list of sent items. `mpqueue.forward.reconcile` acts on the result.
 
 A probe opens the sink and validates its offset. A position is an offset (epoch and sequence number)
-packed into one integer. A receipt is a value that the sink returns for its last record, and uses
-later to detect that it has lost data.
+packed into one integer. A receipt is a value in which the sink describes its own state. The
+forwarder saves it, and the sink uses it later to detect that it has lost data.
 
 A base is a range of early records that count as sent, although the sink does not store them under
-this queue's UUID and name. If this queue was restored from a backup, the original queue sent them
-under its own UUID. If the name was changed with `--acked skip`, they were sent under the former
-name. Both kinds are checked on every connection. If the operator skipped records that this sink
-does not have at all, there is nothing to check.
+this queue's UUID and name. There are three kinds, and every connection checks the first two:
+
+- This queue was restored from a backup, and the original queue sent the records under its UUID.
+- The records were sent under a former name, and the name was changed with `--acked skip`.
+- The records were sent to another sink, and the operator chose not to send them to this one.
 
 A receipt describes one particular table, stream or file. The prober passes it only with the UUID
 and name for which it was issued. The same address can later lead to another table or stream, so the
@@ -17,12 +18,14 @@ sink must also check that the receipt describes the one that it finds.
 A question is a problem that requires --acked. "resend" answers every question, because the items
 are then sent again or counted as lost. "skip" can hide a loss, so its scope is limited:
 
-I1  It answers the questions that earlier runs have reported for this address and name since the
+I1  "skip" answers the questions that earlier runs have reported for this address and name since the
     last successful connection. `StateFile.questions` lists them.
-I2  If the address or name has changed, it also answers whether the new destination needs the acked
-    items. Otherwise, if no question has been reported, it answers the first one that arises.
-I3  In a run that switches to an unused name, it never dismisses a loss that the sink reports.
-I4  An error that asks a question also reports every question that a missing ledger raises.
+I2  If the address or name has changed, "skip" also answers whether the new destination needs the
+    acked items. If neither has changed and no question has been reported, "skip" answers the first
+    question that arises.
+I3  In a run that switches to an unused name, "skip" never dismisses a loss that the sink reports.
+I4  If the ledger is missing, every error that asks for --acked reports that problem too, so that
+    one "skip" can answer both questions.
 """
 
 from __future__ import annotations
@@ -121,7 +124,7 @@ class Probe(NamedTuple):
     unrecorded: Position
     """The position up to which acked items must be resent although no send is recorded."""
     restored: bool
-    """Whether the queue was just restored from a backup, and relies on the original's records."""
+    """Whether this is the first run after a restore, and the original queue had sent records."""
 
     @property
     def position(self) -> Position:
@@ -161,13 +164,16 @@ class Prober:
         # The positions that were sent under the UUID and name with which the sink is now open. A
         # loss that the sink reports concerns only this range. It is empty for a new destination.
         self._sent_range = (0, 0)
-        # The names for which the sink needed --acked since probe() began, as in `State.in_doubt`.
+        # Identifies the queue names for which the sink has reported a possible loss since probe()
+        # began. The encoding is that of `State.in_doubt`.
         self._sink_asked = 0
         self._renaming = False  # Whether probe() found an unused name at the same address.
         self._skippable = set(file.questions)  # The questions that --acked skip answers.
         self._switching = False  # Whether the address or name has changed since items were sent.
-        self._sink_problem = ""  # The last question that the sink asked since it was opened.
-        self._opened_at: Position | None = None  # The sink offset at that time, if it is known.
+        # The possible loss that the sink last reported since it was opened.
+        self._sink_problem = ""
+        # The sink offset when the sink was last opened, if known.
+        self._opened_at: Position | None = None
         self._omissions = Omissions()  # The sink's list of lost and dead-lettered items.
         self._stores_omissions = False
         # The number of records that were removed unread and are not yet counted, by UUID and name.
@@ -205,9 +211,9 @@ class Prober:
         last = self._open(self._queue.uuid, own, (end_of(saved), NO_END))
         if last is not None:
             explained = self._explains(last, state)
-            # _validate() refuses an unknown sink offset that would make the forwarder skip queued
-            # items. An offset below the last confirmed one is exempt, because the ledger shows
-            # which of the items up to it were never sent.
+            # If this queue did not send the sink's last record, resuming after that record could
+            # skip queued items, so _validate() refuses the sink. There is no such risk below the
+            # last confirmed offset, because the ledger shows which of those items were sent.
             self._validate(last, explained or (has_sent and last < (state.epoch, state.seq)))
             if has_sent and not explained and self._choice(_FOREIGN) != "skip":
                 # This queue did not send the sink's last record, so a copy of the queue may have.
@@ -245,7 +251,7 @@ class Prober:
         return Probe(state, bases, last, gaps, unrecorded, restored)
 
     def _ledger_problem(self) -> str:
-        """Return the question that a missing or outdated ledger raises, or ""."""
+        """Describe why a missing or outdated ledger requires --acked, or return ""."""
         file, position = self._file, self._opened_at
         if file.state.sink:
             return _NO_LEDGER if file.bases_lost else ""
@@ -285,8 +291,9 @@ class Prober:
 
         Return the ranges that still apply, the parts that the sink has, and the parts that it lost.
 
-        If the operator chooses to, stop checking a former name whose records are all gone or
-        unreadable. During a switch to an unused name, records that are gone count as missing (I3).
+        With --acked skip, stop checking a former name whose records are all gone or unreadable.
+        However, in a run that switches to an unused name, records that are gone still count as
+        missing (I3).
         """
         verified: dict[Base, Base] = {}  # The intact bases, with their current receipts.
         abandoned: list[Base] = []
@@ -294,9 +301,9 @@ class Prober:
         def offset_under(base: Base) -> Position:
             epoch, seq = offset_of(base.position)
             if getattr(self._sink, "_shared_with_backups", False) and not base.name:
-                # The original and the restored queue write to the same file. Make the sink look for
-                # the newest confirmed record instead of the base's last one. If the newest record
-                # is missing, the original queue's records may be missing too.
+                # The original queue and this restored one write to the same file. Make the sink
+                # look for the newest confirmed record, and not only for the original's last one. If
+                # the newest is missing, the original's records may be missing too.
                 epoch, seq = state.epoch, state.seq
             inherited = _unconfirmed(state)._replace(epoch=epoch, seq=seq, receipt=base.receipt)
             share = end_of(saved[: saved.index(base)]), base.position
@@ -328,7 +335,7 @@ class Prober:
         if abandoned:
             base = abandoned[0]
             if base != checked(saved)[0]:
-                # Drop only the abandoned base, so that the earlier ones continue to be checked.
+                # Drop only this former name's range, so that the earlier ranges are still checked.
                 return self._check_bases(state, tuple(each for each in saved if each != base))
             return self._check_bases(state, skip_until(saved, base.position, self._queue.uuid))
         return saved, tuple(verified.get(base, base) for base in bases), gaps
@@ -336,7 +343,8 @@ class Prober:
     def _destination(self) -> tuple[State, Bases]:
         """Adapt the saved state to the current sink, queue name and queue UUID.
 
-        Return that state and the ranges of records that were sent before any of them changed.
+        Return the adapted state, and the ranges of records that were sent to a former sink or under
+        a former name or UUID.
 
         If the sink's address or the queue's name has changed, open the sink to look for the queue's
         records. If the sink has none, although records were confirmed earlier, `acked` decides
@@ -404,12 +412,12 @@ class Prober:
         return self._skip_acked(state, sent)
 
     def _departures(self) -> Departures:
-        """Return the bases of the earlier destinations, including that of the last run."""
+        """Return the `Base` ranges of each sink and name used so far, including the last run's."""
         file = self._file
         return depart(file.departures, file.state.sink, file.state.name, file.bases)
 
     def _skip_acked(self, state: State, sent: Bases) -> tuple[State, Bases]:
-        """Return the state and bases that make the forwarder skip acked items at a new sink."""
+        """Return the state and the `Base` ranges with which a new sink gets no acked items."""
         uuid, name = self._queue.uuid, state.name
         skipped = min(self.ledger.confirmed, history.next_to_send(self._queue, state.rejected) - 1)
         epoch, seq = offset_of(skipped if offset_of(skipped)[1] else 0)
@@ -419,8 +427,9 @@ class Prober:
         bases = tuple(base for base in sent[:-1] if base.position <= skipped)
         if skipped > end_of(bases):
             bases += (sent[-1]._replace(position=skipped),)
-        # A sink at a new address may never have received the records that it lacks, so treat them
-        # as skipped. At the same address, the sink has lost them, so the bases must be checked.
+        # A sink at a new address may never have received the earlier records, so mark them as
+        # skipped if it has none. If only the name has changed, the sink did receive them. Keep
+        # checking them in that case, because their absence would be a loss.
         found = (self._has_records(state, base) for base in checked(bases))
         if not self._renaming and (bases[-1].name == name or not any(found)):
             bases = skip_until(bases, skipped, uuid)
@@ -433,8 +442,9 @@ class Prober:
         return False
 
     def _choice(self, problem: str) -> str | None:
-        """Return the value of --acked if it answers this question (I1, I2), or else None."""
-        # logd always skips, because it has no such option and its sink counts the lost lines.
+        """Return the value of --acked if it applies to this problem (I1, I2), or else None."""
+        # The limits on "skip" do not apply to logd. It has no --acked option and always skips,
+        # because it counts the lost lines itself.
         if (choice := self._acked()) == "skip" and self._file.name == NAME:
             if not self._skippable and not self._switching:
                 self._skippable.add(self._question(problem))
@@ -444,7 +454,7 @@ class Prober:
         return choice
 
     def _question(self, problem: str) -> int:
-        """Return the value that identifies a question in the state file."""
+        """Return the hash under which the state file records a problem that requires --acked."""
         return _native.xxh64(" ".join([*self._target, problem]).encode())
 
     def _refusal(self, problem: str, message: str) -> SinkRefused:
@@ -453,15 +463,19 @@ class Prober:
         return error
 
     def _answer_sink(self, uuid: str, name: str, after: Position) -> str | None:
-        """Implement `Source.acked`. A question that the sink names itself concerns all names."""
+        """Implement `Source.acked`, which the sink calls to report a possible loss.
+
+        If the sink has set `_problem`, the report covers every UUID and name of the queue.
+        Otherwise, it covers only the given ones.
+        """
         own = getattr(self._sink, "_problem", "")
         self._sink_problem = own or _SINK_IS_UNSURE.format(name, uuid)
         self._sink_asked = join_scopes(self._sink_asked, ALL_NAMES if own else scope_of(uuid, name))
         if self._renaming and self._acked() == "skip":
             return None  # See I3.
         if not self._file.state.sink or self._file.bases_lost:
-            # If no problem has been reported, --acked skip applies to only one. Apply it to the
-            # missing ledger, although the sink reports its own problem first.
+            # If earlier runs have reported no problem, --acked skip dismisses only one in this run.
+            # Reserve it for the missing ledger, so that it does not dismiss the sink's report.
             self._skippable = self._skippable or {self._question(_NO_LEDGER)}
         # The file and PostgreSQL sinks forget their progress as soon as they are told to resend. If
         # --strict forbids the resend because some items are gone, raise before that happens.
@@ -510,10 +524,10 @@ class Prober:
     ) -> Offset | None:
         """Open the sink for the queue with this UUID, and return its sink offset.
 
-        `share` is the range (after, until] of the positions that belong to this UUID and name. The
-        sink sees only that part of the ledger. Omit `share` to look up just the offset. The sink
-        then sees an empty ledger, so it is not given the saved observations (`Source.notes`) that
-        it would compare with the ledger.
+        `share` is the range (after, until] of the positions that were sent under this UUID and
+        name. The sink sees only that part of the ledger. If `share` is omitted, the call only looks
+        up the offset, and the sink receives neither the ledger nor the results of its earlier
+        checks (`Source.notes`).
         """
         queue = self._queue
         renamed = not former_name and self._file.state.name not in ("", state.name)
@@ -527,7 +541,8 @@ class Prober:
             heartbeat=self._heartbeat,
             notes=self._file.notes if any(share) else "",
             annotate=self._annotate,
-            # A lookup has no saved observations, so it would find old removals again.
+            # Do not count removed records if this call only looks up the offset. Without the
+            # results of earlier checks, the sink would report old removals again.
             write_off=partial(self._note_removed, (uuid, name)) if any(share) else lambda _: True,
             offered=(state.offered_epoch, state.offered_seq),
             sent=partial(self.ledger.between_seqs, *share),
@@ -538,7 +553,9 @@ class Prober:
         if queue._encode is not None:
             source = source._replace(decrypted_from=queue.options.codec)
         saved = self._file.state
-        if not source.inherited:  # A loss resets `offered`, so that it is no longer a bound.
+        # `offered` normally bounds the items that were sent, but counting a loss resets it to 0.
+        # The queue's newest item is then used as the bound.
+        if not source.inherited:
             sent_until = saved.offered[1] if saved.offered_seq else queue.stats().next_seq - 1
             source = source._replace(sent_until=sent_until)
         self._sent_range = share if (saved.sink, saved.name) == (state.sink, state.name) else (0, 0)
@@ -579,7 +596,7 @@ class Prober:
         self._file.sync()
 
     def _load_omissions(self) -> Omissions | None:
-        """Return the omissions of the open sink, or None if it cannot store any."""
+        """Return the sink's list of lost and dead-lettered items, or None if it keeps none."""
         if (text := getattr(self._sink, "_load_omissions", lambda: None)()) is None:
             return None
         try:
@@ -594,7 +611,7 @@ class Prober:
         """Implement `Source.count_presumed`."""
         positions = list(history.presumed_items(self._queue, spans))
         if not positions or (omissions := self._load_omissions()) is None:
-            return 0  # Without the omissions, any of the items may be a dead letter.
+            return 0  # Without the sink's list of unsent items, any of these may be a dead letter.
         return sum(not omissions.between(each - 1, each) for each in positions)
 
     def _explains(self, last: Offset, state: State) -> bool:

@@ -122,9 +122,9 @@ class Reconciler(Prober):
         self._permitted: Offset = (0, 0)
         # Another consumer may have acked any of the items before this sequence number.
         self._backlog_end = queue.stats().next_seq
-        # `_failures` has values that change whenever an item is lost, rejected, dead-lettered or
-        # corrupt. When _note_omissions() sees a change, it advances the sequence number
-        # `_failures_end`. It tells the sink only about skipped ranges that start below that number.
+        # `_failures` has counters that change whenever an item is lost, rejected, dead-lettered or
+        # corrupt. The items affected so far are assumed to be below the sequence number
+        # `_failures_end`. _note_omissions() reports only the unsent ranges that start below it.
         self._failures, self._failures_end = _NO_FAILURES, 0
         self._exact = True
         self._resends_by_choice = False  # Whether a resend is due only to --acked resend.
@@ -148,10 +148,10 @@ class Reconciler(Prober):
     def check(self, *, renew: bool) -> tuple[Probe, int]:
         """Probe the sink, and return the result and the number of acked items that the sink lacks.
 
-        If the sink's address and the queue's name are those of the last run, also save that number
-        in the state file. The next run then knows of the loss even if it uses another sink, or if
-        writes by other clients have hidden the loss. If, in addition, `renew` is true and nothing
-        is missing, save the sink's new receipt.
+        If the last run used the same address and name, also save that number in the state file. The
+        next run then knows of the loss even if it uses another sink, or if writes by other clients
+        have hidden the loss. With `renew`, a check of that same sink also saves the sink's new
+        receipt, provided that nothing is missing.
         """
         saved = self._file.state
         current = (saved.sink, saved.name) == self._target
@@ -222,8 +222,8 @@ class Reconciler(Prober):
             for position in history.queued_until(self._queue, until, latest):
                 if position <= self.ledger.confirmed and self.ledger.was_sent(position):
                     raise self._never_sent(offset_of(position))
-        # The sink offset normally proves that the sink has that record. Without `_offset_is_exact`,
-        # the sink may have copied the offset from the forwarder's saved state.
+        # A sink normally has the record at its own offset. Do not assume so if `_offset_is_exact`
+        # is false, because the sink may then have copied the offset from the forwarder's state.
         stored = {found.position} if getattr(self._sink, "_offset_is_exact", True) else set()
         for offset in getattr(self._sink, "_read_back", lambda first: ())(offset_of(end + 1)):
             stored.add(position_of(offset))
@@ -374,7 +374,7 @@ class Reconciler(Prober):
                     position = position_of(self._sink.last_offset()) or end_of(file.bases)
         finally:
             state = file.state._replace(missing=self.ledger.count_missing(position or 0))
-            # Invalidate the receipt, because the sink might not detect the loss again.
+            # Record the loss in the saved receipt, because the sink might not detect it again.
             if position is not None and state.missing:
                 state = state._replace(receipt=invalidated(state.receipt))
             file.save(state)
@@ -402,7 +402,10 @@ class Reconciler(Prober):
 
     @contextmanager
     def saving_evidence(self) -> Iterator[None]:
-        """If the block raises SinkError, save the loss that it reports and any need for --acked."""
+        """If the block raises SinkError, save the error's findings for the next run.
+
+        They include the number of missing records and the problems that require --acked.
+        """
         try:
             yield
         except SinkError as error:
@@ -416,7 +419,8 @@ class Reconciler(Prober):
             if self._sink_asked and isinstance(error, (SinkRefused, SinkLost)):
                 state = state._replace(in_doubt=join_scopes(state.in_doubt, self._sink_asked))
             questions = file.questions
-            # No later --acked skip can answer the sink during a change of name (I3 in probe.py).
+            # Save the problem, so that --acked skip can dismiss it in the next run. The exception
+            # is a loss that the sink reports during a change of name (I3 in probe.py).
             if error._problem and not (self._renaming and self._sink_asked):
                 question = self._question(error._problem)
                 questions |= {question}
@@ -481,10 +485,11 @@ class Reconciler(Prober):
         skips = any(ledger.end < end + 1 < min(span.first, limit) for end, span in ends)
         self._note_lost_lines(ledger.sink)
         self._apply(ledger.offer(spans))
-        # Sync the ledger in two cases in which reconstruct() would be wrong after a power
-        # cut. With `fills_gap`, the batch has an item that the ledger had skipped, which would
-        # appear unsent. With `skips`, the batch passes over an item that another consumer may have
-        # acked, which would appear sent.
+        # After a power cut, the unsynced part of the ledger is reconstructed by assuming that
+        # consecutive items were sent. Sync now if this batch breaks that assumption. With
+        # `fills_gap`, the batch has an item that was passed over earlier, which would appear
+        # unsent. With `skips`, it passes over an item that another consumer may have acked, which
+        # would appear sent.
         if fills_gap or (skips and any(self._permitted)):
             file.save(file.state)
             file.sync_or_discard_journal()
@@ -689,9 +694,9 @@ class Reconciler(Prober):
             raise SinkLost(self._describe_loss(change.lost, change.exact))
         file = self._file
         file.apply(change)
-        # A change that is not `exact` makes the count of lost items an upper bound, even if the
-        # change only resends records. The sink may reject one of them, which is then counted as
-        # lost although the sink may never have had it.
+        # If `change.exact` is false, the sink may never have had some of these records. Report the
+        # next loss as an upper bound even if this change only resends them, because a resent record
+        # that the sink rejects is counted as lost.
         self._exact &= change.exact or not (change.lost or change.spans)
         if change.lost:
             self.exact &= self._exact

@@ -53,9 +53,9 @@ class Source(NamedTuple):
     receipt: int = 0
     """The last `receipt` that the sink reported, or 0 if there is none.
 
-    A negative value means that the record `confirmed` was lost, or that no record is confirmed. The
-    sink's receipt is then `~source.receipt`. After a power cut, the receipt can be older than the
-    record `confirmed`.
+    If the record at the offset `confirmed` was lost, or no record is confirmed, the value is
+    negative. `~source.receipt` then gives the value that the sink reported. After a power cut, the
+    receipt can describe an earlier record than `confirmed`.
     """
     renamed: bool = False
     """Whether the name has changed. Records sent under the previous name must then be ignored."""
@@ -74,16 +74,20 @@ class Source(NamedTuple):
     """Whether an earlier run stopped because `acked()` returned None. The first `last_offset()`
     must then call `acked()` again, unless the sink can show that it has lost nothing."""
     notes: str = ""
-    """For the built-in sinks only. The sink's `_notes` attribute as of the last saved check. It
-    holds evidence that is too large for the receipt, and can be outdated or from another sink."""
+    """For the built-in sinks only. The value of the sink's `_notes` at the last saved check.
+
+    The text has the data for detecting a loss that does not fit in `receipt`. It can be outdated,
+    or come from another sink.
+    """
     heartbeat: Callable[[], object] = lambda: None
     """For the built-in sinks only. A function to call regularly during a long check."""
     count_presumed: Callable[[Sequence[Any]], int] = lambda spans: 0
     """For the built-in sinks only. A function that counts items whose send was not recorded.
 
-    After a power cut, the ledger lists some ranges as only probably sent. The function receives a
-    result of `sent()` up to the sink offset, and returns the least number of items that the sink
-    must have from those ranges. It can read the queue's files and call `_load_omissions()`.
+    After a power cut, the ledger lists some ranges as only probably sent. The function takes ranges
+    from `sent()`, none of which may be above the sink offset. It returns a lower bound on the items
+    that the sink must have received from the uncertain ranges. The function may read the queue's
+    files and call the sink's `_load_omissions()`.
     """
     inherited: bool = False
     """For the built-in sinks only. Whether `uuid` or `name` is a former one. The sink can then have

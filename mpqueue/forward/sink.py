@@ -20,8 +20,9 @@ A sink that cannot store the list either defines neither method or returns None 
 `_load_omissions()`. It may instead define `_read_back(first)`, which yields the offsets of the
 records that the sink still has, starting at `first`.
 
-A sink calls `Source.acked` to report a possible loss, normally under one UUID and name. If the loss
-concerns all of its storage, a built-in sink describes it in its `_problem` attribute.
+A sink calls `Source.acked` to report a possible loss. The report normally covers only the UUID and
+name with which the sink was opened. If the loss can affect every UUID and name, a built-in sink
+also sets its `_problem` attribute to a description of the loss.
 
 The `exec:` sink does not follow these rules. It cannot store an offset, and may receive a batch
 twice.
@@ -68,10 +69,10 @@ _CLIENTS = {"nats": "nats", "postgres": "psycopg", "redis": "redis"}
 class SinkError(MpqueueError):
     """The base class of sink errors."""
 
-    # A sink sets this attribute if one of its settings may have discarded confirmed records. The
-    # operator may repair the setting before the next connection, so the forwarder replaces each
-    # saved receipt with `_distrust(receipt)`. Given such a receipt, the sink no longer assumes that
-    # readers removed the missing records.
+    # A function that marks a receipt (the sink's saved data for detecting a loss) as untrusted. A
+    # sink sets it if a server setting may have discarded confirmed records, and the forwarder
+    # applies it to each saved receipt. The next connection then treats missing records as possibly
+    # lost, even if the operator has corrected the setting in the meantime.
     _distrust: Callable[[int], int] | None = None
     # A function that adds this error's reason to the JSON text that the forwarder saves for the
     # sink, so that the next run can show the same reason.
@@ -100,7 +101,7 @@ class SinkChanged(SinkUnavailable):
 
 
 class WriteConflict(SinkChanged):
-    """The sink has changed, and has stored no record of the batch for that reason."""
+    """The sink rejected the whole batch, because its state has changed since it was last read."""
 
 
 class SinkRefused(SinkError):
@@ -130,10 +131,10 @@ class Sink(Protocol):
     The forwarder sets `prefetch` to a function that reserves the next batch. `write()` may call
     that function before it waits for the server.
 
-    `receipt` is a non-negative integer of up to 192 bits whose meaning the sink defines. The sink
-    sets it in `last_offset()` and `write()` to what it will need in order to detect a loss later.
-    The forwarder saves the value and passes it back in `Source.receipt`. After a change of address,
-    it may come from another sink, so it must identify the storage that it describes.
+    `receipt` is a non-negative integer of up to 192 bits, in which `last_offset()` and `write()`
+    can store any data that the sink needs to detect a loss later. The forwarder saves the value and
+    passes it back in `Source.receipt`. If the address has changed, a sink can be given another
+    sink's receipt. A receipt must therefore identify the table, stream or file that it describes.
 
     `unverified` is a sequence of phrases that describe what `open()` could not check, such as
     "when the server syncs to disk". `mpqueue forward --check` reports each of them as unknown.

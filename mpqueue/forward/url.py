@@ -108,7 +108,7 @@ def is_ambiguous(url: str) -> bool:
 
 @contextmanager
 def concealing(url: str) -> Iterator[None]:
-    """If the URL is ambiguous, replace the text of a connection error, which can quote it."""
+    """Hide the text of a connection error if the URL's host could be part of a password."""
     try:
         yield
     except SinkError as error:

@@ -56,7 +56,8 @@ class Watchdog:
             if time.monotonic() > self._deadline:
                 self._expired = True
                 with contextlib.suppress(OSError):
-                    # Discard unsent data on close. The server holds its locks while data arrives.
+                    # Discard unsent data on close. Otherwise, the kernel would keep sending it, and
+                    # the server would hold the transaction's locks until it had all arrived.
                     linger = struct.pack("ii", 1, 0)
                     self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
                     self._socket.shutdown(socket.SHUT_RDWR)

@@ -13,7 +13,7 @@ sent only after all earlier ones are confirmed. The receipt also helps to tell r
 (see `nats.receipt`).
 
 The `Mpq-After` header also has a lower bound for the predecessor's stream sequence number. If the
-predecessor is removed, that bound shows whether a consumer can have reached it.
+predecessor is removed while a consumer is still below that bound, the consumer has missed it.
 """
 
 from __future__ import annotations
@@ -59,9 +59,9 @@ async def find_break(
     messages have filled is ignored. `tip` and the result each identify a message by its queue
     offset and stream sequence number.
 
-    `holes` lists the start of each range of removed messages, in order. If it is given, only those
-    places are searched. Otherwise, it also counts as a gap if the messages end before the offset
-    `until`.
+    If `holes` is given, it lists the start of each range of removed messages, in order, and only
+    those places are searched. If `holes` is None, all messages are read. It then also counts as a
+    gap if the messages end before the offset `until`.
     """
     seq = tip[1]
     detached: list[Link] = []  # A heap of the messages whose predecessors have not been found.

@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 from mpqueue.forward.nats import marker
 from mpqueue.forward.nats.retention import stores_subject
 
-# The oldest tested version in which a consumer can be reset, and in which only a reset lowers its
+# Tests show that from this NATS version on, a consumer can be reset, and nothing else lowers its
 # position. NATS 2.9 lowers the position if a redelivered message is too large for a pull request.
 _MODERN = (2, 15)
 
@@ -44,8 +44,8 @@ class Progress(NamedTuple):
     deliveries: int
     skipped: int  # The number of skipped messages, minus the number of redeliveries.
     ahead: int  # The number of removed messages that the consumer has not reached yet.
-    # Equal to `ahead`, unless the stream is shared. It then counts only the removed messages
-    # between the consumer's position and the stream's oldest message.
+    # Equal to `ahead` if the stream has only the queue's subject. Otherwise, it counts only the
+    # removed messages between the consumer's position and the stream's oldest message.
     own_ahead: int
     may_skip: int  # At most this many upcoming messages are removed or excluded by the filter.
     in_memory: bool  # Whether a server restart can return the consumer to the oldest message.
@@ -77,10 +77,10 @@ class Baseline(NamedTuple):
     consumers: Consumers = {}
     last_seq: int = 0  # The stream's last sequence number, plus the messages sent since then.
     removed: int = 0  # The number of messages that the stream had removed.
-    oldest: float = 0  # The Unix time of its oldest message.
-    leader: str = ""  # Its leader and the time of the election, if the server reports that time.
-    size: int = 0  # Its size in bytes.
-    size_seq: int = 0  # Its last sequence number when it had that size.
+    oldest: float = 0  # The Unix time of the stream's oldest message.
+    leader: str = ""  # The stream's leader, and the time of its election if the server reports it.
+    size: int = 0  # The stream's size in bytes.
+    size_seq: int = 0  # The stream's last sequence number when `size` was read.
     reason: str = ""  # Why the forwarder has stopped since this check, if it has.
     first_seq: int = 0  # The stream's first sequence number.
     lost: int = 0  # A hash of the leader's id and its list of lost messages.
@@ -93,7 +93,9 @@ class Baseline(NamedTuple):
     # The ranges of messages that could not be read back since this check. See `nats.readback`.
     unreadable: Sequence[Sequence[int]] = ()
     corrupt: bool = False  # Whether a message was unreadable, but was not listed as removed.
-    anchor: Sequence[Any] = ()  # The fields of a `gaps.Anchor`. Earlier versions saved none.
+    # The subject's newest message, as the fields of a `gaps.Anchor`. It is empty if an earlier
+    # version of mpqueue saved the baseline.
+    anchor: Sequence[Any] = ()
 
     @property
     def findings(self) -> dict[str, Any]:
@@ -242,9 +244,9 @@ def compare(before: Baseline, now: Consumers, stream: Snapshot) -> list[Finding]
     def rank(old: Progress | None, new: Progress) -> tuple[bool, bool, bool, bool]:
         # A durable consumer without deliveries is unused only if another consumer does the work.
         unused = served and new.durable and not new.deliveries
-        # A new consumer without deliveries says nothing about the removed messages, so it ranks
-        # lower. The exception is if an earlier consumer has disappeared, because the new one may
-        # continue the work of a consumer that received those messages.
+        # A new consumer without deliveries shows nothing about the removed messages, so it ranks
+        # lower. It keeps its rank if an earlier consumer has disappeared. The new consumer may then
+        # be the successor of one that did receive those messages.
         informative = bool(old or new.deliveries or replaced)
         return not unused, new.durable, (old or new).from_start, informative
 
@@ -318,7 +320,10 @@ def without_resent(now: Consumers, seq: int) -> Consumers:
 
 
 def _earlier_skip(old: Progress | None, new: Progress) -> Skip | None:
-    """Return the saved skip, less the messages that the consumer may have received since then."""
+    """Return the range in which the consumer had skipped messages at the last check, if any.
+
+    The result's `missed` excludes the messages that may have been delivered since that check.
+    """
     if not old or not old.skip:
         return None
     skip = Skip(*old.skip)
@@ -342,9 +347,10 @@ def _include_new_consumers(
 ) -> list[Finding]:
     """Return the findings with an updated `missed` for the consumers created since the last check.
 
-    A new consumer has no earlier counters to compare, so the older main consumers are used instead.
-    For example, if each of them missed at least 10 removed messages, and the new consumer can have
-    received only 3 removed messages, then it missed at least 7.
+    A new consumer has no earlier counters to compare. Its count is therefore derived from the older
+    consumers on which the application relies (`Finding.main`). For example, if each of them missed
+    at least 10 removed messages, and the new consumer can have received only 3 removed messages,
+    then it missed at least 7.
     """
     both = list(zip(findings, pairs, strict=True))
     earlier = (0 if each.reset else each.missed for each, (old, _) in both if old and each.main)

@@ -6,10 +6,11 @@ the terms, and `nats.evidence` gives the verdict.
 
 Readers can remove messages during a check, so the order of the requests matters:
 
-1. One request reads the total of removals, their list and the number of the subject's messages.
-   Otherwise a removal could appear in only some of them, and the next check would overlook it. The
-   server counts the subject last, so that count can still reflect a few later removals. The total
-   is therefore read again at once, and any new removals are not attributed to the subject.
+1. One request reads three values: the total of removed messages, the list of those messages, and
+   the number of messages in the subject. With separate requests, a removal could appear in only
+   some of the values, and the next check would overlook it. Even within one request, the server
+   counts the subject's messages last, so later removals can lower that count. The total is
+   therefore read again at once, and any increase is subtracted from the subject's removals.
 2. The removals are read before the consumers. Otherwise a message that is delivered and removed
    between the two requests would appear to have been missed.
 3. The total of removals is read again after the consumers. This reveals a concurrent removal, which
@@ -74,10 +75,10 @@ class DeliveryCheck:
     async def run(
         self, before: Baseline, saved: Receipt, seen: Evidence, *, changed: bool, first_check: bool
     ) -> Baseline:
-        """Add the findings to `seen`, and return the baseline for the next check.
+        """Add the findings to `seen`, and return the observations to save for the next check.
 
-        If the decision must be postponed, the old baseline is returned, so that the next check sees
-        the same removals again.
+        If the removals cannot be classified yet, return the previous observations, so that the next
+        check finds the same removals again.
 
         Args:
             before: The baseline of the last completed check.
@@ -110,7 +111,8 @@ class DeliveryCheck:
         if seen.removed and first_check:
             seen.unconfirmed_unread = await self._batch_was_missed(before, now, snapshot, seen)
         if skipping := [each for each in seen.consumers if each.missed and each.main]:
-            # A check that postpones its decision updates the receipt, but not the baseline.
+            # An earlier check that could not classify a removal has counted it in `saved` but not
+            # in `before`. A difference between the two counts therefore reveals that case.
             seen.postponed = bool((before.removed - saved.removed) % REMOVED_MODULUS)
         if skipping and not seen.removed:
             if snapshot.removed_after != stream.removed:
@@ -160,7 +162,8 @@ class DeliveryCheck:
         removed_end = before.removed_end if same_numbers else 0
         shared = stream.settings["subjects"] != [stream.subject]
         if shared and stream.removed != before.removed and (removed > 0 or inherited):
-            # Only the chain of messages shows which of the removed numbers had this subject.
+            # NATS does not report the subject of a removed message. Infer it from the remaining
+            # messages, each of which names its predecessor.
             deleted = self.removals.gaps() or ()
             removed_end = await locate_removal(self.messages.next_link, deleted, removed_end)
             removed = max(removed, 1 if removed_end > before.removed_end else 0)
@@ -212,8 +215,9 @@ class DeliveryCheck:
     ) -> bool:
         """Return whether messages of an interrupted batch may have been removed before delivery.
 
-        The baseline does not count that batch, so the comparison is repeated with it. After a
-        reboot, its size is unknown and counts as 0. The forwarder then reads it back instead.
+        `before` does not include the messages of that batch, so this method adds them and compares
+        the consumers' counters again. After a reboot, the batch's size is unknown and the result is
+        False. The forwarder then looks for the batch's messages in the stream instead.
         """
         if not (last := await self.messages.last()):
             return False

@@ -77,7 +77,8 @@ class Evidence:
     confirmed: Offset
     running: list[str]  # The ids of the stream's servers.
     lowered: str  # The limits that were added or lowered since the previous check.
-    weak: bool  # Whether removals count as consumption even after a restart or an election.
+    # Whether to assume that readers removed missing messages, even after a restart or an election.
+    weak: bool
     has_sent: bool = False  # Whether any item was sent to the stream that the receipt describes.
     corrupt: bool = False  # Whether the server cannot read a message that it has not removed.
     lost: bool = False  # Whether the server reports a new loss.
@@ -91,7 +92,7 @@ class Evidence:
     # Whether messages that were sent but not confirmed may have been removed before a consumer
     # received them.
     unconfirmed_unread: bool = False
-    # Whether a consumer missed messages, and an earlier check postponed its verdict on a removal.
+    # Whether a consumer missed messages, and an earlier check could not classify their removal.
     postponed: bool = False
     earlier_reason: str = ""  # Why an earlier run stopped, if the operator has not yet responded.
     # Describes how the last confirmed message has moved or vanished, if it has.

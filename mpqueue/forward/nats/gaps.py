@@ -28,16 +28,19 @@ AT_START: Gap = (NO_OFFSET, 0)
 
 
 class Anchor(NamedTuple):
-    """A subject's newest message at a check. If it remains, no rollback has gone back further."""
+    """The newest message that a subject had at a check.
+
+    If a later check finds the same message, the stream has not been rolled back to before it.
+    """
 
     seq: int
     time: str
-    item: int  # The check dealt with every gap up to this sequence number of the queue.
+    item: int  # The queue's sequence number up to which the check has already handled all gaps.
 
 
 @dataclass(frozen=True)
 class GapSearch:
-    """The search of one check. It does not change the evidence."""
+    """The search for missing messages during one check of the stream. It never modifies `seen`."""
 
     messages: Messages
     source: Source
@@ -68,10 +71,11 @@ class GapSearch:
     ) -> Gap | None:
         """After a known or possible rollback, return the first gap that no removal explains.
 
-        A reader can republish a message that the server has lost. The copy's `Mpq-Whole` header
-        then wrongly states that all earlier messages are stored. If the copy also receives the
-        original's sequence number, it hides the rollback itself. The messages after the anchor are
-        therefore read after every restart, and the whole subject if the anchor was replaced.
+        After a rollback, a reader can republish a message that the server has lost. The copy's
+        `Mpq-Whole` header then wrongly states that all earlier messages are stored. If the copy
+        also receives the original's sequence number, it hides the rollback itself. After every
+        restart, this method therefore reads the messages that follow `saved_anchor`, the newest
+        message of the last check. If that message was replaced, it reads the whole subject.
         """
         if rolled_back:
             start, checked = max(0, self.last.seq - GAP_SEARCH_LIMIT), 0

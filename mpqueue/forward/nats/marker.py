@@ -27,9 +27,9 @@ _REVEALS_RESTORES = (2, 15)
 def is_needed(settings: Any, subject: str, version: tuple[int, ...]) -> bool:
     """Return whether a stream on a single server needs the marker.
 
-    The marker is needed if the server is older than 2.15 and the stream accepts other subjects than
-    `subject`. It is used only with `limits` retention, because an extra consumer would interfere
-    with the other policies. With those policies, a shared stream requires --allow-weak.
+    The marker is needed if the server is older than 2.15 and the stream also accepts subjects other
+    than `subject`. An extra consumer would interfere with `workqueue` or `interest` retention, so a
+    stream with either policy gets no marker, and requires --allow-weak instead.
     """
     shared = settings["subjects"] != [subject]
     return shared and settings["retention"] == "limits" and version < _REVEALS_RESTORES

@@ -4,8 +4,9 @@ A message's id is UUID:EPOCH:SEQ:HASH. The server drops a message whose id it ha
 any subject, and acknowledges it as a duplicate. HASH covers the subject, enqueue time and body, so
 that a different item with the same offset is not dropped. Ids without a hash are also recognized.
 
-The server also remembers the ids of discarded messages, and a NATS 2.10 cluster those of rejected
-messages. If the original of a duplicate does not exist, the sink resends it under another id.
+The server also remembers the ids of messages that it has discarded. A NATS 2.10 cluster even
+remembers the ids of rejected messages. A message can therefore be dropped as a duplicate although
+the stream does not have the original. The sink then resends the message under another id.
 """
 
 from __future__ import annotations
@@ -44,8 +45,8 @@ _PIPELINE_BYTES, _PIPELINE_BYTES_MAX = 1 << 18, 1 << 25
 class _Requests:
     """Sends groups of requests for messages, one group at a time.
 
-    The client's `request()` needs a task and a random subject for each request. Those would take
-    most of the time of a long read.
+    This class avoids the client's `request()`, which creates a task and a random reply subject for
+    each request. That overhead would take most of the time when many messages are read.
     """
 
     def __init__(self, client: Any, stream: str) -> None:
@@ -203,14 +204,16 @@ class Messages:
     ) -> tuple[Offset, int] | None:
         """Return the last message before the subject's first gap, or None if there is no gap.
 
-        `deleted` is the server's list of removed messages. If it is None, all messages are read,
-        and the chain must reach the offset `until`. If `whole` is true, it also counts as a gap if
-        the queue's first messages are missing. If `reordered` is true, those first messages may
-        have been resent, so they are also searched for later in the stream.
-
-        `sent` is `Source.sent`. It is a gap if the chain omits an item that `sent` lists. For
-        example, after item 5 is counted as lost, item 6 names item 4 as its predecessor. If the
-        queue's disk is then rolled back, the queue forgets the loss, which must be found again.
+        Args:
+            deleted: The server's list of removed messages, or None to read all messages.
+            whole: Whether it also counts as a gap if the queue's first messages are missing.
+            reordered: Whether the first messages may have been resent, and must therefore be
+                searched for later in the stream too.
+            until: If `deleted` is None, the offset that the messages must reach.
+            sent: `Source.sent`. An item that it lists counts as missing even if no message names
+                the item as its predecessor. For example, after item 5 is counted as lost, item 6
+                names item 4. If the queue's disk is then rolled back, the queue forgets the loss,
+                and only `sent` reveals it again.
         """
 
         async def read(next_link: NextLink, seq: int) -> Link | None:
@@ -238,9 +241,10 @@ class Messages:
     def read_back(self, first: Offset, last: Offset, run: Callable[[Any], Any]) -> Iterator[Offset]:
         """Yield the offsets of the newest messages.
 
-        Reading proceeds backward, and stops once the messages link the offset `last` to an offset
-        below `first`. If a link is missing, it stops at the start of the stream, or after about
-        `GAP_SEARCH_LIMIT` messages below `first`. `run` executes a coroutine in the event loop.
+        Each message names its predecessor. Reading proceeds backward until those links lead from
+        the offset `last` to an offset below `first`. If a link is missing, reading stops at the
+        start of the stream, or after about `GAP_SEARCH_LIMIT` messages below `first`. `run`
+        executes a coroutine in the event loop.
         """
         newest, next_link = run(self.last()), self.scan()
         until, older = newest.seq + 1 if newest else 0, 0

@@ -62,9 +62,9 @@ class OptionalChecks:
                 )
 
     async def list_consumers(self, required: bool) -> Any:
-        """Return the descriptions of all consumers, or nothing if the user may not list them.
+        """Return the descriptions of all consumers, or () if the user may not list them.
 
-        Unless `required` is true, return None if a consumer does not respond promptly.
+        If a consumer does not respond promptly and `required` is false, return None.
         """
         if not required:
             with contextlib.suppress(TimeoutError, SinkUnavailable, APIError):

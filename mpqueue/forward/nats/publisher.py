@@ -1,12 +1,14 @@
 """Publish records to a NATS stream, and find out which of them the stream has stored.
 
 During an election, a cluster can drop a message and store later ones. Records are therefore sent to
-a cluster in atomic batches, which the stream stores completely or not at all, or else one at a
-time. A single server, or a cluster that is too old for atomic batches, receives ordinary messages.
+a cluster in atomic batches, which the stream stores completely or not at all. If the stream's
+settings rule out atomic batches, records are sent one at a time. A single server, or a cluster that
+is too old for atomic batches, receives ordinary messages.
 
-The server rejects an atomic batch if it remembers the id of any message. Of an abandoned batch and
-its retry, only the first to arrive is therefore stored. The server's other kind of batch
-(`allow_batched`) is unsuitable, because it silently skips such a message even if it was discarded.
+The server rejects an atomic batch if it has recently seen the id of any message in the batch. If a
+batch times out and is retried, only the copy that arrives first is therefore stored. The server's
+other kind of batch (`allow_batched`) is unsuitable, because it silently skips a message with a
+known id even if the original was discarded.
 
 Conditional publishing cannot replace atomic batches, as tests with NATS 2.15.3 show:
 
@@ -39,7 +41,8 @@ from mpqueue.forward.sink import RecordRefused, SinkUnavailable
 _ATOMIC_VERSION = (2, 15)  # The oldest version whose atomic batches were tested.
 _ATOMIC_MAX = 1000  # The server's default limit. Clients cannot read the configured one.
 _BATCH_TOO_LARGE = 10199
-_SERIAL_SHARE = 0.1  # The share of its timeout for which a write sends records one at a time.
+# A write that sends records one at a time returns after this fraction of its timeout.
+_SERIAL_SHARE = 0.1
 
 
 class Publisher:

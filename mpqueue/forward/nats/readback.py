@@ -1,4 +1,4 @@
-"""Read a stream's messages after a restart or a skip, in steps that need not be repeated.
+"""Check a stream for corruption after a server has restarted or a consumer has skipped messages.
 
 A NATS server discovers corrupt messages only when they are read, which can take minutes. The
 messages are therefore read in steps. A step is *verified* if the same server led the stream before
@@ -22,7 +22,10 @@ _REPORT_AFTER_S, _REPORT_INTERVAL_S = 5.0, 60.0
 
 
 class ReadBack:
-    """The progress of reading the messages just before each sequence number in the sorted `ends`.
+    """The progress of a check that reads messages back to find corrupt ones.
+
+    `ends` is a sorted list of sequence numbers. For each, the check reads the messages that were
+    stored in the preceding few minutes.
 
     `owner` identifies the server process and the stream to which the progress applies. If `start`
     is not 0, every message from that number on is read, whatever its age.

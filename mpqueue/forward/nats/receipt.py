@@ -1,9 +1,9 @@
 """The receipt, which the NATS sink saves in order to detect later that the stream lost messages.
 
 The receipt describes the stream and its servers at the last confirmation or check. A server gets a
-new id whenever it starts, so the saved ids reveal a restart, which can lose messages. In a cluster,
-two replicas must have kept running. One of three is not enough, because the other two can confirm a
-message without it.
+new id whenever it starts, so the saved ids reveal a restart, which can lose messages. A cluster
+counts as restarted unless two replicas have kept running. One of three is not enough, because the
+other two can confirm a message without it.
 
 After a restart or another event that can lose messages (see `nats.evidence`), the operator must
 choose whether to resend, unless one of these facts shows that nothing was lost:
@@ -14,8 +14,9 @@ choose whether to resend, unless one of these facts shows that nothing was lost:
 - The subject has an unbroken chain from the queue's first message (see `nats.chain`).
 
 After a power cut on the queue's machine, the saved receipt can be older than the last confirmed
-message. This is safe: the sink then compares the stream with an earlier check. `undrained` applies
-only to `offset`, so an old receipt cannot hide the loss of a later message.
+message. The sink then compares the stream with an earlier check, which is safe. In particular, it
+ignores `undrained` unless the receipt's `offset` matches the last confirmed message, so an old
+receipt cannot hide the loss of a later message.
 
 A snapshot that is restored into a running server counts as a restart (see `nats.marker`).
 """
@@ -118,13 +119,15 @@ def for_stream(receipt: int, created: int) -> int:
 
 
 def find_displacement(saved: Receipt, confirmed: Offset, found: Offset | None, end: int) -> str:
-    """Describe how the last confirmed message has lost its stream sequence number, or return "".
+    """Check that the last confirmed message still has its stream sequence number, `saved.seq`.
 
-    The message that now has the saved sequence number is compared with the item `confirmed`.
+    Return "" if nothing contradicts that, or else a description of the mismatch.
 
-    `found` is the offset of that message, (0, 0) if it has another subject, or None if it does not
-    exist. `end` is the stream's last sequence number. The receipt can describe an earlier item than
-    `confirmed` after a power cut, and a later one if the queue was restored from a backup.
+    `found` is the offset of the message that now has that number. It is (0, 0) if the message has
+    another subject, and None if there is no message. `end` is the stream's last sequence number.
+
+    `saved` normally describes the item `confirmed`. It can describe an earlier item after a power
+    cut, and a later one if the queue was restored from a backup.
     """
     if found is None:
         text = f"the stream ends at message {end}, but had confirmed message {saved.seq}"
@@ -168,8 +171,9 @@ def without_settings(created: int, receipt: int) -> int:
 def hash_settings(created: int, text: str) -> int:
     """Return a hash of the stream's creation time and settings.
 
-    The hash is stored in spare bits of the servers' id hashes. It always has a bit set beyond the
-    first server's hash, which shows that the stream is in a cluster.
+    The result occupies the low bits of the three id hashes in `Receipt.servers`. At least one bit
+    is set in the second or third of them. A single server uses only the first, so that bit marks
+    the receipt as describing a cluster.
     """
     value = _hash(f"{created} {text}", 64) & _SHARED
     return value if value > _UNKNOWN_SETTINGS else _SHARED

@@ -1,9 +1,10 @@
 """Decide whether every replica of a NATS stream has received the stream's current settings.
 
 NATS replicates settings and messages separately. A replica that has missed a change can therefore
-apply its old settings to newer messages, and discard them. The sink can read only from the leader,
-so it prevents this loss instead: it sends nothing until it has seen each replica running and up to
-date under the current settings. The receipt records that fact, so a replica may fail afterwards.
+apply its old settings to newer messages, and discard them. The sink cannot detect this loss,
+because it can read only from the leader. To prevent it, the sink sends nothing until it has seen
+each replica running and up to date under the current settings. The result is saved in the receipt,
+so a replica that goes down later does not stop the forwarder.
 """
 
 from __future__ import annotations

@@ -125,8 +125,9 @@ class Servers:
     def ids(self) -> list[str]:
         """The ids of the replicas that have answered, or the id of a single server.
 
-        The leader comes first. A replica that is out of contact with it is omitted, because it may
-        lack confirmed messages. However, the majority with the least lag is always included.
+        The leader comes first. A replica that is out of contact with the leader is omitted, because
+        it may lack confirmed messages. If that would leave less than a majority, the omitted
+        replicas with the least lag are included to make up the difference.
         """
         if not self._names:
             return [self._client._server_info["server_id"] + self.marker]
@@ -148,11 +149,12 @@ class Servers:
         """Detect restarted replicas, and return where to check the leader for lost messages.
 
         A replica can lose the messages that it stored just before it went down. For each restart,
-        this method therefore remembers what `seq`, the sequence number of the last confirmed
-        message, was at that time. Only the leader can be read, so a replica's numbers are kept
-        until it becomes the leader.
+        this method therefore saves the value that `seq` had at that time. `seq` is the sequence
+        number of the last confirmed message. Messages can be read only from the leader, so the
+        numbers that were saved for a replica are kept until it becomes the leader.
 
-        Return the leader's numbers, and the state to pass as `before` in the next call.
+        Return the numbers that were saved for the current leader, and the state to pass as `before`
+        in the next call.
         """
         due, after = [], {}
         for name in sorted(self._names):
@@ -219,9 +221,10 @@ class Servers:
     async def refresh(self, cluster: Any) -> None:
         """Ask the servers for their ids. `cluster` describes the replicas, if there are any.
 
-        The first call waits until a majority of the replicas has answered, and briefly for the
-        others, so that two known servers are still running after the next failover. Later calls do
-        not wait. They keep the ids current while the replicas are restarted one by one.
+        The first call waits until a majority of the replicas has answered. It then waits briefly
+        for the others, because after a failover, the sink rules out a loss only if it knows two ids
+        that have not changed. Later calls do not wait. They keep the ids current while the replicas
+        are restarted one by one.
         """
         if cluster is None:
             return

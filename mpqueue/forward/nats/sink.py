@@ -89,9 +89,9 @@ class NatsSubject:
         self._warned: set[str] = set()
         self._in_doubt = False
         self._scanning = False  # Whether the recent messages are being read, which can take long.
-        # Each key has the subject, the server's name, and whether a skip caused the read-back.
+        # The checks for corruption, by subject, server and whether a consumer skipped messages.
         self._read_backs: dict[tuple[str, str, bool], ReadBack] = {}
-        self._furthest: dict[tuple[str, str, bool], int] = {}  # How far each one has ever come.
+        self._furthest: dict[tuple[str, str, bool], int] = {}  # The best progress of each check.
         self._stream = ""
         self._created = 0  # A hash of the stream's creation time at the last check.
         self._leader = ""  # The id of the stream's leader on this connection.
@@ -131,12 +131,12 @@ class NatsSubject:
         self._leader, self._repair_until = "", NO_OFFSET
         self._resend_until = source.confirmed or NO_OFFSET
         self._subject = f"mpq.{source.name}.{source.uuid}"
-        # Keep the unsaved baselines of other subjects, such as that of the queue's former name.
+        # Keep the unsaved check results of other subjects, such as that of a former name.
         loaded = consumers.load_baselines(source.notes)
         own = loaded.get(self._subject, Baseline())
         self._saved_findings = own.findings
         if source.confirmed and source.receipt > 0 and own.last_item is not None:
-            # Only a check saves the baseline, so add the messages that were confirmed after it.
+            # The saved counts date from the last check, so add the messages confirmed since then.
             item = max(own.last_item, source.confirmed[1])
             sent = count_certain(source.sent(own.last_item, item))
             own = own.after_send(sent)._replace(last_item=item)
@@ -321,8 +321,9 @@ class NatsSubject:
     async def _check_nothing_discarded(self, seq: int) -> None:
         """Raise if the stream may have discarded the messages that it just confirmed from `seq` on.
 
-        After a power cut, NATS 2.9 can restart its numbering at 1 and be unable to read the new
-        messages. Any publish hides this state, so each connection reads back its first message.
+        After a power cut, NATS 2.9 can restart its numbering at 1 and be unable to read new
+        messages. The stream's counters show this fault only until the next publish by any client.
+        Each connection therefore reads back the first message that it sends.
         """
         created, first = self._created, self._state.first_seq
         readable = self._has_written or await self._messages.get(seq=seq)
@@ -427,8 +428,8 @@ class NatsSubject:
             self.receipt == NO_EVIDENCE or self._messages.offset(last) > (found or NO_OFFSET)
         ):
             receipt = Receipt.unpack(receipt)._replace(repaired=True).pack()
-        # A removed message leaves no trace of its offset. The subject's last message shows where a
-        # loss begins only if the stream removes its oldest messages first.
+        # A removed message leaves no trace of its offset. If readers can remove messages in any
+        # order, the messages after the subject's last one may have been consumed and not lost.
         at_end = last and found == self._messages.offset(last) and not self._readers_remove
         self._offset_is_exact = at_end or self._state.messages == self._state.last_seq
         gaps = last and await self._find_older_gaps(last, found or NO_OFFSET, saved, seen)
@@ -459,7 +460,7 @@ class NatsSubject:
     async def _read_anchor(self, last: Any, found: Offset) -> Anchor:
         seq, item = last.seq if last else 0, max(found, self._messages.own_offset(last) or found)[1]
         saved = self._baselines[self._subject].anchor
-        if self._offset_read and saved and Anchor(*saved).seq == seq:  # The message may be large.
+        if self._offset_read and saved and Anchor(*saved).seq == seq:  # Skip a costly read.
             return Anchor(*saved)._replace(item=item)
         return Anchor(seq, await self._messages.time_of(seq), item)
 
@@ -644,9 +645,9 @@ class NatsSubject:
 
         `found` is the offset that `_follow_chain()` returned.
 
-        An unfinished repair and a gap among unconfirmed messages need no decision, because their
-        items are already due to be sent. An earlier gap concerns acked items, which readers may
-        have processed. It raises SinkRefused unless the operator has passed --acked.
+        A gap is returned without asking the operator if its items must be sent anyway, because they
+        are unconfirmed or a resend was interrupted. An earlier gap concerns acked items, which
+        readers may have processed. For that gap, raise SinkRefused unless --acked was passed.
         """
         search = GapSearch(self._messages, self._source, last, saved, self.receipt, seen)
         # Assume a restart on each new connection to a cluster. The leader may have restarted even
@@ -740,7 +741,7 @@ class NatsSubject:
         if not self._options.allow_weak:
             self._rollout.check(self._stream, self._created)
         if self._offset_read and self._limits != self._baselines[self._subject].limits:
-            # A check must save the higher limit, or lowering it again could go unnoticed.
+            # Force a check, which saves the new limit, so that a later decrease is noticed.
             raise SinkChanged(f"a limit of the stream {self._stream} was raised")
         batch = retention.within_limit(self._publisher.limit(batch, self._offered), self._size_max)
         if batch[0].offset < self._resend_until:

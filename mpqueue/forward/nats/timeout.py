@@ -18,11 +18,13 @@ T = TypeVar("T")
 
 _PROGRESS_BYTES = 1 << 15  # This exceeds the size of the responses to a default batch.
 _POLL_S = 1.0
-_POLLS_MAX = 8  # unless_stalled() would take an endless series of responses for progress.
+# The maximum number of leader checks during one operation. Without a limit, unless_stalled() could
+# mistake their responses for progress and never time out.
+_POLLS_MAX = 8
 
 
 async def unless_stalled(client: Any, work: Awaitable[T], timeout_s: float) -> T:
-    """Await `work`, and raise TimeoutError after a period in which little data was received."""
+    """Await `work`. Raise TimeoutError if less than 32 KiB arrives in a period of `timeout_s`."""
 
     def received() -> int:
         # The client counts only complete messages. Its parser holds the incomplete one.

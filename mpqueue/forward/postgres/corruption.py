@@ -17,7 +17,8 @@ CORRUPT = (
     "the database is corrupt, so unread rows may have been lost. Repair it (after a truncated "
     "file, run REINDEX TABLE mpq_message), and then pass --acked resend"
 )
-# The other kinds of scan ignore missing pages. The cost of a disabled plan would trigger JIT.
+# Force an ordinary index scan, because the other kinds of scan ignore missing pages. Also turn off
+# JIT compilation, which the very high cost estimate of a disabled kind of scan would trigger.
 _DISABLED = "enable_seqscan", "enable_bitmapscan", "enable_indexonlyscan", "jit"
 
 

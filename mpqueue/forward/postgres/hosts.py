@@ -109,7 +109,8 @@ def connect(url: str, timeout_s: float, **settings: Any) -> Any:
 
 def _effective_options(url: str) -> dict[str, str]:
     """Return the URL's options, with the defaults from the service file and the environment."""
-    # libpq applies the defaults when it connects. An invalid sslmode stops it right after that.
+    # libpq applies the defaults only when it starts to connect. The invalid sslmode makes the
+    # attempt fail after that step, before any server is contacted.
     trial = psycopg.pq.PGconn.connect_start(make_conninfo(url, sslmode="invalid").encode())
     try:
         return {each.keyword.decode(): os.fsdecode(each.val) for each in trial.info if each.val}

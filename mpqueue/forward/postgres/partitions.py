@@ -1,13 +1,15 @@
 """Distinguish a partition that was replaced from partitions that were added or dropped.
 
 Only two changes are known to be safe: adding new tables as partitions, and dropping one partition.
-Any other change counts as a replacement, unless readers had already deleted all of the queue's rows
-(the table was *drained*). Removing a default partition is safe only if it had none of those rows.
-It receives rows of any age, so its removal does not suggest that readers have finished with them.
-For the same reason, removing a hash partition is never safe unless the table was drained.
+Any other change counts as a replacement, which may have lost unread rows. The exception is a
+*drained* table, from which readers had already deleted all of the queue's rows.
 
-Restoring a partition from an old dump looks like those two safe changes: the partition is dropped,
-and another one receives its rows. After a drop that may have removed rows, either of these signs
+Default and hash partitions receive rows of any age, so dropping one does not suggest that readers
+have finished with its rows. Dropping a default partition is therefore safe only if it had none of
+the queue's rows. Dropping a hash partition is safe only if the table was drained.
+
+Restoring a partition from an old dump can lose rows, but looks like two safe changes: one partition
+is dropped, and another is added. After a drop that may have removed rows, either of these signs
 therefore also counts as a replacement:
 
 - A new or default partition has more of the queue's rows than the sink can have written to it. The
@@ -22,7 +24,8 @@ rewritten. An unpartitioned table counts as its own only partition.
 The receipt has no room for a list of partitions, so it holds a summary: the highest OID and three
 sums over all partitions. Each partition adds its OID to the first sum, a hash of its bounds to the
 second, and a checksum of those two values to the third. If exactly one partition is dropped, the
-decrease of the third sum is therefore the checksum of the other two decreases.
+first two sums decrease by its OID and its hash, and the third by their checksum. If several are
+dropped, the three decreases almost never fit together in this way.
 
 The summary also keeps the hash of the dropped bounds until the next drop, because a check can take
 place after a restore has dropped a partition and before it has recreated that partition.
@@ -85,12 +88,16 @@ def compare_partitions(
 
     Return the new digest, and whether a replaced partition may have lost unread rows.
 
-    `listing` has a line for each partition, with the OIDs of the table, its file and its parent,
-    and the bounds. `drained` is true if the table has had no rows of the queue since `summary` was
-    made, and `default_used` is true if a default partition may have had any in that time.
-    `has_copies` returns whether another program may have inserted rows of the queue. It receives
-    the OIDs of the new partitions, and whether the drop happened after `summary` was made.
-    `incomplete` is `find_incomplete()` without its first parameter.
+    Args:
+        summary: The digest that the last check returned.
+        listing: One line for each partition, with the OIDs of the table, its file and its parent,
+            followed by its bounds.
+        drained: Whether the table has had no rows of the queue since the last check.
+        default_used: Whether a default partition may have had rows of the queue in that time.
+        has_copies: Returns whether another program may have inserted rows of the queue. Its
+            arguments are the OIDs of the new partitions, and whether a partition was dropped since
+            the last check.
+        incomplete: `find_incomplete()` with its first argument already supplied.
     """
     highest, dropped, *before = _SUMMARY.unpack(summary.to_bytes(_SUMMARY.size))
     fields = (line.partition(b") TO (")[0].split(maxsplit=3) for line in listing.splitlines())

@@ -28,8 +28,10 @@ class Receipt(NamedTuple):
     checked: int = 0
     """The sequence number of the newest stored item at the last check, modulo _SEQ_MODULUS."""
     default_rows: int = 0
-    """The number of the queue's rows up to that item in default partitions. Readers can only
-    lower it, and the sink writes only later items, so an increase reveals a restore."""
+    """The number of the queue's rows in default partitions, up to the item `checked`.
+
+    Readers only delete rows, and the sink adds only later items, so an increase reveals a restore.
+    """
     occupied: int = 0
     """0 if the queue had no rows at the last check and has sent none since, or else 1."""
     timeline: int = 0
@@ -76,10 +78,10 @@ def renew(
     advance, rows = (seq - saved.checked) % _SEQ_MODULUS, count_rows(None, seq)
 
     def has_copies(added: list[int], just_dropped: bool) -> bool:
-        # Normally, ignore the rows that were sent since the last check, because the sink may have
-        # written them to a default partition itself. Count them too if a partition was just dropped
-        # and the default partitions had none of the queue's rows before. They may then have been
-        # copied from the dropped partition.
+        # Look for rows that another program has copied into a default partition. Normally, ignore
+        # the items sent since the last check, because the sink may have written them there itself.
+        # Include them if a partition was just dropped and the default partitions previously had
+        # none of the queue's rows. Their rows may then be copies from the dropped partition.
         until = seq if just_dropped and not saved.default_rows else seq - advance
         grown = rows > saved.default_rows and count_rows(None, until) > saved.default_rows
         return grown or bool(added and count_rows(added, seq))

@@ -3,11 +3,11 @@
 The sink accepts only tables of a kind that is known to keep its rows. `_REQUIREMENTS` defines that
 kind. Triggers and table settings can change at any time, so every transaction checks them:
 
-- COPY into a plain table (acceptable, unpartitioned and without triggers) inserts every row or
-  fails. The transaction locks such a table and checks that it is still plain.
-- For any other table, the last statement fails unless the table is acceptable and has every row of
-  the batch, which is slower.
-- If there are triggers, that statement also compares a digest of each row with that of its record.
+- A *plain* table meets the requirements and has no partitions or triggers. COPY into it either
+  inserts every row or fails, so the transaction only locks it and checks that it is still plain.
+- For any other table, the transaction ends with a slower check, which fails unless the table meets
+  the requirements and has every row of the batch.
+- If there are triggers, that check also compares a digest of each row with a digest of its record.
 """
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ def check_access(session: Any, allow_weak: bool) -> None:
 
 
 def check_writable(session: Any) -> list[str]:
-    """Raise if this user's writes must fail. Otherwise, describe what only a write would show.
+    """Raise if this user cannot write. Otherwise, describe the features that may reject a row.
 
     No trial row is inserted, because a rollback does not undo every effect of a trigger or default.
     """

@@ -15,20 +15,22 @@ Creating mpq_message resets every offset in the same transaction, because the of
 rows of a table that was dropped.
 
 A row can be missing because a reader deleted it or because the database lost it. The sink assumes
-the former only if the table is stored in the same files as at the last check. To detect a change,
-it saves the identity of the table and its files in its receipt. TRUNCATE replaces the files, and so
-does making the table unlogged, which lets a crash empty it. If the files have changed, the operator
-decides whether to resend, because no sample of rows can prove that the table is complete.
-Replacing a partition counts as a change of the files. A change is harmless if readers had deleted
-all of the queue's rows from the same table. See `postgres.receipt` and `postgres.partitions`.
+that a reader deleted it only if the table is stored in the same files as at the last check. The
+receipt identifies the table and those files. The files change if the table is truncated, if a
+partition is replaced, or if the table is made unlogged, which lets a crash empty it.
+
+If the files have changed, the operator must decide whether to resend, because no sample of rows can
+prove that the table is complete. No decision is needed if the table itself is the same and readers
+had already deleted all of the queue's rows. See `postgres.receipt` and `postgres.partitions`.
 
 OIDs repeat across clusters and databases. The table's identity is therefore a hash of its OID, the
 database's OID, the cluster's system identifier and the transaction that created the table. The
 transaction distinguishes clusters that were cloned from one image. A standby has the same values.
 
-Whenever the sink accepts a changed table, it stores a random nonce in an extra row of mpq_source.
-For a resend, the same transaction resets the queue's offset. The nonce is part of the identity, so
-a standby or backup from before that moment counts as another table.
+Whenever the sink accepts a changed table, it stores a random value in an extra row of mpq_source.
+For a resend, the same transaction resets the queue's offset. The random value is part of the
+table's identity. A standby or backup that predates this transaction therefore counts as another
+table, and the operator is asked again.
 
 Both tables are keyed by UUID. The queue's own UUID is used for the first name under which it sends
 records. Any other name is a separate source, with a UUID derived from the queue's UUID and name.
@@ -686,7 +688,8 @@ class PostgresTables:
 def _parse(url: str) -> dict[str, Any]:
     """Return the URL's parameters, or raise a ValueError that quotes no part of the URL."""
     check(url)
-    # libpq reads everything before such an @ as the user and password, and the rest as the host.
+    # If an option contains @ and the URL has no path, libpq misreads the text before the @ as the
+    # user and password, and the rest as the host.
     if re.match(r"[^/]*//[^/@]*\?[^/@]*=[^/@]*@", url):
         raise ValueError(
             "the URL is ambiguous; in an option, write @ as %40, and in a password, write ? as %3F"
@@ -705,7 +708,8 @@ def _parse(url: str) -> dict[str, Any]:
         numeric = key.startswith(("port", "keepalives", "tcp_user_timeout"))
         if numeric and not re.fullmatch("[0-9,]*", str(value)):
             raise ValueError(f"the URL's {key} must be a number")
-        # Messages of this sink, libpq and the server can quote the values of the other options.
+        # Reject a connection string that was given as an option's value, because error messages
+        # could quote it with its password. Options whose values are never shown are exempt.
         hidden = key.endswith(("password", "options", "application_name"))
         if not (hidden or key.startswith("oauth")) and re.search(
             r"://|^[^/]*:.*@|password\s*=", str(value)

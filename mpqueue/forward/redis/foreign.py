@@ -1,9 +1,12 @@
 """Detect the entries that another client has added to a queue's stream.
 
 An entry that is added with `XADD KEY *` receives the id of the queue's next item, so that item
-appears to be stored. Each write therefore records its last id in a second key. If that key cannot
-show who wrote the stream's newest entry, no queued item is acked on the evidence of that entry. If
-its item is already acked, the two are compared.
+appears to be stored. To tell its own entries apart, the sink records the last id of each write in a
+second key.
+
+If that key is missing or does not match the stream, the writer of the newest entry is unknown. The
+sink then refuses to ack the queued item that has this entry's id. If the item is already acked, the
+sink compares its body with the entry.
 """
 
 from __future__ import annotations
@@ -53,9 +56,9 @@ class LastWrite:
     def check(self, found: Offset | None, newest: Any, known: int, changed: bool) -> Offset | None:
         """Return the sink offset, or raise SinkRefused if another client has moved it.
 
-        `found` is the offset of the stream's last id, and `newest` is its newest remaining entry.
-        `changed` is whether either can differ from what the forwarder last wrote or checked.
-        `known` is the sequence number of the stream's last id at that time.
+        `found` is the offset of the stream's last id, and `newest` is the stream's newest remaining
+        entry. `known` is the sequence number of the last id at the forwarder's previous write or
+        check. `changed` is true if the stream's end may have changed since then.
         """
         exists = self._client.exists(self._key)
         entry = exists and self._client.xinfo_stream(self._key)["last-entry"]

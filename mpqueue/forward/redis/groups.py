@@ -1,14 +1,17 @@
 """A model of the entries that a stream's consumer groups have acked. It performs no I/O.
 
-A group's *position* is the sequence number of its last delivered entry. A group has read the
-entries that its position has passed, unless a check shows that a command moved it. Redis does not
-report where a group started, so a new group's previous position is taken to be 0.
+A group's *position* is the sequence number of its last delivered entry. When the position advances,
+the group is assumed to have read the entries in between, unless a check shows that a command such
+as XGROUP SETID moved it. Redis does not report where a group started, so a new group is assumed to
+have started at 0.
 
 An entry is *acked* once a check finds that a group has read it and that it is not pending. The ack
 remains valid if the group is moved, destroyed or rolled back. However, commands such as XGROUP
-DELCONSUMER look like acks, so a group's ack is withdrawn if the entry is pending in that group
-again. An entry is *uncertain* if it may have been acked at a time when no check could observe that.
-A removed entry is lost if some group has missed it and it is neither acked nor uncertain.
+DELCONSUMER also clear pending entries, and so look like acks. If an entry becomes pending again in
+the same group, that group's ack therefore no longer counts.
+
+An entry is *uncertain* if it may have been acked at a time when no check could observe the ack. A
+removed entry is lost if some group has missed it and it is neither acked nor uncertain.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from typing import Any, NamedTuple
 Range = tuple[int, int]
 """The sequence numbers that are above the first value and at most the second."""
 
-_ROLLED_BACK = -1  # The `term` of a history whose groups have not been listed since a rollback.
+_ROLLED_BACK = -1  # The value of `History.term` from a rollback until the groups are next listed.
 _REMOVED_MAX = 16  # The number of ranges of removed entries that are kept in case of a rollback.
 
 
@@ -92,7 +95,7 @@ class History(NamedTuple):
     """The entries that were acked by groups that no longer exist."""
     uncertain: Sequence[Range] = ()
     original: bool = False
-    """Whether the stream is known not to have replaced another one that had the same items."""
+    """Whether this is known to be the queue's first stream, and not one that a resend created."""
     postponed: int | None = None
     """If the groups could not be listed, the sequence number after which removals are unchecked."""
     unlisted: int | None = None
@@ -107,7 +110,7 @@ class History(NamedTuple):
     def load(cls, term: int, groups: Mapping[str, Any], *rest: Any) -> History:
         """Return the history whose fields were saved as JSON."""
         if len(rest) == 1:  # The previous format has the groups' current and former ranges.
-            # They count as acked until a check finds that their entries are pending.
+            # Treat those ranges as acked until a check finds that their entries are pending.
             former = dict(rest[0])
             groups = {
                 name: (each[1], False, merge([each]), merge([each, *former.pop(name, ())]))
@@ -117,7 +120,10 @@ class History(NamedTuple):
         return cls(term, {name: Progress(*each) for name, each in groups.items()}, *rest)
 
     def pending_checked(self, checked: int) -> int:
-        """Return how far pending entries are checked, if other removals are up to `checked`."""
+        """Return the sequence number up to which removed entries were checked for missing acks.
+
+        The result is `checked`, unless an earlier check was not permitted to run XPENDING.
+        """
         return checked if self.unlisted is None else min(checked, self.unlisted)
 
     def roll_back(self, last: int) -> History:
@@ -140,8 +146,9 @@ class History(NamedTuple):
         history = self._replace(term=term, groups=now, former=former)
         if self.term == _ROLLED_BACK:  # The rollback explains why any groups are gone.
             return history
-        # Between two checks, a group can finish its work, be replaced and be destroyed. The entries
-        # from its start to the start of any remaining group are therefore uncertain.
+        # A group that has disappeared may have acked more entries after the last check, and then
+        # handed over to a new group. Mark the entries from the old group's start to the highest
+        # start of any remaining group as possibly acked.
         handover = max((each.start for each in now.values()), default=0)
         uncertain = merge([*self.uncertain, *((each.start, handover) for each in gone)])
         return history._replace(uncertain=uncertain)
@@ -159,9 +166,10 @@ class History(NamedTuple):
     def record(
         self, acked: Mapping[str, Sequence[Range]], uncertain: Iterable[Range], trimmed: int
     ) -> History:
-        """Store the findings of a check, and limit the number of ranges up to `trimmed`.
+        """Return the history with the findings of a check added.
 
-        `acked` replaces the acks of the groups that it lists.
+        `acked` replaces the acks of the groups that it lists. The entries up to `trimmed` have been
+        removed from the stream, so only their newest ranges are kept, to limit the history's size.
         """
 
         def compact(*ranges: Range) -> list[Range]:
@@ -181,9 +189,10 @@ class History(NamedTuple):
 
 
 def count_lost(missed: Missed, credited: Sequence[Range], size: Callable[[int, int], int]) -> int:
-    """Return a lower bound on the missed entries that are outside the credited ranges.
+    """Return a lower bound on the entries that one group has missed and no group has acked.
 
-    `size` returns an upper bound on the number of entries in a range.
+    `credited` has the ranges that may have been acked. `size` returns an upper bound on the number
+    of entries in a range.
     """
     if not (outside := list(subtract(missed[:2], credited))):
         return 0

@@ -22,7 +22,11 @@ from mpqueue._model.ledger import Sent, Span, count_certain, count_possible, off
 MODULUS = 1 << 16
 UNKNOWN = -1
 OUTGROWN = MODULUS - 1
-"""The `Receipt.server` of a stream that has an item that the stream it replaced cannot have."""
+"""A special value of `Receipt.server` for a stream that has replaced an incomplete one.
+
+It means that the new stream has grown past the old one's last item. If a failover brings the old
+stream back, the lower last ID reveals that, so the server's run ID is no longer needed.
+"""
 
 _SIZE = 24
 # The tag distinguishes this receipt from the receipts of other sinks.
@@ -44,8 +48,11 @@ class Receipt(NamedTuple):
     deleted: int = 0
     """The highest sequence number that XDEL has removed, modulo MODULUS."""
     server: int = 0
-    """If this stream replaced an incomplete one, a nonzero hash of the server's run ID or OUTGROWN.
-    Otherwise 0. A failover or restart can restore the old stream, which may have equal counters."""
+    """A nonzero hash of the server's run ID if this stream replaced an incomplete one, or else 0.
+
+    A failover or restart can bring the incomplete stream back with the same counters, so the sink
+    uses the run ID to notice those events. See also OUTGROWN.
+    """
     removed: int = 0
     """The number of entries that were ever removed. It is saved modulo MODULUS, and is UNKNOWN in a
     receipt of the old format."""
@@ -93,7 +100,7 @@ class Receipt(NamedTuple):
         return self.server not in (0, server)
 
     def next_server(self, now: Receipt, server: int, sent_until: int) -> int:
-        """Return the `server` field after a check. See `Source.sent_until` for the last value."""
+        """Return the `server` field to save after a check. `sent_until` comes from `Source`."""
         outgrown = self.server == OUTGROWN or sent_until < self.seq <= now.seq
         if outgrown and self.server and not self.may_be_undone(now, server):
             return OUTGROWN
@@ -133,8 +140,8 @@ class Receipt(NamedTuple):
     def count_removed_after(self, after: int, now: Receipt, deleted: int, sent: Sent) -> int:
         """Return a lower bound on the entries above `after` that were removed since this receipt.
 
-        `deleted` is the highest sequence number that XDEL has removed. The result is the number of
-        new removals that the entries up to `after` cannot account for.
+        `deleted` is the highest sequence number that XDEL has removed. For example, if 10 entries
+        were removed, but the stream had at most 7 up to `after`, then at least 3 were above it.
         """
         candidates = count_possible(sent(after, max(now.trimmed, deleted)))
         if not candidates or self.removed == UNKNOWN:

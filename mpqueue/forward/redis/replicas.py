@@ -16,8 +16,9 @@ def links(info: dict[str, Any]) -> list[dict[str, Any]]:
 def count(client: Any, info: dict[str, Any]) -> int:
     """Return the number of connected replicas, or 1 if there may only be disconnected ones.
 
-    The replication backlog remains after a replica disconnects. A backup with `redis-cli --rdb`
-    also creates a backlog, but it uses the command SYNC, whereas replicas use PSYNC.
+    A replication backlog without a connected replica suggests that a replica has disconnected.
+    However, a backup with `redis-cli --rdb` also leaves a backlog. The command statistics tell the
+    two apart, because the backup uses SYNC and replicas use PSYNC.
     """
     found: int = info.get("connected_slaves") or info.get("repl_backlog_active", 0)
     promoted = info.get("second_repl_offset") != -1  # The former primary is then a missing replica.

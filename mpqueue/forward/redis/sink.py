@@ -68,7 +68,7 @@ _PENDING_MAX = 10_000  # The number of pending entries in one response.
 # The number of pending entries that a routine check lists for each group. It limits the cost of the
 # check and the size of the history. Acks of later entries are not recorded until a later check.
 _OBSERVED_MAX = 1000
-_RECOUNT_MAX = 10_000  # The number of entries that a check may read in order to renew a deficit.
+_RECOUNT_MAX = 10_000  # After a restart, _deficit() reads at most this many entries to count them.
 _ACK_WAIT_S = 1.0  # The time that a reader may take between XTRIM and XACK.
 _STRING = b"$%d\r\n%b\r\n"  # A bulk string in the Redis protocol.
 _ENTRY = 3 * _STRING
@@ -312,7 +312,7 @@ class RedisStream:
                 f"{self._key} has been replaced by a copy or another stream, to which at least "
                 f"{count(absent, 'acked item', 'were')} never added. {_RECOVERY}"
             )
-        # If the receipt describes another stream, so does the history.
+        # If the saved counters describe another stream, discard the saved group history too.
         history = self._histories[self._key] if known == before else History()
         checked = min(trimmed, known.trimmed if history.postponed is None else history.postponed)
         if now.seq < before.seq or trimmed < before.trimmed:
@@ -343,7 +343,7 @@ class RedisStream:
         examined = groups if changed and not intact else None
         ambiguous = examined and self._may_be_unread(stream, examined, history, checked)
         if (unread or ambiguous) and self._options.allow_weak and not self._in_doubt:
-            # Redis does not show whether a stream is capped on purpose, so count the loss.
+            # With --allow-weak, the stream may be capped on purpose. Count the loss and continue.
             ranges = subtract((checked, max(trimmed, deleted)), history.acked)
             most = max(unread, sum(self._source.count_possible(*each) for each in ranges))
             if self._source.write_off(most):
@@ -387,9 +387,9 @@ class RedisStream:
     def _check_inherited(self, stream: dict[str, Any], known: Receipt) -> None:
         """Raise SinkRefused if the stream of a former UUID or name may be an incomplete copy.
 
-        The original queue may have added entries after the backup, which a restored queue's ledger
-        does not list. They could hide missing entries, so they are subtracted from the stream's
-        count of added entries before that count is compared with the ledger.
+        The original queue may have added entries after the backup. The restored queue's ledger does
+        not list those entries, so they could make up for missing ones in the stream's count of
+        added entries. They are therefore subtracted before the count is compared with the ledger.
         """
         now = counters(stream)
         if self._ledger_end is None or known.trimmed >= self._ledger_end:
@@ -554,9 +554,10 @@ class RedisStream:
     def _may_be_unread(
         self, stream: dict[str, Any], groups: Any, history: History, checked: int
     ) -> bool:
-        """Return whether a trim has passed a group in a range where the ledger is incomplete.
+        """Return whether unread entries may have been trimmed where the ledger is incomplete.
 
-        The lower bounds of `_count_lost()` are 0 in such a range, so they do not rule out a loss.
+        The ledger does not show how many items were sent in those ranges, so `_count_lost()` counts
+        none there, even if entries were lost.
         """
         now, history = counters(stream), self._observe(stream, groups, history)
         start = min((each.position for each in history.groups.values()), default=now.trimmed)
@@ -593,14 +594,14 @@ class RedisStream:
         return lag - most, max(0, lag - least)
 
     def _deficit_to_save(self, stream: dict[str, Any], group: dict[str, Any], changed: bool) -> int:
-        """Return the upper bound on a group's deficit with which the next check is compared."""
+        """Return an upper bound on the entries that a group has missed, for the next check."""
         (least, most), (term, saved) = self._deficit(stream, group), self._deficits[self._key]
         earlier = saved.get(group["name"].hex(), 0)
         if term != self._term:
             return most
-        if not changed:  # Any growth has yet to be examined.
+        if not changed:  # Do not save an increase, because this check has not examined its cause.
             return min(most, earlier)
-        # The deficit does not grow if the group had already passed every removed entry.
+        # A group that was already past every removed entry cannot have missed any more.
         passed = self._checked_position(group) >= max(removed_until(stream))
         return min(most, max(least, earlier)) if passed else most
 
