@@ -1,7 +1,7 @@
 """Checks that keep `with item:`, `task_done()` and loops from acking unfinished work.
 
-An implicit ack is safe only if the work has really ended. Each of these modules looks for one
-reason why it may not have:
+These constructs ack implicitly, which is safe only if the work on the item is complete. Each of the
+following modules detects one sign of incomplete work:
 
 - `unwinding`: An exception is propagating, as in a `finally` clause.
 - `interrupts`: The application has caught a Ctrl-C or another signal that interrupted the work.

@@ -1,8 +1,9 @@
 """Decide whether the exception that ends a `with item:` block may have come from another item.
 
-Such a failure counts as a delivery attempt. If it was the item's last attempt, the item is retried
-with no other item in flight before it can become a dead letter. This module also reports
-deliveries that ended without progress, for example through sys.exit() or an expired lease.
+The failure counts as a delivery attempt even if another item may have caused it. However, if that
+attempt was the item's last, the item is retried with no other item in flight before it can become a
+dead letter. This module also reports deliveries that ended without progress, for example through
+sys.exit() or an expired lease.
 """
 
 from __future__ import annotations
@@ -25,9 +26,10 @@ def is_shutdown_since(error: object, signals: int) -> bool:
     Such a stop does not count toward the item's `max_attempts`.
 
     `signals` is the number of SIGINT and SIGTERM signals that had been handled when the item was
-    delivered. If another one has arrived since, a cancellation counts as a requested stop.
-    Otherwise, is_shutdown() decides. An `error` of None stands for a cancellation that was caught.
-    The C function of the same name, in native/python/checks/interrupts.c, applies the same rule.
+    delivered. If another signal has arrived since, any cancellation counts as a requested stop. In
+    all other cases, the result is that of is_shutdown(). Pass None as `error` for a cancellation
+    that the application has caught. The C function of the same name, in
+    native/python/checks/interrupts.c, applies the same rule.
     """
     canceled = not isinstance(error, Exception | SystemExit)
     return (canceled and signals_handled() != signals) or is_shutdown(error)
@@ -38,9 +40,9 @@ def is_shared(error: object, depth: int = 0) -> bool:
 
     This is the case if an `ExitStack` exits the block, because the stack may hold other items.
 
-    It is also the case for a cancellation that may affect several tasks. That is assumed if another
-    asyncio task is being canceled too, or if no asyncio loop is running, as under Trio. Every
-    exception other than an Exception or SystemExit is treated as a cancellation.
+    It is also the case if several tasks are being canceled together. Without a running asyncio
+    loop, as under Trio, the other tasks cannot be inspected, so they are assumed to be canceled
+    too. Every exception other than an Exception or SystemExit is treated as a cancellation.
 
     Args:
         error: The exception that is ending the block.
@@ -62,7 +64,7 @@ def is_shared(error: object, depth: int = 0) -> bool:
 
 
 def report_exit(path: object, error: object) -> None:
-    """Log one warning if `error`, which left an item unacked, is a successful sys.exit() call.
+    """Warn once that an item was left unacked, if `error` comes from sys.exit(0).
 
     If the item itself caused the exit, it will stop every later consumer too, with no other sign of
     a problem. An exit that follows SIGINT or SIGTERM is not reported.
@@ -100,7 +102,11 @@ def report_lost_lease(path: str, seq: int) -> None:
 
 
 def report_reentry(path: str, seq: int) -> None:
-    """Log that a `with` block found its item acked. An executor may hide the block's exception."""
+    """Log that a `with item:` block was entered for an item that is already acked.
+
+    Raising an exception is not enough, because the block may run in an executor whose results the
+    application never reads.
+    """
     log.warn(
         "%s: a `with item:` block was entered for item %d, but other code has acked the item, so "
         "its work may be lost. If you pass an item to a thread or task, use `with item:` only in "
@@ -113,8 +119,9 @@ def report_reentry(path: str, seq: int) -> None:
 def report_suspect(path: str, seq: int) -> None:
     """Log that items which failed together are being retried one at a time, to find the cause."""
     log.warn(
-        "%s: item %d reached max_attempts while other items were in flight. Such items are retried "
-        "one at a time, so delivery pauses until each is settled or isolation times out",
+        "%s: item %d reached max_attempts while other items were in flight. To find out which item "
+        "causes the failures, such items are retried one at a time. Other deliveries pause for a "
+        "limited time during each retry",
         path,
         seq,
     )

@@ -2,10 +2,12 @@
 
 The call stack of a thread that runs `await asyncio.to_thread(function)` ends in the executor. This
 module extends it with the coroutines that are waiting for the function. asyncio has no public way
-to find them, so the result is simply shorter if its internals are not recognized.
+to find those coroutines, so this module reads its private attributes. If the attributes are
+missing, the coroutines are left out of the stack.
 
-asyncio.shield() runs a coroutine in a new task, as does wait_for() before Python 3.12. Such a task
-inherits the exception that the waiting task is handling, as a directly awaited coroutine would.
+asyncio.shield() runs a coroutine in a new task, as does wait_for() before Python 3.12. If the
+calling task is handling an exception, this module treats the new task as handling that exception
+too, as if the coroutine had been awaited directly.
 """
 
 from __future__ import annotations
@@ -47,8 +49,8 @@ class Stack:
 def capture(depth: int) -> Stack:
     """Return the current call stack, extended with any coroutines that await this thread.
 
-    The innermost `depth` frames are omitted, as are the frames of `_core` and `_checks` that
-    directly called them.
+    The stack omits this function and its nearest `depth` callers. It also omits the next callers,
+    up to the first one outside the packages `_core` and `_checks`.
     """
     frame = sys._getframe(depth).f_back
     while frame is not None and frame.f_globals.get("__package__") in _OWN_PACKAGES:
@@ -102,8 +104,8 @@ def _suspended_stack(coroutine: Any) -> tuple[list[FrameType], BaseException | N
     frames: list[FrameType] = []
     while link is not None:
         if not isinstance(link, CoroutineType | AsyncGeneratorType):
-            # `link` may be advancing an asynchronous generator. It has no attribute that names the
-            # generator, so search the objects that it refers to.
+            # `link` may be the awaitable that an asynchronous generator's __anext__() returned. No
+            # attribute leads from that awaitable to the generator, so search its references.
             link = next((x for x in gc.get_referents(link) if type(x) is AsyncGeneratorType), None)
             continue
         # Find the exception that the suspended coroutine is handling, if any. gc.get_referents()
@@ -120,10 +122,13 @@ def _suspended_stack(coroutine: Any) -> tuple[list[FrameType], BaseException | N
 
 
 def _inherited_error(task: Any) -> BaseException | None:
-    """Return the exception of the task that waits for `task` through shield() or wait_for().
+    """Return the exception being handled by the task that awaits `task`, or None.
 
-    The first result for each task is saved and reused. A task that was already using the queue is
-    therefore not affected if another task fails and then waits for it.
+    Only a task that waits through shield() or wait_for() is considered.
+
+    The first result for each task is saved and reused. For example, suppose that `task` has already
+    called get(), and another task then fails and awaits `task` during its cleanup. That failure is
+    unrelated to the work of `task`, so the result stays None.
     """
     if not hasattr(task, "_mpqueue_error"):
         waiter = _task_awaiting(_guarding_future(task))
@@ -155,7 +160,8 @@ def _task_awaiting(future: Any) -> Any:
 def _task_in_wait(future: Any) -> Any:
     """Return a task that is suspended in `asyncio.wait([future])`, or None.
 
-    Ignore a task that waits for several futures, because their calls are independent jobs.
+    Ignore a task that waits for several futures. Each of those futures is an independent job, so
+    the task's exception says nothing about the outcome of `future`.
     """
     for callback, _ in getattr(future, "_callbacks", None) or ():
         if getattr(callback, "__qualname__", "") == "_wait.<locals>._on_completion":
@@ -230,7 +236,7 @@ def _anyio_future(frames: list[FrameType]) -> Any:
 
 
 def _trio_task(frames: list[FrameType]) -> Any:
-    """Return the task that awaits this Trio worker thread, once it is suspended, or None."""
+    """Return the Trio task that awaits this thread, or None. Wait for the task to suspend."""
     if not (values := _worker_variables(frames, "trio")):
         return None
     lowlevel = sys.modules["trio"].lowlevel

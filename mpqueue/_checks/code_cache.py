@@ -1,4 +1,4 @@
-"""Cache facts about code objects.
+"""Cache the results of functions that analyze a code object.
 
 `functools.lru_cache` is unsuitable, because every hash of a code object hashes all of the functions
 that it contains. A lookup for a script's top-level code would get slower as the script grows.

@@ -24,7 +24,7 @@ class ControlFlow:
         self._offsets = list(self.instructions)
 
     def at(self, offset: int) -> int:
-        """Return the offset of the instruction that contains `offset`, such as `f_lasti`.
+        """Return the start of the instruction at `offset`, which may point into its middle.
 
         An `await` or `yield from` compiles to several instructions, of which only SEND always runs.
         For an offset in such an expression, the offset of its SEND is returned.

@@ -5,13 +5,14 @@ unfinished. A caught exception leaves no trace, so this module counts the interr
 SIGINT or SIGTERM counts as an interruption in two cases:
 
 - Its handler raises an exception.
-- Its handler returns, and is later replaced. asyncio.run() and trio.run() install such a temporary
-  handler. It cancels the work, and they raise KeyboardInterrupt afterward.
+- Its handler returns normally, and another handler is installed later. This detects the temporary
+  handlers of asyncio.run() and trio.run(). Those handlers only cancel the work, and run() raises
+  KeyboardInterrupt afterward.
 
 SIGHUP and SIGQUIT count only in the first case, because they need not request a shutdown.
 
 The functions behind signal.signal() and signal.getsignal() are replaced, so that later handlers are
-wrapped too and the application never sees a wrapper. The count is in
+wrapped too and the application never sees a wrapper. The number of interruptions is stored in
 native/python/checks/interrupts.c.
 """
 
@@ -132,7 +133,8 @@ class Condition:
             _run_pending()
             return waiter.acquire(True, timeout)
         finally:
-            _deferral.depth += depth  # Do this before any call, which could run a handler.
+            # Restore the depth first, because Python can run a signal handler at any call.
+            _deferral.depth += depth
             self._lock.acquire()
             if waiter in self._waiters:
                 self._waiters.remove(waiter)
@@ -165,8 +167,11 @@ def watch(number: int) -> bool:
 
     Only the main thread can wrap the current handler. Other threads get ValueError.
     """
-    executors.watch()  # A handler that calls sys.exit() also affects the work of other threads.
-    unawaited.watch()  # Every kind of consumer calls this function before its first ack.
+    # After a handler calls sys.exit(), executors reject the work of other threads.
+    executors.watch()
+    # The check for a missing `await` is unrelated to signals. It is installed here because every
+    # kind of consumer calls this function before its first ack.
+    unawaited.watch()
     _signal.getsignal, _signal.signal = _get_unwrapped, _set_wrapped
     if not callable(handler := _get_handler(number)) or type(handler) is _Wrapper:
         return False

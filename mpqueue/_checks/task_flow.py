@@ -38,7 +38,8 @@ class Verdict(enum.IntEnum):
     FINISHED = 1  # The item is finished.
     # The call can be reached only by catching one of the exceptions in _INTERRUPTS.
     INTERRUPTED = 2
-    YIELDS = 3  # The function can yield or return the value to its caller before task_done().
+    # The function may have yielded or returned the value, and its caller may not have processed it.
+    YIELDS = 3
 
 
 def _new_offsets(code: CodeType) -> set[int] | None:

@@ -1,10 +1,10 @@
 """Make `Task.cancelling()` reliable before Python 3.13.
 
 A TaskGroup cancels its parent task when a child fails, and later withdraws that request. Before
-Python 3.13, it does not withdraw a request that it makes while the parent is waiting at the end of
-the `async with` block. A job that handles the child's error then looks like one that was canceled,
-and the task has no record of the difference. On those versions, this module therefore wraps a
-method of TaskGroup to withdraw the request when the last child has ended, as Python 3.13 does.
+Python 3.13, the request is never withdrawn if the parent was already waiting at the end of the
+`async with` block. A parent that catches the child's error and continues then still appears to be
+canceled. On those versions, this module therefore wraps a method of TaskGroup to withdraw the
+request when the last child has ended, as Python 3.13 does.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ def is_aborting(task: Any) -> bool:
 def repair() -> None:
     """Keep a TaskGroup from leaving its parent task flagged as canceled after a child fails.
 
-    This has an effect only before Python 3.13, and only once asyncio is imported, so call it before
-    each job.
+    This does nothing on Python 3.13 and later. It also does nothing until asyncio is imported. The
+    application can import asyncio at any time, so call this function before each job.
     """
     module = sys.modules.get("asyncio.taskgroups") if sys.version_info < (3, 13) else None
     if task_group := getattr(module, "TaskGroup", None):

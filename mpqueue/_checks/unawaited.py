@@ -1,7 +1,8 @@
 """Refuse to ack an item if its block called a coroutine function without `await`.
 
 Correct programs also free coroutines that never started, for example with a canceled task, in a
-library or during garbage collection. A coroutine therefore counts only if both of these hold:
+library or during garbage collection. A coroutine therefore prevents the ack only if both of these
+conditions are true:
 
 - A statement such as `handle(value)` called the coroutine's function and discarded the result.
 - The function that contains the statement is still on the call stack at the ack. The statement
@@ -24,8 +25,9 @@ from mpqueue._checks.code_cache import code_cache
 from mpqueue._native import call_observed, count_put
 from mpqueue.exceptions import UnsettledItem
 
-# The latest discarded call of each frame, as (serial number, description). The key has the id() of
-# the frame and of its code, because a reference to the frame would keep its variables alive.
+# For each stack frame, the latest coroutine that it discarded without `await`. The value is a
+# serial number from count_put() and a description of the call. The key has the id() of the frame
+# and of its code, because a reference to the frame would keep its variables alive.
 _discarded: dict[tuple[int, int], tuple[int, str]] = {}
 
 
@@ -49,13 +51,18 @@ def _record(coroutine: Any) -> None:
         name = getattr(frame.f_locals.get(name, frame.f_globals.get(name)), "__name__", None)
     if name == coroutine.__name__:
         call = f"{coroutine.__qualname__}() at {frame.f_code.co_filename}:{frame.f_lineno}"
-        # Count the call as a put, because a block makes its checks only if that count has changed.
+        # Increase the count of started puts, although this call is not a put. A `with item:` block
+        # calls refuse_unawaited() only if that count changed during the block.
         _discarded[id(frame), id(frame.f_code)] = count_put(), call
 
 
 @code_cache
 def _discarded_callee(code: CodeType, offset: int) -> dis.Instruction | None:
-    """If the instruction at `offset` discards a call's result, return the load of the callee."""
+    """Return the instruction that loads `f` in a statement of the form `f(...)`.
+
+    `offset` must point to the instruction that discards the result of the call. For any other
+    instruction, return None.
+    """
     if code.co_code[offset] != dis.opmap["POP_TOP"]:
         return None
     earlier = [each for each in dis.get_instructions(code) if each.offset < offset]

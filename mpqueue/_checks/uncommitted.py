@@ -1,14 +1,16 @@
-"""Refuse to ack an item while a put that its processing started is unfinished.
+"""Refuse to ack an item until the puts that were made while processing it have finished.
 
 A put is unfinished if it is in a batch or an outbox transaction that was not committed, or if it is
-a coroutine whose outcome the application has not received. If the ack came first, a crash or a
-later exception would leave the work in neither queue.
+a coroutine whose outcome the application has not received. If the item were acked first, a crash or
+an exception could then discard the put. Both the item and its output would be lost.
 
 Code that acks implicitly calls `puts_started()` when it receives an item, and passes the result to
-`refuse_uncommitted()` before the ack. Only the caller's own puts count. The caller is the asyncio
-task that runs the code or awaits it in `asyncio.to_thread()`, or else the thread. After
-`begin_block()`, the puts of the tasks that the caller creates count too, but only after those tasks
-have ended.
+`refuse_uncommitted()` before the ack. Only the caller's own puts count. The "caller" is the current
+asyncio task or, inside `asyncio.to_thread()`, the task that awaits the thread. Without a task, it
+is the current thread.
+
+After `begin_block()`, the caller is also responsible for the child tasks that it creates. A put
+that a child has left unfinished prevents the ack, unless the child is still running.
 """
 
 from __future__ import annotations
@@ -139,9 +141,11 @@ def _share_with_parent(puts: _Puts, key: int) -> None:
 def record_append(entries: list[Any], committed: list[int]) -> None:
     """Record an append to a batch, so that the caller's item is not acked before the commit.
 
-    `entries` is the batch's list of pending items. The append is finished once that list is empty
-    or a later commit has succeeded, even if another thread has appended since. `committed[0]` is
-    the value of `puts_started()` at the start of the batch's last successful commit.
+    `entries` is the batch's list of pending items. `committed[0]` is the value that
+    `puts_started()` had when the batch's last successful commit began.
+
+    The append is finished once `entries` is empty. Other threads can keep that list from becoming
+    empty, so the append is also finished once a later commit has succeeded.
     """
     before = puts_started()
     _record(id(entries), lambda: entries and committed[0] <= before, _UNCOMMITTED)
@@ -258,9 +262,10 @@ def _is_canceled(number: int) -> bool:
 def record_unchecked_ack() -> None:
     """Record an ack that did not go through refuse_uncommitted().
 
-    If the caller has an unfinished put, allow all of its acks until that put finishes. For example,
-    suppose that item 1 is acked while its output is in an uncommitted batch. Refusing the ack of
-    item 2 would raise an exception that discards the batch, and the output of item 1 would be lost.
+    If the caller has an unfinished put, stop refusing the caller's acks until that put finishes.
+    For example, suppose that item 1 is acked while its output is in an uncommitted batch. Refusing
+    the ack of item 2 would raise an exception that discards the batch, and the output of item 1
+    would be lost.
     """
     if puts_started() and not (puts := _own_puts()).checks_suspended():
         unfinished = (key for key, (_, is_unfinished, _) in list(puts.items()) if is_unfinished())
@@ -299,5 +304,6 @@ def refuse_ack(seq: int) -> None:
     """Raise UnsettledItem for an explicit ack during the item's inbox transaction."""
     raise UnsettledItem(
         f"cannot ack item {seq} inside Inbox.once() or once_many(), because the transaction could "
-        "still be rolled back. Nothing was acked. Remove the call, and leave the ack to the block"
+        "still be rolled back. Nothing was acked. Remove the ack call; the `with` block acks the "
+        "item after the commit"
     )

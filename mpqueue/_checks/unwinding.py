@@ -95,8 +95,9 @@ def hidden_by_close(on_entry: int) -> BaseException | None:
 def _unhandled(innermost: BaseException, stack: Stack | None) -> BaseException | None:
     """Return the first active exception that ends the caller's work, starting with `innermost`.
 
-    Several exceptions are active if, for example, an `except` clause runs inside a `finally`
-    clause. `__context__` leads to the outer ones, but also to exceptions that are no longer active.
+    An exception is "active" while an `except` or `finally` clause is running for it. Nested clauses
+    can make several exceptions active at once. This function finds the outer ones by following
+    `__context__`, and skips the exceptions in that chain whose clauses have ended.
     """
     error: BaseException | None = innermost
     seen: dict[int, FrameType | None] = {}  # The frame that last caught each exception, by id().
@@ -209,8 +210,9 @@ def _cancellation() -> Unwinding | None:
     """
     if (loop := running_loop()) is None:
         # This thread has no event loop, so report the cancellation of the task that started it with
-        # to_thread(), if any. That task may not have suspended itself since it was canceled: from
-        # Python 3.14 on, `await to_thread(q.get)` does not suspend if get() returns quickly.
+        # to_thread(), if any. A cancellation is forgotten when its task next suspends (see below),
+        # but it can still be recorded here. From Python 3.14 on, `await to_thread(q.get)` does not
+        # suspend the task if get() returns quickly.
         task = (reference := _canceled_task.get()) and reference()
         return None if task is None else _cancellations[task][1]
     asyncio: Any = sys.modules["asyncio"]
@@ -287,7 +289,9 @@ def forwarding(method: F) -> F:
 
     Inside the method, `current()` returns that exception, even in another thread. Consider
     `finally: await asyncio.to_thread(q.task_done)`. The call runs in a thread that cannot see the
-    task's exception, but the expression `q.task_done` is evaluated in the task, which can. The
-    same applies to the failure of a future whose done callback an event loop is running.
+    task's exception, but the expression `q.task_done` is evaluated in the task, which can.
+
+    If the method is looked up in the done callback of a failed asyncio future, it remembers that
+    future's exception in the same way.
     """
     return cast(F, _Forwarding(method))

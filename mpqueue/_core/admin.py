@@ -114,8 +114,8 @@ def backup(path: Path, destination: Path) -> Backup:
 
     Raises:
         FileExistsError: `destination` is not empty, is inside the queue, or is being written by
-            another backup. Also raised if something other than a partial backup has the temporary
-            name.
+            another backup. Also raised if the path with the suffix ``.mpqueue-tmp`` exists and is
+            not a partial backup.
         OSError: A file could not be read or written.
 
     Example:

@@ -72,7 +72,7 @@ def _nack_other_length(consumer: _native.Consumer[Any], size: int) -> None:
     """
     if (item := consumer.reserve(0)) is None:
         return
-    if len(item.body) == size:  # Another thread has taken the item that had another length.
+    if len(item.body) == size:  # Another thread has already reserved the item of the wrong length.
         item.release()
         return
     problem = f"the next item, seq {item.seq}, has {len(item.body)} bytes, not {size}"

@@ -62,7 +62,8 @@ FILES = ("meta", TEMPORARY_META, "cursor", "keys", *forward_file.NAMES)
 
 def create_backup(path: AnyPath, destination: AnyPath) -> Backup:
     """Implement `mpqueue.backup()`."""
-    # The finished copy replaces an empty directory, which a rename cannot do through a link.
+    # Resolve a symbolic link to a directory. The finished copy is renamed to `target`, and rename()
+    # does not follow a link.
     target = Path(absolute(destination))
     target = target.resolve() if target.is_symlink() and target.is_dir() else target
     if os.path.ismount(target):
@@ -124,8 +125,9 @@ def _take_snapshots(
     """Take snapshots of the queue and of its dead-letter queue, if it has one.
 
     An item can move from one queue to the other meanwhile. It is put in the destination before it
-    is acked in the source. The acks of both queues are therefore read before the end of either
-    queue. If the source's snapshot has the ack, the destination's snapshot then has the item.
+    is acked in the source. This function therefore reads the acks of both queues first, and only
+    then reads where each queue ends. If a moved item is acked in one snapshot, it is thus present
+    in the other.
     """
     snapshot = stack.enter_context(contextlib.closing(_Snapshot(Path(queue.path))))
     _advance_watermark(queue)
@@ -166,7 +168,7 @@ class _Snapshot:
         return self._claimed - self._control.totals["resolved_items"]
 
     def read_acks(self) -> None:
-        """Lock the segments before the tail segment against reuse, and then record the acks.
+        """Lock the full segments so that their files cannot be reused, and then read the acks.
 
         Items that are acked later remain unacked in the copy.
         """
@@ -268,7 +270,9 @@ class _Snapshot:
                 for at in (layout.SEGMENT_WATERMARK_A, layout.SEGMENT_WATERMARK_B):
                     if at + layout.WATERMARK.size <= size:
                         os.pwrite(out, bytes(layout.WATERMARK.size), at)
-                # If the copy is restored over other files, this tag shows which segments it has.
+                # Tag the segment with the backup's UUID. If the backup is later copied over an
+                # existing queue, recovery uses the tag to tell the backup's segments from the
+                # segments that were already there.
                 for at in (layout.SEGMENT_HEADER_A, layout.SEGMENT_HEADER_B):
                     if size >= layout.SEGMENT_FIRST:
                         os.pwrite(out, self._uuid, at + layout.SEGMENT_BACKUP_TAG)
@@ -379,8 +383,11 @@ class _Snapshot:
         too. Recovery therefore generates another one when such a queue is first opened.
 
         `meta` is read again here because it stores an upper bound on the sequence numbers in use,
-        which must cover everything that was copied. The bound on segment numbers is made exact, so
-        that newer segments can be recognized if the copy is restored over an existing queue.
+        which must cover everything that was copied.
+
+        The upper bound on segment numbers is lowered to match the last copied segment. If the
+        backup is later copied over an existing queue, any segment beyond that bound is known to be
+        left over from that queue.
         """
         values = max(intact_meta_slots(self._directory), key=itemgetter("number"))
         previous = [*self._meta.previous_uuids, (self._meta.uuid, values["epoch"])]
@@ -398,8 +405,8 @@ class _Snapshot:
     def _end_is_lost(self) -> bool:
         """Return whether the last segment has lost items to corruption.
 
-        Elsewhere, the sequence number of the next intact item reveals a loss. The last segment may
-        have no intact item after the lost ones.
+        Recovery normally detects lost items by a jump in the sequence numbers of the intact items.
+        At the end of the queue, no intact item follows, so there is no jump to detect.
         """
         last, _ = layout.position_parts(max(self._end, 1) - 1)
         with inspect(self._directory) as view:
@@ -444,7 +451,7 @@ class _Snapshot:
 
 
 def _raise_file_limit(descriptor: int) -> None:
-    """Raise the soft limit on open files if `descriptor` shows that half of them are in use.
+    """Raise the soft limit on open files if the number `descriptor` exceeds half of that limit.
 
     The limit is not restored, because other threads may have come to depend on it.
     """
@@ -462,7 +469,8 @@ def _open_locked(path: Path) -> int | None:
     try:
         linux.set_lock(descriptor, fcntl.F_RDLCK, layout.BYTE_VIEWS, 1)
         # Check that the file still has its name, now that it is locked. The consumer unlinks or
-        # renames a file before it reuses or empties it, so a file with its name is intact.
+        # renames a file before it reuses or empties it, so a file that is still at `path` is
+        # intact.
         os.lstat(path)
     except (BlockingIOError, FileNotFoundError):
         os.close(descriptor)

@@ -32,9 +32,9 @@ class Batch(Generic[T]):
     """A group of items that are put atomically. Create one with `Queue.batch()`.
 
     Leaving a `with` block normally commits the batch, and an exception discards it. If the commit
-    at the end of the block fails, the batch is emptied too. A RuntimeWarning reports items that
-    are discarded because the batch is garbage-collected, or because `sys.exit(0)` or the closing of
-    a generator ends the block.
+    at the end of the block fails, the batch is emptied too. A RuntimeWarning is issued if items
+    would otherwise be discarded silently: when an uncommitted batch is garbage-collected, or when
+    `sys.exit(0)` or GeneratorExit ends the block.
 
     Code that appends to a batch while it processes an item must commit the batch before the item is
     acked. Otherwise `with item:`, `task_done()` and `Inbox.once()` raise `UnsettledItem` instead of
@@ -133,7 +133,8 @@ class Batch(Generic[T]):
             if timeout is not None:
                 timeout = max(0.0, float(timeout) - (monotonic() - started))
             appends, count = puts_started(), len(self._entries)
-            # This statement makes no call, so a signal handler cannot run in the middle of it.
+            # Take the entries out of the batch without calling a function. A signal handler can run
+            # at any call, and could otherwise interrupt the removal.
             entries, self._entries[:count] = self._entries[:count], []
             try:
                 keys = [key for _, key, _ in entries]

@@ -28,10 +28,11 @@ class Consumer(_native.Consumer[T], IterationMixin[T]):
     """Receives and settles the items of a queue. Create one with `Queue.consumer()`.
 
     A queue has one consumer at a time, which any number of threads may use. It holds the consumer
-    role until it is closed or its process exits. All unacked items are then delivered again.
-    Closing the consumer inside a `with item:` block therefore makes the block raise Closed, unless
-    the item was acked first. After a crash, every delivery in flight counts as an attempt. After an
-    orderly shutdown, the deliveries of unprocessed items do not count; see `Item`.
+    role until it is closed or its process exits. All unacked items then return to the queue for the
+    next consumer. Closing the consumer inside a `with item:` block therefore makes the block raise
+    Closed, unless the item was acked first. After a crash, every delivery in flight counts as an
+    attempt. After an orderly shutdown, the deliveries of unprocessed items do not count; see
+    `Item`.
 
     Iteration waits for items until the queue is sealed and drained. It never acks. Use `with
     item:`, or keep the item and ack it later from any thread. Items are decoded on the first access
@@ -116,8 +117,9 @@ class Consumer(_native.Consumer[T], IterationMixin[T]):
     ) -> ReservedArray:
         """Reserve consecutive items of equal length as one numpy array, without copying them.
 
-        Every checksum is verified. The array ends early at the end of a segment file, at the space
-        left by a put that never finished, at an acked item, or at an item of a different length.
+        Every checksum is verified. The items must be adjacent in one file, so the array can have
+        fewer than `n` rows even if more items are ready. It ends at the end of a segment file, at
+        an acked item, at an item of a different length, or at the space left by an abandoned put.
 
         Args:
             n: The maximum number of items.

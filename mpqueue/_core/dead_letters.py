@@ -126,7 +126,8 @@ class DeadLetters(Generic[T]):
             try:
                 cached._check_exists()
                 cached._check_path()
-                # Keep the handle if the whole main queue was moved.
+                # Discard the handle if only `dead/` is gone. If the main queue's `meta` is gone
+                # too, the whole queue was moved, and the handle still works.
                 stale = not os.path.isdir(self.path) and os.path.exists(f"{owner.path}/meta")
             except QueueRemoved:  # The directory was deleted or replaced.
                 stale = True
@@ -241,8 +242,10 @@ class DeadLetters(Generic[T]):
 
         Each item keeps its ID, body and headers. Its attempt count is reset unless it was parked.
         The item is durable in the main queue before its dead letter is deleted, so a crash can
-        leave it in both queues but cannot lose it. The stored ID makes the item slightly larger,
-        so an empty queue accepts it even if it then exceeds `max_bytes`.
+        leave it in both queues but cannot lose it.
+
+        A redriven item is slightly larger than the original, because it also stores its ID. An
+        empty queue accepts the item even if the added bytes make it exceed `max_bytes`.
 
         Args:
             select: A predicate, a collection of sequence numbers and IDs, or None for all dead

@@ -2,7 +2,7 @@
 
 The destination is called the sink, and the list of sent items is called the ledger.
 
-The queue's acks cannot serve this purpose, because they also cover items that were dead-lettered or
+The queue's acks do not show what was sent, because they also cover items that were dead-lettered or
 consumed by another program. The file is in the queue directory so that it is always copied together
 with the queue. The file's first sector contains a `State`. A journal of ledger changes follows.
 `mpqueue logd` keeps its own ledger in the file `logd`, which has the same format.
@@ -13,17 +13,18 @@ Invariants:
     I2. `State.size` is the valid length of the journal. One write of the first sector therefore
         commits both the state and the new journal entries, and a process crash leaves the two
         consistent.
-    I3. `State.offered` is an upper bound on the records that may have been sent. It is made durable
-        before those records are sent. Other changes are synced every SYNC_S seconds. After a power
-        cut, it may be unknown which records up to that bound were sent, but no later one was.
+    I3. No record beyond the offset `State.offered` has been sent. Before a later record is sent,
+        that bound is increased and made durable. Other changes are synced every SYNC_S seconds.
+        After a power cut, it may be unknown which records up to that bound were sent.
     I4. `StateFile.incomplete` is true whenever the ledger may lack records that were sent.
     I5. The file `progress` receives a copy of each `State` of `forward`. If `forward` is replaced
         by an older copy, the newer `State` from `progress` is used, and the ledger is incomplete
         as in I4. `progress` is ignored unless it was written by this queue, or by a queue of which
         this one is a backup. If `forward` is missing or corrupt, only the totals are taken from
         `progress`.
-    I6. After a purge, an ack does not show that the sink confirmed the item. Until there is space
-        to save the ledger, each `State` is therefore synced before the items that it confirms are
+    I6. Missing ledger entries are normally reconstructed by assuming that the sink confirmed every
+        removed item. A purge breaks that assumption. If a full disk keeps the ledger from being
+        saved after a purge, each confirmation is therefore synced in `State` before its items are
         acked.
 
 If the disk has no space for the file, the state is kept in memory until forwarding has freed some.
@@ -66,7 +67,7 @@ from mpqueue.reader.files import read_meta
 
 SYNC_S = 1.0
 MAX_SPANS = 1 << 16
-"""The number of separate ranges of sent items that the ledger keeps. Older ones are summarized."""
+"""The number of separate ranges of sent items that the ledger keeps. Older ones are merged."""
 
 # The file's list of changes is compacted when it exceeds twice its size after the last compaction,
 # plus this many bytes.
@@ -111,10 +112,9 @@ class StateFile:
         corrupt: Whether the file had contents that could not be used.
         incomplete: Whether the ledger that was loaded may lack records up to `state.offered`.
         purged: Whether a purge may have removed items since the ledger was last saved (I6).
-        synced: The state as read from `forward`, or None. It is set only if a power cut has left
-            the copy in `progress` newer, and the copy merely counts more records as confirmed. This
-            older state matches the loaded ledger, so the missing part of the ledger can be
-            reconstructed more precisely from it than from `state`.
+        synced: The older state in `forward`, if a power cut has left a newer one in `progress` that
+            only counts more records as confirmed. Otherwise, None. The loaded ledger matches the
+            older state, so `ledger_recovery` starts from that state to reconstruct the rest.
     """
 
     def __init__(self, queue: Queue[Any], name: str = NAME) -> None:
@@ -262,8 +262,8 @@ class StateFile:
     def save(self, state: State) -> None:
         """Write `state` to the file, with any unsaved changes to the list of sent items.
 
-        The file is synced only if the last sync is at least SYNC_S seconds old. A full disk is not
-        an error: the changes stay in memory, and a later call tries to write them.
+        The file is synced if the last sync is at least SYNC_S seconds old. A full disk is not an
+        error: the changes stay in memory, and a later call tries to write them.
         """
         entries = b"".join(self._pending)
         if entries and not self._unsaved:
@@ -303,7 +303,8 @@ class StateFile:
         if self.name == NAME:
             self._write_progress(header)
         elif self._unsaved and state.sent and not os.fstat(self._fileno()).st_size:
-            with contextlib.suppress(OSError):  # Some file systems need space even for a hole.
+            # On a full disk, even extending a file without writing data can fail.
+            with contextlib.suppress(OSError):
                 os.ftruncate(self._fileno(), len(PLACEHOLDER))
                 os.fsync(self._fileno())
 

@@ -34,8 +34,9 @@ _DRAIN_POLL_S = 0.002
 # The loop raises UnsettledItem if the leases of this many items keep expiring and nothing is acked.
 # A smaller number is tolerated, because the cause may just be a few jobs that hang.
 _LIVELOCK_ITEMS = 32
-# Dropped items are delayed once the loops over a queue have reported this many drops. Until then,
-# a corrected loop finds the items in their original order.
+# An item is "dropped" if a loop discards it without an ack or nack, which raises UnsettledItem.
+# After this many such errors on one queue, dropped items return to the queue with a delay. The
+# first errors cause no delay, so that the items keep their order while the user fixes the loop.
 _DROP_LOOP = 10
 
 # For each queue UUID, the number of reported drops, the monotonic time at which delays began, and
@@ -69,8 +70,8 @@ class LoopState(Generic[T]):
         """Raise UnsettledItem if the caller has dropped an item without acking or nacking it.
 
         The previous item counts as dropped if nothing other than the loop variable refers to it.
-        The item is then returned to the queue. If the caller has kept that item, arrange to notice
-        a later drop.
+        The item is then returned to the queue. If the caller has another reference to the item,
+        register a callback that reports whether the item is later freed while still unsettled.
 
         __next__ or __anext__ must call this method directly, because it finds the frame of the
         caller's loop at a fixed depth in the stack.
@@ -132,15 +133,19 @@ class LoopState(Generic[T]):
         raise NotImplementedError
 
     def _delay_if_repeated(self, seqs: list[int]) -> None:
-        """Keep an application that catches the error and restarts its loop from spinning.
+        """Delay the items in `seqs` if loops keep discarding items without an ack or nack.
 
-        A nack could dead-letter the items, so they are released with a delay. The delay is the
-        time spent delaying so far, so it doubles with each pass, within the range of the backoff.
+        An application that catches UnsettledItem and restarts its loop would otherwise spin on the
+        same items. The items are released instead of nacked, because a nack could dead-letter them.
+
+        Each delay equals the time since the first delay began, so successive delays double. They
+        stay between the shortest and the longest nonzero delay in the `backoff` option.
         """
         now = time.monotonic()
         delays = [each for each in getattr(self._queue, "options", self._queue).backoff if each]
         count, since, last = _drops.get(self._queue.uuid, (0, now, now))
-        if now - last > 2 * max(delays, default=0):  # A loop would have dropped an item by now.
+        # Restart the count after a long time without errors, because the faulty loop has stopped.
+        if now - last > 2 * max(delays, default=0):
             count = 0
         count, since = count + 1, now if count < _DROP_LOOP else since
         _drops[self._queue.uuid] = count, since, now
@@ -148,7 +153,8 @@ class LoopState(Generic[T]):
             return
         delay = min(max(now - since, min(delays)), max(delays))
         for seq in seqs:
-            # The item has already returned to the queue, and its object may no longer exist.
+            # Reserve the item again in order to release it with a delay. It has already returned to
+            # the queue, so its original Item object cannot be used.
             with suppress(Closed, Sealed):
                 if (item := self._sync_consumer()._reserve_range(seq, seq + 1)[0]) is not None:
                     item.release(delay)

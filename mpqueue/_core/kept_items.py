@@ -45,7 +45,11 @@ class KeptItems:
         self.by_seq.update((item.seq, item) for item in items if not item.settled)
 
     def interrupt(self, item: Any) -> None:
-        """Return the item to the queue if its job was canceled, or else keep it in flight."""
+        """Handle an item whose work was interrupted before task_done().
+
+        If only its job was canceled, as by a timeout, return the item to the queue. After any other
+        interruption, such as Ctrl-C or sys.exit(), keep the item in flight.
+        """
         if unwinding.job_canceled():
             with suppress(MpqueueError, OSError):  # Do not mask the cancellation.
                 if blame.is_shutdown_since(sys.exception(), item._signals):
@@ -75,7 +79,7 @@ class KeptItems:
             log.warn("%s: %s %s: %s", self._path, count(number, "item", "were"), outcome, reason)
 
     def retry_dead_letters(self) -> None:
-        """Dead-letter the items that task_done() could not move, and stop at the first failure."""
+        """Try again to dead-letter the items in `self.failed`. Stop at the first error."""
         if not self.failed or self._pid != os.getpid():
             return
         with self._lock:

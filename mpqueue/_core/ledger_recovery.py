@@ -1,4 +1,8 @@
-"""Reconstruct an incomplete ledger from the queue's files. See `mpqueue._model.ledger`."""
+"""Reconstruct missing entries in the ledger, the list of the items that were forwarded.
+
+A power cut or a full disk can lose the newest entries. This module infers them from the queue's
+items and acks. See `mpqueue._model.ledger` for the terms.
+"""
 
 from __future__ import annotations
 
@@ -21,14 +25,18 @@ if TYPE_CHECKING:
 
 
 def complete(queue: Queue[Any], file: StateFile) -> None:
-    """Reconstruct the ledger of a newly opened file if necessary. The next `save()` writes it."""
+    """Add any missing entries to the list of sent items in `file`, which was just opened.
+
+    The next `file.save()` writes the entries to disk.
+    """
     if file.incomplete:
         ledger, known, header = file.ledger, copy(file.ledger), file.synced or file.state
         known.confirmed = position_of(header.offset) if file.synced else known.confirmed
         change, confirmed = reconstruct(queue, known, header)
         confirmed = ledger.confirmed if file.purged else max(confirmed, ledger.confirmed)
         file.apply(change)
-        # This keeps the saved receipt, which may describe a record before `confirmed`.
+        # Advance the confirmed position, but leave `state.receipt` unchanged. The receipt, which
+        # the sink uses to detect lost records, may therefore belong to an earlier record.
         sent = file.state.sent + ledger.advance(confirmed)
         epoch, seq = offset_of(ledger.confirmed)
         file.state = file.state._replace(epoch=epoch, seq=seq, sent=sent)
@@ -39,11 +47,14 @@ def complete(queue: Queue[Any], file: StateFile) -> None:
 
 @contextmanager
 def purging(queue: Queue[Any]) -> Iterator[None]:
-    """Keep the items that the block purges from counting as sent. Hold the consumer role.
+    """Keep the items that are purged inside this `with` block from counting as forwarded.
 
-    After a crash, `reconstruct()` takes every resolved item as confirmed by the sink, so the ledger
-    is completed first. The result is synced before the block runs, because the purge can be killed.
-    Errors are ignored, because that assumption cannot hide a loss.
+    If a forwarder has crashed, `reconstruct()` assumes that every item that has left the queue
+    reached the sink. That is false for purged items, so reconstruct the ledger before the purge.
+    The ledger is also synced first, in case the process is killed during the purge.
+
+    Errors are ignored. At worst, a purged item then counts as sent, which cannot hide the loss of
+    another item. The caller must hold the consumer role.
     """
     with ExitStack() as stack:  # Closing a state file retries a save that a full disk prevented.
         for name in forward_file.NAMES:
@@ -61,8 +72,9 @@ def purging(queue: Queue[Any]) -> Iterator[None]:
 def possibly_sent(queue: Queue[Any], after: Position, until: Position) -> list[Span]:
     """Return ranges that describe every item at a position in (after, until] as possibly sent.
 
-    Recovery skips many sequence numbers when it begins an epoch, and no item has those numbers. The
-    spans leave out a skipped range if the header of a segment that still exists records it.
+    Recovery after a reboot skips many sequence numbers, so no item has those numbers. It records
+    the skipped range in a segment's header. If that segment still exists, the result omits the
+    range.
     """
     spans: list[Span] = []
     everything = Span(after + 1, until, offset_of(until)[1], Kind.SUMMARY)
@@ -77,11 +89,11 @@ def possibly_sent(queue: Queue[Any], after: Position, until: Position) -> list[S
 
 
 def resolved_in_place(queue: Queue[Any], first_seq: int, until: Position) -> set[int]:
-    """Return the sequence numbers of the resolved delayed items that have no later copy.
+    """Return the seqs of the delayed items that left the queue without being copied to its end.
 
-    A delayed item is normally copied to the end of the queue, and only the copy is sent. If there
-    is no space for a copy, the original is sent instead, and a full disk may keep the ledger from
-    recording that. An item without a later copy must therefore count as possibly sent.
+    The forwarder normally copies a delayed item to the end of the queue, and sends only the copy.
+    If there is no space for a copy, the original is sent instead, and a full disk may keep the
+    ledger from recording that. An item without a later copy must therefore count as possibly sent.
     """
     seqs: dict[str, int] = {}
     with reader.inspect(queue.path) as view:
@@ -104,7 +116,8 @@ def reconstruct(queue: Queue[Any], ledger: Ledger, state: State) -> tuple[Change
 
     - A delayed item that is still queued, or that was copied to the end of the queue.
     - An item that the surviving part of the ledger skips, such as 6 if the ledger has 5 and 7.
-      `Reconciler.offer` would have synced the ledger before it sent item 6.
+      Item 6 cannot have been sent later, because `Reconciler.offer` syncs the ledger before it
+      sends an item out of order.
 
     Returns:
         The change that adds the unrecorded positions, and the last confirmed position.

@@ -107,7 +107,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
     The keyword arguments that are not listed here are described in `Options`, and apply when the
     queue is created. An existing queue keeps its stored options, with one RuntimeWarning if they
-    differ from the requested ones. The differences listed under OptionsMismatch are errors.
+    differ from the requested ones. However, a few differences raise OptionsMismatch instead, as
+    described below.
 
     Args:
         path: The queue directory.
@@ -370,8 +371,9 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
     def _depth_and_unfinished(self) -> tuple[int, int]:
         stats = self._stats()
-        # A closed handle returns the statistics that it saved just before closing. If it was the
-        # consumer, the unfinished items in those statistics no longer count.
+        # A closed handle returns the statistics that it saved just before closing. If this handle
+        # was the consumer, ignore the saved number of missing task_done() calls, because those
+        # calls can no longer be made.
         stale = self.closed and not stats["consumer_is_other"]
         return stats["depth"], 0 if stale else stats["unfinished_items"]
 
@@ -399,9 +401,9 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         """Return whether `capacity`, `max_bytes`, `max_segments` or the disk leaves no space.
 
         The result is only advisory, because the size of the next item has to be estimated. The
-        estimate is the average size of the unacked items. The average size of all items ever put is
-        used instead in two cases: for the `max_segments` limit if that average is larger, and for
-        the free disk space if the queue is empty.
+        estimate is the average size of the unacked items. If the queue is empty, the check of the
+        disk uses the average size of all items ever put instead. The check of `max_segments` uses
+        the larger of the two averages.
         """
         now, options = self._stats(), self.options
         free, backlog, depth = now["free_bytes"], now["backlog_bytes"], now["depth"]
@@ -729,7 +731,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
 
 def require_queue(queue: object) -> None:
-    """Raise TypeError unless `queue` is a Queue, which a StoreQueue or an AsyncQueue is not."""
+    """Raise TypeError unless `queue` is a Queue. StoreQueue and AsyncQueue are rejected too."""
     if not isinstance(queue, Queue):
         raise TypeError(f"queue must be an open mpqueue.Queue, not {type(queue).__name__}")
 

@@ -1,8 +1,9 @@
 """Keep qsize() and get_nowait() in agreement, so that `while not q.empty():` loops work.
 
-An item is counted as soon as its put begins, but it can be delivered only after it is written and,
-by default, flushed. It cannot simply be left out of the count, because it also blocks later items
-whose puts have already returned. A non-blocking get() therefore waits for counted items.
+qsize() counts an item as soon as its put begins, but the item can be delivered only after it is
+written and, by default, flushed. Until then, it also blocks all later items. Counting only the
+deliverable items would thus omit items whose puts have already returned. Instead, a non-blocking
+get() waits briefly for the items that qsize() has counted.
 """
 
 from __future__ import annotations

@@ -20,9 +20,10 @@ class ReservedBatch(_native.Reserved):
     unsettled items are redelivered and a RuntimeWarning is issued.
 
     If a loop over the batch ends without reaching all of the unsettled items, the `with` block
-    returns the unsettled items to the queue and raises `UnsettledItem`. A `break` or `return` at
-    the last item counts as not reaching that item. To leave the loop on purpose, first call
-    `batch.nack(slice(n, None))`, where `n` is the number of items that were processed.
+    returns the unsettled items to the queue and raises `UnsettledItem`. This also applies to a
+    `break` or `return` in the last iteration, because the last item may not have been processed. To
+    leave the loop on purpose, first call `batch.nack(slice(n, None))`, where `n` is the number of
+    items that were processed.
     """
 
     __module__ = "mpqueue"

@@ -1,4 +1,8 @@
-"""Keep retained items from expiring until a forwarder has checked its sink."""
+"""Keep acked items on disk until a forwarder has checked that its destination still has them.
+
+The `retain` option keeps acked items for a fixed time, so that they can be sent again. This module
+prevents their deletion even after that time.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ if TYPE_CHECKING:
     from mpqueue._core.queue import Queue
 
 NEVER_CHECKED_NS = 1
-"""A time before the end of every retention period."""
+"""A time so early that passing it to `Queue._limit_retention()` keeps all retained items."""
 
 _suspended: list[Queue[Any]] = []  # One entry for each active call of _suspend_expiry().
 _forwarding: set[Consumer[Any]] = set()
@@ -35,7 +39,10 @@ def _suspend_expiry(queue: Queue[Any]) -> Iterator[None]:
 
 @contextmanager
 def forwarder_consumer(queue: Queue[Any], wait: float | None) -> Iterator[Consumer[Any]]:
-    """Take the consumer role for a forwarder. No retained item expires until it allows that."""
+    """Open a consumer for a forwarder, and suspend the expiry of the retained (acked) items.
+
+    The forwarder lets items expire again by calling `Queue._limit_retention()`.
+    """
     with _suspend_expiry(queue), queue.consumer(wait=wait) as consumer:
         _forwarding.add(consumer)
         try:
@@ -45,5 +52,5 @@ def forwarder_consumer(queue: Queue[Any], wait: float | None) -> Iterator[Consum
 
 
 def is_forwarding(consumer: Consumer[Any]) -> bool:
-    """Return whether a running forwarder uses the consumer, and therefore owns its state file."""
+    """Return whether a forwarder is using `consumer`. A forwarder keeps its state file open."""
     return consumer in _forwarding

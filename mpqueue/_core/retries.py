@@ -36,9 +36,9 @@ this_thread = _PerThread()
 # Functions that raise ValueError if an inbox would discard a new item as a duplicate. The inbox
 # sets them while it processes an item, and check_put() calls them.
 checks: ContextVar[Iterable[Callable[..., None]]] = ContextVar("mpqueue_checks", default=())
-# Identifies the item that this thread or task is presumably processing: the last one that it read
-# that has a deduplication key. record_read() sets the value, and new tasks and asyncio.to_thread()
-# inherit it.
+# Identifies the item that this thread or task read last, and is presumably still processing. Items
+# without a deduplication key are ignored. record_read() sets the value, and new tasks and
+# asyncio.to_thread() inherit it.
 _current: ContextVar[object] = ContextVar("mpqueue_item", default=False)
 # For each queue UUID, the highest seq of an item with a key that this process has read.
 _highest_read: dict[bytes | str, int] = {}
@@ -52,8 +52,8 @@ job_id: Callable[[], str] = lambda: os.environ.get("MPQUEUE_ID", "")  # noqa: E7
 def record_read(uuid: bytes | str, seq: int) -> object:
     """Record that this thread or task is now processing an item that has a deduplication key.
 
-    Return a unique object for is_current(), which returns True for that object until this thread or
-    task calls record_read() again.
+    Return a unique ID for this read. is_current() returns True for the ID until this thread or task
+    calls record_read() again.
     """
     if seq > _highest_read.get(uuid, 0):
         _highest_read[uuid] = seq

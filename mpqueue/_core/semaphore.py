@@ -1,8 +1,8 @@
 """Create, inspect and remove a queue's named POSIX semaphore.
 
 Processes sleep on the semaphore while they wait for the header lock, which serializes puts. The
-semaphore does not determine the lock's owner. Without it they sleep on a futex, so failures here
-are not fatal. Only the C extension waits on the semaphore and posts it.
+semaphore does not determine the lock's owner. If the semaphore is unavailable, processes sleep on a
+futex, so failures here are not fatal. Only the C extension waits on the semaphore and posts it.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ from mpqueue import _native
 from mpqueue._util import descriptors, log
 
 _warned = False
-# Any other exception may come from a signal handler, and must propagate.
+# The exceptions that mean that a semaphore operation failed. Other exceptions are not caught,
+# because they may come from the application's signal handler.
 _FAILURES: tuple[type[Exception], ...] = (OSError, ValueError, MemoryError)
 
 if "t" in sys.abiflags:  # On free-threaded Python, importing posix_ipc would enable the GIL.
@@ -59,7 +60,8 @@ class Semaphore:
 def _file(name: str) -> str:
     """Return the path of the semaphore's file in /dev/shm, or "" if it does not exist.
 
-    glibc and musl name the file differently, so the same name gives each a separate semaphore.
+    glibc and musl derive different file names from `name`. The result is the path for the C library
+    of this process.
     """
     path = _native.SEMAPHORE_PREFIX + name[1:]
     return path if os.path.exists(path) else ""
@@ -88,7 +90,8 @@ def ensure(name: str, directory: str) -> bool:
         meta = os.stat(os.path.join(directory, "meta"))
         _create(name, meta.st_mode & 0o666 | 0o600)
         _set_mode(name, meta)
-    except TimeoutError:  # None of these calls waits, so a signal handler raised it.
+    # These calls cannot time out, so the exception came from the application's signal handler.
+    except TimeoutError:
         raise
     except _FAILURES as error:  # The queue works without a semaphore.
         if not _warned:

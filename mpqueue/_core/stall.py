@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from mpqueue._model.stats import Stats
 
 NO_CONSUMER_S = 10.0
-"""The default wait if no consumer can free space. It gives a consumer time to restart."""
+"""How long a put waits by default if no consumer can free space, as during a consumer restart."""
 NO_PROGRESS_S = 300.0
 """How long to wait by default if a consumer has items but frees no space, as during a slow job."""
 
@@ -22,10 +22,13 @@ NO_PROGRESS_S = 300.0
 class Stall:
     """Watches a full queue for progress during one wait for space.
 
-    Progress means that the backlog is smaller than at any earlier time in this wait, or that the
-    consumer has resolved the oldest of the items that were put before the wait began. Mere activity
-    is not progress. For example, other producers could keep putting small items that the consumer
-    acks at once, without there ever being room for a large put that is waiting.
+    Two events count as progress:
+
+    - The backlog becomes smaller than at any earlier time during the wait.
+    - The oldest item leaves the queue, provided that it was put before the wait began.
+
+    Other acks do not count. For example, other producers could keep putting small items that the
+    consumer acks at once, without there ever being room for a large put that is waiting.
 
     Args:
         queue: The full queue.

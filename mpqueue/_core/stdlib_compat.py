@@ -36,7 +36,8 @@ if TYPE_CHECKING:
 T = TypeVar("T", default=bytes)
 
 _JOIN_POLL_SECONDS = 0.05
-# How long a put that seems to be deadlocked waits if another task or thread could still free space.
+# How long an apparently deadlocked put waits before it raises Full. The wait is long because
+# another task or thread might still free space.
 DEADLOCK_SECONDS = 30.0
 PUT_WARN_SECONDS = 5.0
 PUT_WARNING = (
@@ -51,7 +52,7 @@ consuming_handles: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDict
 pool_is_deadlocked: Callable[[Any, int], bool] | None = (
     blocked_puts.is_deadlocked if blocked_puts.VARIABLE in os.environb else None
 )
-"""In a job, a function that tells the supervisor that a put is waiting for space.
+"""A function that tells the pool's supervisor that a put is waiting, or None outside a pool.
 
 It returns True if the supervisor has found that all jobs are waiting, so that the put must fail.
 """
@@ -172,7 +173,7 @@ class StdlibMixin(Generic[T]):
         consumer = loop and consuming_handles.get(self.uuid, self)._own_consumer()
         if loop is None or getattr(consumer, "_event_loop", None) is not loop:
             return
-        # Another thread may still ack an item that is in flight.
+        # Wait longer if items are in flight, because another thread may ack one and free space.
         limit = DEADLOCK_SECONDS if self.stats().reserved_items else STALL_WARN_SECONDS
         if self._stall()[0] >= limit:
             raise Full(
@@ -297,8 +298,9 @@ class StdlibMixin(Generic[T]):
             Empty: No item was ready in time.
             Sealed: The handle was shut down or the queue is sealed, and no item is left to deliver.
                 After `shutdown(immediate=True)`, this is raised even if items are left.
-            UnfinishedTasks: Items without a task_done() call fill the queue, or 32,768 of them have
-                accumulated, or a lease expired while acks were deferred.
+            UnfinishedTasks: The items that still need a task_done() call fill the queue, or there
+                are 32,768 of them. Also raised if a lease expired while acks were deferred; see
+                task_done().
             ConsumerBusy: Another consumer has the role.
             Corrupt: Corrupt data was skipped.
             CodecError: The item cannot be decoded. Settle `error.item`; do not call task_done().
@@ -339,8 +341,8 @@ class StdlibMixin(Generic[T]):
 
         Raises:
             ValueError: No item is unfinished, or `value` is not an unfinished item. Also raised if
-                `value` is omitted, this thread's last get() raised an exception, and only other
-                threads have unfinished items.
+                a call without `value` follows a failed get() in the same thread, and could only
+                refer to another thread's item.
             UnsettledItem: The caller is a generator or iterator that can yield between get() and
                 this call, so the item may not have been processed yet. Also raised if a `Batch`
                 that the caller appended to since get() is not committed. Nothing was acked.
@@ -402,9 +404,9 @@ class StdlibMixin(Generic[T]):
         Raises:
             Closed: The handle was closed.
             QueueRemoved: The queue was deleted or replaced.
-            UnfinishedTasks: There is no timeout, this process holds the consumer role, and it has
-                no other thread that could finish the items. Also raised after 30 seconds if the
-                worker threads have ended and left both unfinished and ready items.
+            UnfinishedTasks: A call without a timeout would wait forever, because this process is
+                the consumer and has no other thread. Also raised after 30 seconds if all worker
+                threads have ended, although task_done() calls are missing and more items are ready.
         """
         check_timeout(timeout)
         deadline = None if timeout is None else time.monotonic() + timeout
@@ -461,7 +463,7 @@ class StdlibMixin(Generic[T]):
         stats = self.stats()
         if unfinished:
             awaited = f"task_done() on {count(unfinished, 'item')} from get()"
-            remedy = "Call task_done() once for every get(), including that of a sentinel"
+            remedy = "Call task_done() once for every get(), including one that returns a sentinel"
             remedy += ", even with auto_ack=True" if self._auto_ack else ""
         elif consumes:
             awaited = f"the consumer in this process to ack {count(pending, 'item')}"
@@ -476,7 +478,8 @@ class StdlibMixin(Generic[T]):
             raise UnfinishedTasks(f"{problem}, but the process has no other thread. {remedy}")
         if seconds < SLOW_WARN_SECONDS:
             return
-        # Without ready items, a thread may have passed its items to others before it ended.
+        # Raise only if items are still waiting for get(). Otherwise, the thread that called get()
+        # may have ended normally, after passing all items to threads that are still working.
         if workers_ended and unfinished and stats.ready_items:
             raise UnfinishedTasks(f"{problem}, but the worker threads have ended. {remedy}")
         if not self._warned_in_join and pending > stats.delayed_items:

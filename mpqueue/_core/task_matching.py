@@ -59,7 +59,7 @@ def reason_for(failure: str) -> str:
 
 
 def choose(same: list[Delivery]) -> Delivery:
-    """Choose the delivery that task_done(value) refers to when several share that value.
+    """Choose the item for task_done(value) if get() has returned that object several times.
 
     Prefer a delivery to the calling thread, and then one that is still in flight.
     """

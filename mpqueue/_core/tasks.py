@@ -7,11 +7,11 @@ threads.
 Invariants:
     An item is acked only if it is passed to task_done() or every tracked item is finished.
     Until all are finished, each task_done() call without an argument is counted as a deferred ack.
-    If a thread's get() raises, a task_done() without an argument in the same function and thread
-    cannot finish another thread's item. This is not checked in an event loop.
+    After a function's get() raises, its task_done() without an argument cannot finish another
+    thread's item. This rule is not enforced in a thread that runs an event loop.
     A possibly interrupted item is not acked. While it is kept in flight, join() ignores it.
     An item whose work may have failed with an exception is dead-lettered instead of acked.
-    Nothing here refers to the queue handle, so dropping the handle releases the consumer role.
+    No object in this module refers to the Queue, so dropping the Queue closes its consumer.
 
 While one thread handles one item at a time, the fast path in native/python/consumer/fast_tasks.c
 replaces this module. Call _leave_fast_path() before using the counters or the tracked items.
@@ -52,15 +52,17 @@ WARN_ITEMS = 1000
 UNACKED_MAX = 32768  # Limits the memory that get() uses if task_done() calls are missing.
 STALL_WARN_SECONDS = 1.0
 SLOW_WARN_SECONDS = 30.0
-# An ack is deferred if task_done() does not say which item is finished. get() pauses to let all
-# items finish once PAUSE_AFTER_ITEMS acks are deferred, or the oldest is PAUSE_AFTER_SECONDS old.
-# These limits are capped at half the queue's capacity and a quarter of its lease timeout.
+# An ack is deferred if task_done() does not say which item is finished. Deferred acks are applied
+# only when no item is in progress, so get() sometimes pauses to let all items finish. It pauses
+# once PAUSE_AFTER_ITEMS acks are deferred, or the oldest is PAUSE_AFTER_SECONDS old. The first
+# limit is capped at half the queue's capacity, and the second at a quarter of its lease timeout.
 PAUSE_AFTER_ITEMS = 256
 PAUSE_AFTER_SECONDS = 2.0
 PAUSE_SECONDS = 0.5
 PAUSE_MAX_SECONDS = 5.0
-# After a pause times out, get() does not pause again for this multiple of a pause's length. This
-# applies only if the application calls get() and task_done() in different threads.
+# If the items do not finish during a pause of get(), the next pause is postponed by this many times
+# the length of a pause. This applies only if the application calls get() and task_done() in
+# different threads.
 PAUSE_SPACING = 20
 
 TOO_MANY = "task_done() called too many times: no item from get() is unfinished in this process"
@@ -154,8 +156,8 @@ class Tasks(FastTasks):
         self._pause_until = 0.0
         # The delivery count and time when get() last gave up waiting for items to finish.
         self._failed_pause = 0, 0.0
-        # Measures how long unacked items have blocked a get() or put(), or is None if they do not.
-        # It holds the count of get() and task_done() calls, and the time when that count changed.
+        # While unacked items block a get() or put(), this holds the total number of get() and
+        # task_done() calls and the time at which that number last changed. Otherwise, it is None.
         self._stall: tuple[int, float] | None = None
         self._warned = False
         self.ended_by_ctrl_c = False  # Whether an uncaught KeyboardInterrupt is ending the process.
@@ -190,7 +192,8 @@ class Tasks(FastTasks):
     def warn_unacked(self) -> None:
         """Warn once if items from get() are unacked and will therefore be redelivered.
 
-        There is no warning in a forked child, or during any exception other than a successful exit.
+        A forked child does not warn. There is also no warning while an exception is being handled,
+        unless it comes from sys.exit(0).
         """
         if self._pid != os.getpid():
             return
@@ -229,13 +232,17 @@ class Tasks(FastTasks):
         return sum(not item.settled for item in self.kept.by_seq.copy().values())
 
     def workers_have_ended(self) -> bool:
-        """Return whether every thread that received an item has ended without passing it on."""
+        """Return whether all the threads that were working on an item have ended.
+
+        Return False if the application passes items between threads, because the working threads
+        are then unknown.
+        """
         self._leave_fast_path()
         workers = self._workers.copy().keys()
         return bool(workers) and not self._handed_off and workers.isdisjoint(sys._current_frames())
 
     def get(self, queue: StdlibMixin[Any], timeout: float | None) -> Any:
-        """Return the next item's value. Keep the item for task_done(), unless get() must ack it."""
+        """Return the next item's value. With `auto_ack`, ack the item; otherwise, track it."""
         self._leave_fast_path()
         thread, item = get_ident(), None
         self._workers.pop(thread, None)
@@ -311,7 +318,8 @@ class Tasks(FastTasks):
         getter, finisher = self._last_caller, stack.caller
         # In `await to_thread(q.task_done)`, the call runs in an executor's thread. A later call in
         # that thread may come from a coroutine that has failed, and the C code cannot detect that.
-        # A coroutine therefore gets the fast path only if it calls both get() and task_done().
+        # An executor's thread therefore uses the C code only if one function calls both get() and
+        # task_done().
         if self.kept.by_seq or (stack.task and getter is not finisher):
             return
         if self._nowait and getter and finisher and self._this_thread.failed_get is None:
@@ -432,7 +440,7 @@ class Tasks(FastTasks):
         interrupted stays unacked.
         """
         stack = call_stack.capture(2)
-        # Correct asyncio's count of cancellations here, because the C version of get() does not.
+        # Install the fix for Task.cancelling() here too, because the C version of get() omits it.
         task_groups.repair()
         in_callback, found = unwinding.done_callback(stack)
         found = found or unwinding.current(stack)
@@ -447,7 +455,10 @@ class Tasks(FastTasks):
             for item, puts in items_of_task.items() if len(items_of_task) == 1 else ():
                 if value is ... or value is item.value:
                     uncommitted.refuse_uncommitted(puts)
-        if in_callback and executors.has_rejected():  # SystemExit would strand the pending futures.
+        # Python is exiting if an executor has rejected work. In a done callback, leave the item
+        # unacked instead of raising SystemExit below. That exception would end the executor's
+        # thread, and its remaining futures would never complete.
+        if in_callback and executors.has_rejected():
             found = unwinding.interruption()
         if executors.has_rejected() and (found is None or issubclass(found.kind, Exception)):
             with self._lock:
@@ -603,7 +614,7 @@ class Tasks(FastTasks):
             self._warn("some get() calls have no matching task_done() call")
 
     def _slow_job_may_remain(self, now: float) -> bool:
-        """Return whether a job for which get() has already waited in vain may still be running.
+        """Return whether the job that outlasted the previous pause of get() may still run.
 
         Normally, a job has ended once its thread calls get() again. That test does not work if the
         application passes items to other threads. In that case, assume that the job keeps running

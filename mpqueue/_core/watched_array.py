@@ -22,7 +22,8 @@ class _WatchedArray(numpy.ndarray):  # type: ignore[type-arg, unused-ignore]
 
     def __iter__(self) -> Any:
         rows = iter(numpy.asarray(self))
-        # Ignore loops in other functions, such as a library's search for the first valid row.
+        # Watch only the loops in the function that read `batch.array`. A library function may end
+        # its own loop early for a valid reason, such as finding the row that it searched for.
         return BatchLoop(self.batch, rows) if sys._getframe(1).f_code is self.code else rows
 
     def __getitem__(self, key: Any) -> Any:

@@ -29,7 +29,8 @@ class JobOutput:
         self._secret = secret
         self.size = 0
         self._memory = bytearray()
-        # Use a plain descriptor and explicit offsets, because forked workers inherit the file.
+        # The descriptor of the temporary file, or -1. Forked workers inherit the file, so it is
+        # accessed with pread() and pwrite(), which use no buffer and no shared file offset.
         self._file = -1
         self._error: OSError | None = None
 

@@ -1,9 +1,9 @@
 """The connection between the supervisor and one worker process.
 
-The supervisor stores a batch of jobs in a shared in-memory file, and then sends one permit per job
-and an END permit over a socket. The worker reads one permit before each job. The supervisor also
-holds the worker's end of the socket, so it can take unread permits back. The kernel gives each
-permit to only one reader, which has two consequences:
+The supervisor stores a batch of jobs in a shared in-memory file. It then sends one-byte "permits"
+over a socket: one JOB for each job, followed by END. The worker reads one permit before each job.
+The supervisor also holds the worker's end of the socket, so it can take unread permits back. The
+kernel gives each permit to only one reader, which has two consequences:
 
 - The supervisor can recall the jobs that have not started, without the help of a busy worker.
 - After a crash, the unread permits show exactly which job was running.
@@ -59,7 +59,7 @@ Kind = Literal[
     "rejected",
     "undecodable",
     "missing_key",
-    "unwritable",  # A file that outlives the job cannot be written, so the pool must stop.
+    "unwritable",  # The pool must stop, because a file that later jobs also use cannot be written.
     # The job is waiting for space in the queue. In this report, `position` is a counter that
     # increases whenever an item enters or leaves the queue.
     "blocked",
@@ -95,9 +95,10 @@ def _exit_if_closed(descriptor: int) -> None:
 
 
 def _reopen_stdout() -> None:
-    """Reinitialize Python's stdout, which still treats the new pipe as a seekable file.
+    """Reinitialize Python's stdout after descriptor 1 has changed from a file to a pipe.
 
-    The object is not replaced, because a log handler may already refer to it.
+    The object would otherwise still consider itself seekable. It is modified in place, because a
+    log handler may already refer to it.
     """
     text = sys.__stdout__
     with contextlib.suppress(ValueError):  # The application has closed or detached it.
@@ -165,7 +166,8 @@ class WorkerEnd:
         If the supervisor sent a batch as `ordered` and one of its jobs fails, the later jobs are
         reported as "skipped" instead of being yielded. Each batch ends with a "finished" report.
 
-        Before each batch, `idle` is called with a descriptor, and may run until that is readable.
+        To wait for each batch, this method calls `idle(descriptor)`. That function may do other
+        work, but must return once the descriptor is readable.
         """
         receive = self.permits.recv
         idle(self.permits.fileno())
@@ -285,9 +287,10 @@ _channels: weakref.WeakSet[Channel] = weakref.WeakSet()
 
 
 def _close_lifelines() -> None:
-    """Close a forked child's copies of the pipes whose closing kills the workers.
+    """In a forked child, close the inherited write end of each worker's lifeline pipe.
 
-    An open copy would keep the workers alive after the supervisor has died.
+    The kernel kills a worker when the last write end of its pipe is closed. A copy in the child
+    would therefore keep the workers alive after the supervisor has died.
     """
     for channel in _channels:
         channel._lifeline.close()

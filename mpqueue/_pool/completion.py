@@ -36,13 +36,16 @@ if TYPE_CHECKING:
 # How long a job waits for the asyncio tasks that its handler neither awaited nor returned. The wait
 # needs a limit, because a task such as a keep-alive never ends.
 TASK_WAIT_SECONDS = 10.0
-# The wait also ends after this share of the time that is left until the job's timeout. The timeout
-# would replace the worker, so a client that is created on first use would time out every attempt.
+# A job waits for its leftover asyncio tasks for at most this fraction of the time until its
+# timeout. Without this limit, a handler that creates a network client on first use would never
+# succeed. The client's background task would cause a timeout, the worker would be replaced, and the
+# retry would create the client again.
 _TIMEOUT_SHARE = 0.8
 
 # The modules whose iterators do their work only when they are consumed, such as `map`.
 _LAZY_MODULES = ("builtins", "itertools", "multiprocessing.pool")
-# Iterators over built-in containers do no work, although their elements may.
+# Iterators over built-in containers. Unlike `map`, they run no code when they are consumed, so only
+# their elements need to be checked for unfinished work.
 _CONTAINER_ITERATORS = tuple(
     type(iter(each)) for each in ([0], (), {0}, {0: 0}, {0: 0}.values(), reversed([0]))
 )
@@ -57,9 +60,10 @@ _OTHER_PROCESSES = (
 # therefore not mistaken for part of the job.
 _job_tasks: ContextVar[set[asyncio.Future[Any]] | None] = ContextVar("job_tasks", default=None)
 
-# The tasks that outlasted the wait after a failed job, by _name(). While such a task is running,
-# failed jobs do not wait for tasks of the same name. A handler that leaks a keep-alive task on each
-# failure would otherwise stall the worker every time.
+# The asyncio tasks of failed jobs that were still running when _end_failed_job() stopped waiting,
+# keyed by _name(). While one of them is running, later failed jobs do not wait for tasks with the
+# same name. Otherwise, a handler that leaks an endless task whenever it fails would stall the
+# worker after every failure.
 _long_lived: weakref.WeakValueDictionary[str, asyncio.Future[Any]] = weakref.WeakValueDictionary()
 
 
@@ -98,8 +102,9 @@ def finish(
 def _find_work(result: object) -> list[object]:
     """Return the objects in `result` that stand for unfinished or failed work.
 
-    An exception inside a dict is data: the function has caught it and built a report. In a list or
-    tuple it is a failure, because gather() can return such a list without the function reading it.
+    An exception inside a dict is not a failure, because the function has presumably caught it and
+    put it in a report. An exception in a list or tuple is a failure, because the function may have
+    returned the result of `gather(..., return_exceptions=True)` without checking it.
     """
     work: list[object] = []
     seen: set[int] = set()
@@ -161,7 +166,8 @@ def _is_work(value: Any, kind: type) -> bool:
     if issubclass(kind, Iterator | AsyncIterator) and kind.__module__ in _LAZY_MODULES:
         return True
     if issubclass(kind, Popen):
-        # If the exit status is lost, poll() stores a nonzero one, so the job fails.
+        # poll() raises if other code has already collected the child's exit status. It then also
+        # sets a nonzero `returncode`, which makes _find_work() fail the job.
         with suppress(ChildProcessError):
             return child_status.poll(value) is None
         return False
@@ -349,7 +355,8 @@ async def _wait_until_idle(
         elif not any(each._context.get(_job_tasks) is tasks for each in callbacks):
             if not any(each.ag_frame for each in generators):
                 return []
-            # asyncio closes a generator when it is freed, which a reference cycle can delay.
+            # Collect garbage so that abandoned asynchronous generators run their cleanup now.
+            # asyncio closes a generator only when it is freed, which a reference cycle can delay.
             generators.clear()
             gc.collect()
 
@@ -363,7 +370,7 @@ def _has_unseen_error(task: asyncio.Future[Any]) -> bool:
 def unwrap_request(error: BaseException) -> BaseException:
     """Return the `Retry` or `Reject` that a task group has wrapped, or else `error` itself.
 
-    A group is unwrapped only if all of its exceptions make the same request. Of several retries,
+    A group is unwrapped only if its exceptions are all `Retry` or all `Reject`. Of several retries,
     the one with the longest delay is returned.
     """
     if isinstance(error, BaseExceptionGroup):

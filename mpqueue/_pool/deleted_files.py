@@ -1,4 +1,4 @@
-"""Detect that a job has written to an output file that was deleted, for example by gzip."""
+"""Detect that a job has written to a deleted file, such as a log that gzip has compressed."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class DeletionCheck:
             self._offsets[weakref.ref(file)] = file.tell()
 
     def find(self) -> str | None:
-        """Return the path of a deleted file that was written to. All files have been flushed."""
+        """Return the path of a deleted file that was written to. Call this after a flush."""
         for reference, before in list(self._offsets.items()):
             try:
                 descriptor = file.fileno() if (file := reference()) else -1

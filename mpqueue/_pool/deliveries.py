@@ -6,8 +6,9 @@ delivery counts as an attempt only after begin(), so prefetching an item does no
 The deliveries have no leases. The supervisor enforces its own timeout, and a lease could expire on
 a healthy job while the supervisor is suspended or overloaded.
 
-The queue enforces the supervisor's limit on attempts. If a supervisor dies while several jobs run,
-each item that has no attempts left is therefore retried in isolation. The item is dead-lettered
+The supervisor passes its limit on attempts to the queue, so the limit also applies after a crash.
+If a supervisor dies while several jobs run, it is unknown which job was the cause. Each item that
+has no attempts left is therefore retried with no other item in flight. The item is dead-lettered
 only if that retry also fails or kills the supervisor.
 """
 
@@ -52,7 +53,8 @@ class Deliveries:
     """Reserves and settles items on behalf of a supervisor.
 
     A queue or I/O error in a reserve, ack, nack or dead-lettering is passed to `stop` instead of
-    being raised. Corruption is only reported, and a sealed and drained queue calls `stop(None)`.
+    being raised. Corruption is reported, but does not stop the run. When a sealed queue is drained,
+    `stop(None)` is called.
     """
 
     def __init__(
@@ -259,8 +261,10 @@ class Deliveries:
     def fail(self, item: Item[Any], cause: str, reason: str, details: str = "") -> None:
         """Retry an item whose job failed, or dead-letter it if that was its last attempt.
 
-        `cause` and `details` are reported, and `reason` is stored with the dead letter. If the job
-        wrote directly to a stdout without a reader, the item is released instead and the run stops.
+        `cause` and `details` are reported, and `reason` is stored with the dead letter.
+
+        If jobs write directly to stdout and its reader has exited, stop the run instead, and
+        release the item without counting an attempt.
         """
         # With a broken stdout, every job that prints fails. Stop the run without counting an
         # attempt, because the item is not the cause.
@@ -307,9 +311,11 @@ class Deliveries:
     def _reject_later(self, item: Item[Any], reason: str, error: Exception) -> None:
         """Release an item that could not be dead-lettered for lack of space, to try again later.
 
-        Acking other items can free space, but a run with `until_empty` must not wait forever. When
-        a retry fails, such a run raises `error` in two cases: all remaining items are waiting to be
-        dead-lettered, or the retries keep failing while no other item is ready or running.
+        Later acks may free enough space. However, a run with `until_empty` must not wait forever,
+        so it raises `error` if dead-lettering fails again and one of these conditions is true:
+
+        - All remaining items are waiting to be dead-lettered.
+        - Dead-lettering keeps failing while no other item is ready or running.
         """
         if item.id not in self._rejected:
             self._rejected[item.id] = reason
@@ -327,7 +333,8 @@ class Deliveries:
             if stats.depth <= rejected or self._idle_rejects > _IDLE_REJECTS_MAX * rejected:
                 self.release([item])
                 raise error
-        # Retry less often if there are many such items, so that the retries do not occupy a core.
+        # Use a longer delay if many items are waiting to be dead-lettered, to limit the CPU time
+        # that the retries take.
         delay = min(len(self._rejected) / _REJECTS_PER_S, _REJECT_DELAY_MAX_S)
         item._unreserve(max(POSTPONE_S, delay))
 

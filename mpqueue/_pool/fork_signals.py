@@ -63,7 +63,7 @@ def _unblock() -> None:
 
 
 def _reset() -> None:
-    # Start with the newest handler, because a job can run a pool of its own.
+    # A signal has several entries if a job runs a pool of its own. Undo them in reverse order.
     for number, handler, in_child in reversed(_handlers):
         if not _fork.inherits and signal.getsignal(number) is handler:
             signal.signal(number, in_child)

@@ -104,7 +104,8 @@ def _serve(
         stray_errors.install()
         # Report the errors of tasks from startup now, so that they do not fail the first job.
         stray_errors.collect_kept_tasks()
-        with contextlib.suppress(Exception):  # Keep buffered text out of the first job's output.
+        # Flush the text that was printed during startup, so that it is not attributed to a job.
+        with contextlib.suppress(Exception):
             files.flush()
         end.end_output()
         for path in output.truncated_files() - preloaded:
@@ -184,7 +185,8 @@ def _run_jobs(
             stray_errors.collect_kept_tasks()
             report = _report(position, error)
             stream_error = error if output.is_stream_error(error) else None
-            error.__traceback__ = None  # A future or a log record may keep the exception alive.
+            # Free the job's local variables, even if a future or log record keeps the exception.
+            error.__traceback__ = None
         _restore_signals()
         if report is not None:
             # Free the exceptions before checking the files, because their tracebacks can keep the
@@ -208,8 +210,8 @@ def _report(position: int, error: BaseException) -> Report:
         return Report("rejected", position, cause, cause.removeprefix("Reject: "))
     if isinstance(error, SystemExit) and error.code in (0, None):
         cause += (
-            " (only returning acks the item; either return instead of calling sys.exit(), or catch "
-            "SystemExit in the handler, or pass standalone_mode=False to a Click command)"
+            " (a job succeeds only if its handler returns; return instead of calling sys.exit(), "
+            "catch SystemExit in the handler, or pass standalone_mode=False to a Click command)"
         )
     if stray_errors.UNRETRIEVED_NOTE in getattr(error, "__notes__", ()):
         cause += f" ({stray_errors.UNRETRIEVED_NOTE})"
@@ -355,7 +357,8 @@ def _disregard_termination() -> None:
     """
     signal.set_wakeup_fd(-1)
     for number in TERMINATING:
-        # Unlike SIG_IGN, a handler does not survive exec().
+        # Install a handler that does nothing. SIG_IGN would be inherited by the programs that jobs
+        # run, whereas exec() resets a handler to the default action.
         fork_signals.install(number, _ignore, in_child=signal.SIG_DFL)
 
 
@@ -365,7 +368,8 @@ def _restore_signals() -> None:
     When asyncio removes a signal handler, it installs the default instead of the previous handler.
     """
     for number in TERMINATING:
-        # This runs after every job, and signal.getsignal() takes several microseconds.
+        # Call `_signal` directly. This runs after every job, and the signal.getsignal() wrapper
+        # takes several microseconds.
         if _signal.getsignal(number) in (signal.SIG_DFL, signal.default_int_handler):
             signal.signal(number, _ignore)
 

@@ -94,7 +94,7 @@ class Monitor:
         log.warn("%s", f"{text}\n{details}".rstrip())
 
     def show_failed(self, outputs: Sequence[JobOutput]) -> None:
-        """Copy the end of the collected stdout of an unsuccessful job to stderr."""
+        """Copy the last _SHOWN_MAX bytes of an unsuccessful job's stdout to stderr."""
         for output in outputs:
             with contextlib.suppress(OSError):
                 data = output.read(max(0, output.size - _SHOWN_MAX), _SHOWN_MAX)

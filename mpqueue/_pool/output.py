@@ -50,7 +50,8 @@ _RUNNING = {
 }
 _WRITE_METHODS = ("write", "_writecheck", "addfile", "__setitem__", "__delitem__")
 
-# prevent_freezing() disables gc.freeze(). Keep the original for a job that starts its own pool.
+# prevent_freezing() disables gc.freeze(). Save the real function, which after_fork() needs if a job
+# starts its own pool.
 _freeze = gc.freeze
 
 Files = list["weakref.ref[Any]"]
@@ -509,8 +510,8 @@ def after_fork(shared: list[Any]) -> None:
     compressed files, archives and shelves refuse writes.
     """
     _freeze()
-    # The thread that ran the pool is now the main thread. If it remained a daemon thread, its new
-    # threads would be daemon threads too. If it remained in an executor, Python 3.11 would make it
+    # The thread that ran the pool is now the main thread. Clear its daemon flag, which new threads
+    # would inherit. Also remove it from the list of executor threads, or Python 3.11 would make it
     # join itself at exit.
     threading.current_thread()._daemonic = False  # type: ignore[attr-defined]
     if executors := sys.modules.get("concurrent.futures.thread"):
@@ -562,17 +563,20 @@ def finalize(inherited: Files, needed: object) -> list[str]:
 
 
 def _run_finalizers(needed: object) -> list[str]:
-    """Finalize the worker's objects, each before those that it uses, and then flush its files."""
+    """Run the finalizers of the worker's objects, and then flush the worker's files.
+
+    An object is finalized before the objects that it refers to, because it may still need them.
+    """
     seen: set[int] = set()
     _inner_first([needed, sys.stderr], seen)
     found = _find_instances(lambda kind: hasattr(kind, "__del__"))
-    # The order of `found` has opposite effects in two cases. Within a reference cycle, objects that
-    # are later in the list are finalized later. Move buffers and other private objects to the end,
-    # because a GzipFile is in a cycle with its buffers and must be closed before them.
+    # Objects in one reference cycle are finalized in the order of `found`. A GzipFile is in a cycle
+    # with its buffers and must be closed before them, so move buffers and other private objects to
+    # the end.
     found.sort(key=lambda each: type(each).__module__ == "_io" or type(each).__name__[:1] == "_")
-    # In contrast, among objects that do not refer to each other, those that are later in the list
-    # are finalized earlier. Move the application's objects to the very end so that they are
-    # finalized first, because they may use a file or connection through a global variable.
+    # Objects that do not refer to each other are finalized in the reverse order of `found`. Move
+    # the application's objects to the very end so that they are finalized first, because they may
+    # use a file or connection through a global variable.
     found.sort(key=lambda each: not isinstance(each, _FILE) and _package(each) not in _STANDARD)
     own, ordered, failures = set(map(id, found)), _inner_first(found, seen), []
     for each in reversed(ordered):
@@ -584,7 +588,7 @@ def _run_finalizers(needed: object) -> list[str]:
                 continue
             with contextlib.suppress(AttributeError, ValueError):  # The file is already closed.
                 if not _is_plain(each) and each.writable():
-                    each.close()  # The finalizer of a file would ignore any error.
+                    each.close()  # Unlike the file's finalizer, close() raises on a write error.
         except OSError as error:
             name = getattr(each, "name", type(each).__name__)
             failures.append(f"it could not close {name!r}: {error}")
@@ -602,8 +606,9 @@ def _run_finalizers(needed: object) -> list[str]:
 def _call_finalizer(each: Any) -> None:
     """Run an object's finalizer, and raise its exception.
 
-    Unlike a call of `__del__()`, this keeps Python from running the finalizer again. The
-    interpreter can then free all objects at exit, which closes those of C extensions such as `dbm`.
+    Unlike a call of `__del__()`, this keeps Python from running the finalizer again. It is
+    therefore safe to let the interpreter free all objects at exit. Some objects of C extensions,
+    such as `dbm` databases, are closed only when they are freed.
     """
     import ctypes
 

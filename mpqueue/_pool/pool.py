@@ -67,9 +67,9 @@ class WorkerPool(Generic[T]):
         initializer: A function, or its name, that each worker calls before it loads the handler.
         initargs: The arguments for `initializer`.
         max_tasks_per_worker: The number of jobs after which a worker is replaced, or None.
-        start_method: The `multiprocessing` start method. The default is "spawn", whatever that
-            package's default is, so the functions, `initargs` and the codec must be picklable.
-            "fork" is safe only if this process has no other threads and no database connections.
+        start_method: The `multiprocessing` start method. The default is always "spawn", which
+            requires the functions, `initargs` and the codec to be picklable. "fork" is safe only if
+            this process has no other threads and no database connections.
 
     Raises:
         TypeError: `queue` is not a `Queue`, or `handler` or `initializer` is not callable.
@@ -125,8 +125,9 @@ class WorkerPool(Generic[T]):
         self._application = Application(
             queue, handler, initializer, tuple(initargs), default, timeout or math.inf
         )
-        # A forked worker inherits the state of the application's libraries without their threads
-        # and file locks. SQLite, for example, can then lose commits without reporting an error.
+        # Default to "spawn", because a forked worker inherits the state of the application's
+        # libraries without their threads and file locks. SQLite, for example, can then lose commits
+        # without reporting an error.
         self._options = WorkerOptions(
             multiprocessing.get_context(start_method or "spawn"),
             processes or linux.usable_cpus(),
@@ -148,11 +149,12 @@ class WorkerPool(Generic[T]):
         """Start the workers and run jobs until the pool is stopped or a sealed queue is drained.
 
         In the main thread, SIGTERM, SIGINT and SIGHUP start a shutdown, and a second signal kills
-        the running jobs. After the shutdown the signal has its usual effect: SIGINT raises
-        KeyboardInterrupt, a handler of the application is called, and otherwise SystemExit is
-        raised. If this process is killed, the workers die with it, and the interrupted run of
-        each job may count as an attempt. In a daemon thread, the pool shuts down when the program
-        exits, as if stop() had been called.
+        the running jobs. After the shutdown, the application's handler for the signal is called. If
+        there is none, SIGINT raises KeyboardInterrupt, and the other signals raise SystemExit.
+
+        If this process is killed, the workers die with it, and the interrupted run of each job may
+        count as an attempt. In a daemon thread, the pool shuts down when the program exits, as if
+        stop() had been called.
 
         All acks are durable on return, and the consumer role is released.
 
@@ -208,10 +210,11 @@ class WorkerPool(Generic[T]):
 
 @contextlib.contextmanager
 def _stop_at_exit(shutdown: Shutdown) -> Iterator[None]:
-    """In a daemon thread, make the program's exit request a shutdown and wait for the block to end.
+    """If a daemon thread is running the pool, shut the pool down when the program exits.
 
     `multiprocessing` joins its child processes at exit, so it would otherwise wait forever for the
-    workers. Its finalizers run before that join.
+    workers. This function registers a finalizer that runs before that join. The finalizer requests
+    a shutdown, and then waits until the `with` block has ended.
     """
     if not threading.current_thread().daemon:
         yield
@@ -222,8 +225,8 @@ def _stop_at_exit(shutdown: Shutdown) -> Iterator[None]:
         shutdown.request()
         ended.wait()
 
-    # Jobs may use the queues and managers of `multiprocessing`, whose finalizers have a lower
-    # priority and therefore run later.
+    # Use a high priority, so that the pool stops before `multiprocessing` closes its queues and
+    # managers. Running jobs may still be using them.
     finalizer = multiprocessing.util.Finalize(None, stop, exitpriority=100)
     try:
         if multiprocessing.util.is_exiting():

@@ -177,8 +177,8 @@ class Scheduler(Supervisor):
             self._start_worker()
 
     def _note_truncation(self, path: str) -> None:
-        # Only warn when several workers truncate the same file, because its contents may not
-        # matter, as with a heartbeat file.
+        # If several workers truncate the same file, warn instead of stopping the pool. The file's
+        # contents may not matter, as with a heartbeat file.
         self._truncations[path] = self._truncations.get(path, 0) + 1
         if self._truncations[path] == 2:
             self.monitor.report(
@@ -280,8 +280,8 @@ class Scheduler(Supervisor):
         The running job fails, or is released if it was canceled. A warning is reported if the
         worker may have lost output. If the worker died during startup, the pool may be stopped.
 
-        `failure` is given if the worker was told to quit but it or its subprocesses did not exit.
-        It is the explanation for the warning.
+        If the worker or its subprocesses took too long to exit, `failure` is the text of the
+        warning.
         """
         self._workers.remove(worker)
         with contextlib.closing(worker):
@@ -299,7 +299,7 @@ class Scheduler(Supervisor):
                 elif worker.items:
                     cause = cause if worker.timed_out else f"the worker process died ({cause})"
                     if code == 0 and not worker.timed_out:
-                        cause += " (only returning acks the item; return instead of exiting)"
+                        cause += " (to ack the item, the handler must return instead of exiting)"
                     self.deliveries.fail(worker.items[0], cause, cause)
             elif not (worker.ready or self.stopping):
                 self._start_failed(code, cause)

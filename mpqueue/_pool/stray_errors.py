@@ -1,10 +1,10 @@
-"""Fail a job for errors that Python only prints, because there is no caller to raise them to.
+"""Make a job fail after an error that Python only prints, without raising an exception.
 
 There are five such errors, and each means that some of the job's work was not done:
 
 - An uncaught exception in a thread or an asyncio callback.
 - The exception of an asyncio future that nothing retrieved.
-- A coroutine that was never awaited, unless a canceled task held it.
+- A coroutine that was never awaited, unless the task that would have awaited it was canceled.
 - A batch that was dropped without a commit.
 - A file that was discarded without being closed, and that its finalizer could not write.
 """
@@ -82,19 +82,20 @@ def install() -> None:
 
 
 def allow_cancellation(task: Any, coroutine: object) -> None:
-    """If the new `task` is canceled, keep the coroutines that it never started from failing a job.
+    """Keep the cancellation of `task` from failing a job with "coroutine was never awaited".
 
-    An example is fetch() in `create_task(limited(fetch()))`. Such a coroutine is not closed,
-    because other code may still await it. It is renamed, so that its warning does not match
-    _WARNINGS, even if it is freed during a later job.
+    For example, if `create_task(limited(fetch()))` is canceled early, fetch() never starts. Closing
+    that coroutine would prevent the warning, but other code may still await it. The coroutine is
+    therefore renamed, so that its warning no longer matches _WARNINGS.
     """
 
     def on_done(task: Any) -> None:
         if not task.cancelled():
             return
-        # The traceback of the cancellation has the task's variables. It is gone if another task has
-        # already received the exception, and then only the arguments are known. Calling
-        # task.result() here would take the exception away from the application.
+        # Search the task's local variables for more unstarted coroutines, using the traceback of
+        # its CancelledError. The task gives out that exception only once, so find it without
+        # calling task.result(). If another task has already received the exception, only the
+        # coroutines that were passed as arguments are renamed.
         for error in gc.get_referents(task):
             if issubclass(type(error), BaseException):
                 for frame, _ in traceback.walk_tb(error.__traceback__):
@@ -117,7 +118,7 @@ def _unstarted_in(owner: object) -> list[Any]:
 
 
 def collect_write_error(error: object, path: object = None, *, certain: bool = False) -> None:
-    """Collect the error of a finalizer if it means that data was not stored.
+    """Make the job fail if `error`, which a finalizer raised, means that data was not written.
 
     Other errors, such as a failure to delete a temporary file that was renamed, are harmless.
     `certain` says that the error is known to come from writing a regular file.
@@ -130,7 +131,8 @@ def collect_write_error(error: object, path: object = None, *, certain: bool = F
 def _register_tasks(loop_class: Any) -> None:
     """Add the new tasks of `loop_class` to the set that collect_kept_tasks() reads.
 
-    Since Python 3.14, asyncio lists its own tasks elsewhere, and only until they are done.
+    Since Python 3.14, asyncio no longer adds its tasks to that set. It uses an internal list, which
+    omits the tasks that are done.
     """
     original = loop_class.create_task
 
@@ -143,12 +145,13 @@ def _register_tasks(loop_class: Any) -> None:
 
 
 def on_loop_error(loop: Any, context: dict[str, Any]) -> None:
-    """Collect an error of the worker's own event loop, even if logging is disabled."""
+    """Log an error of the worker's event loop. Add it to `errors` even if logging is disabled."""
     count = len(errors)
     loop.default_exception_handler(context)
-    del errors[count:]  # _on_log_record() may have collected the error while it was logged.
-    # Ignore an error that comes from a task or from a job's executor call. completion.finish()
-    # retrieves the running job's errors of this kind, so this one is not from that job.
+    del errors[count:]  # Remove any entry that _on_log_record() added during the logging.
+    # Ignore an error that comes from a task or from a job's executor call. If the error belonged to
+    # the running job, completion.finish() would have retrieved it, and asyncio would not be
+    # reporting it here.
     future = context.get("future")
     if not (hasattr(future, "get_coro") or hasattr(future, "_mpqueue_tracked")):
         _collect(context.get("message"), context.get("exception"))

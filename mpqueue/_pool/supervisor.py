@@ -90,7 +90,10 @@ class Supervisor(ABC):
         self.error: Exception | None = None
         """The first error that stopped the loop. The caller of run() must raise it."""
         self.groups: set[int] = set()
-        """The process groups to check for orphans. A subclass adds each child that has ended."""
+        """The process groups in which jobs may have left subprocesses that must be reaped.
+
+        A subclass adds the group of each child that has ended.
+        """
         self._reap_at = 0.0
         self._grace_ends = math.inf
         self._stall_check_at = 0.0
@@ -187,7 +190,7 @@ class Supervisor(ABC):
         return True
 
     def _announce_stall(self) -> None:
-        """Tell the reader of stdout if no item can be acked until it reads more."""
+        """If acks are blocked until more output is read, notify the process that reads stdout."""
         with contextlib.suppress(MpqueueError):
             stats = self.queue.stats()
             if self.output.full or not self._expects_item(stats):
@@ -322,7 +325,7 @@ class Supervisor(ABC):
             self.cancel()
 
     def _enforce_deadlines(self, now: float) -> None:
-        """Signal the busy children whose job has timed out, or all if the grace period is over.
+        """Terminate each job that has timed out. After the grace period, terminate every job.
 
         A child gets SIGTERM, and SIGKILL `policy.kill_after` seconds later. If `kill_after` is 0,
         it gets only SIGKILL.

@@ -95,10 +95,10 @@ class Worker(Child):
         self.free_retry = tasks > 1
         """Whether the next job that leaves an asyncio task running is retried without penalty.
 
-        Such a retry does not count toward `max_attempts`. The task may belong to a network client
-        that the process creates on first use, in which case the retry reuses the client and
-        succeeds. If each worker runs only one job, every retry would create a new client, so all
-        retries are counted.
+        That retry does not count toward `max_attempts`. The task may belong to a network client
+        that the handler creates on first use. The retry then reuses the client, starts no new task,
+        and succeeds. The flag is false if workers are replaced after every job, because each retry
+        would then create a new client, and the job would be retried forever.
         """
         self.items = []
         """The jobs of the batch that are not settled yet, in order."""

@@ -40,9 +40,9 @@ class AsyncConsumer(Generic[T]):
     ``async with`` opens and closes the consumer. Any number of tasks may reserve concurrently, and
     each item goes to the task that has waited longest.
 
-    Items are ordinary `mpqueue.Item` objects. Their methods block the loop when they wait for the
-    disk, as with a durable ack, any ack under ``durability="sync"``, or a delayed nack. Await the
-    methods of this class to avoid that.
+    Items are ordinary `mpqueue.Item` objects. Some of their methods wait for the disk and therefore
+    block the event loop. Examples are a durable ack, any ack under ``durability="sync"``, and a
+    nack with a delay. To avoid blocking, await the methods of this class instead.
 
     ``async for item in consumer`` yields items until the queue is sealed and drained. It never
     acks, so use ``with item:`` or `ack`. If the loop body discards an item without settling it,
@@ -220,8 +220,8 @@ class AsyncConsumer(Generic[T]):
             if self._closing or self._threads.forked():
                 raise self._closed_error()
         if polling and self._waiters:
-            # This call has a timeout of 0, so it cannot wait behind the other tasks. Give them
-            # their items now, so that it can take an item if one is left.
+            # This call has a timeout of 0, so it cannot wait behind the other tasks. Serve those
+            # tasks now, and then take an item if one is left.
             self._watch()
             self._dispatch(len(self._waiters))
         if not self._waiters:  # Do not overtake tasks that are already waiting.

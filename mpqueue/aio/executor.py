@@ -44,8 +44,8 @@ class ThreadPool:
             return loop.run_in_executor(self._pool, partial(function, *args, **kwargs))
         except RuntimeError as error:
             if not str(error).startswith("cannot schedule new futures"):
-                # The pool may have queued the call and then failed to start a thread. Running the
-                # function below as well could run it twice.
+                # The pool may have queued the call and then failed to start a thread. Do not fall
+                # back to the event loop, because the function could then run twice.
                 raise
 
         # The pool has shut down, because the queue is closed or the main thread has ended. Run the

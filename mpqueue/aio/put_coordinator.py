@@ -1,8 +1,8 @@
 """Keep the waiting puts of one event loop in order, and combine their flushes.
 
-Puts write in FIFO order, and only the first one waits for space in a thread. If that put stalls,
-the puts of other tasks that may need less space get to try as well. The C core keeps them from
-starving the first put, as it does between processes (see native/producer/starvation.c).
+Puts write in FIFO order, and only the first one waits for space in a thread. If the first put keeps
+failing, smaller puts of other tasks may try to overtake it. The C core ensures that they cannot
+starve the first put (see native/producer/starvation.c).
 
 After writing its item, a put may receive a ticket, which is a number that identifies the disk work
 that it must wait for. Each event loop gets its own coordinator, so a put that was abandoned when
@@ -68,8 +68,8 @@ class PutCoordinator:
         # take quadratic time.
         self._unreviewed: OrderedDict[Turn, None] = OrderedDict()
         self._overtaking: Turn | None = None  # The put that is trying to overtake the first one.
-        # The smallest put that is known not to fit. Larger puts need not try. It is reset whenever
-        # the oldest put tries again.
+        # The smallest put that is known not to fit. Larger puts need not try. Each time the oldest
+        # put fails, this is reset to the oldest put.
         self._smallest: Turn | None = None
         self._stalled = False  # Whether the first put has failed more than once.
         self._review_scheduled = False
@@ -174,9 +174,9 @@ class PutCoordinator:
     def _is_next_of_its_task(self, turn: Turn) -> bool:
         """Return whether no earlier put of the same task is waiting.
 
-        If `turn` was made inside the `with` block of one of this queue's items, only the puts of
-        that block count. An earlier put from outside the block may be waiting for the space that
-        the item's ack will free, so waiting behind that put would deadlock.
+        The rule is relaxed for a put inside `with item:`, where `item` belongs to this queue. That
+        put waits only for earlier puts from the same block. A put from outside the block may need
+        the space that acking `item` will free, so waiting for it would deadlock.
         """
         own = self._by_caller[turn.caller]
         if (oldest := next(iter(own))).block == turn.block:

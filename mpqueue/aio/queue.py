@@ -85,10 +85,11 @@ class AsyncQueue(Generic[T]):
     ) -> int:
         """Put one item and wait until it is as durable as the queue's policy requires.
 
-        Puts add their items in FIFO order, except that a put that fits can overtake another task's
-        put that does not. The calls made by one task, as in ``gather(q.put(a), q.put(b))``, stay in
-        order. However, a put inside the `with` block of one of this queue's items can overtake the
-        puts that its task started outside the block.
+        Items are added in the order of the calls. However, while one task's put waits for space, a
+        smaller put of another task can overtake it. The calls made by one task, as in
+        ``gather(q.put(a), q.put(b))``, stay in order. The exception is a put inside ``with item:``,
+        where `item` came from this queue. To prevent a deadlock, it can overtake the puts that its
+        task started outside the block.
 
         If the call is canceled while it waits behind other puts, the item is not added. If it is
         canceled during the flush, the item is in the queue. If it is canceled while waiting for
@@ -107,8 +108,9 @@ class AsyncQueue(Generic[T]):
             The sequence number of the item.
 
         Raises:
-            Full: The timeout expired, or the put is in a ``with item:`` block and has deadlocked
-                this queue's consumer. See `Queue.put` for the other exceptions.
+            Full: The timeout expired. Also raised to end a deadlock in which every ``with item:``
+                block of this queue's consumer is waiting for space. See `Queue.put` for the other
+                exceptions.
         """
         self._threads.check_process()
         deadline = deadline_of(timeout)

@@ -25,9 +25,9 @@ from mpqueue._util import descriptors
 from mpqueue._util.paths import absolute
 from mpqueue.django import discovery, validation
 
-# The open queues of this process. They are not kept in Backend objects, because Django creates one
-# for each thread and ASGI request. No lock guards this dict, because a fork could leave the lock
-# held in the child.
+# The open queues of this process. They are kept here because Django creates a separate Backend
+# object for each thread and ASGI request. No lock guards this dict, because a fork could leave the
+# lock held in the child.
 _handles: dict[tuple[str, str], Queue[Any]] = {}
 
 
@@ -80,7 +80,7 @@ class Backend(BaseTaskBackend):
             A result with the status READY. It cannot be refreshed.
 
         Raises:
-            InvalidTask: The task uses an unsupported feature, or a worker could not find it.
+            InvalidTask: The task uses an unsupported feature, or is not in a `tasks` module.
             TypeError: An argument has a type that JSON cannot represent.
             ValueError: An argument has a value that JSON cannot represent, such as NaN.
             ImproperlyConfigured: The backend's settings are invalid.
@@ -93,7 +93,7 @@ class Backend(BaseTaskBackend):
             found = discovery.find(task.module_path)
         if found is None or found.func is not task.func:
             raise InvalidTask(
-                f"a worker could not find the task {task.module_path}; define it in, or import it "
+                f"workers would not find the task {task.module_path}; define it in, or import it "
                 "into, the tasks module of an application in INSTALLED_APPS, and give its function "
                 "a name that no other task has"
             )

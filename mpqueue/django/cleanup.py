@@ -75,9 +75,11 @@ def record_borrower(connection: Any, **_: object) -> None:
 def recover_pools() -> None:
     """Keep leaked connections from exhausting Django's connection pools.
 
-    A thread that ends without closing its connection never returns it to the pool, so close it
-    here. Other leaked connections may still be in use. If a pool has failed to supply a connection,
-    replace the pool, which leaves its borrowed connections open.
+    Close the connections of threads that have ended, which returns those connections to their pool.
+
+    Connections of live threads cannot be closed, because they may still be in use. If a pool has
+    run out of connections, it is replaced with a new pool instead. Connections that were borrowed
+    from the old pool stay open.
     """
     borrowers = _borrowers.copy()
     for connection, thread in borrowers.items():
@@ -105,7 +107,8 @@ def _open_connections() -> list[Any]:
 
 
 def _has_changes(connection: Any) -> bool:
-    # A transaction that has only read is harmless. Without autocommit, any query begins one.
+    # Check for writes, and not just for an open transaction. Without autocommit, even a SELECT
+    # begins a transaction, and rolling that back loses nothing.
     raw = connection.connection
     if connection.vendor == "sqlite":
         with contextlib.suppress(connection.Database.ProgrammingError):  # The task closed it.

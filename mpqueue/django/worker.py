@@ -52,7 +52,7 @@ def load_tasks(initializer: str | None) -> object:
 
 
 def run_task(alias: str, queue_name: str, message: Any) -> None:
-    """Run the task that a queue item describes, with the cleanup that Django gives a request.
+    """Run the task that a queue item describes, and clean up as Django does after a request.
 
     Raise Reject if the item does not describe a task, and LookupError if the task is unknown. An
     exception from the task propagates to the pool.

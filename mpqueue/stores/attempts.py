@@ -1,9 +1,10 @@
 """The delivery attempts of the items in a StoreQueue.
 
-An attempt is stored before the application receives the item. It is called "attributed" if the item
-itself is to blame for its failure. That is normally the case when the item is nacked or its lease
-expires. An item's last attempt is also attributed in advance if no other item is in flight, because
-no other item could then cause a crash.
+The attempt count is stored before the application receives the item. An attempt is "attributed" if
+the item itself is to blame for the attempt's failure. That is normally the case when the item is
+nacked or its lease expires. If an item is alone in flight on its last attempt, the attempt is
+stored as attributed from the start. If the consumer then crashes, no other item can have been the
+cause.
 
 If the consumer crashes during any other attempt, the attempt stays unattributed (see ready.py). An
 item that reaches `max_attempts` with an unattributed attempt is called a suspect (see
@@ -34,8 +35,8 @@ def load(queue: stores.StoreQueue[Any]) -> tuple[dict[int, int], set[int]]:
     """
     values = scan(queue.store, ATTEMPTS) if queue._prefix == ITEMS else ()
     words = {seq: int.from_bytes(value, "little") for seq, value in values}
-    # A count outlives its item if one thread stores it while another acks the item. Delete such
-    # counts, because a new item may reuse the sequence number.
+    # Delete the attempt counts of items that no longer exist, because new items may reuse their
+    # sequence numbers. A count is left behind if one thread stores it while another acks the item.
     if orphans := {seq for seq in words if queue.store.get(key_of(ITEMS, seq)) is None}:
         queue.store.commit([(key_of(ATTEMPTS, seq), None) for seq in orphans], False)
         words = {seq: word for seq, word in words.items() if seq not in orphans}
@@ -60,7 +61,8 @@ def writes(queue: stores.StoreQueue[Any], seqs: Iterable[int]) -> list[Op]:
     ops: list[Op] = []
     for seq in seqs if queue._prefix == ITEMS else ():
         word = queue._counts[seq] | (_UNATTRIBUTED if seq in queue._unattributed else 0)
-        # A stored count of 0 tells the next consumer that the item was postponed.
+        # A count of 0 is normally deleted. Store it if the item was released with a delay, so that
+        # the next consumer can tell the item from one that was never delivered.
         stored = word.to_bytes(4, "little") if word or seq in queue._postponements else None
         ops.append((key_of(ATTEMPTS, seq), stored))
     return ops
@@ -82,9 +84,9 @@ def exhausted(queue: stores.StoreQueue[Any], count: int) -> bool:
 
 
 def may_reorder(queue: stores.StoreQueue[Any]) -> bool:
-    """Return whether retries let other items go first.
+    """Return whether newer items may be delivered before an item that keeps failing.
 
-    They do not if the last backoff delay is 0 or absent, or in the dead-letter queue.
+    The result is false if `backoff` is empty or ends with 0, and for the dead-letter queue.
     """
     return queue._prefix == ITEMS and any(queue.backoff[-1:])
 

@@ -79,7 +79,8 @@ def prepare_directory(
     Args:
         path: The directory.
         required_file: The name of a file that every complete store has.
-        leftovers: A regular expression for the file names of an interrupted creation.
+        leftovers: A regular expression for the names of the files that can remain if the creation
+            of a store is interrupted.
         why_foreign: Returns the reason why the existing database is not a store, or None if it is
             one. It must not write to the directory.
 

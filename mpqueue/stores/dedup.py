@@ -8,9 +8,10 @@ Invariants:
 I1  A key is written in the same commit as its item.
 I2  A key is indexed as soon as its put has a sequence number. A concurrent put with the same key
     waits for that commit, and retries if the commit wrote nothing.
-I3  If a commit writes nothing, the committed keys that it evicted return to the index.
-I4  The commit that stores a dead letter deletes its key. The key leaves the index before that
-    commit, so code that reads the dead letter can put it again.
+I3  A new key evicts the oldest key from a full index. If the new key's commit writes nothing, the
+    evicted key is restored, provided that it had been committed.
+I4  When an item becomes a dead letter, the same commit deletes its key. The key leaves the index
+    even earlier, so code that sees the dead letter can immediately put an item with that key.
 """
 
 from __future__ import annotations

@@ -43,7 +43,10 @@ NEXT_DEAD = META + b"\5"
 """The store key for the next dead letter's sequence number, which prevents reuse of a number."""
 
 RETRY_TURN = META + b"\6"
-"""The store key for the sequence number at which repeated failures stop waiting. See `ready`."""
+"""The store key that saves, across restarts, how long repeatedly failed items must wait.
+
+Its value is a sequence number. Unread items below that number are delivered first. See ready.py.
+"""
 
 _RETRY_METADATA = (
     layout.EXT_ATTEMPTS,

@@ -1,8 +1,8 @@
 """Disk space that an on-disk store sets aside, so that it can be drained on a full disk.
 
-A database needs space even to delete a key. The store therefore preallocates a headroom file, and
-shrinks it whenever a commit that adds no items fails for lack of space. A put must first restore
-the file's full size.
+A database needs space even to delete a key. The store therefore preallocates a "headroom" file. If
+a commit such as an ack fails for lack of space, the store shrinks the file and tries again. Puts
+cannot use that space, and must first restore the file's full size.
 
 In a store that is a directory, the file also shows that the database belongs to mpqueue.
 """
@@ -28,7 +28,7 @@ _ITEM_KEYS = (ITEMS, DEAD_LETTERS)
 class Headroom:
     """A file that reserves disk space, so that items can still be acked when the disk is full.
 
-    No descriptor is kept open, so daemonizing does not affect it.
+    The file is opened only while it is resized, so a process may close all of its descriptors.
 
     Args:
         store: The store's file or directory, whose owner and mode the headroom file gets.
@@ -164,8 +164,8 @@ class Headroom:
                 finally:
                     os.close(fd)
         except OSError as error:
-            # After any other error, as when privileges were dropped, continue without reserving
-            # space.
+            # Report only a lack of space as a failure. After any other error, such as a denied
+            # permission, the store continues without the reserved space.
             return error.errno not in (errno.ENOSPC, errno.EDQUOT)
         return True
 

@@ -2,9 +2,9 @@
 
 The consumer reads the store in sequence order. Its read position, `_read_seq`, is the first
 sequence number that it has not read. If an earlier item becomes ready, for example after a nack, it
-is added to `_returned`. That object also decides whether one of its items or an unread item is
-next. Each delivery has its own `Delivery` object, so an item object from an earlier delivery cannot
-settle a later one.
+is added to `_returned`. `_returned` also decides whether a returned item or an unread item is
+delivered next. Each delivery has its own `Delivery` object, so an item object from an earlier
+delivery cannot settle a later one.
 """
 
 from __future__ import annotations
@@ -126,8 +126,8 @@ class InFlight(Generic[T]):
     def _expire(self, seq: int, delivery: Delivery) -> None:
         """Schedule a redelivery after a lease has expired. The caller holds the lock.
 
-        If a lease expires alone, the item waits for the backoff from its second attempt on, so that
-        a job that hangs does not occupy every worker.
+        If only this lease has expired, the first retry is immediate. Later retries wait for the
+        backoff, so that a job that hangs does not soon occupy every worker.
 
         If several leases expire together, one slow item may have kept the others waiting. Each item
         is therefore retried alone before it can be dead-lettered. These items wait for a backoff
@@ -161,9 +161,9 @@ class InFlight(Generic[T]):
 
         If its lease has expired but the item was not redelivered, put it back in flight.
 
-        If another thread is loading the item, release the lock until it is known whether that
-        thread redelivers the item or only peeks at it. If another thread is settling the delivery,
-        wait for its commit in the same way. If `wait` is false, return False in both cases.
+        The answer is not yet known while another thread is settling the delivery, or is reading the
+        item from the store to redeliver it or peek at it. In those cases, release the lock and wait
+        for that thread. If `wait` is false, return False instead of waiting.
         """
         while (current := self._in_flight.get(seq)) is not None:
             if current is delivery and current.committing:
@@ -232,7 +232,8 @@ class InFlight(Generic[T]):
         Call this just before a failed or delayed item becomes ready. The caller holds the lock.
         """
         queue, count = self.queue, self.queue._counts.get(seq, 0)
-        # Failures and postponements are counted separately, and two of either kind suffice.
+        # Move the item back if it has failed twice, or has been released with a delay twice. One of
+        # each is not enough.
         moved_back = attempts.failed_repeatedly(queue, max(count, queue._postponements.get(seq, 0)))
         # Do not move back an item that has no attempts left. It should be dead-lettered, or retried
         # alone, without waiting for the other items.
@@ -242,11 +243,14 @@ class InFlight(Generic[T]):
     def _count_postponement(self, seq: int) -> None:
         """Count a release with a delay. The caller holds the lock.
 
-        Repeated postponements let unread items go first once per round of the waiting retries.
+        Items that keep being released with a delay must not starve the unread items. A group of
+        unread items is therefore moved ahead of them once per round. A round ends when every retry
+        that was ready at its start has been delivered.
         """
         times = self.queue._postponements[seq] = self.queue._postponements.get(seq, 0) + 1
         if attempts.failed_repeatedly(self.queue, times):
-            # Retries that succeed are not counted, so limit the round to the items that still wait.
+            # `_round_left` is the number of retries left in this round. A successful retry does not
+            # decrement it, so limit it to the number of retries that are still waiting.
             self._round_left = min(self._round_left, len(self._returned) + 1) - 1
             if self._round_left < 0:
                 self._round_left = len(self._returned)
@@ -340,7 +344,9 @@ class InFlight(Generic[T]):
             raise ValueError(f"extend_lease() requires a number of seconds >= 0, got {seconds}")
         with self._lock:
             self._check()
-            if not self._has(item):  # Unlike settling, this need not wait for a running commit.
+            # Skip _require() for an item in flight, because it would wait if another thread is
+            # committing the item's ack or nack. Extending the lease does not need that wait.
+            if not self._has(item):
                 self._require(item)
             if self.queue.lease_timeout is not None or seconds == 0:
                 if seconds == 0:  # Replace the delivery, so that `item` can no longer settle it.
@@ -374,8 +380,8 @@ class InFlight(Generic[T]):
         The item stays in flight, so the caller must return it to the queue.
 
         The item is normally blamed for the failure. Pass false for `cause_known` if another item
-        may have caused it. If this was the item's last attempt and it was not alone in flight, it
-        is then retried alone instead of being dead-lettered.
+        may have caused it. An item that has no attempts left is then retried alone instead of being
+        dead-lettered, unless it was already alone in flight.
 
         If the item has failed repeatedly, up to OTHERS_PER_FAILURE unread items are scheduled ahead
         of all repeated failures. To make this item wait for them, call `_rank_retry()` too.
@@ -389,7 +395,7 @@ class InFlight(Generic[T]):
             self._let_others_go_first()
 
     def _let_others_go_first(self) -> None:
-        """Schedule up to OTHERS_PER_FAILURE unread items before those that were moved back.
+        """Schedule up to OTHERS_PER_FAILURE unread items before the items that keep failing.
 
         The caller holds the lock.
         """

@@ -9,17 +9,18 @@ queue's state lock.
 I1  A suspect blocks other items for a limited time, which is LIMIT_S at first.
 I2  The time limit doubles with each attempt, at most _DOUBLINGS_MAX times. For example, an item
     that crashes the consumer after 15 seconds is blamed once it may run alone for 20 seconds.
-I3  A suspect blocks some items for longer: those that were themselves in flight during a crash.
-    They wait until the suspect is settled or isolation ends (I6). If one of them ran alongside the
-    suspect and the consumer crashed again, the cause would still be unknown.
+I3  The time limit does not apply to other items that were in flight during a crash. They wait until
+    the suspect is settled or isolation ends (I6). If one of them ran alongside the suspect and the
+    consumer crashed again, the cause would still be unknown.
 I4  Suspects and other items take turns. Other items therefore do not have to wait until every
     suspect has been retried. A suspect stays ready while it waits for its turn.
 I5  A suspect waits up to LIMIT_S for the items in flight, and delivery pauses meanwhile. An item
     that is still in flight after that is a "long job". No suspect can be alone until the long job
     ends, so later suspects do not pause delivery to wait for it.
-I6  After a shared failure, isolation lasts at most _EXCLUSION_FACTOR times the time limit in total.
-    Any remaining suspects are then delivered like other items. Without this rule, an application
-    that collects items before it settles them would wait once for each suspect.
+I6  After several items fail together, all of their isolated retries may take at most
+    _EXCLUSION_FACTOR times the time limit of I2. Any remaining suspects are then delivered like
+    other items. Without this rule, an application that collects items before it settles them would
+    wait once for each suspect.
 """
 
 from __future__ import annotations
@@ -66,7 +67,8 @@ class Isolation:
         self._next_turn = 0.0
         self._waiting = False  # An item is waiting to be retried until no other item is in flight.
         self._reported = False  # The warning about retrying items alone has been logged.
-        # The monotonic time at which isolation began (I6). A new shared failure resets it to 0.
+        # The monotonic time at which the one-at-a-time retries began (I6). It is reset to 0 when a
+        # failure creates a new suspect.
         self.period_began = 0.0
         self.refused = False  # The last call to resume() returned False.
         # The monotonic time at which deliveries resume, even if the item that is being retried
@@ -81,8 +83,8 @@ class Isolation:
     def resume(self) -> bool:
         """Return False if deliveries are paused so that one item can be retried alone.
 
-        Unlike `blocks()`, this method changes the state. It sets `refused` if deliveries are
-        paused. Otherwise, it records that no suspect is waiting for the items in flight any longer.
+        Unlike `blocks()`, this method changes the state. It sets `refused` to whether deliveries
+        are paused. If they are not, it also clears `_waiting`.
         """
         self.refused = self.blocks()
         if self.refused:
@@ -115,7 +117,8 @@ class Isolation:
         """Return whether the next suspect should be moved behind the other ready items (I4).
 
         After suspects have been retried for _TURN_S seconds, the other items get a turn. Their turn
-        ends early if a deferred suspect reaches the front again, because no other item is ready.
+        ends early if a suspect that was moved behind them is next again, which shows that no other
+        item is ready.
 
         Args:
             moved_back: Whether the suspect was moved behind the other items before.
@@ -155,8 +158,8 @@ class Isolation:
         if alone:
             self._wait_end = 0.0
         elif self._in_flight.get(self._long_job[0]) is not self._long_job[1]:
-            # All items that must be retried alone share one deadline to wait for the items in
-            # flight. Otherwise, one long job would pause all deliveries for LIMIT_S before each
+            # Wait for the other items in flight to finish. All suspects share one deadline for this
+            # wait. Otherwise, one long job would pause all deliveries for LIMIT_S before each
             # retry.
             self._wait_end = self._wait_end or now + LIMIT_S
             self._waiting = now < self._wait_end

@@ -53,8 +53,9 @@ class StoreItem(Generic[T]):
     """One delivery of an item from a `StoreQueue`. It behaves like `mpqueue.Item`.
 
     ``with item:`` acks the item when the block succeeds and nacks it when the block raises. During
-    an orderly shutdown, such as Ctrl-C, an interrupted block releases the item instead. The block
-    never acks after an attempt to nack, release, requeue or dead-letter it, even a failed one.
+    an orderly shutdown, such as Ctrl-C, an interrupted block releases the item instead. If the
+    block has called a method to nack, release, requeue or dead-letter the item, it does not ack,
+    even if that call failed.
     """
 
     def __init__(
@@ -172,7 +173,8 @@ class StoreItem(Generic[T]):
     def _start(self, entering: bool = False) -> Entry:
         """Return the stored entry, and record that the application has read the item.
 
-        From now on, closing the consumer undoes the attempt only during an orderly shutdown.
+        If the consumer closes before the item is read, the delivery does not count as an attempt.
+        After this call it does count, except in an orderly shutdown such as Ctrl-C.
         """
         if (delivery := self._delivery) is not None:
             if not delivery.started:
@@ -348,13 +350,17 @@ class StoreItem(Generic[T]):
             self._fail_block(kind, error)
 
     def _report_reentry(self) -> None:
-        """Log a warning, once per consumer, if the item is acked although a block is beginning."""
+        """Warn, once per consumer, if a `with` block was entered for an item that is acked."""
         if self._acked and not self._consumer._reported_reentry:
             self._consumer._reported_reentry = True
             blame.report_reentry(self._consumer.queue.path, self.seq)
 
     def _fail_block(self, kind: type[BaseException], error: object) -> None:
-        """Settle the item after an exception. __exit__() must call this method directly."""
+        """Nack or release the item after its `with` block has raised.
+
+        __exit__() must call this method directly, because is_shared() inspects a stack frame at a
+        fixed depth.
+        """
         if blame.is_shutdown_since(error, self._signals):
             self._unreserve()
             blame.report_exit(self._consumer.queue.path, error)

@@ -1,8 +1,8 @@
 """The puts of a StoreQueue, and the commits that they share.
 
-Puts are committed in sequence order, so no item appears below the consumer's read position. The
-first thread to take the commit lock writes the puts of all waiting threads in one commit, except
-under the "sync" policy, which commits each put separately.
+Puts are committed in sequence order, because the consumer would miss an item that was committed
+after it had read a later one. The first thread to take the commit lock writes the puts of all
+waiting threads in one commit, except under the "sync" policy, which commits each put separately.
 """
 
 from __future__ import annotations
@@ -50,7 +50,9 @@ from mpqueue.stores.stats import Counters
 T = TypeVar("T", default=bytes)
 
 NOT_WRITTEN = (NoSpace, LockTimeout, Closed, QueueRemoved)
-_NO_PROGRESS_S = 3.0  # Less than the 5 seconds after which a put is reported as deadlocked.
+# A small put stops leaving space to a larger one if no space is freed for this many seconds. This
+# is less than PUT_WARN_SECONDS, so the small put proceeds before it would log a warning.
+_NO_PROGRESS_S = 3.0
 
 
 class ProducerMixin(StdlibMixin[T], Generic[T]):
@@ -248,7 +250,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
     ) -> range | list[range] | list[int]:
         check_timeout(timeout)
         delays = delay if isinstance(delay, tuple) else repeat(delay, len(items))
-        # Items with the same delay get the same due time.
+        # Cache the result for each delay, so that items with the same delay get the same due time.
         bodies = list(zip(items, map(cache(entries.pack_delay), delays), strict=True))
         names = None if keys is None else checked_keys(keys)
         if names is not None and len(names) != len(bodies):
@@ -361,8 +363,8 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         duplicates = [at for at, seq in enumerate(put.seqs) if seq < put.first]
         read_ids = self._read_ids() if duplicates else {}
         # The application may try to retry an item by putting it again with the same key, but that
-        # put is dropped as a duplicate. Warn if this may have happened. If it certainly has, the
-        # caller raises an error after the whole put.
+        # put is dropped as a duplicate. Warn about each duplicate that might be such a retry. For a
+        # duplicate that is certainly a retry, the caller of this method raises ValueError.
         for at in duplicates:
             seq, delayed = put.seqs[at], layout.EXT_NOT_BEFORE in extension.unpack(bodies[at][1])
             retries.check_duplicate(self.path, self.uuid, seq, delayed, read_ids.get(seq))

@@ -70,7 +70,8 @@ class RocksdbStore:
         options = rocks.Options(raw_mode=True)
         options.set_write_buffer_size(_WRITE_BUFFER)
         options.set_disable_auto_compactions(True)
-        # By default, the diagnostic file LOG has no size limit, and the last 1000 opens keep one.
+        # Limit RocksDB's diagnostic LOG files. By default, they have no size limit, each open
+        # creates a new one, and 1000 of them are kept.
         options.set_max_log_file_size(1 << 20)
         options.set_keep_log_file_num(2)
         self._compaction_paused = True
@@ -227,8 +228,8 @@ class RocksdbStore:
         needed = _WORKING_SPACE + 2 * sum(len(value) for _, value in ops if value is not None)
         if (spare := self._headroom.free_bytes() - needed) < 0:
             raise disk_full(self.path)
-        # Pause automatic compactions while the disk may lack the space for one. After one has run
-        # out of space, RocksDB also refuses the compactions that would free space.
+        # Pause automatic compactions while the disk may be too full for them. Once a compaction has
+        # run out of space, RocksDB refuses all further ones, even those that would free space.
         tables = "rocksdb.live-sst-files-size"
         pause = spare < _COMPACTION_MAX and spare < self._db.property_int_value(tables)
         if pause != self._compaction_paused:

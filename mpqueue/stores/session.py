@@ -1,4 +1,4 @@
-"""The open database of an on-disk store, and its replacement after the process daemonizes.
+"""Open the database of an on-disk store, and reopen it after the process daemonizes.
 
 A session is one opening of the database. It becomes stale in a forked child, or when other code
 closes its file descriptors, as daemonizing does. mpqueue cannot check the descriptors inside a
@@ -79,7 +79,8 @@ class Database:
         path: The store's path, for error messages.
         lock_path: The lock file.
         connect: Opens the database and appends the handles, which need a `close()` method, to the
-            list that it is given. It must not refer to the store.
+            list that it is given. It must hold no reference to the store object, which would keep
+            that object alive.
         headroom: The disk space that `connect` may use if the disk is full.
         data_file: The file that receives the commits, if `path` is a directory that has one.
         resumable: Whether the library can open the database again after losing its handles.

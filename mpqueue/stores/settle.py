@@ -303,7 +303,7 @@ class SettleMixin(InFlight[T], Generic[T]):
                 reported, self._move_failed = self._move_failed, True
             if not reported:
                 warn(
-                    "item %d cannot become a dead letter yet: %s. To deliver such items again, "
+                    "item %d cannot become a dead letter yet: %s. To deliver it again instead, "
                     "reopen the queue with a higher max_attempts",
                     item.seq,
                     error,
@@ -327,9 +327,8 @@ class SettleMixin(InFlight[T], Generic[T]):
     def _note_release(self, seq: int) -> bool:
         """Count a release, and return whether the application seems to release items endlessly.
 
-        The releases of only one item are counted at a time. Once that item has been released
-        RELEASE_LOOP times, the result is true for every `seq`, for as long as the counted item is
-        ready or in flight.
+        Only one item is watched at a time. Once it has been released RELEASE_LOOP times, the result
+        is true for all items. It stays true until the watched item is neither ready nor in flight.
         """
         with self._lock:
             watched, count, others = self._released
@@ -347,8 +346,9 @@ class SettleMixin(InFlight[T], Generic[T]):
     def rewind(self) -> tuple[int, int]:
         """Make the items in flight ready again, except those that are being reserved or settled.
 
-        Their deliveries count as attempts. The backoff applies only after an item's 1,000th
-        attempt, so that a loop that rewinds after every error can reach the other items.
+        Their deliveries count as attempts. The items are normally ready immediately. After an
+        item's 1,000th attempt, it waits for the backoff, so that it cannot block the other items
+        forever in a loop that rewinds after every error.
 
         Returns:
             The number of items and the total size of their bodies in bytes.
@@ -364,7 +364,7 @@ class SettleMixin(InFlight[T], Generic[T]):
                 excess = self._in_flight[seq].attempts - blame.RELEASE_LOOP
                 looping |= excess >= 0
                 self._postpone(seq, attempts.backoff(self.queue, excess) if excess > 0 else 0)
-        if looping:  # The backoff may be zero.
+        if looping:  # Sleep to avoid a busy loop, because the backoff may be zero.
             time.sleep(_BUSY_LOOP_PAUSE_S)
         return len(seqs), size
 
@@ -444,7 +444,8 @@ class SettleMixin(InFlight[T], Generic[T]):
         metadata = item._metadata()
         key = None if layout.EXT_REDRIVEN in metadata else metadata.get(layout.EXT_KEY)
         seq = int(item.id.rpartition(":")[2])
-        # Compare the hash, because sequence numbers can be reused.
+        # Check that the key stored under `seq` is this item's, because a newer item may have reused
+        # the sequence number.
         if key is None or self.queue.store.get(key_of(KEYS, seq)) != (digest := hash_of(key)):
             return None
         with self._lock:

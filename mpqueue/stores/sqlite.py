@@ -22,7 +22,8 @@ _SELECT = "SELECT key, value FROM pairs WHERE key"
 _TABLE = "pairs (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID"
 # The disk space to set aside for draining the queue. A SQLite checkpoint copies about 4 MiB.
 _HEADROOM = 8 << 20
-# The file name suffix, offset and length of each range that an open SQLite connection read-locks.
+# The byte ranges on which SQLite holds read locks while a database is open, as (file name suffix,
+# offset, length).
 _IN_USE_LOCKS = (("", 0x4000_0002, 510), ("-shm", 128, 1))
 
 

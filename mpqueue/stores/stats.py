@@ -75,8 +75,9 @@ def stats_of(queue: stores.StoreQueue[Any]) -> Stats:
             read_seq=queue._oldest if consumer is None else consumer._read_seq,
         )
         start = 0
-        # The other items that the consumer has read are delayed. Skipping them one by one could
-        # take a search of the store for each.
+        # Start the search for the oldest non-delayed item at the first item that is in flight,
+        # ready for redelivery or unread. All earlier items are delayed, and skipping them one by
+        # one could take a store lookup for each.
         if consumer is not None and oldest is not None and oldest[0] in queue._delays:
             start = min([*consumer._in_flight, *consumer._returned, consumer._read_seq])
     if oldest is not None:

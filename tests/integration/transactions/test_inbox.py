@@ -185,7 +185,7 @@ def test_settling_the_item_inside_the_block_is_detected(backend: Backend, q: mpq
     with q.consumer() as c, Inbox(connection, c) as inbox:
         item = c.reserve(0)
         assert item is not None
-        with pytest.raises(mpqueue.UnsettledItem, match="leave the ack"), inbox.once(item):
+        with pytest.raises(mpqueue.UnsettledItem, match="Remove the ack"), inbox.once(item):
             _effect(connection, item)
             item.ack()
         assert (backend.effects(), len(q)) == ([], 1)
