@@ -553,9 +553,12 @@ def _staging_directory(target: Path) -> Iterator[Path]:
         _clear(path)
         try:
             yield path
-        except BaseException:
-            _clear(path)
-            path.rmdir()
+        except BaseException as error:
+            if path.exists() and os.path.samestat(path.stat(), os.fstat(fd)):
+                _clear(path)
+                path.rmdir()
+            else:  # The block has already renamed the directory.
+                error.add_note(f"{target} may not survive a power cut; delete it and try again")
             raise
 
 

@@ -58,3 +58,19 @@ def test_a_write_error_names_the_destination(
         mpqueue.backup(spool, target)
     assert (raised.value.errno, raised.value.filename) == (errno.EDQUOT, str(target))
     assert list(tmp_path.iterdir()) == [spool]
+
+
+def test_an_error_after_the_rename_keeps_its_errno(
+    spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mpqueue.Queue(spool).close()
+    target = tmp_path / "backup"
+
+    def fsync(descriptor: int) -> None:
+        if target.exists():
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    with pytest.raises(OSError, match="may not survive a power cut") as raised:
+        mpqueue.backup(spool, target)
+    assert (raised.value.errno, raised.value.filename) == (errno.EIO, str(target))
