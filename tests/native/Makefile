@@ -34,7 +34,9 @@ $(eval $(call rules,fast,$(FAST) -O0))
 # $(call reports,COMMAND,TEXT) succeeds if COMMAND fails and its output contains TEXT.
 reports = ! output=$$($(1) 2>&1) && echo "$$output" | grep -q '$(2)'
 # VALGRIND_OPTS=--track-origins=yes shows where uninitialized memory came from, but is slower.
-VALGRIND := valgrind -q --error-exitcode=9 --leak-check=full
+# The last three options halve Valgrind's startup time without disabling any check.
+VALGRIND := valgrind -q --error-exitcode=9 --leak-check=full \
+            --read-inline-info=no --vex-guest-chase=no --vgdb=no
 
 check-asan: $(TESTS:%=$(BUILD)/asan/test_%) | $(BUILD)/asan/canary
 	$(call reports,$| stray,heap-buffer-overflow)
