@@ -16,6 +16,8 @@ from conftest import RunPython
 from mpqueue.cli import main
 from mpqueue.cli.support import exit_codes, output
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("command", ["get", "export"])
 def test_a_failed_sync_is_reported_and_acks_nothing(

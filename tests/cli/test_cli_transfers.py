@@ -17,6 +17,8 @@ from instruments import exhaustive
 from mpqueue.cli.support import pipe_format
 from test_cli_pipeline import MPQUEUE, pipe_into
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(autouse=True)
 def _in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

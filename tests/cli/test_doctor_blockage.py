@@ -23,6 +23,8 @@ from mpqueue.cli import main
 from mpqueue.cli.commands import doctor
 from mpqueue.cli.commands.doctor import blockage
 
+pytestmark = pytest.mark.extended
+
 
 def _blocked(path: Path, code: int = 6) -> str:
     assert main(["doctor", str(path)]) == code

@@ -11,6 +11,8 @@ from forked_cli import run_cli
 from mpqueue.cli.commands.import_ import _Importer
 from mpqueue.cli.formats import export_format
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(autouse=True)
 def _in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

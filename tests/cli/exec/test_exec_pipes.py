@@ -14,6 +14,8 @@ from exec_rig import EXEC, Rig, rig
 from forked_cli import run_cli
 from mpqueue.cli.support import pipe_format
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["rig"]
 
 LINE = ["--", "cat"]

@@ -8,6 +8,8 @@ import pytest
 import mpqueue
 from forked import MPQUEUE, shell
 
+pytestmark = pytest.mark.extended
+
 EXEC = f"{MPQUEUE} exec q --until-empty --max-attempts=1"
 WORK = f"{MPQUEUE} work q jobs:run --until-empty --max-attempts=1 -j1"
 PUT = f"{MPQUEUE} put"

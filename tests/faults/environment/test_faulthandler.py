@@ -17,6 +17,8 @@ import pytest
 
 from rig import TIMEOUT
 
+pytestmark = pytest.mark.extended
+
 PRELUDE = """
 import faulthandler, os, signal, sys, threading
 import mpqueue

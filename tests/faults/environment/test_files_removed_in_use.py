@@ -17,6 +17,8 @@ import mpqueue
 from mpqueue._model import layout
 from rig import Child, assert_message, create_queue, drain, remove, wait_until
 
+pytestmark = pytest.mark.extended
+
 policy = pytest.mark.parametrize("durability", ["none", "interval", "group", "sync"])
 
 KINDS = """

@@ -15,6 +15,8 @@ import mpqueue
 from mpqueue._model import layout
 from rig import Child, create_queue, drain, wait_until
 
+pytestmark = pytest.mark.extended
+
 
 def _half_destroyed(path: Path, gone: int) -> None:
     """Simulate a destroy() that was killed after processing `gone` directory entries."""

@@ -19,6 +19,8 @@ from mpqueue.cli.commands.doctor import examine
 from mpqueue.cli.monitor.sampling import snapshot
 from mpqueue.reader import verify
 
+pytestmark = pytest.mark.extended
+
 
 def _socket(path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as sock:

@@ -18,6 +18,8 @@ import mpqueue
 from forked_cli import run_cli
 from mpqueue.reader import verify
 
+pytestmark = pytest.mark.extended
+
 SEGMENT = 1 << 16
 BODY = b"x" * 1000
 

@@ -10,6 +10,8 @@ import pytest
 
 from rig import run
 
+pytestmark = pytest.mark.extended
+
 LOCK_META = """
 import fcntl, struct
 def lock_meta():  # Hold the lock like a process that was stopped while it wrote the file.

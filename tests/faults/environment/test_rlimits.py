@@ -8,9 +8,13 @@ from __future__ import annotations
 import errno
 from pathlib import Path
 
+import pytest
+
 import mpqueue
 from conftest import RunPython
 from rig import create_queue, drain, fingerprint, run
+
+pytestmark = pytest.mark.extended
 
 LIMITED = """
 import contextlib, resource

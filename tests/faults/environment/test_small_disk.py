@@ -21,6 +21,8 @@ from mpqueue.cli import main
 from mpqueue.cli.commands import doctor
 from rig import mount, tmpfs
 
+pytestmark = pytest.mark.extended
+
 MS_REMOUNT = 32
 
 

@@ -21,7 +21,7 @@ MIB = 1 << 20
 SIZES = {SqliteStore: 18 * MIB, LmdbStore: 10 * MIB, RocksdbStore: 80 * MIB}
 BODY = random.Random(0).randbytes(50_000)
 
-pytestmark = pytest.mark.parametrize("kind", SIZES)
+pytestmark = [pytest.mark.parametrize("kind", SIZES), pytest.mark.extended]
 
 
 @pytest.fixture(params=["tmpfs", pytest.param("ext4", marks=pytest.mark.exhaustive)])

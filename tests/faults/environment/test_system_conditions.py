@@ -31,6 +31,8 @@ from rig import (
     wait_until,
 )
 
+pytestmark = pytest.mark.extended
+
 # ---- Namespaces
 
 PRODUCE = """

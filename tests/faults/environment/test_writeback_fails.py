@@ -21,6 +21,8 @@ import mpqueue
 from mpqueue.cli import main
 from rig import Child, drain, load_shim, run, skip_unsupported, small_ext4, wait_until
 
+pytestmark = pytest.mark.extended
+
 PUT = """
 q = mpqueue.Queue(args[0], durability=args[1].decode())
 send("open")

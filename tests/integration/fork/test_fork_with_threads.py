@@ -14,6 +14,8 @@ import pytest
 from instruments import exhaustive, size
 from scripts import Script
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def run_script(tmp_path: Path, spool: Path) -> Script:

@@ -19,6 +19,8 @@ from mpqueue.forward.file import LinesFile
 from mpqueue.forward.sink import SinkOptions
 from test_final_checks import after_the_first_batch
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["forward_once"]  # fixtures
 
 

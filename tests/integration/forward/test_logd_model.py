@@ -23,6 +23,8 @@ from mpqueue._model import forward_file
 from mpqueue.forward.log_writer import LogFile, LogWriter
 from test_forward_model import LABEL, SMALL, Killed, World, event, simulation
 
+pytestmark = pytest.mark.extended
+
 
 class LogWorld(World):
     """A queue that retains its items and the file to which logd writes them."""

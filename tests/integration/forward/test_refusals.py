@@ -26,6 +26,8 @@ from mpqueue.cli import main
 from mpqueue.forward import Forwarder, Record, SinkRefused, SinkUnavailable, Source, open_sink
 from mpqueue.forward.reconcile import Reconciler
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["forward_once"]  # a fixture
 
 

@@ -18,6 +18,8 @@ from mpqueue._core.forward_state import StateFile
 from mpqueue.cli import main
 from test_forwarder import MemorySink, run
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("reboot", [False, True], ids=["reopened", "rebooted"])
 def test_retained_items_survive_until_the_next_run(open_queue: OpenQueue, reboot: bool) -> None:

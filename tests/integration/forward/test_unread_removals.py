@@ -20,6 +20,8 @@ from mpqueue.forward import Forwarder, SinkRefused
 from test_final_checks import after_the_first_batch
 from test_forwarder import MemorySink
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["broker", "forward_once"]  # fixtures
 
 

@@ -18,6 +18,8 @@ import pytest
 import mpqueue
 from conftest import OpenQueue, RunPython
 
+pytestmark = pytest.mark.extended
+
 
 def _batch(q: mpqueue.Queue) -> None:
     with q.batch() as b:

@@ -13,6 +13,8 @@ import pytest
 import forked
 import mpqueue
 
+pytestmark = pytest.mark.extended
+
 
 def _run_concurrently(*actions: Callable[[], object]) -> list[BaseException]:
     """Run the functions in threads that start simultaneously, and return their exceptions."""

@@ -10,6 +10,8 @@ import pytest
 
 import mpqueue
 
+pytestmark = pytest.mark.extended
+
 PROGRAM = """
 import asyncio, signal, sys, threading
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor

@@ -21,6 +21,8 @@ from databases import Backend, Server
 from instruments import size
 from mpqueue.inbox import DatabaseRolledBack, Inbox
 
+pytestmark = pytest.mark.extended
+
 COUNTERS = "mpqueue_inbox_commit_counters"
 TABLES = ["mpqueue_inbox", COUNTERS]
 EVENTS = [

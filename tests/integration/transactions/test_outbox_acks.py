@@ -16,6 +16,8 @@ from databases import Backend
 from mpqueue.inbox import Inbox
 from mpqueue.outbox import Outbox
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def consumer(open_queue: OpenQueue) -> Iterator[Any]:

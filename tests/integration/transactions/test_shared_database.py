@@ -24,6 +24,8 @@ from mpqueue.cli.support.exit_codes import Terminated
 from mpqueue.inbox import Inbox
 from mpqueue.outbox import Outbox, Relay
 
+pytestmark = pytest.mark.extended
+
 
 def test_a_relay_waits_for_a_long_transaction(backend: Backend, open_queue: OpenQueue) -> None:
     box, q, own = Outbox(writer := backend.connect()), open_queue(), backend.connect()

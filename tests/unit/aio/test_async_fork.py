@@ -12,6 +12,8 @@ import pytest
 
 from conftest import RunPython
 
+pytestmark = pytest.mark.extended
+
 _PRELUDE = """
 import asyncio, gc, os, sys, warnings
 import mpqueue

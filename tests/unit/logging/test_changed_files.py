@@ -20,6 +20,8 @@ from mpqueue.cli.support import exit_codes
 from mpqueue.forward import Forwarder, forwarder, open_sink
 from mpqueue.forward.log_writer import LogFile, LogWriter
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def out(tmp_path: Path) -> Path:

@@ -26,6 +26,8 @@ from mpqueue.logging import QueueListener, decode, encode
 from mpqueue.logging import listener as module
 from mpqueue.reader.stats import read_stats
 
+pytestmark = pytest.mark.extended
+
 
 def deliver(q: Queue, handler: logging.Handler, message: str = "payload") -> None:
     q.put(encode(logging.makeLogRecord({"name": "a", "levelno": 40, "msg": message})))

@@ -31,6 +31,8 @@ from mpqueue import metrics, reader
 from mpqueue._model import layout
 from mpqueue.reader.stats import read_members, read_stats
 
+pytestmark = pytest.mark.extended
+
 Key = tuple[str, tuple[tuple[str, str], ...]]
 
 

@@ -31,6 +31,8 @@ import mpqueue
 from conftest import OpenQueue
 from instruments import exhaustive
 
+pytestmark = pytest.mark.extended
+
 SCRIPT = """
 import atexit, gzip, os, sys, tempfile, zipfile, mpqueue
 early = open("early", "a")

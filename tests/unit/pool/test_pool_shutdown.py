@@ -43,6 +43,7 @@ def test_sigterm_lets_the_running_job_finish(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("cause", ["grace", "second signal"])
+@pytest.mark.extended
 def test_a_cancelled_job_loses_no_attempt(rig: Rig, cause: str) -> None:
     rig.put(*BACKLOG)
     process = rig.start("-j", 1, "--grace", "10ms" if cause == "grace" else "1h")
@@ -57,6 +58,7 @@ def test_a_cancelled_job_loses_no_attempt(rig: Rig, cause: str) -> None:
 
 
 @pytest.mark.parametrize("start_method", ["fork", "spawn", "forkserver"])
+@pytest.mark.extended
 def test_workers_and_their_subprocesses_die_with_the_supervisor(
     rig: Rig, start_method: str
 ) -> None:
@@ -138,6 +140,7 @@ def test_a_standby_takes_over(rig: Rig) -> None:
     assert (first.wait(), second.wait(), rig.attempts()) == (143, 0, {0: [1], 1: [1]})
 
 
+@pytest.mark.extended
 def test_a_standby_loads_the_handler_first_and_gives_up_in_time(rig: Rig) -> None:
     with rig.q.consumer(), mpqueue.Queue(rig.q.path) as other:
         with pytest.raises(mpqueue.WorkerStartError):
@@ -149,6 +152,7 @@ def test_a_standby_loads_the_handler_first_and_gives_up_in_time(rig: Rig) -> Non
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGINT, -2)])
+@pytest.mark.extended
 def test_a_signal_ends_the_program_after_the_shutdown(rig: Rig, number: int, code: int) -> None:
     rig.put("block")
     process = rig.start_python("-c", SCRIPT, rig.q.path)
@@ -190,6 +194,7 @@ def test_the_pool_ends_when_a_sealed_queue_is_drained(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("kind", ["pipe", "socket"])
+@pytest.mark.extended
 def test_a_broken_stdout_stops_the_pool_without_charging_jobs(rig: Rig, kind: str) -> None:
     rig.put("print", "print")
     reading, writing = os.pipe() if kind == "pipe" else map(socket.detach, socketpair())
@@ -199,6 +204,7 @@ def test_a_broken_stdout_stops_the_pool_without_charging_jobs(rig: Rig, kind: st
     assert (process.wait(), rig.charged(), rig.dead()) == (141, {0: 0, 1: 0}, {})
 
 
+@pytest.mark.extended
 def test_a_closed_stdout_keeps_the_jobs_that_print_queued(rig: Rig) -> None:
     rig.put("ok", "print")
     script = "import os, sys; os.close(1); os.execv(sys.executable, sys.argv[1:])"
@@ -207,6 +213,7 @@ def test_a_closed_stdout_keeps_the_jobs_that_print_queued(rig: Rig) -> None:
     assert (process.wait(), rig.charged(), rig.dead()) == (141, {1: 0}, {})
 
 
+@pytest.mark.extended
 def test_a_crash_keeps_the_output_of_earlier_jobs(rig: Rig) -> None:
     rig.put("print", "kill")
     options = {"stdout": subprocess.PIPE, "env": os.environ | {"PYTHONUNBUFFERED": ""}}
@@ -256,6 +263,7 @@ def test_a_flood_of_signals_does_not_nest_handlers(monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
+@pytest.mark.extended
 def test_workers_finish_their_output(rig: Rig, method: str) -> None:
     rig.put("ok", "ok", "ok")
     path = rig.directory / "results"
@@ -301,6 +309,7 @@ def test_workers_exit_cleanly_if_another_thread_runs_the_pool(
     assert output == "thread, daemon: False\nexit function\n"
 
 
+@pytest.mark.extended
 def test_a_pool_runs_in_a_greenlet(run_python: RunPython, tmp_path: Path) -> None:
     """gevent's sockets wait for data despite MSG_DONTWAIT, which would stall the supervisor."""
     pytest.importorskip("gevent")
@@ -318,6 +327,7 @@ def test_a_pool_runs_in_a_greenlet(run_python: RunPython, tmp_path: Path) -> Non
     assert run_python(script, tmp_path / "spool") == "5 0\n"
 
 
+@pytest.mark.extended
 def test_a_forked_child_of_the_supervisor_exits_cleanly(
     run_python: RunPython, tmp_path: Path
 ) -> None:
@@ -388,6 +398,7 @@ def test_a_job_can_terminate_a_child_that_it_has_just_forked(
 
 
 @pytest.mark.parametrize("moment", ["during the fork", "later"])
+@pytest.mark.extended
 def test_a_forked_child_of_the_supervisor_has_the_handlers_of_the_application(
     tmp_path: Path, run_python: RunPython, moment: str
 ) -> None:

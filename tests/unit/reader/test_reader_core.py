@@ -23,6 +23,8 @@ from mpqueue._model import layout
 from mpqueue.reader import inspect, verify
 from mpqueue.reader.stats import read_floor
 
+pytestmark = pytest.mark.extended
+
 SMALL = {"segment_size": 64 * 1024, "max_members": 8}
 
 

@@ -10,6 +10,8 @@ from mpqueue._core import iteration
 from test_contract import Open, crash_with, put
 from test_contract import open_one as open_one
 
+pytestmark = pytest.mark.extended
+
 
 def test_drain_includes_items_that_need_no_backoff_after_repeated_crashes(open_one: Open) -> None:
     put(open_one(backoff=(0, 0, 0, 60)), 2)
