@@ -57,7 +57,7 @@ class AsyncQueue(Generic[T]):
         self._threads = ThreadPool(queue.path)
         self._close_job = CloseJob(self._threads, queue.close)
         self._coordinator: PutCoordinator | None = None
-        self._consumer: Callable[[], AsyncConsumer[T] | None] = lambda: None
+        self._consumers: weakref.WeakSet[AsyncConsumer[T]] = weakref.WeakSet()
 
     # ---- putting
 
@@ -368,7 +368,7 @@ class AsyncQueue(Generic[T]):
         self._threads.check_process()
         options = {"views": views, "on_loss": on_loss}
         consumer = AsyncConsumer(self.queue, self._threads, wait, options)
-        self._consumer = weakref.ref(consumer)
+        self._consumers.add(consumer)
         return consumer
 
     # ---- closing
@@ -386,9 +386,9 @@ class AsyncQueue(Generic[T]):
         """
         if self._threads.forked():
             return
-        consumer = self._consumer()
         try:
-            if consumer is not None:
+            # Stop the standby consumers first, so that none of them takes over from the open one.
+            for consumer in sorted(self._consumers, key=lambda each: not each.closed):
                 await consumer.close()
         finally:
             try:

@@ -239,3 +239,25 @@ def test_queue_works_after_the_main_thread_ends(run_python: RunPython, tmp_path:
         threading.Thread(target=asyncio.run, args=(main(),)).start()
     """
     assert run_python(script, tmp_path / "q") == "b'late' True\n"
+
+
+def test_close_reaches_the_consumer_after_a_second_one_was_refused(open_queue: OpenQueue) -> None:
+    async def main() -> None:
+        async with AsyncQueue(open_queue()) as q:
+            c = await q.consumer().__aenter__()
+            waiting = asyncio.create_task(c.reserve())
+            with pytest.raises(mpqueue.ConsumerBusy):
+                await q.consumer().__aenter__()
+            unblock = block_threads(q)
+            closing = asyncio.create_task(q.close())
+            await asyncio.sleep(0)
+            try:
+                with pytest.raises(mpqueue.Closed):
+                    await c.reserve(0)
+            finally:
+                unblock()
+                await closing
+            with pytest.raises(mpqueue.Closed):
+                await waiting
+
+    asyncio.run(main())
