@@ -68,8 +68,8 @@ class PutCoordinator:
         # take quadratic time.
         self._unreviewed: OrderedDict[Turn, None] = OrderedDict()
         self._overtaking: Turn | None = None  # The put that is trying to overtake the first one.
-        # The smallest put that is known not to fit. Larger puts need not try. Each time the oldest
-        # put fails, this is reset to the oldest put.
+        # The smallest put that has failed to write, counting from the first put's latest failure.
+        # _review() uses it to skip puts that are at least as large, which would not fit either.
         self._smallest: Turn | None = None
         self._stalled = False  # Whether the first put has failed more than once.
         self._review_scheduled = False

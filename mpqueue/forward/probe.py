@@ -168,7 +168,8 @@ class Prober:
         # began. The encoding is that of `State.in_doubt`.
         self._sink_asked = 0
         self._renaming = False  # Whether probe() found an unused name at the same address.
-        self._skippable = set(file.questions)  # The questions that --acked skip answers.
+        # The hashes of the problems that `--acked skip` may dismiss in this run (see I1 and I2).
+        self._skippable = set(file.questions)
         self._switching = False  # Whether the address or name has changed since items were sent.
         # The possible loss that the sink last reported since it was opened.
         self._sink_problem = ""

@@ -28,7 +28,7 @@ class Fate(Enum):
 
     IN_PLACE = auto()  # The first line is still in the open file or in the file at the path.
     ROTATED = auto()  # A rotated file has all the lines.
-    DELETED = auto()  # The file was deleted without a rename, and there is no copy.
+    DELETED = auto()  # The file was deleted while it had its original name, and there is no copy.
     NOT_FOUND = auto()  # No file has the first line.
 
 
@@ -124,13 +124,20 @@ def was_unlinked(path: str, file: Descriptor | None) -> bool:
 
 
 def was_deleted(path: str, file: Descriptor | None) -> bool:
-    """Return whether the open file was deleted without a rename, and `path` has no data."""
-    successor = stat_first(path)  # The writer checks a file that has data when it opens that file.
+    """Return whether the open file was deleted from `path`, and `path` is missing or empty.
+
+    The result is false if the file was renamed first, as in a rotation, and deleted later.
+    """
+    # If a new file at `path` has data, the writer checks that data when it opens the file.
+    successor = stat_first(path)
     return was_unlinked(path, file) and not (successor and successor.st_size)
 
 
 def was_emptied(path: str, file: Descriptor | None, checkpoint_file: Descriptor) -> bool:
-    """Return whether the output file, of which there is no copy, was emptied and not rotated."""
+    """Return whether the output file was emptied rather than rotated.
+
+    Call this only if no copy of the file was found.
+    """
     if file is not None and not file.closed:
         # If the open file has another name and has data, it may only have reused the inode.
         blank = os.pread(file.fileno(), 2, 0) in line_files.BLANK

@@ -217,7 +217,7 @@ class RotatingFile:
         return not self._lost and self._checkpoints.is_stale()
 
     def was_deleted(self) -> bool:
-        """Return whether the open file was deleted without a rename, and `path` has no data."""
+        """Return whether the open file was deleted from `path`, and `path` is missing or empty."""
         return rotated_copies.was_deleted(self.path, self._file)
 
     def _require_checkpoint(self) -> None:

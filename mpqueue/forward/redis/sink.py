@@ -103,7 +103,7 @@ class RedisStream:
         # that each consumer group had missed. See _deficit().
         self._deficits: dict[str, tuple[int, dict[str, int]]] = {}
         self._histories: dict[str, History] = {}
-        self._stored_until: dict[bytes, int] = {}  # The current check's counts of entries, by ID.
+        self._stored_until: dict[bytes, int] = {}  # The cached results of _count_until().
         self._body_max, self._size_setting = 0, ""
 
     @property
@@ -610,7 +610,10 @@ class RedisStream:
         return self._histories[self._key].groups.get(group["name"].hex(), Progress()).position
 
     def _count_until(self, entry_id: bytes) -> int:
-        """Return the number of stored entries up to an ID. Each check counts them only once."""
+        """Return the number of stored entries up to and including `entry_id`.
+
+        The result is cached until the next call to `_check_entries()`.
+        """
         if entry_id not in self._stored_until:
             found = 0
             for _ in self._offsets_between(entry_id, NO_ID):
