@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import hashlib
 import itertools
 import math
 import sys
@@ -46,6 +47,7 @@ from mpqueue._sinks.sql.database import (
     WeakDurability,
 )
 from mpqueue._util import log
+from mpqueue.codecs.encrypted import _Bound
 from mpqueue.exceptions import (
     MpqueueError,
     NotAQueue,
@@ -54,7 +56,14 @@ from mpqueue.exceptions import (
     StaleItem,
     UnsettledItem,
 )
-from mpqueue.pipeline import _CHECK, _once_id, identity
+from mpqueue.pipeline import (
+    _CHECK,
+    _RERUN,
+    _is_changed_duplicate,
+    _once_id,
+    _stored_headers,
+    identity,
+)
 
 __all__ = ["DatabaseRolledBack", "Inbox", "TransactionError", "WeakDurability"]
 
@@ -119,20 +128,32 @@ def _require_in_flight(items: Iterable[Item[Any]]) -> None:
             )
 
 
-def _seq_column(item: Item[Any]) -> int:
+def _seq_column(item: Item[Any], queue: Queue[Any]) -> int:
     """Return the value for the `seq` column of an item's completed inbox row.
 
     The duplicates of a pipeline's output or an outbox row should have the same body, so a hash of
-    the body replaces the sequence number. That does not apply to ciphertext, which always differs.
+    the body replaces the sequence number. If the body is encrypted, the hash covers the plaintext,
+    and is keyed and salted so that the table reveals nothing about it.
     """
-    if _CHECK in item.headers and not item._codec_name.endswith("+aes"):
+    if _CHECK not in _stored_headers(item):
+        return item.seq
+    if not item._codec_name.endswith("+aes"):
         return _HASHED | xxh64(item.body) >> 2
+    if isinstance(codec := getattr(queue, "_bound_codec", None), _Bound):
+        with contextlib.suppress(ValueError, MpqueueError):  # `item.value` reports these errors.
+            digest = hashlib.sha256(identity(item).encode() + codec.decrypt(item.body)).digest()
+            return _HASHED | xxh64(queue._cipher.encrypt_key(digest)) >> 2
     return item.seq
 
 
-def _report_changed_body(item: Item[Any], applied: int) -> None:
-    """Warn if a duplicate has a different body. `applied` is the `seq` in the original's row."""
-    if applied >= _HASHED and _HASHED <= _seq_column(item) != applied:
+def _compare_duplicate(item: Item[Any], queue: Queue[Any], applied: int) -> None:
+    """Flag or report a duplicate with a changed body. `applied` is the original's `seq` column."""
+    if (own := _seq_column(item, queue)) == applied or identity(item) == item.id:
+        return
+    headers = _stored_headers(item)
+    if _RERUN in headers and headers.get(_CHECK, "").startswith(f"{identity(item)}:"):
+        item._outputs = getattr(item, "_outputs", set[str]()) | {_RERUN}
+    elif min(own, applied) >= _HASHED:  # An ordinary retry may differ, for example in a timestamp.
         log.warn(
             "item %s is skipped as a duplicate, although its body differs from that of the item "
             "that was processed with the once-id %s. If it is new work and not a retry, produce it "
@@ -140,6 +161,25 @@ def _report_changed_body(item: Item[Any], applied: int) -> None:
             item.id,
             identity(item),
         )
+
+
+def _dead_letter_changed(items: list[Item[Any]]) -> None:
+    """Dead-letter changed duplicates. Applying one could repeat an effect, and an ack loses it."""
+    reason = "a different version of this output was already applied"
+    try:
+        for item in items:
+            if not item.settled:
+                item.dead_letter(reason)
+                log.warn(
+                    "item %s was dead-lettered because %s; to apply both versions, put its value "
+                    "as a new item, and then drop the dead letter",
+                    item.id,
+                    reason,
+                )
+    finally:
+        for item in items:
+            if not item.settled:
+                item.nack()
 
 
 class Inbox:
@@ -180,7 +220,7 @@ class Inbox:
     fresh: int = 0
     """The number of items whose effect this inbox has committed."""
     repeats: int = 0
-    """The number of duplicates that this inbox has acked without an effect."""
+    """The number of duplicates that this inbox has skipped."""
     pruned: int = 0
     """The number of rows that this inbox has removed."""
 
@@ -233,6 +273,9 @@ class Inbox:
         If the block raises, the transaction is rolled back and the item is nacked. Inside
         `with item:` or another inbox's block, the ack is left to that outer block.
 
+        If a pipeline's input was redriven or requeued, and its output differs from the version that
+        was already applied, that output is dead-lettered instead of acked.
+
         Args:
             item: A reserved item.
 
@@ -275,7 +318,9 @@ class Inbox:
             UnsettledItem: The block left a loop over the items early, or left a put unfinished.
                 Nothing was committed.
         """
-        batch = list(items)
+        # An earlier inbox in the same `with item:` block may have dead-lettered a duplicate.
+        batch = [item for item in items if not (item.settled and _is_changed_duplicate(item))]
+        queue = self._consumer.queue
         for item in batch:
             if not item.settled and not self._consumer._owns(item):
                 raise ValueError(
@@ -303,7 +348,7 @@ class Inbox:
             with self._transaction(batch, fresh):
                 for item in list(batch):
                     if (first := fresh.get(identity(item))) is not None:
-                        _report_changed_body(item, _seq_column(first))
+                        _compare_duplicate(item, queue, _seq_column(first, queue))
                         continue
                     if self._insert_row(item):
                         fresh[identity(item)] = item
@@ -312,7 +357,7 @@ class Inbox:
                         batch.remove(item)
                         continue
                     else:
-                        _report_changed_body(item, applied)
+                        _compare_duplicate(item, queue, applied)
                     if item._blocks:
                         self._refuse_second_block(item)
                 _require_in_flight(batch)  # A lease may have expired while an insert was blocked.
@@ -354,13 +399,18 @@ class Inbox:
                     stack.push(item)
                 raise
         self.fresh += len(fresh)
+        changed = list(filter(_is_changed_duplicate, batch))
         self.repeats += len(batch) - len(fresh)
         for item in batch:
             item._blocks -= 1
+            if _is_changed_duplicate(item):
+                continue
             if item._blocks:
                 self._enclosed.append(item)
             elif not item._rejected:
                 self._ack(item)
+        # If the transaction of an outer inbox is still open, that inbox moves the item.
+        _dead_letter_changed([item for item in changed if not item._ack_refused])
 
     @contextlib.contextmanager
     def _transaction(self, batch: list[Item[T]], fresh: dict[str, Item[T]]) -> Iterator[None]:
@@ -478,7 +528,8 @@ class Inbox:
             )
         _require_in_flight(batch)
         sql = f"UPDATE {self._table} SET seq = ? WHERE queue = ? AND id = ?"
-        rows = [(_seq_column(item), *self._key(item)) for item in fresh.values()]
+        queue = self._consumer.queue
+        rows = [(_seq_column(item, queue), *self._key(item)) for item in fresh.values()]
         self._database.run_many(sql, rows)
 
     def _ack(self, item: Item[Any]) -> None:

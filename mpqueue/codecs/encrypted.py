@@ -215,6 +215,10 @@ class _Bound(Generic[T]):
 
     def decode(self, body: bytes, /) -> T:
         """Authenticate and decrypt `body`, then decode the result with the inner codec."""
+        return self._inner.decode(self.decrypt(body))
+
+    def decrypt(self, body: bytes) -> bytes:
+        """Authenticate and decrypt `body` without decoding it."""
         if len(body) < HEAD.size + TAG_BYTES:
             raise ValueError(
                 f"the body has {len(body)} bytes, which is too short for an encrypted item"
@@ -233,7 +237,7 @@ class _Bound(Generic[T]):
                 "authentication failed: the item was modified, or was not encrypted with key "
                 f"{id} for this queue. {DEAD_LETTER_ADVICE}"
             ) from None
-        return self._inner.decode(plain)
+        return bytes(plain)
 
     def _new_session(self) -> _Session:
         salt = os.urandom(SALT_BYTES)
