@@ -18,6 +18,7 @@ import json
 import math
 import time
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Any, Self
 
 from mpqueue import _native
@@ -29,7 +30,7 @@ from mpqueue._sinks.sql import database as _database
 from mpqueue._sinks.sql import sqlite_triggers
 from mpqueue._sinks.sql.database import Connection, Database, TransactionError, WeakDurability
 from mpqueue._sinks.sql.postgres_triggers import ADD_CHANGE, BODY, FORMAT_CHANGE
-from mpqueue._util import log
+from mpqueue._util import log, state_file
 from mpqueue._util.plural import count
 from mpqueue.codecs import registry
 from mpqueue.codecs.plain import check_json_keys
@@ -43,7 +44,7 @@ _PUT_TIMEOUT_S = 1.0
 _LOCK_POLL_S = 0.05
 _LOCK_WAIT_S, _LOCK_WAIT_MAX_S = 1.0, 30.0
 _LOCKED_TIMEOUT_S = 300.0
-# The most locked rows that a relay passes. Each step reads them again, and a restart repeats them.
+# The most locked rows that a relay passes. Each step reads them again.
 _LOCKED_ROWS_MAX = 10_000
 _WATCH_CHECK_S = 10.0
 _MIGRATION_S = 60.0  # How long a running relay waits for watch() after a table is recreated.
@@ -438,7 +439,7 @@ class Relay:
     relayed: int = 0
     """The number of rows that were put."""
     skipped: int = 0
-    """The number of rows that were skipped because this relay had put but not yet deleted them."""
+    """The number of rows that were skipped because a relay had put but not yet deleted them."""
     refused: int = 0
     """The number of invalid or oversized rows. They stay in the table, with the reason in its
     `refused` column."""
@@ -470,14 +471,18 @@ class Relay:
         _refuse_second_table(self._database, table)
         self._table = _create(self._database, table)
         self._name = table if self._database.kind == "sqlite" else self._table
-        self._put: set[tuple[int, str]] = set()  # The id and key of rows put but not yet deleted.
         self._incomplete: dict[str, float] = {}  # When each table was found to lack a trigger.
         self._locked_rows = 0  # The number of rows that the last step found locked.
-        self._skips_locks = True  # The last step before a stop waits for locked rows instead.
+        self._lockers: set[Any] = set()  # The transactions seen during the current table lock.
         self._next_check = 0.0
         self._warned_full = False
         self._blocked: Full | LockTimeout | None = None  # The error that ended the last step.
         self._release = self._acquire_lock(table, time.monotonic() + wait)
+        source = ascii((queue.uuid, self._database.address(), self._table)).encode()
+        self._put_path = Path(queue.path, f"relay-{_native.xxh64(source):016x}").absolute()
+        # The id and key of each row that was put but not yet deleted.
+        self._put = {(number, key) for number, key in state_file.load(self._put_path)}
+        self._saved: set[tuple[int, str]] | None = None
 
     def _acquire_lock(self, table: str, deadline: float) -> Callable[[], object]:
         while (release := self._database.try_relay_lock(table)) is None:
@@ -520,8 +525,10 @@ class Relay:
         rows = self._database.read(
             f"SELECT id, key, body, headers FROM {self._table} WHERE refused IS NULL "
             "ORDER BY id LIMIT ?",
-            [self._batch + min(self._locked_rows, _LOCKED_ROWS_MAX)],
+            [limit := self._batch + min(self._locked_rows, _LOCKED_ROWS_MAX)],
         )
+        if self._put and len(rows) < limit:  # Forget the rows that another program has deleted.
+            self._put &= {(row[0], _database.text(row[1])) for row in rows}
         self._locked_rows = 0
         done: list[tuple[int, str]] = []
         refused: list[tuple[str, int]] = []
@@ -617,12 +624,22 @@ class Relay:
             self._queue._await_flush(0)
 
     def _finish(self, done: list[tuple[int, str]], refused: list[tuple[str, int]]) -> int:
-        """Delete the rows in `done` and flag those in `refused`. Return the number changed."""
-        if not (ids := {row[0] for row in done} | {row[1] for row in refused}):
+        """Flush the queue, update the table, and save which rows still await deletion."""
+        if not (done or refused):
             return 0
         self._queue.flush()
+        try:
+            return self._update_table(done, refused)
+        finally:
+            if self._put != self._saved:
+                state_file.save(self._put_path, list(self._put))
+                self._saved = set(self._put)
+
+    def _update_table(self, done: list[tuple[int, str]], refused: list[tuple[str, int]]) -> int:
+        """Delete the rows in `done` and flag those in `refused`. Return the number changed."""
+        ids = {row[0] for row in done} | {row[1] for row in refused}
         with self._database.transaction():
-            unlocked = self._lock_rows(ids) if self._skips_locks else ids
+            unlocked = self._lock_rows(ids)
             self._locked_rows = len(ids - unlocked)
             changed = unlocked or ids  # Wait for locked rows only if there is no other work.
             done = [row for row in done if row[0] in changed]
@@ -724,7 +741,7 @@ class Relay:
                     log.warn("outbox %s: waiting for another transaction: %s", self._table, failure)
                 done, finished, self._blocked = 0, False, None
             if stop() or finished:
-                self._finish_before_stopping(min(lock_timeout, _LOCK_WAIT_MAX_S))
+                self._finish_before_stopping()
                 return
             if done or (error := self._blocked) is None:
                 stall = Stall(self._queue, stall_timeout)
@@ -740,29 +757,29 @@ class Relay:
         """Return the seconds to wait for a lock before retrying.
 
         A short wait lets run() notice new rows and `stop`. However, a timeout gives up the relay's
-        place in PostgreSQL's lock queue, so add `extension` if conflicting requests are queued.
+        place in PostgreSQL's lock queue, so add `extension` if other transactions take turns.
         """
+        if extension <= 0 or self._database.kind != "postgres":
+            self._lockers.clear()
+            return _LOCK_WAIT_S
         query = (
-            "SELECT 1 FROM pg_locks WHERE relation = to_regclass(?) AND NOT granted AND mode IN "
+            "SELECT virtualtransaction FROM pg_locks WHERE relation = to_regclass(?) AND mode IN "
             "('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')"
         )
-        can_extend = extension > 0 and self._database.kind == "postgres"
-        if can_extend and self._database.read(query, [self._table]):
-            return _LOCK_WAIT_S + min(extension, _LOCK_WAIT_MAX_S)
-        return _LOCK_WAIT_S
+        lockers = set(self._database.read(query, [self._table]))
+        self._lockers |= lockers
+        take_turns = 1 < len(lockers) < len(self._lockers)
+        return _LOCK_WAIT_S + (min(extension, _LOCK_WAIT_MAX_S) if take_turns else 0)
 
-    def _finish_before_stopping(self, seconds: float) -> None:
-        """Try to delete the rows that were put, because the next relay would put them again."""
-        self._skips_locks = False
+    def _finish_before_stopping(self) -> None:
+        """Try briefly to delete the rows that were put. Otherwise, the next relay deletes them."""
         try:
             if self._put:
-                with _database.limiting_lock_waits(self._database, seconds):
+                with _database.limiting_lock_waits(self._database, _LOCK_POLL_S):
                     self.step(0)
         except Exception as failure:
             if not _database.is_locked(failure):
                 raise
-        finally:
-            self._skips_locks = True
 
     def pending(self) -> int:
         """Return the number of rows waiting to be relayed, excluding refused rows."""

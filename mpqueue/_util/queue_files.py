@@ -12,7 +12,7 @@ from mpqueue.exceptions import FormatError
 SEGMENT_NAME = re.compile(r"segment-([0-9]{12})")
 QUEUE_FILE_NAME = re.compile(
     r"meta|forward|progress|logd|listener|(control|cursor|keys)(-new)?|segment-[0-9]{12}"
-    r"|(making|inbox)-[0-9a-f]{16}|preparing(-(0|[1-9][0-9]*)){2}"
+    r"|(making|inbox|relay)-[0-9a-f]{16}|preparing(-(0|[1-9][0-9]*)){2}"
 )
 
 

@@ -268,14 +268,16 @@ def _keys(control: Control, window: int | None) -> dict[str, int]:
 def _disk_bytes(path: Path) -> int:
     """Return the total size of the queue's files, including partly preallocated segments.
 
-    The `forward`, `progress`, `logd`, `listener` and `inbox-*` files, the `dead` and `corrupt`
-    directories and the freed ranges of segments are not counted.
+    The `forward`, `progress`, `logd`, `listener`, `inbox-*` and `relay-*` files, the `dead` and
+    `corrupt` directories and the freed ranges of segments are not counted.
     """
     total = 0
     with os.scandir(path) as entries:
         for entry in entries:
             preparing = entry.name.startswith("preparing-")
-            is_state = entry.name.startswith(("forward", "progress", "logd", "listener", "inbox-"))
+            is_state = entry.name.startswith(
+                ("forward", "progress", "logd", "listener", "inbox-", "relay-")
+            )
             if is_state or not QUEUE_FILE_NAME.fullmatch(entry.name):
                 continue
             with contextlib.suppress(FileNotFoundError):

@@ -340,10 +340,10 @@ class Sqlite:
                 raise _ended_inside() from error
             before_commit()
             self._require_same_file()
-            if self._always_open:
-                sqlite_locks.retry(self._connection, self._connection.commit)
-            else:
-                sqlite_locks.retry(self._connection, lambda: self.run("COMMIT"))
+            commit = self._connection.commit if self._always_open else lambda: self.run("COMMIT")
+            # With a rollback journal, a commit waits for readers. It gets more time than other
+            # statements, because a timeout admits new readers.
+            sqlite_locks.retry(self._connection, commit, 5 * self.lock_wait_ms)
         except BaseException:
             with contextlib.suppress(sqlite3.Error):
                 if self._always_open:

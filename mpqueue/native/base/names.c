@@ -45,6 +45,7 @@ enum mpq_name_kind mpq_name_kind(const char *name)
         {"logd", MPQ_NAME_FORWARD},
         {"listener", MPQ_NAME_FORWARD},
         {"inbox-%%%%%%%%%%%%%%%%", MPQ_NAME_FORWARD},
+        {"relay-%%%%%%%%%%%%%%%%", MPQ_NAME_FORWARD},
         {"making-%%%%%%%%%%%%%%%%", MPQ_NAME_NEW_META},
         {"preparing-*-*", MPQ_NAME_NEW_SEGMENT},
         {"control-new", MPQ_NAME_NEW_DATA},

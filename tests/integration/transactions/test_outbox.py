@@ -160,6 +160,7 @@ def test_rows_that_were_put_but_not_deleted_are_deduplicated(
                 relay.step()
     assert (relay.relayed, relay.skipped, relay.pending()) == (2, 2, 2)
     relay.close()
+    relay._put_path.unlink()  # A crash can prevent this file from being written.
     with Relay(backend.connect(), q) as again:  # This relay is unaware of the earlier puts.
         assert again.step() == 2
         assert again.relayed == 2

@@ -10,6 +10,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, nullcontext
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -17,7 +18,7 @@ import pytest
 
 from conftest import OpenQueue
 from databases import Backend
-from mpqueue import MpqueueError
+from mpqueue import MpqueueError, Queue, destroy
 from mpqueue._sinks.sql import database
 from mpqueue.cli.commands.relay import _connection
 from mpqueue.cli.support.exit_codes import Terminated
@@ -114,27 +115,41 @@ def _wait_for_a_blocked_session(postgres: Backend) -> None:
         time.sleep(0.001)
 
 
-@pytest.mark.parametrize("contended", [False, True])
-def test_a_relay_waits_longer_after_each_timeout_only_for_a_contended_lock(
-    postgres: Backend, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, contended: bool
+@pytest.mark.parametrize("others", ["none", "wait", "take turns"])
+def test_a_relay_waits_longer_after_each_timeout_only_if_others_take_turns(
+    postgres: Backend, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, others: str
 ) -> None:
+    def request_lock() -> None:
+        session = postgres.connect()
+        lockers.append((session, threads.submit(session.execute, "LOCK mpqueue_outbox")))
+
+    def release_lock() -> None:
+        lockers.pop(0)[0].commit()
+        if lockers:
+            lockers[0][1].result()
+
     def step() -> int:
         limits.append(relay._database.lock_wait_ms)
-        if len(limits) == 5:
-            writer.commit()
+        if len(limits) == 2 and others == "take turns":
+            release_lock()
+            request_lock()
+            _wait_for_a_blocked_session(postgres)
+        while len(limits) == 5 and lockers:
+            release_lock()
         return Relay.step(relay)
 
     monkeypatch.setattr("mpqueue.outbox._LOCK_WAIT_S", 0.005)
-    Outbox(writer := postgres.connect())
     limits: list[int] = []
+    lockers: list[Any] = []
     with Relay(postgres.connect(), open_queue()) as relay, ThreadPoolExecutor(1) as threads:
-        writer.execute("LOCK mpqueue_outbox")
-        if contended:
-            threads.submit(postgres.connect().execute, "LOCK mpqueue_outbox; COMMIT")
+        request_lock()
+        lockers[0][1].result()
+        if others != "none":
+            request_lock()
             _wait_for_a_blocked_session(postgres)
         monkeypatch.setattr(relay, "step", step)
         relay.run(interval=0, until_empty=True)
-    assert limits[4] >= 8 * limits[0] if contended else limits[4] == limits[0]
+    assert limits[4] >= 8 * limits[0] if others == "take turns" else limits[4] == limits[0]
 
 
 @pytest.mark.parametrize("pooled", [False, True])
@@ -147,7 +162,6 @@ def test_locked_rows_do_not_block_later_rows(
     locked: int,
     refused: int,
 ) -> None:
-    monkeypatch.setattr("mpqueue.outbox._LOCK_WAIT_MAX_S", 0.01)
     monkeypatch.setattr("mpqueue.outbox._LOCK_WAIT_S", 0.001)
     if pooled:
         monkeypatch.setattr("psycopg.ConnectionInfo.backend_pid", 0)
@@ -167,26 +181,43 @@ def test_locked_rows_do_not_block_later_rows(
         assert [int(i.body) for i in consumer.drain(ack="on_read")] == list(range(refused, 9))
 
 
-def test_a_stopping_relay_waits_for_the_locked_rows_that_it_has_put(
-    postgres: Backend, open_queue: OpenQueue
+@pytest.mark.parametrize("corrupt", [False, True])
+def test_a_relay_stops_during_a_lock_and_the_next_one_repeats_nothing(
+    backend: Backend, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, corrupt: bool
 ) -> None:
-    def unlock() -> None:
-        while not stopped.wait(0.001) and not postgres.count("pg_locks WHERE NOT granted"):
-            pass
-        writer.commit()
-
-    box, q, stopped = Outbox(writer := postgres.connect()), open_queue(), threading.Event()
-    for _ in range(9):
-        box.add(b"row")
+    monkeypatch.setattr("mpqueue.outbox._LOCK_WAIT_S", 0.001)
+    limits = mock.Mock(wraps=database.limiting_lock_waits)
+    monkeypatch.setattr(database, "limiting_lock_waits", limits)
+    box, q = Outbox(writer := backend.connect()), open_queue()
+    for number in range(9):
+        box.add(b"%d" % number)
     writer.commit()
-    with Relay(postgres.connect(), q, batch=2) as relay, ThreadPoolExecutor(1) as threads:
-        writer.execute("SELECT FROM mpqueue_outbox WHERE id = 1 FOR UPDATE")
-        threads.submit(unlock)
-        try:
-            relay.run(stop=lambda: True)
-        finally:
-            stopped.set()
-        assert len(q) + relay.pending() == 9
+    with Relay(backend.connect(), q, batch=2) as relay:
+        writer.execute("UPDATE mpqueue_outbox SET refused = NULL WHERE id <= 2")
+        relay.run(stop=lambda: True, stall_timeout=2)
+    assert max(call.args[1] for call in limits.call_args_list) < 1
+    writer.commit()
+    (saved,) = Path(q.path).glob("relay-*")
+    if corrupt:
+        saved.write_bytes(saved.read_bytes()[:-1])
+    with Relay(backend.connect(), q, batch=1) as relay:
+        relay.run(until_empty=True)
+    assert (len(q), saved.exists()) == (9 + 2 * corrupt, False)
+
+
+def test_a_relay_stops_while_a_reader_blocks_its_commit(
+    sqlite: Backend, spool: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("mpqueue.outbox._LOCK_WAIT_S", 0.001)
+    monkeypatch.setattr("mpqueue.outbox._LOCK_POLL_S", 0.001)
+    Outbox(sqlite.admin).add(b"1")
+    sqlite.admin.executescript("PRAGMA journal_mode=TRUNCATE; BEGIN; SELECT * FROM mpqueue_outbox")
+    own = sqlite3.connect(sqlite.place, timeout=3600)
+    with closing(own), Queue(spool) as q, Relay(own, q) as relay:
+        relay.run(stop=lambda: True)
+        assert len(q) == relay.pending() == 1
+    destroy(spool)
+    assert not spool.exists()
 
 
 def test_a_relay_works_without_the_update_privilege(
