@@ -4,6 +4,9 @@ Each record is dispatched once, and stays in flight until every handler that acc
 it. A handler that fails collects its records in its own backlog (see `output`), which this module
 retries. An outage therefore does not count toward the queue's `max_attempts`. A listener that stops
 saves the progress of its unacked records, so that the next one skips the finished handlers.
+
+The queue counts an attempt only while the handlers are processing a new record. A record's earlier
+attempts are therefore the crashes that it may have caused.
 """
 
 from __future__ import annotations
@@ -12,7 +15,6 @@ import contextlib
 import copy
 import errno
 import inspect
-import json
 import logging
 import logging.handlers
 import os
@@ -21,15 +23,14 @@ import random
 import sys
 import threading
 import time
-import zlib
+import traceback
 from itertools import islice
 from queue import Full
 from typing import Any, Self
 
 import mpqueue
 from mpqueue._core.queue import Path
-from mpqueue._util.descriptors import inherit_access
-from mpqueue._util.queue_files import read_file
+from mpqueue._util import state_file
 from mpqueue.codecs.registry import require_key
 from mpqueue.logging import files, watch, wrappers
 from mpqueue.logging import record as records
@@ -50,7 +51,10 @@ BATCH_S = 0.05
 BACKLOG_RECORDS = 30_000
 _NO_SPACE_RETRY_S = 10.0
 _PROBE_ATTRIBUTE_MAX = 1000  # Longer attributes are emptied in a test message.
-_LEASE_S = 86_400.0
+# A test message can use up a rate limit, so the record gets more attempts than the test needed.
+_TEST_ATTEMPTS = 8
+_SPARE_RECORDS = 16  # The number of records that an early test leaves in the backlog.
+_OUTAGE_S = 10.0  # A failure that spans a restart must last this long to count as an outage.
 _DISK_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 # The names of exception classes that suggest an outage. They are matched by name because each
 # database driver (PEP 249) and network client defines its own classes.
@@ -59,6 +63,10 @@ _OUTAGE_NAMES = ("OperationalError", "InterfaceError", "ConnectionError", "Timeo
 
 class HandlerOutage(Exception):
     """The record was given up so that a failing handler would not block the other handlers."""
+
+
+class ListenerCrash(Exception):
+    """The listener's process died repeatedly while the handlers were processing the record."""
 
 
 class QueueListener(logging.handlers.QueueListener):
@@ -152,7 +160,12 @@ class QueueListener(logging.handlers.QueueListener):
         # Which handlers have already written each record that was returned to the queue. The key is
         # the item's sequence number and put time.
         self._progress: dict[tuple[int, float], Write] = {}
-        self._renew_at = 0.0
+        # For the oldest record in each backlog of the previous listener: the time at which a
+        # listener first stopped at that record, and the queue's `items_dropped` at that time.
+        self._outages: dict[tuple[int, float], list[Any]] = {}
+        self._counted: list[mpqueue.Item] = []  # The records dispatched since the last commit.
+        # A single crash can involve a whole batch, so it does not identify a record.
+        self._max_crashes = max(2, queue.options.max_attempts or self._max_attempts)
         self._reported_backlog = False
         self._overflowing: list[Output] = []  # The failed handlers that blocked a working one.
         # A baseline for `items_dropped`. A higher count shows that producers are dropping records.
@@ -209,14 +222,17 @@ class QueueListener(logging.handlers.QueueListener):
         A queue error ends the thread and is reported by `threading.excepthook`.
         """
         with contextlib.closing(self._watch), self._consumer:
+            self._consumer._supervise(0)
+            self._consumer._keep_order()
             self._load_progress()
             listeners[threading.get_ident()] = self._watch
             try:
                 self._listen()
             finally:
                 del listeners[threading.get_ident()]
+                blocked = [x.backlog[0] for x in self._outputs() if x.backlog and x.reported]
                 self._release_all()
-                self._save_progress()
+                self._save_progress({_key(each.delivery.item) for each in blocked})
 
     def _listen(self) -> None:
         """Alternate between a batch of new records and the retries that are due."""
@@ -241,12 +257,12 @@ class QueueListener(logging.handlers.QueueListener):
             for output in [each for each in self._outputs() if each.backlog]:
                 if self._limit if stopping else started >= output.retry_at:
                     self._retry(output, stopping)
-            if not stopping:
-                self._limit_backlogs(busy)
+            if self._limit or not stopping:
+                self._limit_backlogs(busy, stopping)
             self._commit()
             if stopping and not len(self._unsettled) < BACKLOG_RECORDS <= count:
-                # Stop now, with one exception: if the backlog was full and the retries have just
-                # made room in it, continue so that the remaining records are read.
+                # Stop now, with one exception: if the backlog was full and now has room,
+                # continue so that the remaining records are read.
                 return
             # A handler can be slow to fail, so give new records as much time as the retries took.
             now = time.monotonic()
@@ -266,22 +282,28 @@ class QueueListener(logging.handlers.QueueListener):
         notice.args = self._consumer.queue.path, output.handler, type(error).__name__
         records.print_to_stderr(notice)
 
-    def _limit_backlogs(self, busy: bool) -> None:
+    def _limit_backlogs(self, busy: bool, stopping: bool) -> None:
         """Handle a failing handler that has accumulated too many unwritten records.
 
         This method reports the problem once per outage. If the unwritten records prevent the other
         handlers from receiving new ones, it dead-letters them. `busy` is true if the listener is
         still reading new records.
         """
-        failed = [x for x in self._outputs() if x.backlog and x.failures >= self._max_attempts]
+        failed = []
+        for output in (each for each in self._outputs() if each.backlog):
+            # A stopping listener has no time for a backoff, so it cannot tell a brief failure from
+            # an outage. It relies on an earlier listener that failed on the same record.
+            outage = self._outages.get(_key(output.backlog[0].delivery.item))
+            if outage and output.reported and time.time() - outage[0] >= _OUTAGE_S:
+                self._dropped = min(self._dropped, outage[1])
+                failed.append(output)
+            elif output.failures >= self._max_attempts and not stopping:
+                failed.append(output)
         queue, paused = self._consumer.queue, len(self._unsettled) >= BACKLOG_RECORDS
         if not failed:
             if self._overflowing:
                 self._dropped = queue.stats().items_dropped
             self._reported_backlog, self._overflowing = False, []
-        elif failed == self._overflowing and not self._watch.root.backlog:
-            for output in failed:
-                self._dead_letter_backlog(output)
         elif not busy and (paused or queue.full() or queue._producer_blocked()):
             if not self._reported_backlog:
                 self._reported_backlog = True
@@ -294,11 +316,16 @@ class QueueListener(logging.handlers.QueueListener):
                 newest = islice(reversed(self._unsettled.values()), BATCH_RECORDS)
                 if any(write.reached_destination() for write in newest):
                     self._overflowing = failed
+        if failed == self._overflowing and not self._watch.root.backlog:
+            for output in failed:
+                self._dead_letter_backlog(
+                    output, len(output.backlog) if stopping else BATCH_RECORDS
+                )
 
-    def _dead_letter_backlog(self, output: Output) -> None:
-        """Dead-letter a batch of a handler's backlog, unless the dead-letter queue is full."""
+    def _dead_letter_backlog(self, output: Output, limit: int) -> None:
+        """Dead-letter up to `limit` records of a backlog, unless the dead-letter queue is full."""
         # Keep the oldest record, because retrying it shows when the handler has recovered.
-        for write in list(islice(output.backlog, 1, BATCH_RECORDS + 1)):
+        for write in list(islice(output.backlog, 1, limit + 1)):
             if write.delivery.item is None or write.delivery.pending > 1:
                 output.finish(write, HandlerOutage())  # _settle() waits for the other handlers.
             elif not self._dead_letter(write.delivery, HandlerOutage()):
@@ -335,7 +362,12 @@ class QueueListener(logging.handlers.QueueListener):
                 item._unreserve()
                 break
             deadline, wait = deadline or time.monotonic() + BATCH_S, 0
+            # After a crash, process each affected record alone to find out which one is the cause.
+            if item.attempts > 1:
+                self._commit()
             self._dispatch(item)
+            if item.attempts > 1:
+                self._commit()
             # If acks do not wait for the disk, ack after each record so that a crash repeats fewer
             # of them.
             if not self._acks_wait:
@@ -347,14 +379,15 @@ class QueueListener(logging.handlers.QueueListener):
     def _dispatch(self, item: mpqueue.Item) -> None:
         delivery = Delivery(item, None)
         write = self._unsettled[delivery] = Write("", delivery)
-        if self._progress and (saved := self._progress.pop((item.seq, item.enqueued_at), None)):
+        if self._progress and (saved := self._progress.pop(_key(item), None)):
             write.earlier = saved.earlier
         try:
-            item.extend_lease(_LEASE_S)
+            if item.attempts > self._max_crashes:
+                raise ListenerCrash(f"the process died in each of {item.attempts - 1} attempts")
+            item._count_attempt()
+            self._counted.append(item)
             delivery.record = write.record = records.from_item(item)
-        except mpqueue.StaleItem:  # The lease expired, so the record is redelivered.
-            self._release(delivery)
-        except mpqueue.CodecError as error:
+        except (mpqueue.CodecError, ListenerCrash) as error:
             require_key(self._consumer.queue, item.body)
             if not self._dead_letter(delivery, error):
                 self._release(delivery, _NO_SPACE_RETRY_S)
@@ -371,17 +404,14 @@ class QueueListener(logging.handlers.QueueListener):
         self._watch.root.add(write)
 
     def _commit(self) -> None:
-        """Flush the handlers, ack or dead-letter the finished records, and renew other leases."""
+        """Flush the handlers, and ack or dead-letter the finished records."""
         while (outputs := [x for x in self._outputs() if x.unflushed]) or self._watch.finished:
             for output in outputs:
                 output.flush()
             self._settle()
-        if time.monotonic() >= self._renew_at:
-            self._renew_at = time.monotonic() + _LEASE_S / 2
-            for delivery in self._unsettled:
-                if delivery.item is not None:
-                    with contextlib.suppress(mpqueue.StaleItem):
-                        delivery.item.extend_lease(_LEASE_S)
+        while self._counted:
+            if not (item := self._counted.pop()).settled:
+                item._refund_attempt()
 
     def _settle(self) -> None:
         """Ack or dead-letter the records that no handler still has to write."""
@@ -395,10 +425,7 @@ class QueueListener(logging.handlers.QueueListener):
                 self._release(delivery)
             elif not self._dead_letter(delivery, delivery.error):
                 self._release(delivery, _NO_SPACE_RETRY_S)  # Later acks may free some space.
-        try:
-            self._consumer.ack_many(items)
-        except mpqueue.StaleItem:
-            return
+        self._consumer.ack_many(items)
 
     def _retry(self, output: Output, stopping: bool) -> None:
         """Retry the records that one handler has not written yet, oldest first.
@@ -433,7 +460,7 @@ class QueueListener(logging.handlers.QueueListener):
                     if not exhausted:
                         continue
                     output.finish(output.backlog.popleft(), error)
-                elif not (exhausted and _resolve(output, error)):
+                elif not (_resolve(output, error) if exhausted else _resolve_early(output, error)):
                     if exhausted and not output.reported:
                         self._report_outage(output, error)
                     output.retry_at = time.monotonic() + _pause(output.failures)
@@ -467,7 +494,7 @@ class QueueListener(logging.handlers.QueueListener):
         """
         write, item = self._unsettled.pop(delivery), delivery.item
         if item is not None:
-            self._progress[item.seq, item.enqueued_at] = Write.load(write.dump())
+            self._progress[_key(item)] = Write.load(write.dump())
             item._unreserve(delay)
         else:
             records.print_to_stderr(delivery.record)
@@ -482,18 +509,23 @@ class QueueListener(logging.handlers.QueueListener):
 
         If the file cannot be read, every handler receives those records again.
         """
-        with contextlib.suppress(mpqueue.MpqueueError, OSError, ValueError, zlib.error):
-            rows = json.loads(zlib.decompress(read_file(self._progress_path)))
-            self._progress = {(seq, at): Write.load(saved) for seq, at, saved in rows}
+        with contextlib.suppress(ValueError):
+            for seq, at, saved, *outage in state_file.load(self._progress_path):
+                self._progress[seq, at] = Write.load(saved)
+                if outage:
+                    self._outages[seq, at] = outage
 
-    def _save_progress(self) -> None:
+    def _save_progress(self, blocked: set[tuple[int, float]]) -> None:
+        """Save the progress. `blocked` has the key of the oldest record in each backlog."""
         with contextlib.suppress(mpqueue.MpqueueError, OSError):
-            floor, path = self._consumer.queue.stats().floor, self._progress_path
-            path.unlink(missing_ok=True)
-            if rows := [[*key, x.dump()] for key, x in self._progress.items() if key[0] >= floor]:
-                with path.open("xb") as file:
-                    inherit_access(file.fileno(), path.with_name("meta").stat())
-                    file.write(zlib.compress(json.dumps(rows).encode()))
+            stats = self._consumer.queue.stats()
+            outages = {key: [time.time(), stats.items_dropped] for key in blocked} | self._outages
+            rows = [
+                [*key, write.dump(), *outages.get(key, ())]
+                for key, write in self._progress.items()
+                if key[0] >= stats.floor
+            ]
+            state_file.save(self._progress_path, rows)
 
     def handle(self, record: logging.LogRecord) -> None:
         """Pass a record to each handler.
@@ -518,6 +550,11 @@ class QueueListener(logging.handlers.QueueListener):
 
 
 _STANDARD_METHODS = [QueueListener.handle, QueueListener.prepare]
+
+
+def _key(item: mpqueue.Item | None) -> tuple[int, float]:
+    """Identify a record across restarts. The listener's own messages match no saved record."""
+    return (0, 0) if item is None else (item.seq, item.enqueued_at)
 
 
 def _pause(failures: int) -> float:
@@ -554,25 +591,62 @@ def _resolve(output: Output, error: BaseException) -> bool:
     retry the record, flag it as unwritable if it still fails, and return True. After a connection
     error, the test is run up to three times, because an unreliable connection can fail by chance.
     """
-    rounds = 3 if _is_connection_error(error) else 1
+    rounds, attempts = (3, 3) if _is_connection_error(error) else (1, _TEST_ATTEMPTS)
     for _ in range(rounds):
         if not _is_available(output, error):
             return False
-        if any(output.attempt(output.backlog.popleft(), alone=True) for _ in range(rounds)):
+        if any(output.attempt(output.backlog.popleft(), alone=True) for _ in range(attempts)):
             return True
         if files.is_rollover_error(output.errors[0]):
             return False
     output.finish(output.backlog.popleft(), error)
+    output.rejections.append(_signature(error))
     return True
 
 
-def _is_available(output: Output, error: BaseException) -> bool:
+def _signature(error: BaseException) -> object:
+    """Return a value that is equal for errors of the same kind.
+
+    The text of an error about invalid data usually quotes the data. For other errors, the text may
+    be all that distinguishes a rejected record from an outage, as with an HTTP status.
+    """
+    if isinstance(error, LookupError | TypeError | ValueError):
+        return type(error)
+    return traceback.format_exception_only(error)
+
+
+def _resolve_early(output: Output, error: BaseException) -> bool:
+    """Like `_resolve()`, but before the backoff, for an error that has already proved permanent.
+
+    A backoff for each of many unwritable records would delay all the others. Without it, the test
+    must rule out a rate limit. A limit that permits bursts lets the record follow the first test
+    message. One that rejects the record many times in a row cannot then accept two test messages.
+    """
+    if (signature := _signature(error)) not in output.rejections:
+        return False
+    output.rejections.remove(signature)  # Any other outcome restores the backoff.
+    for attempts in _TEST_ATTEMPTS, 0, 1:
+        if not _is_available(output, error, early=True):
+            return False
+        for _ in range(attempts):
+            if output.attempt(output.backlog.popleft(), alone=True):
+                return True
+            if _signature(output.errors[0]) != signature:
+                return False
+    output.finish(output.backlog.popleft(), error)
+    output.rejections.append(signature)
+    return True
+
+
+def _is_available(output: Output, error: BaseException, early: bool = False) -> bool:
     """Return whether a handler that keeps failing on one record can write a different one.
 
     Try a test message with the same attributes. A working handler may reject that message too, for
     example because an attribute caused the failure. Up to two later records are therefore tried as
     well, unless the error indicates a failed connection. If the error indicates a full disk, a full
     queue or a failed rollover, return False without trying, because a shorter message may fit.
+
+    An `early` test takes the later records in order, and leaves some for the test after a backoff.
     """
     if files.is_rollover_error(error):
         return False
@@ -598,7 +672,9 @@ def _is_available(output: Output, error: BaseException) -> bool:
         # Do not test with a record of a lower level. The handler's emit() may ignore it, and so
         # appear to succeed during an outage.
         later = [x for x in later if x.delivery.record.levelno >= first.delivery.record.levelno]
-    for write in later[:1] + random.sample(later[1:], len(later) > 1):
+    if early and not any(x.delivery.item is not None for x in later[_SPARE_RECORDS:]):
+        return False
+    for write in later[:2] if early else later[:1] + random.sample(later[1:], len(later) > 1):
         del backlog[index := backlog.index(write)]
         if not output.attempt(write, alone=True):
             backlog.insert(index, backlog.popleft())

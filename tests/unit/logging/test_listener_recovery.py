@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import itertools
 import logging
 import os
 import select
@@ -20,7 +21,7 @@ from typing import Any
 
 import pytest
 
-from conftest import OpenQueue
+from conftest import OpenQueue, RunPython
 from mpqueue import Queue, destroy, inspect
 from mpqueue.logging import QueueListener, decode, encode
 from mpqueue.logging import listener as module
@@ -431,3 +432,149 @@ def test_the_progress_does_not_count_as_disk_usage(open_queue: OpenQueue) -> Non
     run(q, "1", Destination(down=True))
     with inspect(q.path) as view:
         assert read_stats(view).disk_bytes == q.stats().disk_bytes
+
+
+@pytest.mark.parametrize("limit", ["backlog", "capacity"])
+def test_a_long_outage_does_not_block_a_periodic_listener(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    monkeypatch.setattr(module, "_pause", lambda failures: 3600)
+    monkeypatch.setattr(module, "_OUTAGE_S", 3600)
+    if limit == "backlog":
+        monkeypatch.setattr(module, "BACKLOG_RECORDS", 3)
+    q = open_queue(capacity=3 if limit == "capacity" else None)
+    failed, working = Destination(down=True), Destination()
+    working.name = "working"
+    run(q, "123", failed, working)
+    if limit == "capacity":
+        assert q.put(b"dropped", timeout=0, on_full="drop") is None
+    run(q, "", failed, working)
+    assert len(q.dead) == 0
+    monkeypatch.setattr(module, "_OUTAGE_S", 0)
+    for messages in ["456789"] if limit == "backlog" else ["", "45", "67", "89"]:
+        run(q, messages, failed, working)
+        assert len(q) == 1
+    assert working.messages == list("123456789")
+    failed.down = False
+    run(q, "", failed, working)
+    assert failed.messages + [decode(x.body).msg for x in q.dead] == working.messages
+
+
+def test_a_periodic_listener_keeps_the_backlog_of_a_handler_that_makes_progress(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "_pause", lambda failures: 3600)
+    monkeypatch.setattr(module, "_OUTAGE_S", 0)
+    monkeypatch.setattr(module, "BACKLOG_RECORDS", 3)
+    q, limited, working = open_queue(), Destination(), Destination()
+    working.name = "working"
+    limited.emit = lambda x: Destination.emit(limited, x) or setattr(limited, "down", True)
+    put(q, "123456")
+    for _ in range(6):
+        limited.down = False
+        run(q, "", limited, working)
+    assert limited.messages == working.messages == list("123456")
+
+
+@pytest.mark.parametrize("rejects_test_message", [False, True])
+def test_only_the_first_of_many_unwritable_records_causes_a_backoff(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, rejects_test_message: bool
+) -> None:
+    def emit(record: logging.LogRecord) -> None:
+        if rejects_test_message or len(record.msg) == 1:
+            numbers.append(int(record.msg))
+
+    q, handler, numbers, pauses = open_queue(), logging.Handler(), [], []
+    monkeypatch.setattr(module, "_pause", lambda failures: pauses.append(len(numbers)) or 0)
+    monkeypatch.setattr(module, "BATCH_S", 3600)
+    handler.emit = emit
+    put(q, "w1x234y567z89" + "0" * 20)
+    with QueueListener(q, handler):
+        assert q.join(30)
+    assert (numbers, len(q.dead), set(pauses)) == ([*range(1, 10), *[0] * 20], 4, {0})
+
+
+def test_an_unwritable_record_near_the_end_of_the_backlog_is_dead_lettered(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "_pause", lambda failures: 0)
+    q, handler = open_queue(), logging.Handler()
+    handler.emit = lambda record: int(record.msg)
+    put(q, "x1y2")
+    with QueueListener(q, handler):
+        assert q.join(30)
+    assert len(q.dead) == 2
+
+
+@pytest.mark.parametrize("burst", [1, 2])
+@pytest.mark.parametrize("rejected", [2, 3, 4, 8, 9])
+def test_a_rate_limit_that_resembles_an_unwritable_record_causes_no_dead_letter(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, burst: int, rejected: int
+) -> None:
+    def emit(record: logging.LogRecord) -> None:
+        if record.msg == "1":
+            limited.set()
+        if record.msg == "x" or (limited.is_set() and not next(allowed)):
+            raise RuntimeError
+
+    q, handler, limited = open_queue(), logging.Handler(), threading.Event()
+    allowed = itertools.chain([False] * 2, itertools.cycle([True] * burst + [False] * rejected))
+    monkeypatch.setattr(module, "_pause", lambda failures: pauses.append(failures) or 0)
+    pauses: list[int] = []
+    handler.emit = lambda record: (record.msg != "x" and pauses) or emit(record)
+    put(q, "x")
+    with QueueListener(q, handler):
+        assert q.join(30)
+        pauses.clear()  # The next backoff ends the rate limit.
+        put(q, "1")
+        assert q.join(30)
+    assert limited.is_set() and len(q.dead) == 1
+
+
+@pytest.mark.parametrize(
+    ("cause", "crashes", "written"),
+    [("emit", 2, "345"), ("emit", 5, "45"), ("flush", 5, "45"), ("outage", 7, "12345")],
+)
+def test_records_keep_their_order_after_crashes(
+    open_queue: OpenQueue, run_python: RunPython, cause: str, crashes: int, written: str
+) -> None:
+    script = """
+        import logging, os, signal, sys
+        from mpqueue.logging import QueueListener, listener
+        cause, seen = sys.argv[2], []
+        class Crashes(logging.Handler):
+            def emit(self, record):
+                if cause == "outage":
+                    raise ConnectionError
+                seen.append(record.msg)
+                if cause == "emit" and "3" in seen:
+                    os._exit(0)
+        if cause == "flush":
+            Crashes.flush = lambda self: "3" in seen and os._exit(0)
+        logging.raiseExceptions = False
+        listener._pause = lambda failures: os._exit(0)
+        QueueListener(sys.argv[1], Crashes()).start()
+        signal.pause()
+        """
+    q, handler = open_queue(), Destination()
+    put(q, "1234")
+    for _ in range(crashes):
+        run_python(script, q.path, cause)
+    run(q, "5", handler)
+    assert handler.messages == list(written)
+    assert [decode(x.body).msg for x in q.dead] == ([] if "3" in written else ["3"])
+
+
+@pytest.mark.parametrize("period", [3, 4, 5])
+def test_a_rate_limit_during_stop_causes_no_dead_letter(open_queue: OpenQueue, period: int) -> None:
+    def emit(record: logging.LogRecord) -> None:
+        listener._stopping.wait()
+        if next(calls) % period:
+            raise RuntimeError(429)
+
+    q, handler, calls = open_queue(), logging.Handler(), itertools.count()
+    handler.emit = emit
+    put(q, "12345")
+    with (listener := QueueListener(q, handler)):
+        pass
+    assert len(q.dead) == 0

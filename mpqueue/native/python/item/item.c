@@ -515,6 +515,16 @@ static PyObject *item_count_attempt(PyObject *object, PyObject *Py_UNUSED(ignore
     return none_or_raise(self->role->state, status, &error);
 }
 
+static PyObject *item_refund_attempt(PyObject *object, PyObject *Py_UNUSED(ignored))
+{
+    struct item_object *self = (struct item_object *)object;
+    struct mpq_error error;
+    mpq_status status = role_check(self->role, &error);
+    if (status == MPQ_OK)
+        status = mpq_redrive_skip(self->role->consumer, self->seq, self->token, &error);
+    return none_or_raise(self->role->state, status, &error);
+}
+
 static PyMethodDef item_methods[] = {
     {"ack", FAST(item_method_ack),
      "ack($self, /, durable=False)\n"
@@ -611,6 +621,9 @@ static PyMethodDef item_methods[] = {
     {"_count_attempt", item_count_attempt, METH_NOARGS,
      "_count_attempt($self, /)\n--\n\n"
      "Count this delivery as an attempt; see Consumer._supervise()."},
+    {"_refund_attempt", item_refund_attempt, METH_NOARGS,
+     "_refund_attempt($self, /)\n--\n\n"
+     "Undo _count_attempt(). The item stays in flight."},
     {"__enter__", item_enter, METH_NOARGS, NULL},
     {"__exit__", item_exit, METH_VARARGS, NULL},
     {"__reduce__", item_reduce, METH_NOARGS, NULL},
