@@ -337,8 +337,6 @@ class Scheduler(Supervisor):
             if worker.lingering and not worker.has_subprocesses():
                 self._remove(worker)
             elif kill or time.monotonic() >= worker.quit_by:
-                if worker.exit_failure is not None:  # The worker itself has finished its output.
-                    worker.lingering = worker.has_subprocesses()
                 self._remove(worker, _SLOW_SUBPROCESSES if worker.lingering else _SLOW_EXIT)
 
     def _start_failed(self, code: int, cause: str) -> None:
@@ -380,10 +378,15 @@ def _lost_output(worker: Worker, code: int, cause: str, killed: str) -> str:
     `code` is the worker's exit status, and `cause` is that status in words. `killed` is an
     explanation if the worker or its subprocesses were killed for exiting too slowly, or else "".
     """
-    if worker.exit_failure is not None:
-        return "; ".join(filter(None, (worker.exit_failure, killed * worker.lingering)))
+    reported = worker.exit_failure is not None
     if worker.quitting:
-        return killed or (f"it died while it was exiting ({cause})" if code else "")
+        # C libraries write their output after the worker's last report, so a signal can still lose
+        # it. A positive status is ignored then, because reap() returns one if the status is lost.
+        died = code < 0 if reported else code != 0
+        ending = killed or (f"it died while it was exiting ({cause})" if died else "")
+        return "; ".join(filter(None, (worker.exit_failure, ending)))
+    if reported:
+        return worker.exit_failure or ""
     if worker.compressed_file:
         return (
             f"it ended ({cause}) without closing {worker.compressed_file}, so that file may be "

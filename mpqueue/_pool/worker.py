@@ -88,7 +88,7 @@ class Worker(Child):
         self.compressed_file = ""
         """The path of a compressed file that a successful job left open, or ""."""
         self.lingering = False
-        """Whether the worker has finished, but its subprocesses are still running."""
+        """Whether the process has quit, but its subprocesses are still running."""
         self.quit_by = math.inf
         """The monotonic time at which to kill a process that has been told to quit."""
         self.tasks_left = tasks
@@ -176,17 +176,15 @@ class Worker(Child):
         return self._exited
 
     def has_subprocesses(self) -> bool:
-        """Return whether the worker's process group has a process other than the worker."""
-        if self.has_exited():
-            self._process.join()
+        """Return whether any process is left in the group of a worker that has exited."""
+        self._process.join()
         try:
             os.killpg(self.pid, 0)
         except OSError:
             return False
         # Ignore zombies. They remain in the process group until they are reaped, and process 1 of a
         # container may never reap them.
-        others = (each for each in linux.processes() if each.pid != self.pid)
-        return any(each.group == self.pid and each.state != "Z" for each in others)
+        return any(each.group == self.pid and each.state != "Z" for each in linux.processes())
 
     def reap(self) -> int:
         """Kill whatever is left of the process group, and return the exit status."""

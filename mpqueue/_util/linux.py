@@ -28,7 +28,6 @@ POLL_PEER_CLOSED = select.POLLRDHUP
 class Process(NamedTuple):
     """Some fields of /proc/PID/stat. See proc_pid_stat(5)."""
 
-    pid: int
     state: str
     """A letter such as "R" for running, "T" for stopped or "Z" for a zombie."""
     group: int
@@ -40,7 +39,7 @@ def process(pid: int) -> Process | None:
     """Return the status of a process, or None if it cannot be read."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-        return Process(pid, fields[0].decode(), int(fields[2]), int(fields[19]))
+        return Process(fields[0].decode(), int(fields[2]), int(fields[19]))
     except (OSError, IndexError):
         return None
 

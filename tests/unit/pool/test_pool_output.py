@@ -12,6 +12,7 @@ import multiprocessing
 import os
 import resource
 import shelve
+import signal
 import sqlite3
 import subprocess
 import sys
@@ -170,6 +171,21 @@ def test_an_unclean_exit_is_not_a_success(
     summary = work(open_queue(), handler, grace=grace)
     assert (summary.done, summary.unclean_exits, summary.exit_code) == (1, 1, 74)
     assert message in caplog.text
+
+
+@FORK
+@pytest.mark.parametrize(("number", "grace"), [(signal.SIGKILL, None), (signal.SIGSTOP, 0.5)])
+def test_a_worker_that_dies_or_hangs_after_its_last_report_is_unclean(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, number: int, grace: float | None
+) -> None:
+    """C libraries write their buffered output at this stage of the exit."""
+
+    def handle(_: bytes) -> None:
+        os._exit = lambda code: signal.raise_signal(number)
+
+    monkeypatch.setattr("mpqueue._pool.scheduler.QUIT_SECONDS", 0)
+    summary = work(open_queue(), handle, grace=grace)
+    assert (summary.done, summary.unclean_exits, summary.exit_code) == (1, 1, 74)
 
 
 @FORK
