@@ -537,6 +537,9 @@ def _staging_directory(target: Path) -> Iterator[Path]:
     path = target.with_name(target.name + STAGING_SUFFIX)
     try:
         path.mkdir(0o700)
+    except FileNotFoundError:
+        text = "the parent directory of the backup does not exist; create it first"
+        raise FileNotFoundError(errno.ENOENT, text, str(path.parent)) from None
     except FileExistsError:
         if not _is_leftover(path):
             text = (

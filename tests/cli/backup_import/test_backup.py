@@ -449,6 +449,12 @@ def test_destination_must_be_new_or_empty(
         assert main(["backup", str(tmp_path / "none"), str(tmp_path / "copy")]) == 7
 
 
+def test_a_missing_parent_of_the_destination_is_named(spool: Path, tmp_path: Path) -> None:
+    with mpqueue.Queue(spool), pytest.raises(FileNotFoundError, match="create it") as caught:
+        mpqueue.backup(spool, tmp_path / "backups" / "monday")
+    assert caught.value.filename == str(tmp_path / "backups")
+
+
 def test_existing_queue_is_not_mistaken_for_a_partial_backup(spool: Path, tmp_path: Path) -> None:
     with mpqueue.Queue(spool, **SMALL) as queue:
         queue.put(b"stays")
