@@ -204,9 +204,9 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                             self._return(seq)
                     raise
                 if item is not None:
-                    if seqs is not None and seq >= unread:
+                    if seqs is not None:
                         with self._lock:
-                            self._returned.note_unread_delivery()
+                            self._returned.note_pass_delivery(seq, was_unread=seq >= unread)
                     return item
 
     def _ends_batch(self, previous: StoreItem[T], seq: int) -> bool:
@@ -283,7 +283,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         if count >= 2 and self._inherited_turn:
             turn = self._inherited_turn
         elif count >= 2:
-            queue._retry_turn = max(queue._retry_turn, turn)
+            self._returned.shared_turn = max(self._returned.shared_turn, turn)
         self._returned.rank_inherited(seq, count, due_ns)
         self._returned.let_others_go_first(min(turn, queue._written))
         self._return(seq)
@@ -397,11 +397,16 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                 self._sole_seq = item.seq
             self._set_attributed(item.seq, self._sole_seq == item.seq)
         self._unstored.difference_update(seqs)
-        ops = attempts.writes(queue, seqs)
-        if queue._retry_turn and any(item.attempts > 2 for item in items):
-            queue._retry_turn = 0  # The repeated failures have had their turn.
-            ops.append((entries.RETRY_TURN, None))
-        return ops
+        if any(item.attempts > 2 for item in items):
+            self._returned.shared_turn = 0  # The repeated failures have had their turn.
+        return attempts.writes(queue, seqs) + self._turn_writes()
+
+    def _turn_writes(self) -> list[Op]:
+        """Return the store operations that save `shared_turn`. The caller holds the lock."""
+        if (turn := self._returned.shared_turn) == self.queue._retry_turn:
+            return []
+        self.queue._retry_turn = turn
+        return [(entries.RETRY_TURN, turn.to_bytes(8) if turn else None)]
 
     @defer_signals()
     def next_delay(self) -> float | None:
@@ -700,9 +705,10 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                 # the consumer, record nothing, so that the next consumer treats it like a crash.
                 elif error is None:
                     self._fail(seq, cause_known=False)
-            ops = attempts.writes(queue, self._unstored)
-            if queue._retry_turn and not self._inherited_turn:
-                ops.append((entries.RETRY_TURN, queue._retry_turn.to_bytes(8)))
+                else:
+                    self._returned.note_failure(seq)
+            self._returned.end_pass()
+            ops = attempts.writes(queue, self._unstored) + self._turn_writes()
             self._closing = True
         # Ignore errors in this commit. At worst, an item is charged one attempt too many or is
         # retried without its delay.

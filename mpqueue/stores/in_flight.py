@@ -387,6 +387,7 @@ class InFlight(Generic[T]):
         of all repeated failures. To make this item wait for them, call `_rank_retry()` too.
         """
         queue, count = self.queue, self._in_flight[seq].attempts
+        self._returned.note_failure(seq)
         if count and (cause_known or not attempts.exhausted(queue, count)):
             self._set_attributed(seq, True)
         elif count and seq in queue._unattributed:

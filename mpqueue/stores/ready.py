@@ -23,7 +23,7 @@ I3  Repeated failures do not starve each other. Retries are delivered in the ord
     which those with fewer attempts go first. Each consumer chooses at random which group is first.
 I4  A pass (one call of drain()) delivers repeated failures last. If passes end early, the repeated
     failures become overdue once OTHERS_PER_FAILURE items have overtaken them. The next pass then
-    delivers them before any unread item.
+    delivers them before any unread item. A pass that ends with a failure restarts the count.
 
 Two more kinds of items let others go first: those that the application keeps releasing, and
 "deferred" items, which may have crashed the consumer and await their retry (see isolation.py).
@@ -71,6 +71,10 @@ class ReadyItems:
         # failures are overdue and go first. If this is 0, they go last (I4).
         self._pass_turn = 0
         self._next_pass_turn = inherited_turn
+        self.shared_turn = inherited_turn
+        """The seq at which the next consumer stops letting unread items go first (I1), or 0."""
+        self._pass_seq = 0  # The item that a pass delivered most recently.
+        self._pass_failed = False  # That item has failed since.
         # Unread items below this sequence number go before items that have failed repeatedly (I1).
         self._others_end = 0
         self._undelayed_first = os.urandom(1)[0] < 128  # The application may have seeded `random`.
@@ -178,14 +182,26 @@ class ReadyItems:
 
     def begin_pass(self, read_seq: int) -> None:
         """Prepare for a call of drain(). `read_seq` is the lowest unread sequence number."""
+        self.end_pass()
         self._pass_end = self._next_retry_rank
         self._pass_turn = self._next_pass_turn
         if not self._next_pass_turn and self._find((1, 0)) < len(self._sorted):
             self._next_pass_turn = read_seq + OTHERS_PER_FAILURE
 
-    def note_unread_delivery(self) -> None:
-        """Record that an unread item was delivered. Retries now wait for the end of the pass."""
-        self._pass_turn = 0
+    def end_pass(self) -> None:
+        """Restart the wait of the repeated failures if the latest pass ended with a failure."""
+        if self._pass_failed:
+            self._next_pass_turn = self.shared_turn = 0
+
+    def note_pass_delivery(self, seq: int, was_unread: bool) -> None:
+        """Record a delivery by a pass. After an unread item, retries wait until the pass ends."""
+        self._pass_seq, self._pass_failed = seq, False
+        if was_unread:
+            self._pass_turn = 0
+
+    def note_failure(self, seq: int) -> None:
+        """Record that an item has failed, which may end the current pass."""
+        self._pass_failed |= seq == self._pass_seq
 
     def pop_in_pass(self, read: Callable[[int], int | None], seqs: range) -> int | None:
         """Remove and return the next sequence number that drain() should deliver, or None.
@@ -199,7 +215,7 @@ class ReadyItems:
             return self._take(index)
         if (seq := read(min(self._pass_turn or seqs.stop, seqs.stop))) is not None:
             return seq
-        self._next_pass_turn = 0
+        self._next_pass_turn = self.shared_turn = 0
         index = self._find((1, 0))
         if index < len(self._sorted) and self._sorted[index][0] < self._pass_end:
             return self._take(index)

@@ -44,7 +44,7 @@
  * I7. A pass (one call of drain()) delivers the items that were moved back last, so that a program
  *     that stops at its first error still finishes the others. If passes end early, those items
  *     become overdue once OTHERS_PER_FAILURE items have overtaken them. The next pass then delivers
- *     them before any unread item. */
+ *     them before any unread item. A pass that ends with a failure restarts the count. */
 #include "ack/fairness.h"
 
 #include "base/checksum.h"
@@ -100,10 +100,30 @@ void mpq_fairness_open(struct mpq_consumer *consumer)
     consumer->fairness.undelayed_first = mpq_xxh64_24(state, 0) & 1;
 }
 
+void mpq_fairness_restart_wait(struct mpq_consumer *consumer)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    consumer->fairness.next_pass_turn_seq = 0;
+    mpq_store(consumer->queue->control->retry_turn_seq, 0);
+}
+
+void mpq_fairness_close(struct mpq_consumer *consumer)
+{
+    const uint64_t seq = consumer->fairness.pass_seq;
+    if (seq == 0)
+        return;
+    const struct mpq_entry *last = mpq_entry_of(consumer, seq);
+    if (consumer->fairness.pass_failed ||
+        (last->seq == seq && last->state == MPQ_ENTRY_IN_FLIGHT && !last->uncounted))
+        mpq_fairness_restart_wait(consumer);
+}
+
 void mpq_fairness_begin_pass(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_fairness *fairness = &consumer->fairness;
+    if (fairness->pass_failed)
+        mpq_fairness_restart_wait(consumer);
     fairness->pass_end = MPQ_RANK_RETRY | fairness->retries;
     fairness->pass_turn_seq = fairness->next_pass_turn_seq;
     if (fairness->next_pass_turn_seq == 0 && mpq_ready_from(consumer, MPQ_RANK_INHERITED) != NULL)
@@ -194,6 +214,7 @@ void mpq_fairness_note_return(struct mpq_consumer *consumer, struct mpq_entry *e
                               bool delayed)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    consumer->fairness.pass_failed |= failed && entry->seq == consumer->fairness.pass_seq;
     const bool repeated = failed ? entry->attempts >= 2 : delayed && postpone(consumer, entry);
     if (MPQ_UNLIKELY(repeated) && may_reorder(consumer))
         let_others_go_first(consumer, consumer->read_seq + OTHERS_PER_FAILURE);

@@ -26,6 +26,13 @@ void mpq_fairness_open(struct mpq_consumer *consumer);
 /* Called when a drain() begins (see I7 in fairness.c). */
 void mpq_fairness_begin_pass(struct mpq_consumer *consumer);
 
+/* Discards the count of items that have overtaken the waiting retries, so that neither the next
+ * pass nor the next consumer finds those retries overdue. */
+void mpq_fairness_restart_wait(struct mpq_consumer *consumer);
+
+/* Called when a consumer closes. */
+void mpq_fairness_close(struct mpq_consumer *consumer);
+
 /* Called for each redelivery. The retry of a repeated failure ends its wait for other items. */
 static inline void mpq_fairness_note_redelivery(struct mpq_consumer *consumer, uint32_t attempt)
 {

@@ -94,6 +94,8 @@ struct mpq_fairness { /* see fairness.c */
      * are overdue and go first. If this is 0, they go last. */
     uint64_t pass_turn_seq;
     uint64_t next_pass_turn_seq; /* the value of pass_turn_seq for the next drain() */
+    uint64_t pass_seq; /* the item that drain() delivered most recently, or 0 */
+    bool pass_failed; /* The item `pass_seq` has failed since that delivery. */
     /* The latest batch has an item that has failed at least MPQ_SEPARATE_ATTEMPTS times. */
     bool batch_has_retry;
 };

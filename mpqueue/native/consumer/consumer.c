@@ -19,6 +19,7 @@
 #include "ack/attempts.h"
 #include "ack/cursor.h"
 #include "ack/failure_history.h"
+#include "ack/fairness.h"
 #include "ack/inflight.h"
 #include "ack/reclaim.h"
 #include "ack/corruption.h"
@@ -187,6 +188,7 @@ static mpq_status commit_on_close(struct mpq_consumer *consumer)
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, NULL);
     mpq_attempts_attribute_on_close(consumer);
+    mpq_fairness_close(consumer);
     mpq_commit_held_loss(consumer);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;

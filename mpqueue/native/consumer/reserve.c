@@ -97,7 +97,7 @@ static struct mpq_entry *first_retry_in_pass(struct mpq_consumer *consumer)
     do
         entry = mpq_ready_from(consumer, MPQ_RANK_INHERITED);
     while (entry != NULL && mpq_separate(consumer, entry));
-    consumer->fairness.next_pass_turn_seq = 0;
+    mpq_fairness_restart_wait(consumer);
     if (entry == NULL || mpq_heap_rank(&consumer->ready, entry) >= consumer->fairness.pass_end)
         return NULL;
     return entry;
@@ -358,6 +358,10 @@ static mpq_status reserve_guarded(struct mpq_consumer *consumer, struct mpq_rang
             buffer != NULL && buffer->needed_bytes != 0 && buffer->needed_bytes <= buffer->max_bytes
                 ? MPQ_TOO_LARGE
                 : reserve_one(consumer, range, 1, false, item, UINT64_MAX, buffer, error);
+    if (status == MPQ_OK && MPQ_UNLIKELY(range != NULL)) {
+        consumer->fairness.pass_seq = item->seq;
+        consumer->fairness.pass_failed = false;
+    }
     if (status == MPQ_EMPTY && range != NULL) {
         range->incomplete = is_incomplete(consumer, range);
         range->isolating = consumer->isolation.blocking

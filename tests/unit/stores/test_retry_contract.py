@@ -10,8 +10,6 @@ from mpqueue._core import iteration
 from test_contract import Open, crash_with, put
 from test_contract import open_one as open_one
 
-pytestmark = pytest.mark.extended
-
 
 def test_drain_includes_items_that_need_no_backoff_after_repeated_crashes(open_one: Open) -> None:
     put(open_one(backoff=(0, 0, 0, 60)), 2)
@@ -192,6 +190,7 @@ def test_a_postponed_item_does_not_starve_short_lived_consumers(open_one: Open) 
 @pytest.mark.parametrize(
     ("how", "expected"), [("postponed", [2, 1, 3]), ("failed twice", [2, 3, 1])]
 )
+@pytest.mark.extended
 def test_only_a_postponed_item_goes_before_items_that_were_put_after_its_due_time(
     open_one: Open, how: str, expected: list[int]
 ) -> None:
@@ -221,6 +220,7 @@ def test_a_delayed_put_keeps_its_place_after_a_release_and_a_restart(open_one: O
         assert [item.seq for item in consumer.peek_many(2)] == [1, 2]
 
 
+@pytest.mark.extended
 def test_short_lived_consumers_retry_a_repeated_failure_once_per_1000_items(open_one: Open) -> None:
     put(open_one(), 3000)
     acked, acked_before_attempt = 0, []
@@ -243,6 +243,7 @@ def fail_twice(q: Any) -> None:
 
 @pytest.mark.each_value
 @pytest.mark.parametrize("restart", [True, False])
+@pytest.mark.extended
 def test_passes_that_end_early_reach_a_repeated_failure(open_one: Open, restart: bool) -> None:
     fail_twice(q := open_one())
     put(q, 2000)
@@ -277,6 +278,7 @@ def test_a_pass_delivers_an_overdue_retry_first_and_only_once(open_one: Open, ho
 
 @pytest.mark.each_value
 @pytest.mark.parametrize("restart", [True, False])
+@pytest.mark.extended
 def test_complete_passes_deliver_a_repeated_failure_last(open_one: Open, restart: bool) -> None:
     """Otherwise, a program that ends at its first error would never finish a large backlog."""
     fail_twice(q := open_one())
@@ -291,3 +293,38 @@ def test_complete_passes_deliver_a_repeated_failure_last(open_one: Open, restart
         consumer.ack_many(others)
         last.nack(0)
     consumer.close()
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("how", ["nack", "nack and close", "close"])
+@pytest.mark.extended
+def test_a_pass_that_ends_with_a_failure_makes_no_retry_overdue(open_one: Open, how: str) -> None:
+    fail_twice(q := open_one())
+    put(q, 1003)
+    consumer = q.consumer()
+    *others, last = itertools.islice(consumer.drain(), 1002)
+    consumer.ack_many(others)
+    assert last.body == b"1001"
+    if "nack" in how:
+        last.nack(0)
+    if "close" in how:
+        consumer.close()
+        consumer = open_one().consumer()
+    with consumer:
+        items = list(consumer.drain())
+        assert [item.body for item in items] == [b"1001", b"1002", b"retry"]
+
+
+@pytest.mark.extended
+def test_a_discarded_retry_does_not_make_later_ones_overdue(open_one: Open) -> None:
+    fail_twice(open_one())
+    with open_one().consumer() as consumer:
+        consumer.skip()
+    put(q := open_one(), 1100)
+    with q.consumer() as consumer:
+        consumer.ack_many(list(consumer.drain()))
+        q.put_many([b"postponed", b"new"])
+        consumer.reserve().release(1e-6)
+    wait_until_due(q := open_one())
+    with q.consumer() as consumer, next(consumer.drain()) as item:
+        assert item.body == b"new"
