@@ -17,8 +17,6 @@ from instruments import exhaustive
 from mpqueue.cli.support import pipe_format
 from test_cli_pipeline import MPQUEUE, pipe_into
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.fixture(autouse=True)
 def _in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -59,6 +57,7 @@ def test_a_different_format_must_be_declared(line: str) -> None:
 @pytest.mark.parametrize(
     "job", ["exec a -- cat", "exec a --batch 9 -- cat", *exhaustive("work a jobs:run -j1")]
 )
+@pytest.mark.extended
 def test_only_the_job_with_rejected_output_is_dead_lettered(job: str) -> None:
     Path("jobs.py").write_text("def run(value): print(value.decode())")
     fill(b"1", b"x", b"3")
@@ -152,6 +151,7 @@ def test_an_empty_move_does_not_choose_the_codec() -> None:
 
 
 @pytest.mark.parametrize("command", ["peek a", "dead show a --all"])
+@pytest.mark.extended
 def test_decrypted_output_is_stored_only_on_request(command: str) -> None:
     pytest.importorskip("cryptography")
     Path("key").touch(0o600)
@@ -206,6 +206,7 @@ def test_a_background_process_keeps_its_stderr() -> None:
 
 @pytest.mark.parametrize("writer", ["get a -n all --jsonl", "exec a --jsonl -- cat"])
 @pytest.mark.parametrize("codec", ["bytes", "json"])
+@pytest.mark.extended
 def test_moving_an_item_does_not_use_up_an_attempt(writer: str, codec: str) -> None:
     fill(b"1", b"2", codec=codec, raw=True)
     with mpqueue.Queue("a") as queue, queue.consumer() as consumer:

@@ -26,8 +26,6 @@ from mpqueue.cli import main
 from mpqueue.forward import Forwarder, Record, SinkRefused, SinkUnavailable, Source, open_sink
 from mpqueue.forward.reconcile import Reconciler
 
-pytestmark = pytest.mark.extended
-
 __all__ = ["forward_once"]  # a fixture
 
 
@@ -149,6 +147,7 @@ def test_unreachable_postgres_is_reported(q: mpqueue.Queue, forward_once: Forwar
     assert "secret" not in text
 
 
+@pytest.mark.extended
 def test_missing_postgres_tables_user_or_database_are_reported(
     postgres: Postgres, q: mpqueue.Queue, forward_once: ForwardOnce
 ) -> None:
@@ -332,6 +331,7 @@ def test_two_forwarders_can_create_the_postgres_tables_at_once(
     ],
     ids=["index", "deferred", "too large", "trigger", "own code", "assert"],
 )
+@pytest.mark.extended
 def test_row_rejected_by_a_constraint_or_trigger_is_dead_lettered(
     schema: Schema, forward_once: ForwardOnce, rule: str
 ) -> None:
@@ -381,6 +381,7 @@ def test_recreating_the_message_table_causes_a_resend_for_every_queue(
 @pytest.mark.each_value
 @pytest.mark.parametrize(("choice", "resent"), [("resend", 2), ("skip", 0)])
 @pytest.mark.parametrize("flags", [[], ["--allow-weak"]], ids=["default", "weak"])
+@pytest.mark.extended
 def test_a_replaced_message_table_requires_a_choice(
     schema: Schema, forward_once: ForwardOnce, flags: list[str], choice: str, resent: int
 ) -> None:
@@ -524,6 +525,7 @@ def test_another_schema_is_a_new_address(schema: Schema, forward_once: ForwardOn
         ("DROP TABLE mpq_message", "--create"),
     ],
 )
+@pytest.mark.extended
 def test_tables_are_checked_on_every_connection(
     schema: Schema, forward_once: ForwardOnce, change: str, why: str
 ) -> None:
@@ -559,6 +561,7 @@ RENAMED = "ALTER TABLE mpq_message RENAME TO part; "
     ],
     ids=["view", "child", "rule", "trigger on a partition", "access method"],
 )
+@pytest.mark.extended
 def test_check_accepts_only_tables_that_are_known_to_be_safe(
     schema: Schema, capfd: pytest.CaptureFixture[str], change: str, why: str
 ) -> None:
@@ -677,6 +680,7 @@ def test_a_table_that_was_seen_drained_does_not_vouch_for_its_replacement(
     assert "may have been replaced" in forward_once(url, code=7)
 
 
+@pytest.mark.extended
 def test_a_table_with_the_same_oid_in_another_cluster_requires_a_choice(
     schema: Schema, forward_once: ForwardOnce
 ) -> None:
@@ -707,6 +711,7 @@ def test_routine_changes_do_not_make_a_table_look_replaced(
 
 @pytest.mark.parametrize("connected", [False, True], ids=["stopped", "connected"])
 @pytest.mark.parametrize("partitioned", [False, True], ids=["plain", "partitioned"])
+@pytest.mark.extended
 def test_a_table_that_was_emptied_in_place_requires_a_choice(
     schema: Schema, forward_once: ForwardOnce, partitioned: bool, connected: bool
 ) -> None:
@@ -729,6 +734,7 @@ def test_a_table_that_was_emptied_in_place_requires_a_choice(
     assert "1 resent, 0 lost" in forward_once(url, "--acked", "resend")
 
 
+@pytest.mark.extended
 def test_a_skip_lasts_if_the_original_of_a_backup_has_sent_more_items(
     schema: Schema, forward_once: ForwardOnce, tmp_path: Path
 ) -> None:

@@ -21,8 +21,6 @@ from databases import Backend, Server
 from instruments import size
 from mpqueue.inbox import DatabaseRolledBack, Inbox
 
-pytestmark = pytest.mark.extended
-
 COUNTERS = "mpqueue_inbox_commit_counters"
 TABLES = ["mpqueue_inbox", COUNTERS]
 EVENTS = [
@@ -74,6 +72,7 @@ def _accept(error: Exception) -> None:
     Path(re.findall(r"deleting (\S+),", str(error))[0]).unlink()
 
 
+@pytest.mark.extended
 def test_random_histories(backend: Backend, open_queue: OpenQueue, seed: int) -> None:
     """Compare the commits that the database has with those that the queue has recorded."""
     rng, q = random.Random(seed), open_queue()
@@ -303,6 +302,7 @@ def test_a_partitioned_inbox_table_gets_a_counter_table_in_its_schema(
 @pytest.mark.each_value
 @pytest.mark.parametrize("first_call", ["Inbox", "once", "prune"])
 @pytest.mark.parametrize("limit", ["SELECT", "INSERT", "UPDATE", "DELETE", "policy"])
+@pytest.mark.extended
 def test_a_role_with_limited_access_works_without_detection(
     postgres: Backend,
     open_queue: OpenQueue,

@@ -31,8 +31,6 @@ from mpqueue import metrics, reader
 from mpqueue._model import layout
 from mpqueue.reader.stats import read_members, read_stats
 
-pytestmark = pytest.mark.extended
-
 Key = tuple[str, tuple[tuple[str, str], ...]]
 
 
@@ -274,6 +272,7 @@ def test_the_histogram_adds_up_while_a_flush_is_being_counted(
     assert found[f"{name}_count", label] == found[f"{name}_bucket", (("le", "+Inf"), *label)]
 
 
+@pytest.mark.extended
 def test_reader_members_match_queue_members(busy: mpqueue.Queue, spool: Path) -> None:
     with reader.inspect(spool) as view:
         assert read_members(view) == busy.members()
@@ -297,6 +296,7 @@ def test_counters_do_not_decrease_after_reopening(open_queue: OpenQueue, spool: 
         before = now
 
 
+@pytest.mark.extended
 def test_scrape_has_no_side_effects(busy: mpqueue.Queue, spool: Path) -> None:
     """A scrape changes no files, does not attach and does not create the semaphore."""
     busy.close()
@@ -497,6 +497,7 @@ def test_families_match_the_documented_stats_fields() -> None:
     assert len({family.help for family in metrics.FAMILIES}) == len(metrics.FAMILIES)
 
 
+@pytest.mark.extended
 def test_collector_matches_render_and_registers_without_reading(
     busy: mpqueue.Queue, spool: Path, tmp_path: Path
 ) -> None:
@@ -534,6 +535,7 @@ def promtool() -> str:
     return found
 
 
+@pytest.mark.extended
 def test_promtool_accepts_the_output(busy: mpqueue.Queue, spool: Path, promtool: str) -> None:
     text = metrics.render([spool, spool / "missing"])
     done = subprocess.run(
