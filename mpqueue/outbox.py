@@ -29,6 +29,7 @@ from mpqueue._model import extension
 from mpqueue._sinks.sql import database as _database
 from mpqueue._sinks.sql import sqlite_triggers
 from mpqueue._sinks.sql.database import Connection, Database, TransactionError, WeakDurability
+from mpqueue._sinks.sql.outbox_checks import HIDDEN, INCOMPLETE
 from mpqueue._sinks.sql.postgres_triggers import ADD_CHANGE, BODY, FORMAT_CHANGE
 from mpqueue._util import log, state_file
 from mpqueue._util.plural import count
@@ -48,31 +49,6 @@ _LOCKED_TIMEOUT_S = 300.0
 _LOCKED_ROWS_MAX = 10_000
 _WATCH_CHECK_S = 10.0
 _MIGRATION_S = 60.0  # How long a running relay waits for watch() after a table is recreated.
-# Queries for the watched tables that lack a trigger. The parameter is the name of the outbox table.
-# The second column is true if no changes are captured, and false if only TRUNCATE is missed.
-_INCOMPLETE = {
-    # Find the watched tables that were dropped and created again. Dropping a table drops its
-    # triggers, but leaves the `_conflicts` helper table that watch() created for it. So look for
-    # helper tables that no trigger uses.
-    "sqlite": "SELECT watched.name, 1 FROM main.sqlite_master AS watched, main.sqlite_master AS "
-    "helper WHERE watched.type = 'table' AND helper.name = ? || '_' || watched.name || "
-    "'_conflicts' COLLATE NOCASE AND NOT EXISTS (SELECT 1 FROM main.sqlite_master WHERE tbl_name "
-    "= watched.name COLLATE NOCASE AND instr(sql, helper.name))",
-    # Find two kinds of tables. The first kind has triggers from watch(), but no TRUNCATE trigger
-    # (the flag 32 in tgtype). Foreign tables are exempt, because watch() gives them none. The
-    # second kind has no triggers from watch(), although its parent has them or it was once watched
-    # itself. watch() lists the watched tables in the SQL comment of the trigger function.
-    "postgres": "WITH watch AS (SELECT pg_proc.oid, obj_description(pg_proc.oid, 'pg_proc') AS "
-    "names FROM pg_proc JOIN pg_class ON pronamespace = relnamespace AND proname = relname || "
-    "'_watch' WHERE pg_class.oid = to_regclass(?)), triggers AS (SELECT tgrelid, "
-    "bit_or(tgtype::int) AS bits FROM pg_trigger JOIN watch ON watch.oid = tgfoid GROUP BY tgrelid"
-    ") SELECT c.oid::regclass::text, bits IS NULL "
-    "FROM watch, pg_class AS c LEFT JOIN triggers ON tgrelid = "
-    "c.oid WHERE relkind IN ('r', 'p', 'f') AND relpersistence != 't' AND CASE WHEN bits IS NOT "
-    "NULL THEN relkind != 'f' AND bits & 32 = 0 ELSE c.oid IN (SELECT inhrelid FROM pg_inherits "
-    "JOIN triggers ON tgrelid = inhparent) OR format('%s.%I', relnamespace::regnamespace, relname) "
-    "= ANY (string_to_array(names, chr(10))) END",
-}
 
 
 def _create(database: Database, table: str) -> str:
@@ -106,18 +82,6 @@ def _refuse_second_table(database: Database, table: str) -> None:
             f"{', '.join(schemas)}; name the table {schemas[0]}.{table} or add its schema to the "
             f"search_path. To create a separate outbox, name it {own}.{table}"
         )
-
-
-# Returns a row if row-level security applies, unless the policies allow reading every row.
-_HIDDEN = """
-    SELECT 1 FROM to_regclass(?) AS outbox WHERE row_security_active(outbox) AND (
-        SELECT bool_or(polpermissive AND allows_all) AND bool_and(polpermissive OR allows_all)
-        FROM pg_policy, LATERAL (SELECT pg_get_expr(polqual, polrelid) = 'true' AS allows_all) AS p
-        WHERE polrelid = outbox AND polcmd IN ('r', '*') AND EXISTS (
-            SELECT FROM unnest(polroles) AS role WHERE role = 0 OR pg_has_role(role, 'USAGE')
-        )
-    ) IS NOT TRUE
-"""
 
 
 class Outbox:
@@ -480,9 +444,10 @@ class Relay:
         self._release = self._acquire_lock(table, time.monotonic() + wait)
         source = ascii((queue.uuid, self._database.address(), self._table)).encode()
         self._put_path = Path(queue.path, f"relay-{_native.xxh64(source):016x}").absolute()
-        # The id and key of each row that was put but not yet deleted.
-        self._put = {(number, key) for number, key in state_file.load(self._put_path)}
-        self._saved: set[tuple[int, str]] | None = None
+        # The id and fingerprint of each row that was put but not yet deleted.
+        self._put = {(number, digest) for number, digest in state_file.load(self._put_path)}
+        self._saved: set[tuple[int, int]] | None = None
+        self._epoch = queue.stats().epoch
 
     def _acquire_lock(self, table: str, deadline: float) -> Callable[[], object]:
         while (release := self._database.try_relay_lock(table)) is None:
@@ -528,15 +493,15 @@ class Relay:
             [limit := self._batch + min(self._locked_rows, _LOCKED_ROWS_MAX)],
         )
         if self._put and len(rows) < limit:  # Forget the rows that another program has deleted.
-            self._put &= {(row[0], _database.text(row[1])) for row in rows}
+            self._put &= {self._identify(*row) for row in rows}
         self._locked_rows = 0
-        done: list[tuple[int, str]] = []
+        done: list[tuple[int, int]] = []
         refused: list[tuple[str, int]] = []
         try:
-            for number, stored, body, headers in rows:
-                key = _database.text(stored)
+            for number, key, body, headers in rows:
+                row = self._identify(number, key, body, headers)
                 try:
-                    self._put_row(number, key, body, headers, timeout)
+                    self._put_row(row, _database.text(key), body, headers, timeout)
                 except (Full, LockTimeout) as error:
                     self._blocked = error
                     if not self._warned_full:
@@ -552,7 +517,7 @@ class Relay:
                     reason = f"{type(error).__name__}: {error}".encode("ascii", "backslashreplace")
                     refused.append((reason.decode(), number))
                 else:
-                    done.append((number, key))
+                    done.append(row)
         except BaseException:
             try:
                 self._finish(done, refused)
@@ -571,7 +536,7 @@ class Relay:
         # This fails on a standby, and for a role without the DELETE privilege.
         with self._database.transaction():
             self._database.run(f"DELETE FROM {self._table} WHERE false")
-        if self._database.read(_HIDDEN, [self._table]):
+        if self._database.read(HIDDEN, [self._table]):
             raise MpqueueError(
                 f"outbox {self._table}: row-level security may hide rows from the relay. Give its "
                 f"role access to all rows with `CREATE POLICY relay ON {self._table} TO <role> "
@@ -582,7 +547,7 @@ class Relay:
         """Warn of missing triggers. Raise if a table has had no triggers for `grace` seconds."""
         now = time.monotonic()
         self._next_check = now + _WATCH_CHECK_S
-        rows = self._database.read(_INCOMPLETE[self._database.kind], [self._name])
+        rows = self._database.read(INCOMPLETE[self._database.kind], [self._name])
         found = {_database.text(name): unwatched for name, unwatched in rows}
         for table in sorted(found.keys() - self._incomplete):
             log.warn(
@@ -600,8 +565,15 @@ class Relay:
                     "that were made since the table was created"
                 )
 
-    def _put_row(self, number: int, key: str, body: Any, headers: Any, timeout: float) -> None:
-        if (number, key) in self._put:
+    def _identify(self, number: int, key: Any, body: Any, headers: Any) -> tuple[int, int]:
+        """Return a row's id, and a fingerprint that a row update or a queue restore changes."""
+        content = _native.xxh64(body) if isinstance(body, bytes | memoryview) else body
+        return number, _native.xxh64(ascii((self._epoch, key, content, headers)).encode())
+
+    def _put_row(
+        self, row: tuple[int, int], key: str, body: Any, headers: Any, timeout: float
+    ) -> None:
+        if row in self._put:
             self.skipped += 1
             return
         stored = json.loads(headers) if headers else {}
@@ -619,11 +591,11 @@ class Relay:
         # This put does not wait for the disk, because _finish() flushes the whole batch.
         ticket = self._queue._claim(data, _with_identity(key, data, stored), timeout)[1]
         self.relayed += 1
-        self._put.add((number, key))
+        self._put.add(row)
         if ticket == 0:  # The put needs no flush, but the next segment file must be preallocated.
             self._queue._await_flush(0)
 
-    def _finish(self, done: list[tuple[int, str]], refused: list[tuple[str, int]]) -> int:
+    def _finish(self, done: list[tuple[int, int]], refused: list[tuple[str, int]]) -> int:
         """Flush the queue, update the table, and save which rows still await deletion."""
         if not (done or refused):
             return 0
@@ -635,7 +607,7 @@ class Relay:
                 state_file.save(self._put_path, list(self._put))
                 self._saved = set(self._put)
 
-    def _update_table(self, done: list[tuple[int, str]], refused: list[tuple[str, int]]) -> int:
+    def _update_table(self, done: list[tuple[int, int]], refused: list[tuple[str, int]]) -> int:
         """Delete the rows in `done` and flag those in `refused`. Return the number changed."""
         ids = {row[0] for row in done} | {row[1] for row in refused}
         with self._database.transaction():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import shutil
 import signal
 import sqlite3
 import threading
@@ -70,7 +71,9 @@ def test_a_relay_reports_a_postgres_lock_with_default_settings(
             relay.run(stall_timeout=0)
         relay.run(until_empty=True, stop=writer.commit)
     assert "waiting for another transaction" in caplog.text
-    assert (len(q), postgres.count("mpqueue_outbox")) == (1, 0)
+    bodies = [item.body for item in q.consumer().drain(ack="on_read")]
+    assert bodies == ([b"1", b""] if lock.startswith("UPDATE") else [b"1"])
+    assert postgres.count("mpqueue_outbox") == 0
     assert own.execute("SHOW lock_timeout").fetchone() == ("0",)
 
 
@@ -477,3 +480,26 @@ def test_an_unlogged_partition_is_refused(postgres: Backend) -> None:
     connection.commit()
     with pytest.raises(MpqueueError, match="UNLOGGED"):
         Outbox(connection, table="split")
+
+
+@pytest.mark.parametrize("change", ["body = x'32'", """headers = '{"a": "b"}'""", "restore"])
+def test_the_next_relay_puts_a_row_that_the_queue_does_not_have(
+    sqlite: Backend, spool: Path, tmp_path: Path, change: str
+) -> None:
+    Outbox(writer := sqlite.connect()).add(b"1")
+    writer.commit()
+    with Queue(spool) as q:
+        q.put(b"earlier")
+    shutil.copytree(spool, tmp_path / "copy")
+    with closing(sqlite3.connect(sqlite.place, timeout=0)) as own:
+        with Queue(spool) as q, Relay(own, q) as relay:
+            writer.execute("BEGIN IMMEDIATE")
+            relay.run(stop=lambda: True)
+        if change == "restore":
+            shutil.copytree(tmp_path / "copy", spool, dirs_exist_ok=True)
+        else:
+            writer.execute(f"UPDATE mpqueue_outbox SET {change}")
+        writer.commit()
+        with Queue(spool) as q, Relay(own, q) as relay:
+            relay.run(until_empty=True)
+            assert len(q) == (2 if change == "restore" else 3)

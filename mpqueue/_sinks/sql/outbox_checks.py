@@ -1,0 +1,38 @@
+"""Catalog queries with which a relay detects that it may miss changes or rows."""
+
+# Queries for the watched tables that lack a trigger. The parameter is the name of the outbox table.
+# The second column is true if no changes are captured, and false if only TRUNCATE is missed.
+INCOMPLETE = {
+    # Find the watched tables that were dropped and created again. Dropping a table drops its
+    # triggers, but leaves the `_conflicts` helper table that watch() created for it. So look for
+    # helper tables that no trigger uses.
+    "sqlite": "SELECT watched.name, 1 FROM main.sqlite_master AS watched, main.sqlite_master AS "
+    "helper WHERE watched.type = 'table' AND helper.name = ? || '_' || watched.name || "
+    "'_conflicts' COLLATE NOCASE AND NOT EXISTS (SELECT 1 FROM main.sqlite_master WHERE tbl_name "
+    "= watched.name COLLATE NOCASE AND instr(sql, helper.name))",
+    # Find two kinds of tables. The first kind has triggers from watch(), but no TRUNCATE trigger
+    # (the flag 32 in tgtype). Foreign tables are exempt, because watch() gives them none. The
+    # second kind has no triggers from watch(), although its parent has them or it was once watched
+    # itself. watch() lists the watched tables in the SQL comment of the trigger function.
+    "postgres": "WITH watch AS (SELECT pg_proc.oid, obj_description(pg_proc.oid, 'pg_proc') AS "
+    "names FROM pg_proc JOIN pg_class ON pronamespace = relnamespace AND proname = relname || "
+    "'_watch' WHERE pg_class.oid = to_regclass(?)), triggers AS (SELECT tgrelid, "
+    "bit_or(tgtype::int) AS bits FROM pg_trigger JOIN watch ON watch.oid = tgfoid GROUP BY tgrelid"
+    ") SELECT c.oid::regclass::text, bits IS NULL "
+    "FROM watch, pg_class AS c LEFT JOIN triggers ON tgrelid = "
+    "c.oid WHERE relkind IN ('r', 'p', 'f') AND relpersistence != 't' AND CASE WHEN bits IS NOT "
+    "NULL THEN relkind != 'f' AND bits & 32 = 0 ELSE c.oid IN (SELECT inhrelid FROM pg_inherits "
+    "JOIN triggers ON tgrelid = inhparent) OR format('%s.%I', relnamespace::regnamespace, relname) "
+    "= ANY (string_to_array(names, chr(10))) END",
+}
+
+# Returns a row if row-level security applies, unless the policies allow reading every row.
+HIDDEN = """
+    SELECT 1 FROM to_regclass(?) AS outbox WHERE row_security_active(outbox) AND (
+        SELECT bool_or(polpermissive AND allows_all) AND bool_and(polpermissive OR allows_all)
+        FROM pg_policy, LATERAL (SELECT pg_get_expr(polqual, polrelid) = 'true' AS allows_all) AS p
+        WHERE polrelid = outbox AND polcmd IN ('r', '*') AND EXISTS (
+            SELECT FROM unnest(polroles) AS role WHERE role = 0 OR pg_has_role(role, 'USAGE')
+        )
+    ) IS NOT TRUE
+"""
