@@ -23,7 +23,6 @@ import random
 import sys
 import threading
 import time
-import traceback
 from itertools import islice
 from queue import Full
 from typing import Any, Self
@@ -53,7 +52,6 @@ _NO_SPACE_RETRY_S = 10.0
 _PROBE_ATTRIBUTE_MAX = 1000  # Longer attributes are emptied in a test message.
 # A test message can use up a rate limit, so the record gets more attempts than the test needed.
 _TEST_ATTEMPTS = 8
-_SPARE_RECORDS = 16  # The number of records that an early test leaves in the backlog.
 _OUTAGE_S = 10.0  # A failure that spans a restart must last this long to count as an outage.
 _DISK_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 # The names of exception classes that suggest an outage. They are matched by name because each
@@ -460,7 +458,7 @@ class QueueListener(logging.handlers.QueueListener):
                     if not exhausted:
                         continue
                     output.finish(output.backlog.popleft(), error)
-                elif not (_resolve(output, error) if exhausted else _resolve_early(output, error)):
+                elif not (exhausted and _resolve(output, error)):
                     if exhausted and not output.reported:
                         self._report_outage(output, error)
                     output.retry_at = time.monotonic() + _pause(output.failures)
@@ -600,53 +598,16 @@ def _resolve(output: Output, error: BaseException) -> bool:
         if files.is_rollover_error(output.errors[0]):
             return False
     output.finish(output.backlog.popleft(), error)
-    output.rejections.append(_signature(error))
     return True
 
 
-def _signature(error: BaseException) -> object:
-    """Return a value that is equal for errors of the same kind.
-
-    The text of an error about invalid data usually quotes the data. For other errors, the text may
-    be all that distinguishes a rejected record from an outage, as with an HTTP status.
-    """
-    if isinstance(error, LookupError | TypeError | ValueError):
-        return type(error)
-    return traceback.format_exception_only(error)
-
-
-def _resolve_early(output: Output, error: BaseException) -> bool:
-    """Like `_resolve()`, but before the backoff, for an error that has already proved permanent.
-
-    A backoff for each of many unwritable records would delay all the others. Without it, the test
-    must rule out a rate limit. A limit that permits bursts lets the record follow the first test
-    message. One that rejects the record many times in a row cannot then accept two test messages.
-    """
-    if (signature := _signature(error)) not in output.rejections:
-        return False
-    output.rejections.remove(signature)  # Any other outcome restores the backoff.
-    for attempts in _TEST_ATTEMPTS, 0, 1:
-        if not _is_available(output, error, early=True):
-            return False
-        for _ in range(attempts):
-            if output.attempt(output.backlog.popleft(), alone=True):
-                return True
-            if _signature(output.errors[0]) != signature:
-                return False
-    output.finish(output.backlog.popleft(), error)
-    output.rejections.append(signature)
-    return True
-
-
-def _is_available(output: Output, error: BaseException, early: bool = False) -> bool:
+def _is_available(output: Output, error: BaseException) -> bool:
     """Return whether a handler that keeps failing on one record can write a different one.
 
     Try a test message with the same attributes. A working handler may reject that message too, for
     example because an attribute caused the failure. Up to two later records are therefore tried as
     well, unless the error indicates a failed connection. If the error indicates a full disk, a full
     queue or a failed rollover, return False without trying, because a shorter message may fit.
-
-    An `early` test takes the later records in order, and leaves some for the test after a backoff.
     """
     if files.is_rollover_error(error):
         return False
@@ -672,9 +633,7 @@ def _is_available(output: Output, error: BaseException, early: bool = False) -> 
         # Do not test with a record of a lower level. The handler's emit() may ignore it, and so
         # appear to succeed during an outage.
         later = [x for x in later if x.delivery.record.levelno >= first.delivery.record.levelno]
-    if early and not any(x.delivery.item is not None for x in later[_SPARE_RECORDS:]):
-        return False
-    for write in later[:2] if early else later[:1] + random.sample(later[1:], len(later) > 1):
+    for write in later[:1] + random.sample(later[1:], len(later) > 1):
         del backlog[index := backlog.index(write)]
         if not output.attempt(write, alone=True):
             backlog.insert(index, backlog.popleft())

@@ -134,8 +134,6 @@ class Output:
         # How often the oldest unwritten record has failed on retry, and when to try it next.
         self.failures, self.retry_at = 0, 0.0
         self.reported = False  # The listener has reported the current outage.
-        # The signatures of recent errors that were caused by a record and not by an outage.
-        self.rejections = deque[object](maxlen=16)
         # The entries of `handler.buffer` that belong to the writes in `unflushed`.
         self._buffered: list[object] = []
         self._filters_first = getattr(handle, "__func__", None) is logging.Handler.handle

@@ -476,22 +476,23 @@ def test_a_periodic_listener_keeps_the_backlog_of_a_handler_that_makes_progress(
     assert limited.messages == working.messages == list("123456")
 
 
-@pytest.mark.parametrize("rejects_test_message", [False, True])
-def test_only_the_first_of_many_unwritable_records_causes_a_backoff(
-    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, rejects_test_message: bool
+def test_a_limit_on_bytes_gets_a_backoff_after_an_unwritable_record(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def emit(record: logging.LogRecord) -> None:
-        if rejects_test_message or len(record.msg) == 1:
-            numbers.append(int(record.msg))
+        if record.msg == "x" or (len(record.msg) > 1000 and not pauses):
+            raise RuntimeError
 
-    q, handler, numbers, pauses = open_queue(), logging.Handler(), [], []
-    monkeypatch.setattr(module, "_pause", lambda failures: pauses.append(len(numbers)) or 0)
-    monkeypatch.setattr(module, "BATCH_S", 3600)
+    q, handler, pauses = open_queue(), logging.Handler(), []
+    monkeypatch.setattr(module, "_pause", lambda failures: pauses.append(failures) or 0)
     handler.emit = emit
-    put(q, "w1x234y567z89" + "0" * 20)
+    put(q, "x")
     with QueueListener(q, handler):
         assert q.join(30)
-    assert (numbers, len(q.dead), set(pauses)) == ([*range(1, 10), *[0] * 20], 4, {0})
+        pauses.clear()  # The next backoff ends the rate limit.
+        put(q, ["long" * 500])
+        assert q.join(30)
+    assert len(q.dead) == 1
 
 
 def test_an_unwritable_record_near_the_end_of_the_backlog_is_dead_lettered(
