@@ -17,6 +17,7 @@ import errno
 import inspect
 import logging
 import logging.handlers
+import math
 import os
 import pathlib
 import random
@@ -162,8 +163,9 @@ class QueueListener(logging.handlers.QueueListener):
         # listener first stopped at that record, and the queue's `items_dropped` at that time.
         self._outages: dict[tuple[int, float], list[Any]] = {}
         self._counted: list[mpqueue.Item] = []  # The records dispatched since the last commit.
-        # A single crash can involve a whole batch, so it does not identify a record.
-        self._max_crashes = max(2, queue.options.max_attempts or self._max_attempts)
+        # Earlier crashes may have involved a whole batch, so a record gets one more attempt alone.
+        # There is no default limit, because the process may have been killed for another reason.
+        self._max_crashes = (queue.options.max_attempts or math.inf) + 1
         self._reported_backlog = False
         self._overflowing: list[Output] = []  # The failed handlers that blocked a working one.
         # A baseline for `items_dropped`. A higher count shows that producers are dropping records.
@@ -221,7 +223,9 @@ class QueueListener(logging.handlers.QueueListener):
         """
         with contextlib.closing(self._watch), self._consumer:
             self._consumer._supervise(0)
-            self._consumer._keep_order()
+            # Without a limit, newer records must be able to overtake one that causes crashes.
+            if self._max_crashes < math.inf:
+                self._consumer._keep_order()
             self._load_progress()
             listeners[threading.get_ident()] = self._watch
             try:

@@ -533,11 +533,23 @@ def test_a_rate_limit_that_resembles_an_unwritable_record_causes_no_dead_letter(
 
 
 @pytest.mark.parametrize(
-    ("cause", "crashes", "written"),
-    [("emit", 2, "345"), ("emit", 5, "45"), ("flush", 5, "45"), ("outage", 7, "12345")],
+    ("cause", "limit", "crashes", "written"),
+    [
+        ("emit", 4, 2, "345"),
+        ("emit", 4, 5, "45"),
+        ("flush", 4, 5, "45"),
+        ("emit", None, 5, "53"),
+        ("outage", 4, 7, "12345"),
+        ("outage", None, 7, "12345"),
+    ],
 )
-def test_records_keep_their_order_after_crashes(
-    open_queue: OpenQueue, run_python: RunPython, cause: str, crashes: int, written: str
+def test_crashes_affect_only_the_record_that_was_being_written(
+    open_queue: OpenQueue,
+    run_python: RunPython,
+    cause: str,
+    limit: int | None,
+    crashes: int,
+    written: str,
 ) -> None:
     script = """
         import logging, os, signal, sys
@@ -557,7 +569,7 @@ def test_records_keep_their_order_after_crashes(
         QueueListener(sys.argv[1], Crashes()).start()
         signal.pause()
         """
-    q, handler = open_queue(), Destination()
+    q, handler = open_queue(max_attempts=limit), Destination()
     put(q, "1234")
     for _ in range(crashes):
         run_python(script, q.path, cause)
@@ -579,3 +591,20 @@ def test_a_rate_limit_during_stop_causes_no_dead_letter(open_queue: OpenQueue, p
     with (listener := QueueListener(q, handler)):
         pass
     assert len(q.dead) == 0
+
+
+def test_the_shared_crashes_of_another_consumer_cause_no_dead_letter(
+    open_queue: OpenQueue, run_python: RunPython
+) -> None:
+    script = """
+        import mpqueue, os, sys
+        consumer = mpqueue.Queue(sys.argv[1]).consumer()
+        items = [consumer.reserve(0) for _ in range(3)]
+        os._exit(0)
+        """
+    q, handler = open_queue(max_attempts=2), Destination()
+    put(q, "123")
+    for _ in range(2):
+        run_python(script, q.path)
+    run(q, "", handler)
+    assert handler.messages == list("123")
