@@ -56,14 +56,7 @@ from mpqueue.exceptions import (
     StaleItem,
     UnsettledItem,
 )
-from mpqueue.pipeline import (
-    _CHECK,
-    _RERUN,
-    _is_changed_duplicate,
-    _once_id,
-    _stored_headers,
-    identity,
-)
+from mpqueue.pipeline import _CHECK, _once_id, _stored_headers, identity
 
 __all__ = ["DatabaseRolledBack", "Inbox", "TransactionError", "WeakDurability"]
 
@@ -146,14 +139,9 @@ def _seq_column(item: Item[Any], queue: Queue[Any]) -> int:
     return item.seq
 
 
-def _compare_duplicate(item: Item[Any], queue: Queue[Any], applied: int) -> None:
-    """Flag or report a duplicate with a changed body. `applied` is the original's `seq` column."""
-    if (own := _seq_column(item, queue)) == applied or identity(item) == item.id:
-        return
-    headers = _stored_headers(item)
-    if _RERUN in headers and headers.get(_CHECK, "").startswith(f"{identity(item)}:"):
-        item._outputs = getattr(item, "_outputs", set[str]()) | {_RERUN}
-    elif min(own, applied) >= _HASHED:  # An ordinary retry may differ, for example in a timestamp.
+def _report_changed_body(item: Item[Any], queue: Queue[Any], applied: int) -> None:
+    """Warn if a duplicate has a different body. `applied` is the `seq` in the original's row."""
+    if applied >= _HASHED and _HASHED <= _seq_column(item, queue) != applied:
         log.warn(
             "item %s is skipped as a duplicate, although its body differs from that of the item "
             "that was processed with the once-id %s. If it is new work and not a retry, produce it "
@@ -161,25 +149,6 @@ def _compare_duplicate(item: Item[Any], queue: Queue[Any], applied: int) -> None
             item.id,
             identity(item),
         )
-
-
-def _dead_letter_changed(items: list[Item[Any]]) -> None:
-    """Dead-letter changed duplicates. Applying one could repeat an effect, and an ack loses it."""
-    reason = "a different version of this output was already applied"
-    try:
-        for item in items:
-            if not item.settled:
-                item.dead_letter(reason)
-                log.warn(
-                    "item %s was dead-lettered because %s; to apply both versions, put its value "
-                    "as a new item, and then drop the dead letter",
-                    item.id,
-                    reason,
-                )
-    finally:
-        for item in items:
-            if not item.settled:
-                item.nack()
 
 
 class Inbox:
@@ -220,7 +189,7 @@ class Inbox:
     fresh: int = 0
     """The number of items whose effect this inbox has committed."""
     repeats: int = 0
-    """The number of duplicates that this inbox has skipped."""
+    """The number of duplicates that this inbox has acked without an effect."""
     pruned: int = 0
     """The number of rows that this inbox has removed."""
 
@@ -273,9 +242,6 @@ class Inbox:
         If the block raises, the transaction is rolled back and the item is nacked. Inside
         `with item:` or another inbox's block, the ack is left to that outer block.
 
-        If a pipeline's input was redriven or requeued, and its output differs from the version that
-        was already applied, that output is dead-lettered instead of acked.
-
         Args:
             item: A reserved item.
 
@@ -318,9 +284,7 @@ class Inbox:
             UnsettledItem: The block left a loop over the items early, or left a put unfinished.
                 Nothing was committed.
         """
-        # An earlier inbox in the same `with item:` block may have dead-lettered a duplicate.
-        batch = [item for item in items if not (item.settled and _is_changed_duplicate(item))]
-        queue = self._consumer.queue
+        batch, queue = list(items), self._consumer.queue
         for item in batch:
             if not item.settled and not self._consumer._owns(item):
                 raise ValueError(
@@ -348,7 +312,7 @@ class Inbox:
             with self._transaction(batch, fresh):
                 for item in list(batch):
                     if (first := fresh.get(identity(item))) is not None:
-                        _compare_duplicate(item, queue, _seq_column(first, queue))
+                        _report_changed_body(item, queue, _seq_column(first, queue))
                         continue
                     if self._insert_row(item):
                         fresh[identity(item)] = item
@@ -357,7 +321,7 @@ class Inbox:
                         batch.remove(item)
                         continue
                     else:
-                        _compare_duplicate(item, queue, applied)
+                        _report_changed_body(item, queue, applied)
                     if item._blocks:
                         self._refuse_second_block(item)
                 _require_in_flight(batch)  # A lease may have expired while an insert was blocked.
@@ -399,18 +363,13 @@ class Inbox:
                     stack.push(item)
                 raise
         self.fresh += len(fresh)
-        changed = list(filter(_is_changed_duplicate, batch))
         self.repeats += len(batch) - len(fresh)
         for item in batch:
             item._blocks -= 1
-            if _is_changed_duplicate(item):
-                continue
             if item._blocks:
                 self._enclosed.append(item)
             elif not item._rejected:
                 self._ack(item)
-        # If the transaction of an outer inbox is still open, that inbox moves the item.
-        _dead_letter_changed([item for item in changed if not item._ack_refused])
 
     @contextlib.contextmanager
     def _transaction(self, batch: list[Item[T]], fresh: dict[str, Item[T]]) -> Iterator[None]:

@@ -9,9 +9,6 @@ not mistaken for duplicates.
 A second header, `once-check`, contains a hash of the stored body and the other headers. If an
 application copies both headers to a different item, the hash no longer matches. `once-id` is then
 ignored, so the new item is not mistaken for a duplicate.
-
-The header `once-rerun` identifies an output that descends from a redriven or requeued item. If the
-body of such a duplicate has changed, it may be a correction, so an inbox dead-letters it.
 """
 
 from __future__ import annotations
@@ -37,8 +34,6 @@ ONCE_ID = "once-id"
 """The name of the header whose value is shared by all duplicates of an item."""
 
 _CHECK = "once-check"
-# Besides being a header, this name is in `Item._outputs` if an inbox has found a changed body.
-_RERUN = "once-rerun"
 
 
 def identity(item: Item[Any]) -> str:
@@ -52,10 +47,6 @@ def identity(item: Item[Any]) -> str:
         the header was copied from an item with a different body or different headers.
     """
     return _once_id(item.body, _stored_headers(item)) or item.id
-
-
-def _is_changed_duplicate(item: Item[Any]) -> bool:
-    return _RERUN in getattr(item, "_outputs", ())
 
 
 def _stored_headers(item: Item[Any]) -> dict[str, str]:
@@ -203,9 +194,6 @@ def put(
             "the output after the once() block. Put it on every delivery, even if once() reports "
             "that the item was already processed"
         )
-    moved = not item.id.endswith(f":{item.seq}")
-    if moved or _RERUN in _stored_headers(item):
-        carried = {**carried, _RERUN: "1"}
     headers = _with_identity(key, stored, carried)
     _, ticket = queue._claim(stored, headers, math.inf if timeout is None else timeout)
     if ticket is not None:
@@ -220,12 +208,12 @@ def put(
     if len(versions := _versions(key)) < 2:
         # Detect a requeue by the changed sequence number. An item that was moved back from the
         # dead-letter queue also has a new number, but its attempt count starts again at 1.
-        requeued = item.attempts > 1 and moved
+        requeued = item.attempts > 1 and not item.id.endswith(f":{item.seq}")
         versions.add((_native.xxh64(plain), item.seq if requeued else 0))
         if len(versions) == 2:
             log.warn(
                 "%s: an earlier delivery of item %s already put an output with part=%r, so an "
-                "inbox will discard or dead-letter this one. If this output is new work and not "
+                "inbox will discard this one as its duplicate. If this output is new work and not "
                 "a retry, pass a new part to pipeline.put()",
                 queue.path,
                 item.id,
@@ -269,8 +257,6 @@ def forward(
                 pipeline.forward(item, bills, make_bill(item.value))
     """
     if item.settled:
-        if _is_changed_duplicate(item):  # The original produces the output.
-            return
         if item._lost:  # The lease expired, so leave the put to the item's next delivery.
             item.ack()  # This only logs a warning about the lease.
             return

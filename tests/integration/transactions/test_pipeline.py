@@ -199,82 +199,14 @@ def test_an_inbox_reports_a_duplicate_with_a_different_body(
     a.queue.put(b"order")
     for body in b"error", b"error", b"result":
         pipeline.put(item := _one(a), b.queue, body, part="")
-        item.nack(delay=0)
+        item.dead_letter()
+        a.queue.dead.redrive()
     caplog.clear()  # A restarted producer would not have logged a warning.
     while items := b.reserve_many(batch, timeout=0):
         with Inbox(backend.connect(), b) as inbox, inbox.once_many(items):
             last = items[-1].id
     (warning,) = caplog.messages
     assert f"item {last} is skipped" in warning
-    assert len(b.queue.dead) == 0
-
-
-def _put_versions(source: mpqueue.Consumer, queue: mpqueue.Queue, *bodies: bytes) -> None:
-    source.queue.put(b"order")
-    for body in bodies:
-        pipeline.put(item := _one(source), queue, body, part="")
-        item.dead_letter()
-        source.queue.dead.redrive()
-
-
-@pytest.mark.parametrize("encrypted", [False, True])
-@pytest.mark.parametrize("batch", [1, 3])
-def test_the_changed_output_of_a_redriven_item_is_dead_lettered(
-    pair: Pair, spool: Path, backend: Backend, batch: int, encrypted: bool
-) -> None:
-    def consume() -> None:
-        while items := consumer.reserve_many(batch, timeout=0):
-            with Inbox(backend.connect(), consumer) as inbox, inbox.once_many(items) as fresh:
-                applied.extend([item.value for item in fresh])
-
-    applied: list[bytes] = []
-    _put_versions(pair[0], pair[1].queue, b"error", b"error", b"result")
-    codec = Aes(keys={1: b"k" * 32}) if encrypted else "bytes"
-    with mpqueue.Queue(spool, codec=codec) as q, q.consumer() as consumer:
-        for item in pair[1].drain():
-            pipeline.forward(item, q, item.body, headers={})
-        consume()
-        assert q.dead.redrive() == 1
-        consume()
-        assert applied == [b"error"]
-        q.put(q.dead.value(q.dead.peek()))
-        consume()
-    assert applied == [b"error", b"result"]
-
-
-def test_a_changed_output_does_not_fail_the_other_steps(pair: Pair, sqlite: Backend) -> None:
-    a, b = pair
-    _put_versions(a, b.queue, b"error", b"result")
-    with closing(sqlite3.connect(":memory:")) as other:
-        outer, last = (Inbox(sqlite.connect(), b, table=name) for name in ("one", "two"))
-        inner = Inbox(other, b, allow_weak=True)
-        for item in b.drain():
-            with item:
-                with outer.once(item), inner.once(item):
-                    pass
-                with last.once(item):
-                    pass
-                pipeline.forward(item, a.queue, item.body)
-    assert (outer.fresh, inner.fresh, last.fresh, len(b.queue), len(b.queue.dead)) == (
-        1,
-        1,
-        1,
-        0,
-        1,
-    )
-
-
-def test_a_changed_output_stays_queued_if_it_cannot_be_dead_lettered(
-    pair: Pair, sqlite: Backend
-) -> None:
-    a, b = pair
-    b.queue.put(b"first")
-    _one(b).dead_letter()
-    b.queue.dead.queue.set_options(capacity=1)
-    _put_versions(a, b.queue, b"1", b"2", b"3")
-    with pytest.raises(mpqueue.Full), Inbox(sqlite.connect(), b).once_many(b.reserve_many(3)):
-        pass
-    assert {b.take(30).body for _ in range(2)} == {b"2", b"3"}
 
 
 def test_an_inbox_does_not_report_expected_differences(
@@ -418,3 +350,25 @@ def test_an_identical_output_is_reported_after_a_requeue_but_not_a_redrive(
             item.dead_letter()
             source.queue.dead.redrive()
     assert caplog.text.count("inbox will discard") == requeue
+
+
+@pytest.mark.parametrize("encrypted", [False, True])
+def test_a_corrected_output_is_reported_and_reaches_the_remaining_steps(
+    pair: Pair, spool: Path, sqlite: Backend, caplog: pytest.LogCaptureFixture, encrypted: bool
+) -> None:
+    source, codec = pair[0], Aes(keys={1: b"k" * 32}) if encrypted else "bytes"
+    source.queue.put(b"order")
+    with mpqueue.Queue(spool, codec=codec) as q, q.consumer() as consumer:
+        first, second = (Inbox(sqlite.connect(), consumer, table=name) for name in ("one", "two"))
+        for body in b"error", b"error", b"result":
+            pipeline.put(order := _one(source), q, body, part="")
+            order.dead_letter()
+            source.queue.dead.redrive()
+            with _one(consumer) as item:
+                with first.once(item):
+                    pass
+                if body == b"result":
+                    with second.once(item):
+                        pass
+        assert (first.fresh, second.fresh, len(q.dead)) == (1, 1, 0)
+    assert caplog.text.count("is skipped as a duplicate") == 1
