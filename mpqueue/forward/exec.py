@@ -46,13 +46,30 @@ _FIRST_RUNS = 10
 # The shell receives the command in this environment variable, because the command may contain
 # secrets. Other users can read a process's command line, but not its environment.
 _VARIABLE = b"_MPQUEUE_COMMAND"
-_SCRIPT = b'eval "unset %b; $%b"' % (_VARIABLE, _VARIABLE)
+_SCRIPT = (
+    # Bash prints the text of a command that a signal has killed, unless that signal has a trap.
+    b'[ -z "$BASH_VERSION" ] || trap "exit 1" HUP QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 '
+    b'ALRM TERM XCPU XFSZ SYS; eval "unset %b; $%b"' % (_VARIABLE, _VARIABLE)
+)
 _PIPE = re.compile(r"(?<!\|)\|(?!\|)")
 # Older versions of dash lack pipefail, so Bash is the fallback. Its options make it skip startup
 # files and make `echo` interpret backslashes, as dash does.
 _PIPEFAIL_SHELLS = (
     ("/bin/sh", "-o", "pipefail"),
     ("/bin/bash", "--norc", "-p", "-O", "xpg_echo", "-o", "pipefail"),
+)
+_QUOTED_OR_COMMENT = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^"\\])*"|(?<!\S)#[^\n]*""", re.DOTALL)
+# With pipefail, `! send | grep ERROR` succeeds whenever `send` fails, even if grep finds the error.
+# These patterns match the usual ways to negate a pipeline. Only a pipeline at the end of the
+# command counts, because an earlier one may merely test a precondition.
+_WORDS = r"(?:(?!&&)[^;\n|])*(?=[;\n|]|&&|$)"  # The rest of a simple command.
+_PIPELINE = rf"{_WORDS}(?:\|\s*[^\s|]{_WORDS})+"
+_FAIL = rf"[\s{{]*(?:(?:echo|printf)\b{_WORDS}[;&\s]+)*(?:exit\s+[1-9]\d*|false)"
+_END = rf"(?:[\s;&|}}):]|fi|else|true|(?:exit|echo|rm)\b{_WORDS})*$"
+_NEGATED_PIPELINE = re.compile(
+    rf"(?:^|[;\n({{]|&&)\s*!\s{_PIPELINE}{_END}"  # ! A | B
+    rf"|\b(?:el)?if\s(?!\s*!){_PIPELINE}[;\n]\s*then{_FAIL}{_END}"  # if A | B; then exit 1; fi
+    rf"|(?:^|[;\n]|&&)(?!\s*!){_PIPELINE}&&{_FAIL}{_END}"  # A | B && exit 1; true
 )
 
 
@@ -79,14 +96,17 @@ class Command:
     @functools.cached_property
     def _shell(self) -> tuple[str, ...]:
         """The command line of a shell that reports a failure in any part of a pipeline."""
-        if not _PIPE.search(self._command):
+        redirects = "&>" in _QUOTED_OR_COMMENT.sub("_", self._command)
+        if not (redirects or _PIPE.search(self._command)):
             return ("/bin/sh",)
+        # In dash, `A &>FILE` runs A in the background and always succeeds.
+        script = "false &>/dev/null || echo supported" if redirects else "echo supported"
         for shell in _PIPEFAIL_SHELLS:
-            probe = [*shell, "-c", "echo supported"]
+            probe = [*shell, "-c", script]
             if os.path.exists(shell[0]) and subprocess.run(probe, capture_output=True).stdout:
                 return shell
         raise SinkRefused(
-            "the command contains '|', but /bin/sh cannot report a failure inside a pipeline; "
+            "the command contains '|' or '&>', with which /bin/sh would ignore a failure; "
             "install Bash, or run a script that checks the status of each command"
         )
 
@@ -107,6 +127,7 @@ class Command:
         """Implement `Sink.open`."""
         if not self._runs and self._has_syntax_error():
             raise SinkRefused("the command has a shell syntax error; check its quoting")
+        _refuse_misuse(self._command)
         self._queue = source.uuid
         self._identity = _native.xxh64(os.fsencode(source.uuid + source.name + self.address))
         self._confirmed = source.confirmed
@@ -143,11 +164,8 @@ class Command:
             if code in _CANNOT_RUN:
                 raise SinkRefused(f"the command cannot be run (exit status {code}); check its path")
             if code not in _PERMANENT_FAILURES:
-                cause = (
-                    f"exit status {code}" if code > 0 else _SIGNALS.get(-code, f"signal {-code}")
-                )
                 part = " or a part of its pipeline" if "pipefail" in self._shell else ""
-                raise SinkUnavailable(f"the command{part} ended with {cause}")
+                raise SinkUnavailable(f"the command{part} ended with {_describe(code)}")
             if len(batch) == 1:
                 raise RecordRefused(f"exit status {code}")
             batch = batch[: len(batch) // 2]
@@ -230,6 +248,32 @@ class Command:
                 process.wait()
             reaper.toggle(process.pid)
         return process.returncode, len(rest)
+
+
+def _refuse_misuse(command: str) -> None:
+    """Raise SinkRefused if the shell would report a failure as a success, or print a secret."""
+    if re.match(r"""[\s'"]*[\w+]+://""", command):
+        raise SinkRefused("the command is a URL; pass the URL to a program such as curl")
+    code = _QUOTED_OR_COMMENT.sub("_", command).strip()
+    if re.fullmatch(r"[^;\n]*&", code):
+        raise SinkRefused(
+            "the command runs in the background, so a failure would be ignored; remove the last '&'"
+        )
+    if "+o pipefail" not in code and _NEGATED_PIPELINE.search(code):
+        raise SinkRefused(
+            "the command negates the status of a pipeline, so a failure inside that pipeline would "
+            "confirm the batch; negate only its last command, as in: send | { ! grep ERROR; }"
+        )
+
+
+def _describe(code: int) -> str:
+    """Describe a nonzero return code. A shell reports the signal N as the status 128 + N."""
+    if code < 0:
+        return _SIGNALS.get(-code, f"signal {-code}")
+    name = _SIGNALS.get(code - 128)
+    if name == "SIGPIPE":
+        name += "; replace any command that stops reading early, such as head or grep -q"
+    return f"exit status {code} ({name})" if name else f"exit status {code}"
 
 
 make = Command

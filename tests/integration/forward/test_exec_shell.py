@@ -1,0 +1,97 @@
+"""The shell of an `exec:` sink must not hide a failure or print the command."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+import mpqueue
+from conftest import OpenQueue
+from forward_rig import ForwardOnce, forward_once
+
+__all__ = ["forward_once"]  # a fixture
+
+
+@pytest.fixture
+def q(open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> mpqueue.Queue:
+    """Provide a queue with one item, and a script `reject` that prints an error and fails."""
+    monkeypatch.chdir(tmp_path)
+    Path("reject").write_text("cat >/dev/null; echo ERROR; exit 1")
+    queue = open_queue()
+    queue.put(b"item")
+    return queue
+
+
+@pytest.mark.parametrize(
+    ("command", "cause"),
+    [
+        ("! sh reject | grep -q ERROR", "negates"),
+        ("cd . && ! sh reject 'a;b' \\\n 2>&1 | grep -q ERROR", "negates"),
+        ("! (sh reject | grep -q ERROR)", "negates"),
+        ("if sh reject | grep -q ERROR; then echo failed; exit 1; fi", "negates"),
+        ("if sh reject |\n grep -q ERROR\nthen\n false\nfi", "negates"),
+        ("sh reject | grep -q ERROR && exit 65; true", "negates"),
+        ("sh reject | grep -q ERROR && { echo failed; exit 1; } || true", "negates"),
+        ("cat | sh reject &", "background"),
+        ("https://me:secret@host/path", "is a URL"),
+    ],
+)
+def test_an_unsafe_command_is_refused(
+    q: mpqueue.Queue, forward_once: ForwardOnce, command: str, cause: str
+) -> None:
+    text = forward_once(f"exec:{command}", code=7)
+    assert (cause in text, "secret" in text, len(q)) == (True, False, 1)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "if ! cat | cat >out; then exit 1; fi",
+        "if cat | cat >out; then exit 0; else exit 1; fi",
+        "if cat | cat >out; then exit 0; fi; exit 1",
+        "if cat | cat >out; then sync out || exit 1; else exit 1; fi",
+        "cat | cat >out && sync out || exit 1",
+        "cat | cat >out && exit 0; exit 1",
+        "if ls | grep -q paused; then exit 1; fi; cat >out",
+        "! ls | grep -q paused && cat >out",
+        "[ ! -e out ] && cat | cat >out",
+        "! test -e out && cat | cat >out",
+        "tee out | { ! grep -E 'ERROR|FATAL'; }",
+        "cat | cat >out  # Wrong: (! cat | grep ERROR)",
+        "cat >out || exit; set +o pipefail; ! cat out | grep -q ERROR",
+        "cat >out || exit; true &",
+    ],
+)
+def test_a_similar_safe_command_is_run(
+    q: mpqueue.Queue, forward_once: ForwardOnce, command: str
+) -> None:
+    forward_once(f"exec:{command}")
+    assert "item" in Path("out").read_text()
+
+
+@pytest.mark.parametrize(
+    ("command", "cause"),
+    [
+        ("cat >batch; sh reject <batch &>/dev/null", "exit status 1"),
+        ("sh reject | { ! grep ERROR; }", "exit status 1"),
+        ("cat | TOKEN=secret sh -c 'kill -KILL $$'", "SIGKILL"),
+        ("sh -c 'kill -ALRM $$' secret | cat", "SIGALRM"),
+        ("cat >out; yes | grep -q y", "stops reading"),
+    ],
+)
+def test_a_failure_is_reported_with_its_cause_and_without_the_command(
+    q: mpqueue.Queue, forward_once: ForwardOnce, command: str, cause: str
+) -> None:
+    text = forward_once(f"exec:{command}", "--retry-timeout=0s", code=74)
+    assert (cause in text, "secret" in text, len(q)) == (True, False, 1)
+
+
+def test_a_pipeline_is_refused_if_no_shell_has_pipefail(
+    q: mpqueue.Queue, forward_once: ForwardOnce, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shells = [("/bin/sh", "-o", "unsupported"), ("/no/such/bash", "-o", "pipefail")]
+    monkeypatch.setattr("mpqueue.forward.exec._PIPEFAIL_SHELLS", shells)
+    assert "install Bash" in forward_once("exec:cat | cat >out", code=7)
+    assert (len(q), Path("out").exists()) == (1, False)
+    assert "1 sent" in forward_once("exec:cat >out || exit 1")
