@@ -30,7 +30,8 @@ from __future__ import annotations
 import errno
 import os
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from itertools import takewhile
 from operator import attrgetter, itemgetter
 from types import SimpleNamespace
@@ -53,6 +54,7 @@ from mpqueue._sinks.files.line_files import (
     read,
     summarize,
 )
+from mpqueue._sinks.files.rotated_copies import was_unlinked
 from mpqueue._sinks.files.rotating_file import Rewind, RotatingFile
 from mpqueue._sinks.offsets import Offsets
 from mpqueue._util.descriptors import stat_first
@@ -108,10 +110,20 @@ class LogFile:
     ) -> RotatingFile:
         """Open and lock the file. The arguments are passed to `RotatingFile`."""
         self.release()
-        self._file = RotatingFile(
-            self.address, self._uuid, resume=resume, rewind=rewind, locate=locate, **self._options
-        )
+        options: dict[str, Any] = dict(self._options, resume=resume, rewind=rewind, locate=locate)
+        with self._naming_errors():
+            self._file = RotatingFile(self.address, self._uuid, **options)
         return self._file
+
+    @contextmanager
+    def _naming_errors(self) -> Iterator[None]:
+        """Add the log's path to the error of a system call that received only a descriptor."""
+        try:
+            yield
+        except OSError as error:
+            if error.filename is None and error.strerror == os.strerror(error.errno or 0):
+                error.filename = self.name
+            raise
 
     def open(self, source: Source) -> None:
         """Implement `Sink.open`. The file was already opened by `attach()`."""
@@ -120,7 +132,8 @@ class LogFile:
         """Implement `Sink.last_offset`."""
         assert self._file is not None
         try:
-            self._file.refresh()
+            with self._naming_errors():
+                self._file.refresh()
         except OSError as error:
             if error.errno == errno.ESTALE and self.stale:
                 raise SinkChanged(error.strerror) from error
@@ -135,7 +148,8 @@ class LogFile:
             raise RecordRefused("cannot be decoded")
         before = self._file.position
         try:
-            self._file.write(entries)
+            with self._naming_errors():
+                self._file.write(entries)
         except OSError as error:
             if error.errno == errno.ESTALE and (self.stale or self._file.position != before):
                 raise SinkChanged(error.strerror) from error
@@ -154,8 +168,11 @@ class LogFile:
         """Implement `Sink.close`. The file stays locked between connections."""
 
     def release(self) -> None:
-        if self._file is not None:
-            self._file.close()
+        if (log := self._file) is not None:
+            with suppress(OSError):  # Only the open descriptor tells a deletion from a rotation.
+                if was_unlinked(log.path, log._file):
+                    log._checkpoints.record_deletion(log._fd)
+            log.close()
             self._file = None
 
 
@@ -259,6 +276,15 @@ class LogWriter(Forwarder):
         if self._file.stale:
             self._attach()
         super()._connect(reconciler, file)
+
+    def _pump(self, feed: Feed, reconciler: Reconciler, once: bool, interval: float) -> None:
+        super()._pump(feed, reconciler, once, interval)
+        if self._file.stale:  # A routine check tolerates a missing directory, which may return.
+            raise SinkChanged("another program has replaced or deleted the .mark file")
+
+    def _allow_expiry(self, reconciler: Reconciler, checked_ns: int) -> None:
+        if not self._file.stale:
+            super()._allow_expiry(reconciler, checked_ns)
 
     def _attach(self) -> None:
         ledger, resending = self._state.ledger, self._state.state.receipt < 0

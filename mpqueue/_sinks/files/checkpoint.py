@@ -34,7 +34,7 @@ class Checkpoint(NamedTuple):
     epoch: int
     seq: int
     # The inode of the data file. It is 0 if lines are missing from that file and the operator has
-    # not yet chosen whether to write them again.
+    # not yet chosen whether to write them again, or if the file was deleted while logd had it open.
     inode: int
     size: int
     tail: int  # A hash of the last 64 committed bytes. It reveals a new file with the same inode.
@@ -129,6 +129,12 @@ class CheckpointFile:
                 os.fdatasync(fd)
         except OSError as error:
             raise OSError(error.errno, error.strerror, self._path) from error
+
+    def record_deletion(self, fd: int) -> None:
+        """Record that the open file `fd` was deleted, if the checkpoint still describes it."""
+        saved = read_newest(self.file.fileno())
+        if saved and not saved.is_replaced_by(fd) and not self.is_stale():
+            self.write(saved._replace(turn=saved.turn + 1, inode=0), flush=True)
 
     def read_omissions(self) -> str:
         """Return the saved JSON list of the items that the data file lacks, or ""."""

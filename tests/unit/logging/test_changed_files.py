@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import gzip
 import itertools
 import json
@@ -9,6 +10,7 @@ import os
 import shutil
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -545,3 +547,58 @@ def test_logd_notices_a_truncation_while_it_searches_a_log_without_a_checkpoint(
     os.unlink(f"{out}.mark")
     monkeypatch.setattr(LogWriter, "_find", lambda *args: os.truncate(out, size) or find(*args))
     assert (_write(spool, out, "4"), _text(out)) == (exit_codes.OK, "01234")
+
+
+@pytest.mark.parametrize("stop", [exit_codes.Terminated, KeyboardInterrupt])
+@pytest.mark.parametrize("how", ["deleted", "recreated", "copied"])
+def test_logd_remembers_a_deletion_just_before_it_stops(
+    spool: Path, out: Path, stop: type[BaseException], how: str
+) -> None:
+    def delete_and_stop() -> None:
+        if how == "copied":
+            shutil.copy(out, f"{out}.1")
+        out.unlink()
+        if how == "recreated":
+            out.write_text("x\n")
+        raise stop(15)
+
+    _write(spool, out, "01")
+    with mpqueue.Queue(spool) as q:
+        file = LogFile(str(out), q.uuid, synced=True)
+        running = LogWriter(q, file, lambda item: item.value + b"\n")
+        running._reported_after = (exit_codes.Terminated,)
+        with pytest.raises(stop):
+            running.run(heartbeat=delete_and_stop)
+    assert running.missing == (2 if stop is exit_codes.Terminated and how != "copied" else 0)
+    assert _write(spool, out, "2") == 0
+    assert _text(out) == {"deleted": "012", "recreated": "x012", "copied": "2"}[how]
+
+
+@pytest.mark.parametrize("check", ["idle", "final"])
+def test_a_check_does_not_succeed_while_the_directory_of_the_log_is_missing(
+    spool: Path, out: Path, monkeypatch: pytest.MonkeyPatch, check: str
+) -> None:
+    def delete_directory() -> None:
+        if out.exists():
+            shutil.rmtree(out.parent)
+            monkeypatch.setattr(Forwarder, "_allow_expiry", allow_expiry)
+
+    _write(spool, out, "01")
+    allow_expiry = mock.Mock()
+    if check == "idle":
+        monkeypatch.setattr(forwarder, "_IDLE_CHECK_S", 0)
+    with mpqueue.Queue(spool) as q:
+        file = LogFile(str(out), q.uuid, synced=True)
+        running = LogWriter(q, file, lambda item: item.value + b"\n")
+        with pytest.raises(FileNotFoundError):
+            running.run(once=True, heartbeat=delete_directory)
+    allow_expiry.assert_not_called()
+
+
+def test_an_io_error_names_the_log(
+    spool: Path, out: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    error = OSError(errno.EIO, os.strerror(errno.EIO))
+    with mock.patch.object(RotatingFile, "_flush", side_effect=error):
+        assert _write(spool, out, "0") == exit_codes.IO_ERROR
+    assert str(out) in capfd.readouterr().err
