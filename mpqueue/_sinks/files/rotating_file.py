@@ -540,14 +540,14 @@ class RotatingFile:
         has_entries = bool(current and current.last)
 
         if self._rewind is not None:  # logd rewrites lines without asking the operator.
-            if erased:
+            if erased := erased and not (known_loss and ending):  # Search a new file first.
                 self._rewind_emptied(self._rewind)
             if ending and self._locate is not None:  # The file may be an older log.
                 found, saved_ns = descriptors.stat_first(path), self._checkpoints.modified_ns()
                 older = found is not None and line_files.is_backdated(found, saved_ns)
                 if (located := self._locate(self._position, ending, older)) is not None:
                     self._move_back(located)
-                elif not erased and rotated_copies.was_unlinked(path, self._file):
+                elif not erased and (known_loss or rotated_copies.was_unlinked(path, self._file)):
                     self._rewind_emptied(self._rewind)
         elif erased and not known_loss and self._audit and self._audit.was_copied_empty():
             # copytruncate copied the file before its first entry, so rewrite all its entries.

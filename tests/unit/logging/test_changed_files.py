@@ -550,7 +550,7 @@ def test_logd_notices_a_truncation_while_it_searches_a_log_without_a_checkpoint(
 
 
 @pytest.mark.parametrize("stop", [exit_codes.Terminated, KeyboardInterrupt])
-@pytest.mark.parametrize("how", ["deleted", "recreated", "copied"])
+@pytest.mark.parametrize("how", ["deleted", "recreated", "copied", "edited"])
 def test_logd_remembers_a_deletion_just_before_it_stops(
     spool: Path, out: Path, stop: type[BaseException], how: str
 ) -> None:
@@ -558,8 +558,8 @@ def test_logd_remembers_a_deletion_just_before_it_stops(
         if how == "copied":
             shutil.copy(out, f"{out}.1")
         out.unlink()
-        if how == "recreated":
-            out.write_text("x\n")
+        if how in ("recreated", "edited"):
+            out.write_text("x\n" if how == "recreated" else "x\n0\n1\n")
         raise stop(15)
 
     _write(spool, out, "01")
@@ -569,9 +569,10 @@ def test_logd_remembers_a_deletion_just_before_it_stops(
         running._reported_after = (exit_codes.Terminated,)
         with pytest.raises(stop):
             running.run(heartbeat=delete_and_stop)
-    assert running.missing == (2 if stop is exit_codes.Terminated and how != "copied" else 0)
+    reported = stop is exit_codes.Terminated and how in ("deleted", "recreated")
+    assert running.missing == (2 if reported else 0)
     assert _write(spool, out, "2") == 0
-    assert _text(out) == {"deleted": "012", "recreated": "x012", "copied": "2"}[how]
+    assert _text(out) == {"deleted": "012", "copied": "2"}.get(how, "x012")
 
 
 @pytest.mark.parametrize("check", ["idle", "final"])
