@@ -246,7 +246,8 @@ def _sentinel_error(address: str, error: Exception, reached: bool) -> SinkError:
     if isinstance(error, _DENIED) or "HELLO must be called" in str(error):
         return LoginFailed(
             f"the sentinel {address} denied access; check the URL's options sentinel_password and "
-            "sentinel_username, which are separate from the credentials for the primary"
+            "sentinel_username, which are separate from the credentials for the primary. Also "
+            "check that the address is that of a sentinel, whose default port is 26379"
         )
     if re.match("unknown command .sentinel", str(error), re.IGNORECASE):
         return SinkRefused(
