@@ -59,17 +59,29 @@ _PIPEFAIL_SHELLS = (
     ("/bin/bash", "--norc", "-p", "-O", "xpg_echo", "-o", "pipefail"),
 )
 _QUOTED_OR_COMMENT = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^"\\])*"|(?<!\S)#[^\n]*""", re.DOTALL)
+# With pipefail, `echo "$reply" | grep -q ERROR` can fail despite a match, because grep exits early
+# and SIGPIPE kills echo. This pattern matches such a search, or in group 1, text to pass over.
+_ARGUMENTS = r"""(?:'[^']*'|"(?:(?!\$\()[^"`\\]|\\.)*"|[^'"`\\|&;()#\n])*"""
+_TEXT_SEARCH = re.compile(
+    rf"({_QUOTED_OR_COMMENT.pattern})|(?:[;&\n({{!]|\|\||\b(?:el)?if)\s*"
+    rf"(?:echo|printf) {_ARGUMENTS}\|\s*grep {_ARGUMENTS}",
+    re.DOTALL,
+)
 # With pipefail, `! send | grep ERROR` succeeds whenever `send` fails, even if grep finds the error.
 # These patterns match the usual ways to negate a pipeline. Only a pipeline at the end of the
 # command counts, because an earlier one may merely test a precondition.
 _WORDS = r"(?:(?!&&)[^;\n|])*(?=[;\n|]|&&|$)"  # The rest of a simple command.
 _PIPELINE = rf"{_WORDS}(?:\|\s*[^\s|]{_WORDS})+"
 _FAIL = rf"[\s{{]*(?:(?:echo|printf)\b{_WORDS}[;&\s]+)*(?:exit\s+[1-9]\d*|false)"
+# Commands that cannot branch or exit, such as those that report an error before `exit 1`.
+_STEPS = r"(?:\s*+(?![^;\n]*\b(?:if|elif|else|fi|case|exit|exec)\b)[^;\n{(]++[;\n])*"
+# If the other branch fails too, the pipeline only selects the error status.
+_SOLE_FAIL = rf"{_FAIL}(?![\s;}}]*+(?:fi[\s;]++|else)?{_FAIL})"
 _END = rf"(?:[\s;&|}}):]|fi|else|true|(?:exit|echo|rm)\b{_WORDS})*$"
 _NEGATED_PIPELINE = re.compile(
     rf"(?:^|[;\n({{]|&&)\s*!\s{_PIPELINE}{_END}"  # ! A | B
-    rf"|\b(?:el)?if\s(?!\s*!){_PIPELINE}[;\n]\s*then{_FAIL}{_END}"  # if A | B; then exit 1; fi
-    rf"|(?:^|[;\n]|&&)(?!\s*!){_PIPELINE}&&{_FAIL}{_END}"  # A | B && exit 1; true
+    rf"|\b(?:el)?if\s(?!\s*!){_PIPELINE}[;\n]\s*then{_STEPS}{_SOLE_FAIL}{_END}"  # if A | B
+    rf"|(?:^|[;\n]|&&)(?!\s*!){_PIPELINE}&&{_SOLE_FAIL}{_END}"  # A | B && exit 1; true
 )
 
 
@@ -104,7 +116,7 @@ class Command:
         for shell in _PIPEFAIL_SHELLS:
             probe = [*shell, "-c", script]
             if os.path.exists(shell[0]) and subprocess.run(probe, capture_output=True).stdout:
-                return shell
+                return shell if _needs_pipefail(self._command) else shell[:-2]
         raise SinkRefused(
             "the command contains '|' or '&>', with which /bin/sh would ignore a failure; "
             "install Bash, or run a script that checks the status of each command"
@@ -250,6 +262,11 @@ class Command:
         return process.returncode, len(rest)
 
 
+def _needs_pipefail(command: str) -> bool:
+    """Return whether the command may have a pipeline other than `echo TEXT | grep PATTERN`."""
+    return bool(_PIPE.search(_TEXT_SEARCH.sub(r"\1 ", command)))
+
+
 def _refuse_misuse(command: str) -> None:
     """Raise SinkRefused if the shell would report a failure as a success, or print a secret."""
     if re.match(r"""[\s'"]*[\w+]+://""", command):
@@ -259,7 +276,9 @@ def _refuse_misuse(command: str) -> None:
         raise SinkRefused(
             "the command runs in the background, so a failure would be ignored; remove the last '&'"
         )
-    if "+o pipefail" not in code and _NEGATED_PIPELINE.search(code):
+    # `>|` is a redirection, and a test such as `[ $(A | B) = 0 ]` ignores the pipeline's status.
+    code = re.sub(r">\||\[ [^][;\n]* \]", "_", code)
+    if "+o pipefail" not in code and _needs_pipefail(command) and _NEGATED_PIPELINE.search(code):
         raise SinkRefused(
             "the command negates the status of a pipeline, so a failure inside that pipeline would "
             "confirm the batch; negate only its last command, as in: send | { ! grep ERROR; }"

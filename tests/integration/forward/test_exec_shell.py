@@ -33,6 +33,10 @@ def q(open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
         ("if sh reject |\n grep -q ERROR\nthen\n false\nfi", "negates"),
         ("sh reject | grep -q ERROR && exit 65; true", "negates"),
         ("sh reject | grep -q ERROR && { echo failed; exit 1; } || true", "negates"),
+        ("if sh reject | grep -q ERROR; then date >&2; exit 1; fi", "negates"),
+        ("if sh reject | grep -q ERROR; then exit 65; else exit 0; fi; exit 1", "negates"),
+        ('b=$(cat); ! echo "$b" | sh reject | grep -q ERROR', "negates"),
+        ("if r=$(sh reject | grep ERROR); then exit 1; fi", "negates"),
         ("cat | sh reject &", "background"),
         ("https://me:secret@host/path", "is a URL"),
     ],
@@ -61,6 +65,14 @@ def test_an_unsafe_command_is_refused(
         "cat | cat >out  # Wrong: (! cat | grep ERROR)",
         "cat >out || exit; set +o pipefail; ! cat out | grep -q ERROR",
         "cat >out || exit; true &",
+        "r=$(tee out) || exit; if echo \"$r\" | grep -Eq 'ERROR|FATAL'; then exit 1; fi",
+        'r=$(tee out) && ! printf %s "$r" | grep -q ERROR',
+        "cat >out || exit; if [ $(cat out | wc -l) = 0 ]; then exit 1; fi",
+        "cat >out && exit; tail out | grep -q invalid && exit 65; exit 1",
+        "if cat >out; then :; elif tail out | grep -q invalid; then exit 65; else exit 1; fi",
+        "if cat | cat >out; then sync out; else date; exit 1; fi",
+        "if cat | cat >out; then sync out; exit; fi; exit 1",
+        "cat >out && ! grep ERROR out >|errors",
     ],
 )
 def test_a_similar_safe_command_is_run(
@@ -78,6 +90,9 @@ def test_a_similar_safe_command_is_run(
         ("cat | TOKEN=secret sh -c 'kill -KILL $$'", "SIGKILL"),
         ("sh -c 'kill -ALRM $$' secret | cat", "SIGALRM"),
         ("cat >out; yes | grep -q y", "stops reading"),
+        ('r=$(cat; seq 99999); if echo "$r" | grep -q item; then exit 3; fi; date', "status 3"),
+        ('r="$(sh reject | cat)" && echo "$r" | grep -q .', "exit status 1"),
+        ("sh reject echo | grep ERROR", "exit status 1"),
     ],
 )
 def test_a_failure_is_reported_with_its_cause_and_without_the_command(
