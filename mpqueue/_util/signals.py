@@ -1,6 +1,7 @@
 """Conventions that all signal handlers follow."""
 
 import signal
+from collections.abc import Callable
 
 DUPLICATE_WINDOW_S = 0.1
 """Signals that arrive within this many seconds of the first signal count as duplicates.
@@ -27,3 +28,14 @@ def not_ignored(*numbers: int) -> list[int]:
     Installing a handler for an ignored signal would break nohup and shell background jobs.
     """
     return [number for number in numbers if signal.getsignal(number) is not signal.SIG_IGN]
+
+
+def call_uninterrupted(function: Callable[[], bool]) -> bool:
+    """Call `function` with SIGINT and SIGTERM blocked in this thread, and return its result."""
+    # Read the mask separately, because a signal handler can raise from the call that changes it.
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
+    try:
+        signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, signal.SIGTERM))
+        return function()
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)

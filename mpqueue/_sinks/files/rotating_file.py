@@ -5,7 +5,8 @@ increase in queue order. The file F has a companion, F.mark, which stores a chec
 F, its committed size S, and the position P of the last entry.
 
 A batch is written in four steps: (1) the checkpoint is flagged as appending, (2) the entries are
-appended, (3) the checkpoint is advanced, and (4) the caller acks the items.
+appended, (3) the checkpoint is advanced, and (4) the caller acks the items. SIGINT and SIGTERM
+wait until step 3 ends, because an interrupted batch is repeated if F is then compressed.
 
 I1  Bytes after S come from an interrupted batch or from another program. Recovery never removes
     them. It compares them with the redelivered entries, keeps each entry that is already there, and
@@ -65,7 +66,7 @@ from mpqueue._sinks.files.checkpoint import Checkpoint, CheckpointFile, describe
 from mpqueue._sinks.files.line_audit import Audit, FileVanished, checksum
 from mpqueue._sinks.files.line_files import TAIL, Head, Position, bytes_before, head_of, read_head
 from mpqueue._sinks.files.rotated_copies import CopySearch, Fate
-from mpqueue._util import descriptors
+from mpqueue._util import descriptors, signals
 from mpqueue._util.linux import boot_id, inode_generation
 from mpqueue._util.plural import count
 from mpqueue._util.queue_files import refuse_queue_file
@@ -305,7 +306,8 @@ class RotatingFile:
         if matched:
             self._overwrite(bytes(matched[:present]))
             self._write_all(bytes(matched[present:]))
-            if self._missed_rotation():
+            if not rotated_copies.is_current(self.path, self._file):
+                self._warn_missed_rotation()
                 self._resuming = False
                 return everything
             self._flush(self._fd)
@@ -339,29 +341,24 @@ class RotatingFile:
         if not lines:
             return
         data = b"".join(lines)
-        while not self._try_append(data):
+        while not signals.call_uninterrupted(lambda: self._try_append(data, last)):
+            self._warn_missed_rotation()
             before = self._position
             self._follow()
             self._require_position(before)
-        if self._rewind is not None:
-            # Also commit any lines that another program appended just before this batch.
-            extra = os.lseek(self._fd, 0, os.SEEK_CUR) - len(data) - self._size
-            if extra > 0 and self._has_tail(self._fd):
-                data = os.pread(self._fd, extra, self._size) + data
-        self._commit(data, last)
 
     def _has_tail(self, fd: int) -> bool:
         """Return whether a file has the last committed bytes at the committed offset."""
         return _native.xxh64(bytes_before(fd, self._end[0])) == self._end[1]
 
-    def _try_append(self, data: bytes) -> bool:
-        """Append and flush `data`. Return False if another program has rotated the file."""
+    def _try_append(self, data: bytes, last: Position) -> bool:
+        """Append, flush and commit `data`. Return False if another program has rotated the file."""
         self._write_checkpoint(intent=True)
         try:
             self._write_all(data)
             # Check for a rotation now, and not after the slow flush. A rotation during the flush is
             # harmless, because the rotated file already contains the data.
-            if self._missed_rotation():
+            if not rotated_copies.is_current(self.path, self._file):
                 return False
             self._flush(self._fd)
         except OSError as error:
@@ -372,15 +369,18 @@ class RotatingFile:
                 if found and data.startswith(found):
                     os.ftruncate(self._fd, self._size)
             raise OSError(error.errno, error.strerror, self.path) from error
+        if self._rewind is not None:
+            # Also commit any lines that another program appended just before this batch.
+            extra = os.lseek(self._fd, 0, os.SEEK_CUR) - len(data) - self._size
+            if extra > 0 and self._has_tail(self._fd):
+                data = os.pread(self._fd, extra, self._size) + data
+        self._commit(data, last)
         return True
 
-    def _missed_rotation(self) -> bool:
-        """Return whether another program has rotated the file during a batch. If so, warn."""
-        if rotated := not rotated_copies.is_current(self.path, self._file):
-            self._warn(
-                f"{self.path}: the file was rotated during a batch, so that batch may appear twice"
-            )
-        return rotated
+    def _warn_missed_rotation(self) -> None:
+        self._warn(
+            f"{self.path}: the file was rotated during a batch, so that batch may appear twice"
+        )
 
     def _commit(self, data: bytes, last: Position) -> None:
         self._size += len(data)

@@ -8,6 +8,7 @@ import itertools
 import json
 import os
 import shutil
+import signal
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -603,3 +604,20 @@ def test_an_io_error_names_the_log(
     with mock.patch.object(RotatingFile, "_flush", side_effect=error):
         assert _write(spool, out, "0") == exit_codes.IO_ERROR
     assert str(out) in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("command", ["logd", "forward"])
+def test_compressing_the_file_after_sigterm_repeats_no_line(
+    spool: Path, out: Path, command: str
+) -> None:
+    def write_and_stop(file: RotatingFile, data: bytes) -> None:
+        write_all(file, data)
+        signal.raise_signal(signal.SIGTERM)
+
+    write_all = RotatingFile._write_all
+    _write(spool, out, "0", command)
+    with mock.patch.object(RotatingFile, "_write_all", write_and_stop):
+        assert (_write(spool, out, "1", command), _text(out)) == (128 + signal.SIGTERM, "01")
+    Path(f"{out}.1.gz").write_bytes(gzip.compress(out.read_bytes()))
+    out.unlink()
+    assert (_write(spool, out, "2", command), _text(out)) == (exit_codes.OK, "2")
