@@ -51,7 +51,7 @@ _SCRIPT = (
     b'[ -z "$BASH_VERSION" ] || trap "exit 1" HUP QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 '
     b'ALRM TERM XCPU XFSZ SYS; eval "unset %b; $%b"' % (_VARIABLE, _VARIABLE)
 )
-_PIPE = re.compile(r"(?<!\|)\|(?!\|)")
+_PIPE = re.compile(r"(?<![|>])\|(?!\|)")
 # Older versions of dash lack pipefail, so Bash is the fallback. Its options make it skip startup
 # files and make `echo` interpret backslashes, as dash does.
 _PIPEFAIL_SHELLS = (
@@ -59,30 +59,19 @@ _PIPEFAIL_SHELLS = (
     ("/bin/bash", "--norc", "-p", "-O", "xpg_echo", "-o", "pipefail"),
 )
 _QUOTED_OR_COMMENT = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^"\\])*"|(?<!\S)#[^\n]*""", re.DOTALL)
-# With pipefail, `echo "$reply" | grep -q ERROR` can fail despite a match, because grep exits early
-# and SIGPIPE kills echo. This pattern matches such a search, or in group 1, text to pass over.
-_ARGUMENTS = r"""(?:'[^']*'|"(?:(?!\$\()[^"`\\]|\\.)*"|[^'"`\\|&;()#\n])*"""
-_TEXT_SEARCH = re.compile(
-    rf"({_QUOTED_OR_COMMENT.pattern})|(?:[;&\n({{!]|\|\||\b(?:el)?if)\s*"
-    rf"(?:echo|printf) {_ARGUMENTS}\|\s*grep {_ARGUMENTS}",
-    re.DOTALL,
+# The constructs that can turn a failure into a success. With pipefail, `! send | grep ERROR`
+# succeeds if `send` fails. Without it, `send | gzip` does. No setting is safe for every command, so
+# the user must choose one if a command has both a pipeline and one of these constructs.
+_CONDITION = re.compile(
+    r"""
+    (?<![^\s;&|(`]) (?: ! | if | until | while (?!\s+(?:IFS=\S*\s+)?read\b) ) [\s(]
+    | \$\{?\?
+    | \|\| (?!\s*exit\b(?!\s+0))  # `|| exit` preserves the failure.
+    | \A [^|]*+ \| (?>.*?&&) .* [;\n]  # `A | B && C; D` runs D even if A fails.
+    """,
+    re.VERBOSE | re.DOTALL,
 )
-# With pipefail, `! send | grep ERROR` succeeds whenever `send` fails, even if grep finds the error.
-# These patterns match the usual ways to negate a pipeline. Only a pipeline at the end of the
-# command counts, because an earlier one may merely test a precondition.
-_WORDS = r"(?:(?!&&)[^;\n|])*(?=[;\n|]|&&|$)"  # The rest of a simple command.
-_PIPELINE = rf"{_WORDS}(?:\|\s*[^\s|]{_WORDS})+"
-_FAIL = rf"[\s{{]*(?:(?:echo|printf)\b{_WORDS}[;&\s]+)*(?:exit\s+[1-9]\d*|false)"
-# Commands that cannot branch or exit, such as those that report an error before `exit 1`.
-_STEPS = r"(?:\s*+(?![^;\n]*\b(?:if|elif|else|fi|case|exit|exec)\b)[^;\n{(]++[;\n])*"
-# If the other branch fails too, the pipeline only selects the error status.
-_SOLE_FAIL = rf"{_FAIL}(?![\s;}}]*+(?:fi[\s;]++|else)?{_FAIL})"
-_END = rf"(?:[\s;&|}}):]|fi|else|true|(?:exit|echo|rm)\b{_WORDS})*$"
-_NEGATED_PIPELINE = re.compile(
-    rf"(?:^|[;\n({{]|&&)\s*!\s{_PIPELINE}{_END}"  # ! A | B
-    rf"|\b(?:el)?if\s(?!\s*!){_PIPELINE}[;\n]\s*then{_STEPS}{_SOLE_FAIL}{_END}"  # if A | B
-    rf"|(?:^|[;\n]|&&)(?!\s*!){_PIPELINE}&&{_SOLE_FAIL}{_END}"  # A | B && exit 1; true
-)
+_CHOOSES_PIPEFAIL = re.compile(r"[-+][a-z]*o\s+pipefail\b")
 
 
 class Command:
@@ -108,7 +97,7 @@ class Command:
     @functools.cached_property
     def _shell(self) -> tuple[str, ...]:
         """The command line of a shell that reports a failure in any part of a pipeline."""
-        redirects = "&>" in _QUOTED_OR_COMMENT.sub("_", self._command)
+        redirects = "&>" in _code_of(self._command)
         if not (redirects or _PIPE.search(self._command)):
             return ("/bin/sh",)
         # In dash, `A &>FILE` runs A in the background and always succeeds.
@@ -116,7 +105,7 @@ class Command:
         for shell in _PIPEFAIL_SHELLS:
             probe = [*shell, "-c", script]
             if os.path.exists(shell[0]) and subprocess.run(probe, capture_output=True).stdout:
-                return shell if _needs_pipefail(self._command) else shell[:-2]
+                return shell
         raise SinkRefused(
             "the command contains '|' or '&>', with which /bin/sh would ignore a failure; "
             "install Bash, or run a script that checks the status of each command"
@@ -262,26 +251,29 @@ class Command:
         return process.returncode, len(rest)
 
 
-def _needs_pipefail(command: str) -> bool:
-    """Return whether the command may have a pipeline other than `echo TEXT | grep PATTERN`."""
-    return bool(_PIPE.search(_TEXT_SEARCH.sub(r"\1 ", command)))
+def _code_of(command: str) -> str:
+    """Return a shell command with "_" in place of each comment and each string without code."""
+
+    def replace(text: re.Match[str]) -> str:
+        return text[0] if re.match(r'(?s)".*(`|\$\(|\$\{?\?)', text[0]) else "_"
+
+    return _QUOTED_OR_COMMENT.sub(replace, command).strip()
 
 
 def _refuse_misuse(command: str) -> None:
     """Raise SinkRefused if the shell would report a failure as a success, or print a secret."""
     if re.match(r"""[\s'"]*[\w+]+://""", command):
         raise SinkRefused("the command is a URL; pass the URL to a program such as curl")
-    code = _QUOTED_OR_COMMENT.sub("_", command).strip()
+    code = _code_of(command)
     if re.fullmatch(r"[^;\n]*&", code):
         raise SinkRefused(
             "the command runs in the background, so a failure would be ignored; remove the last '&'"
         )
-    # `>|` is a redirection, and a test such as `[ $(A | B) = 0 ]` ignores the pipeline's status.
-    code = re.sub(r">\||\[ [^][;\n]* \]", "_", code)
-    if "+o pipefail" not in code and _needs_pipefail(command) and _NEGATED_PIPELINE.search(code):
+    if _PIPE.search(code) and _CONDITION.search(code) and not _CHOOSES_PIPEFAIL.search(code):
         raise SinkRefused(
-            "the command negates the status of a pipeline, so a failure inside that pipeline would "
-            "confirm the batch; negate only its last command, as in: send | { ! grep ERROR; }"
+            "the command has both a pipeline and a condition, so it could hide a failure. Start it "
+            "with 'set -o pipefail;' if every command of a pipeline must succeed, or with "
+            "'set +o pipefail;' if only the last one counts, as in: ! send | grep ERROR"
         )
 
 
