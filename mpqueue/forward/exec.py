@@ -66,12 +66,12 @@ _CONDITION = re.compile(
     r"""
     (?<![^\s;&|(`]) (?: ! | if | until | while (?!\s+(?:IFS=\S*\s+)?read\b) ) [\s(]
     | \$\{?\?
-    | \|\| (?!\s*exit\b(?!\s+0))  # `|| exit` preserves the failure.
-    | \A [^|]*+ \| (?>.*?&&) .* [;\n]  # `A | B && C; D` runs D even if A fails.
+    | \|\| (?!\s*exit\b(?!\ +[0_$]))  # `|| exit` preserves the failure.
+    | \A [^|]*+ \| (?>.*?&&) .* [;\n)`]  # `A | B && C; D` runs D even if A fails.
     """,
     re.VERBOSE | re.DOTALL,
 )
-_CHOOSES_PIPEFAIL = re.compile(r"[-+][a-z]*o\s+pipefail\b")
+_CHOOSES_PIPEFAIL = re.compile(r"set(?: +[-+]\w+)* +[-+]\w*o +pipefail\b")
 
 
 class Command:
@@ -269,11 +269,11 @@ def _refuse_misuse(command: str) -> None:
         raise SinkRefused(
             "the command runs in the background, so a failure would be ignored; remove the last '&'"
         )
-    if _PIPE.search(code) and _CONDITION.search(code) and not _CHOOSES_PIPEFAIL.search(code):
+    if _PIPE.search(code) and _CONDITION.search(code) and not _CHOOSES_PIPEFAIL.match(code):
         raise SinkRefused(
-            "the command has both a pipeline and a condition, so it could hide a failure. Start it "
-            "with 'set -o pipefail;' if every command of a pipeline must succeed, or with "
-            "'set +o pipefail;' if only the last one counts, as in: ! send | grep ERROR"
+            "the command has both a pipeline and a condition, so it could hide a failure. If a "
+            "pipeline is expected to fail, as in '! send | grep ERROR', start the command with "
+            "'set +o pipefail;'. If every pipeline must succeed, start it with 'set -o pipefail;'"
         )
 
 
