@@ -77,6 +77,10 @@ def main(
     multiprocessing.set_start_method(application.start_method, force=True)
     _serve(application, end, inherited, preloaded)
     failures = output.finalize(inherited, needed=end) + stray_errors.thread_failures[:1]
+    # Python is about to remove its signal handlers. Keep their signals from killing the worker.
+    for number in signal.valid_signals() - {signal.SIGCHLD}:
+        if callable(_signal.getsignal(number)):
+            signal.signal(number, signal.SIG_IGN)
     end.send(Report("exiting", cause="; ".join(failures)))
 
 

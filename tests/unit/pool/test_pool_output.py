@@ -717,3 +717,14 @@ def test_a_text_wrapper_that_a_job_creates_is_flushed(
             raise mpqueue.Reject("the previous job was acked before its output was written")
 
     assert work(open_queue(), handle, 4).done == 4
+
+
+@FORK
+def test_sigterm_does_not_kill_a_worker_during_interpreter_shutdown(open_queue: OpenQueue) -> None:
+    def shut_down(code: int, end: Any = os._exit) -> None:
+        if callable(signal.getsignal(signal.SIGTERM)):  # Imitate the exit of a spawned worker.
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        signal.raise_signal(signal.SIGTERM)
+        end(code)
+
+    assert work(open_queue(), lambda _: setattr(os, "_exit", shut_down)).exit_code == 0
