@@ -1,7 +1,7 @@
 """Decide whether the work of a function that has returned is complete.
 
 A function can return before its work is done: it can return a future or a lazy iterator, or leave
-asyncio tasks or executor calls running. The job must not be acked in that case.
+asyncio tasks, executor calls or subprocesses running. The job must not be acked in that case.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ from mpqueue.exceptions import Reject, Retry
 if TYPE_CHECKING:
     import asyncio
 
-# How long a job waits for the asyncio tasks that its handler neither awaited nor returned. The wait
-# needs a limit, because a task such as a keep-alive never ends.
+# How long a job waits for the asyncio tasks and subprocesses that its handler left running. The
+# wait needs a limit, because a task such as a keep-alive never ends.
 TASK_WAIT_SECONDS = 10.0
 # A job waits for its leftover asyncio tasks for at most this fraction of the time until its
 # timeout. Without this limit, a handler that creates a network client on first use would never
@@ -279,7 +279,7 @@ async def _wait_with_tasks(result: object, shared_loop: bool) -> object:
     vars(loop)["run_in_executor"] = lambda *args, **named: track(run_in_executor(*args, **named))
     try:
         result = await _wait(result)
-        seconds = _wait_limit()
+        seconds = wait_limit()
         pending = await _wait_until_idle(tasks, generators, seconds)
     except Exception:
         if shared_loop:
@@ -316,7 +316,7 @@ async def _end_failed_job(tasks: set[asyncio.Future[Any]]) -> None:
     """
     import asyncio
 
-    deadline = time.monotonic() + _wait_limit()
+    deadline = time.monotonic() + wait_limit()
     skipped = {name for name, task in _long_lived.items() if not task.done()}
     while pending := [each for each in tasks if not each.done() and _name(each) not in skipped]:
         if (left := deadline - time.monotonic()) <= 0:
@@ -331,7 +331,7 @@ def _name(task: Any) -> str:
     return f"the asyncio task {getattr(task.get_coro(), '__qualname__', task.get_name())}"
 
 
-def _wait_limit() -> float:
+def wait_limit() -> float:
     """Return the seconds that a job may wait for its tasks after its function has ended."""
     return max(0.0, min(TASK_WAIT_SECONDS, _TIMEOUT_SHARE * (job.deadline - time.monotonic())))
 

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 from mpqueue._checks import uncommitted
 from mpqueue._core import retries, stdlib_compat
-from mpqueue._pool import completion, fork_signals, job, output, stray_errors
+from mpqueue._pool import completion, fork_signals, job, output, stray_errors, subprocesses
 from mpqueue._pool.channel import Kind, Report, WorkerEnd
 from mpqueue._pool.shutdown import TERMINATING
 from mpqueue._util.signals import keep_exit_statuses
@@ -167,6 +167,7 @@ def _run_jobs(
         stray_errors.errors.clear()
         earlier_failures = len(stray_errors.thread_failures)
         before = uncommitted.puts_started()
+        earlier_processes = subprocesses.discarded[:]
         try:
             if (result := handler(value)) is not None:
                 completion.finish(result, loop.run)
@@ -175,6 +176,8 @@ def _run_jobs(
             result = None
             stray_errors.collect_kept_tasks()
             files.flush()
+            if subprocesses.discarded:
+                subprocesses.wait_for_discarded(earlier_processes)
             if stray_errors.errors:
                 raise stray_errors.errors[0]
             uncommitted.refuse_uncommitted(before)

@@ -1,0 +1,48 @@
+"""A job is not acked while a subprocess that it has abandoned is running."""
+
+import os
+from pathlib import Path
+from subprocess import PIPE, Popen
+from typing import Any
+
+import pytest
+
+from mpqueue._pool import completion
+from pool_rig import Rig
+from pool_rig import rig as rig
+
+pytestmark = pytest.mark.filterwarnings(
+    "ignore:.*use of fork:DeprecationWarning", "ignore::ResourceWarning"
+)
+
+
+def test_a_crash_does_not_destroy_the_work_of_an_acked_job(rig: Rig, tmp_path: Path) -> None:
+    def handle(value: Any) -> None:
+        if value[2] == "crash":
+            os._exit(1)
+        Popen("sleep 0.2; touch result", shell=True, cwd=tmp_path)
+
+    rig.put("convert", "crash")
+    assert rig.run(handle, processes=1, start_method="fork", max_attempts=1).done == 1
+    assert (tmp_path / "result").exists()
+
+
+def test_only_an_abandoned_process_fails_its_job(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    kept: list[object] = []
+
+    def handle(value: Any) -> None:
+        until_exit, _ = os.pipe()  # The pipe closes when the worker exits.
+        match value[2]:
+            case "abandoned":
+                Popen("cat", stdin=until_exit)
+            case "kept":
+                kept.append(Popen("cat", stdin=until_exit))
+            case "pipe":
+                kept.append(Popen("cat", stdin=PIPE).stdin)
+            case "detached":
+                Popen("cat", stdin=until_exit, start_new_session=True)
+
+    monkeypatch.setattr(completion, "TASK_WAIT_SECONDS", 0.01)
+    rig.put("abandoned", "kept", "pipe", "detached", "none")
+    assert rig.run(handle, processes=1, start_method="fork").done == 4
+    assert "subprocess.run()" in rig.dead()[0].reason
