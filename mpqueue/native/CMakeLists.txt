@@ -64,7 +64,7 @@ python_add_library(_native MODULE WITH_SOABI ${MPQ_ABI}
   python/support/state.c
   python/handle/handle.c python/handle/role.c python/handle/waiter.c
   python/checks/block_events.c python/checks/interrupts.c python/checks/put_retry.c
-  python/checks/batch_loop.c python/checks/shutdown.c python/checks/yield_check.c
+  python/checks/batch_loop.c python/checks/shutdown.c python/checks/block_entry.c
   python/producer/delay.c python/producer/put.c python/producer/put_dedup.c
   python/producer/put_imported.c python/producer/put_wait.c
   python/item/ack.c python/item/body.c python/item/exit.c python/item/item.c python/item/lease.c

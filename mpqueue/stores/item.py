@@ -13,8 +13,8 @@ from typing_extensions import TypeVar
 
 from mpqueue import stores
 from mpqueue._checks import blame, uncommitted, unwinding
+from mpqueue._checks.block_entry import check_block
 from mpqueue._checks.call_stack import task_cancellations
-from mpqueue._checks.yield_check import refuse_yield
 from mpqueue._core import retries
 from mpqueue._model import extension, layout
 from mpqueue._native import interrupts, signals_handled
@@ -301,7 +301,7 @@ class StoreItem(Generic[T]):
         if self._settled:  # Another thread has settled the item since the check above.
             self._report_reentry()
         try:
-            refuse_yield()
+            check_block(1)
         except UnsettledItem as refusal:
             self.__exit__(UnsettledItem, refusal, None)
             raise

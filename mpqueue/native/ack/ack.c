@@ -342,3 +342,18 @@ bool mpq_any_in_flight(struct mpq_consumer *consumer)
     mpq_consumer_unlock_if_local(consumer, locked);
     return any;
 }
+
+mpq_status mpq_refund_attempt(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                              struct mpq_error *error)
+{
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
+    struct mpq_entry *entry = mpq_entry_of(consumer, seq);
+    if (mpq_token_is_valid(entry, seq, token)) {
+        mpq_attempts_refund(entry);
+        mpq_entry_store(consumer, entry);
+    } else {
+        status = MPQ_STALE;
+    }
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
+    return status == MPQ_STALE ? mpq_fail_stale(consumer, seq, false, error) : status;
+}

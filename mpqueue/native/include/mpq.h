@@ -513,6 +513,10 @@ void mpq_consumer_set_failed(struct mpq_consumer *consumer);
 /* Counts a delivery as an attempt. Does nothing if it is already counted or has ended. */
 MPQ_CHECKED mpq_status mpq_count_attempt(struct mpq_consumer *consumer, uint64_t seq,
                                          uint64_t token, struct mpq_error *error);
+/* Stops counting a delivery as an attempt. The item stays in flight. Returns MPQ_STALE if the
+ * delivery has ended. */
+MPQ_CHECKED mpq_status mpq_refund_attempt(struct mpq_consumer *consumer, uint64_t seq,
+                                          uint64_t token, struct mpq_error *error);
 /* Sets *at_end to true if two conditions hold: the queue is sealed or this handle was shut down,
  * and every remaining item is in flight. */
 MPQ_CHECKED mpq_status mpq_consumer_at_end(struct mpq_consumer *consumer, bool *at_end,
@@ -664,11 +668,6 @@ MPQ_CHECKED mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t
                                    const uint64_t *tokens, uint32_t count, struct mpq_queue *to,
                                    const struct mpq_call *call, uint32_t *moved,
                                    struct mpq_error *error);
-/* Leaves a reserved dead letter in the dead-letter queue while mpq_redrive moves the others. The
- * dead letter stays in flight until the consumer closes, and this delivery does not count as an
- * attempt. */
-MPQ_CHECKED mpq_status mpq_redrive_skip(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                                        struct mpq_error *error);
 #define MPQ_BUSY_LOOP_ATTEMPTS 1000u /* must equal RELEASE_LOOP in mpqueue/_checks/blame.py */
 /* Nacks all items in flight, and reports their number, total extent and highest attempt count. The
  * backoff applies only to items that have had more than MPQ_BUSY_LOOP_ATTEMPTS attempts. */

@@ -248,6 +248,7 @@ static int module_traverse(PyObject *module, visitproc visit, void *arg)
     Py_VISIT(state->running_loop);
     Py_VISIT(state->record_read);
     Py_VISIT(state->begin_block);
+    Py_VISIT(state->check_block);
     for (int i = 0; i < FAST_METHODS; i++) {
         Py_VISIT(state->fast[i].descriptor);
         Py_VISIT(state->fast[i].general);
@@ -272,6 +273,7 @@ static int module_clear(PyObject *module)
     Py_CLEAR(state->running_loop);
     Py_CLEAR(state->record_read);
     Py_CLEAR(state->begin_block);
+    Py_CLEAR(state->check_block);
     Py_CLEAR(state->asyncio_name);
     Py_CLEAR(state->back_name);
     Py_CLEAR(state->gevent_name);

@@ -8,10 +8,8 @@
 #include "shm/member.h"
 #include "producer/put.h"
 #include "ack/ack.h"
-#include "ack/attempts.h"
 #include "ack/inflight.h"
 #include "ack/reread.h"
-#include "ack/timer.h"
 #include "retry/item_copy.h"
 
 #define BATCH_ITEMS 256u
@@ -114,19 +112,4 @@ mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t *seqs, cons
     else
         *moved = 0;
     return status == MPQ_STALE && *moved != 0 ? MPQ_OK : status;
-}
-
-mpq_status mpq_redrive_skip(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                            struct mpq_error *error)
-{
-    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
-    struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-    if (mpq_token_is_valid(entry, seq, token)) {
-        mpq_attempts_refund(entry);
-        mpq_entry_store(consumer, entry);
-    } else {
-        status = MPQ_STALE;
-    }
-    MPQ_CONSUMER_UNLOCK(consumer, guard);
-    return status == MPQ_STALE ? mpq_fail_stale(consumer, seq, false, error) : status;
 }

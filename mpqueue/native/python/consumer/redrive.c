@@ -60,7 +60,7 @@ PyObject *consumer_redrive_skip(PyObject *object, PyObject *one)
     if (!item)
         return NULL;
     if (!item->settled) /* a stale reservation needs no action, so errors are ignored */
-        (void)!mpq_redrive_skip(item->role->consumer, item->seq, item->token, NULL);
+        (void)!mpq_refund_attempt(item->role->consumer, item->seq, item->token, NULL);
     item->settled = 1;
     Py_RETURN_NONE;
 }

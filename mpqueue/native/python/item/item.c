@@ -15,7 +15,7 @@
 #include "python/handle/role.h"
 #include "python/checks/interrupts.h"
 #include "python/checks/shutdown.h"
-#include "python/checks/yield_check.h"
+#include "python/checks/block_entry.h"
 #include "python/item/ack.h"
 #include "python/item/body.h"
 #include "python/item/lease.h"
@@ -264,7 +264,7 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
      * other items. For any other item, raise StaleItem. Its lease probably expired while it waited
      * in a busy thread pool, and processing both deliveries would put that pool further behind. */
     if (LIKELY(item_in_flight(self)) || (item_is_lost(self) && !self->single)) {
-        if (LIKELY(yield_refuse(self->role->state) == 0))
+        if (LIKELY(block_entry_check(self->role->state) == 0))
             return Py_NewRef(object);
         return block_fail(object, item_exit);
     }
@@ -521,7 +521,7 @@ static PyObject *item_refund_attempt(PyObject *object, PyObject *Py_UNUSED(ignor
     struct mpq_error error;
     mpq_status status = role_check(self->role, &error);
     if (status == MPQ_OK)
-        status = mpq_redrive_skip(self->role->consumer, self->seq, self->token, &error);
+        status = mpq_refund_attempt(self->role->consumer, self->seq, self->token, &error);
     return none_or_raise(self->role->state, status, &error);
 }
 

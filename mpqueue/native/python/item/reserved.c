@@ -14,7 +14,7 @@
 #include "python/checks/block_events.h"
 #include "python/checks/interrupts.h"
 #include "python/checks/shutdown.h"
-#include "python/checks/yield_check.h"
+#include "python/checks/block_entry.h"
 #include "python/item/body.h"
 #include "python/item/lease.h"
 #include "python/item/nack.h"
@@ -450,7 +450,7 @@ static PyObject *reserved_nack(PyObject *object, PyObject *args, PyObject *kwarg
 static PyObject *reserved_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct reserved_object *self = (struct reserved_object *)object;
-    if (refuse_settled(self, "enter") || yield_refuse(self->role->state) < 0)
+    if (refuse_settled(self, "enter") || block_entry_check(self->role->state) < 0)
         return NULL;
     self->entered = block_events(self->role->state);
     return Py_NewRef(object);

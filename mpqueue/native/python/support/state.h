@@ -43,14 +43,14 @@ struct state {
     PyObject *raise, *drop; /* interned values of on_full */
     PyObject *free_list[FREE_LIST_MAX]; /* deallocated Items, kept for reuse */
     unsigned free_count;
-    /* Caches the code object of the last function that entered a `with` block and needed no check
-     * for a yield. See python/checks/yield_check.c. */
+    /* Caches the code object of the last function that entered a `with` block and needed no check.
+     * See python/checks/block_entry.c. */
     PyObject *plain_code;
     struct fast_state fast[FAST_METHODS];
     PyObject *asyncio_name, *back_name; /* the interned strings "asyncio" and "f_back" */
     PyObject *gevent_name; /* the interned string "gevent.monkey" */
     PyObject *running_loop; /* NULL until asyncio is imported, then asyncio._get_running_loop */
-    PyObject *record_read, *begin_block; /* caches for function_import() */
+    PyObject *record_read, *begin_block, *check_block; /* caches for function_import() */
 };
 
 struct state *state_of(PyTypeObject *type);

@@ -1,0 +1,33 @@
+"""Run the checks that inspect a `with item:` block before it starts."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from types import CodeType
+
+from mpqueue._checks.background_work import candidate_blocks, refuse_background_work
+from mpqueue._checks.yield_check import refuse_yield
+
+_GENERATOR_FLAGS = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
+
+
+def check_block(depth: int = 0) -> bool:
+    """Raise UnsettledItem if the block that the caller is entering would ack too early.
+
+    `depth` is the number of frames to skip, starting with the caller's. Return False if no block of
+    the calling function can be refused, so that the function need not be checked again.
+    """
+    frame = sys._getframe(1 + depth)
+    if not _needs_check(frame.f_code):
+        return False
+    refuse_yield(1 + depth)
+    refuse_background_work(frame)
+    return True
+
+
+def _needs_check(code: CodeType) -> bool:
+    # A function that calls __enter__ by name, such as ExitStack.enter_context(), may be acting for
+    # a generator.
+    may_yield = code.co_flags & _GENERATOR_FLAGS or "__enter__" in code.co_names
+    return bool(may_yield or candidate_blocks(code))

@@ -1,0 +1,27 @@
+/* block_entry.c - Refuse to enter a `with` block that would ack too early.
+ *
+ * mpqueue/_checks/block_entry.py inspects the block. This file remembers the last function that
+ * needed no inspection, because calling into Python would double the cost of `with item:`.
+ *
+ * I1. state->plain_code is NULL or a code object for which check_block() returned False. */
+#include "python/checks/block_entry.h"
+
+int block_entry_check(struct state *state)
+{
+    PyFrameObject *frame = PyEval_GetFrame();
+    if (!frame)
+        return 0;
+    PyObject *code = (PyObject *)PyFrame_GetCode(frame);
+    if (LIKELY(code == state->plain_code)) {
+        Py_DECREF(code);
+        return 0;
+    }
+    PyObject *check =
+        function_import(&state->check_block, "mpqueue._checks.block_entry", "check_block");
+    PyObject *result = check ? PyObject_CallNoArgs(check) : NULL;
+    if (result == Py_False)
+        field_replace(&state->plain_code, Py_NewRef(code));
+    Py_DECREF(code);
+    Py_XDECREF(result);
+    return result ? 0 : -1;
+}

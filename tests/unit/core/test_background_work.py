@@ -1,0 +1,93 @@
+"""A `with item:` block that only starts background work is refused."""
+
+import asyncio
+import contextlib
+import runpy
+import textwrap
+
+import pytest
+
+import mpqueue
+from mpqueue.stores import MemoryStore, StoreQueue
+
+PROGRAM = """
+import asyncio, json, logging, multiprocessing.pool, subprocess, threading, types
+from concurrent.futures import ThreadPoolExecutor, wait
+
+class Cluster(ThreadPoolExecutor):
+    def submit(self, function, value):
+        function(value)
+
+async def main(item, work):
+    async def async_work(value):
+        work(value)
+
+    futures, table, count, cluster = [], dict(), 0, Cluster()
+    with ThreadPoolExecutor() as executor, multiprocessing.pool.ThreadPool(1) as pool:
+        self = types.SimpleNamespace(executor=executor)
+        async with asyncio.TaskGroup() as group:
+            try:
+{}
+            except Exception as error:
+                return error
+"""
+REFUSED = [
+    "with item: executor.submit(work, item.value)",
+    "with (\n item\n): self.executor.submit(lambda: work(item.value))",
+    "with item: futures.append(executor.submit(work, json.loads(item.value)))",
+    "with item: table[executor.submit(work, item)] = item.seq",
+    "with item: v = item.value; print(v); pool.apply_async(work, [v]); count += 1",
+    "with item:\n for part in item.value:\n  if part: executor.submit(work, part)",
+    "with item: task = asyncio.create_task(async_work(item)); task.add_done_callback(id)",
+    "with item: group.create_task(async_work(item.value))",
+    "with item: threading.Thread(target=work, args=[item.value]).start()",
+    "with item: subprocess.Popen(['true', item.value])",
+]
+ACCEPTED = [
+    "with item: executor.submit(work, 'unrelated')",
+    "with item: executor.submit(work, item.value).result()",
+    "with item: wait([executor.submit(work, item.value)])",
+    "with item: await asyncio.create_task(async_work(item.value))",
+    "with item, executor: executor.submit(work, item.value)",
+    "with item:\n with executor: executor.submit(work, item.value)",
+    "with item: work(item.value); executor.submit(int)",
+    "with item: executor.submit(id, work(item.value))",
+    "with item: table[item.seq] = item.value; executor.submit(work, 1)",
+    "with item: futures.append(item.value); executor.submit(work, 1)",
+    "with item: print(item.value, flush=True); executor.submit(work, 1)",
+    "with item: cluster.submit(work, item.value)",
+    "with item: item.ack(); executor.submit(work, item.value)",
+]
+
+
+@pytest.mark.parametrize("kind", ["queue", "store"])
+def test_a_block_is_refused_only_if_it_does_nothing_but_start_work(tmp_path, kind):
+    q = mpqueue.Queue(tmp_path / "q") if kind == "queue" else StoreQueue(MemoryStore())
+    with contextlib.closing(q), q.consumer() as consumer:
+        for number, block in enumerate(REFUSED + ACCEPTED):
+            script = tmp_path / f"program{number}.py"
+            script.write_text(PROGRAM.format(textwrap.indent(block, " " * 16)))
+            q.put(b"1")
+            calls = []
+            error = asyncio.run(
+                runpy.run_path(str(script))["main"](consumer.reserve(), calls.append)
+            )
+            if block in REFUSED:
+                assert isinstance(error, mpqueue.UnsettledItem), block
+                assert "without waiting for the result" in str(error)
+                assert (calls, len(q)) == ([], 1), block
+                consumer.reserve().ack()
+            else:
+                assert (error, len(calls), len(q)) == (None, 1, 0), block
+
+
+@pytest.mark.parametrize("source", [None, b"not ) Python", b"\xff\0"])
+def test_a_block_runs_if_its_source_file_is_gone_or_invalid(tmp_path, source):
+    script = tmp_path / "program.py"
+    if source is not None:
+        script.write_bytes(source)
+    with mpqueue.Queue(tmp_path / "q") as q, q.consumer() as consumer:
+        q.put(b"1")
+        code = compile("with item: submit(item.value)", script, "exec")
+        exec(code, {"item": consumer.reserve(), "submit": len})
+        assert len(q) == 0
