@@ -11,8 +11,8 @@ import subprocess
 import time
 from typing import Any
 
-from mpqueue._pool import completion
-from mpqueue.exceptions import Reject
+from mpqueue._pool import completion, job
+from mpqueue._util import log
 
 discarded: list[subprocess.Popen[Any]] = vars(subprocess)["_active"]
 """The processes that were still running when the application dropped their `Popen` object.
@@ -22,7 +22,7 @@ The standard library keeps this list so that it can reap them later.
 
 
 def wait_for_discarded(earlier: list[subprocess.Popen[Any]]) -> None:
-    """Wait for the running job's discarded processes, and raise Reject if one does not end in time.
+    """Wait for the running job's discarded processes, and warn if one does not end in time.
 
     `earlier` is a copy of `discarded` from before the job.
     """
@@ -34,17 +34,20 @@ def wait_for_discarded(earlier: list[subprocess.Popen[Any]]) -> None:
         try:
             process.wait(deadline - time.monotonic())
         except subprocess.TimeoutExpired:
-            # Do not retry the job, because that would start a second process beside this one. Do
-            # not quote the command, because it can contain secrets.
-            raise Reject(
-                f"subprocess {process.pid} was still running {seconds:.3g} seconds after the "
-                "handler returned; wait for it with subprocess.run(), or pass "
-                "start_new_session=True to Popen if it is not part of the job"
-            ) from None
+            # Do not fail the job. The process may be a server that is started on first use, or an
+            # earlier job's process whose Popen object has only now been freed.
+            log.warn(
+                "subprocess %d was still running %.3g seconds after job %s returned, "
+                "so its work will be lost if this worker crashes or times out. Wait for it with "
+                "subprocess.run(), or pass start_new_session=True if it is not part of a job",
+                process.pid,
+                seconds,
+                job.current_job().id,
+            )
 
 
 def _belongs_to_job(process: subprocess.Popen[Any]) -> bool:
-    # A process with an open pipe may be waiting for this worker, which can have kept only the pipe.
+    # The application may have kept the pipe for later jobs, as in `out = Popen(...).stdin`.
     if any(pipe and not pipe.closed for pipe in (process.stdin, process.stdout)):
         return False
     try:

@@ -1,5 +1,6 @@
-"""A job is not acked while a subprocess that it has abandoned is running."""
+"""A job waits for the subprocesses that it has abandoned."""
 
+import logging
 import os
 from pathlib import Path
 from subprocess import PIPE, Popen
@@ -27,10 +28,13 @@ def test_a_crash_does_not_destroy_the_work_of_an_acked_job(rig: Rig, tmp_path: P
     assert (tmp_path / "result").exists()
 
 
-def test_only_an_abandoned_process_fails_its_job(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_an_abandoned_process_causes_a_warning(
+    rig: Rig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     kept: list[object] = []
 
     def handle(value: Any) -> None:
+        logging.basicConfig(filename=tmp_path / f"{value[2]}.log", force=True)
         until_exit, _ = os.pipe()  # The pipe closes when the worker exits.
         match value[2]:
             case "abandoned":
@@ -44,5 +48,6 @@ def test_only_an_abandoned_process_fails_its_job(rig: Rig, monkeypatch: pytest.M
 
     monkeypatch.setattr(completion, "TASK_WAIT_SECONDS", 0.01)
     rig.put("abandoned", "kept", "pipe", "detached", "none")
-    assert rig.run(handle, processes=1, start_method="fork").done == 4
-    assert "subprocess.run()" in rig.dead()[0].reason
+    assert rig.run(handle, processes=1, start_method="fork").done == 5
+    warned = [log.stem for log in tmp_path.glob("*.log") if "subprocess.run()" in log.read_text()]
+    assert warned == ["abandoned"]
