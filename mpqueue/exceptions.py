@@ -157,6 +157,7 @@ class UnsettledItem(MpqueueError, RuntimeError):
     - A single-threaded consumer would wait forever because its own unacked items fill the queue.
     - A loop over a batch ended early, so the `with` block could ack unprocessed items.
     - A generator would yield inside the `with` block of an item or a batch.
+    - A `with` block would only pass its item to a thread or task, without waiting for the result.
     - `task_done()` was called at a point where the item may be unfinished.
     - An item would be acked before a put or an inbox transaction that belongs to it is committed.
     """

@@ -13,6 +13,7 @@ from __future__ import annotations
 import ast
 import inspect
 import linecache
+from collections.abc import Callable, Sequence
 from types import CodeType, FrameType, FunctionType
 
 from mpqueue._checks.code_cache import code_cache
@@ -22,16 +23,19 @@ from mpqueue.exceptions import UnsettledItem
 _COROUTINE_STARTERS = {"create_task", "ensure_future", "run_coroutine_threadsafe"}
 _STARTERS = _COROUTINE_STARTERS | {
     *("submit", "apply_async", "map_async", "starmap_async", "run_in_executor"),
-    *("start_soon", "Thread", "Process", "Popen"),
+    *("start_soon", "Thread", "Process"),
 }
 # A starter must be defined in one of these packages. Elsewhere, a method such as Celery's
 # apply_async() may store the job durably before it returns.
 _PACKAGES = {
-    *("concurrent", "multiprocessing", "threading", "subprocess"),
+    *("concurrent", "multiprocessing", "threading"),
     *("asyncio", "trio", "anyio"),
 }
 # The names of the calls that neither process an item nor wait for a result.
-_BOOKKEEPING = {"debug", "info", "len", "str", "int", "bytes", "loads", "decode"}
+_BOOKKEEPING = {
+    *("debug", "info", "warning", "error", "exception", "format"),
+    *("len", "str", "int", "bytes", "loads", "decode", "Path", "partial"),
+}
 # These are bookkeeping only if they apply to the starter's result, as in `tasks.add(task)`.
 _TRACKING = {"append", "add", "add_done_callback", "start"}
 _MAY_WAIT = (ast.Await, ast.AsyncFor, ast.AsyncWith, ast.With, ast.While, ast.Yield, ast.YieldFrom)
@@ -40,14 +44,18 @@ _MAY_WAIT = (ast.Await, ast.AsyncFor, ast.AsyncWith, ast.With, ast.While, ast.Yi
 def refuse_background_work(frame: FrameType) -> None:
     """Raise UnsettledItem if `frame` is entering a block that only starts background work."""
     blocks = candidate_blocks(frame.f_code)
-    names = blocks.get(frame.f_lineno) if blocks else None
-    if names and all(_is_starter(frame, name) for name in names):
+    if not (names := blocks and blocks.get(frame.f_lineno)):
+        return
+    if all(_is_starter(frame, name) for name in names):
         raise UnsettledItem(
             f"the `with` block at {frame.f_code.co_filename}:{frame.f_lineno} calls {names[0]}() "
             "without waiting for the result, so it would ack unfinished work. Nothing was acked. "
             "Wait for the result inside the block, or pass the item itself to the thread or task "
             "and move `with item:` there. To run jobs in several processes, use mpqueue.WorkerPool"
         )
+    # Looking up the names is slow, so accept this block from now on without checking it.
+    for line in [line for line, each in blocks.copy().items() if each is names]:
+        blocks.pop(line, None)
 
 
 @code_cache
@@ -82,40 +90,58 @@ def _find_blocks(tree: ast.Module, code: CodeType) -> dict[int, list[str]]:
 def _only_starters(block: ast.With) -> list[str]:
     """Return the starters that `block` calls, or an empty list if it may do other work."""
     nodes = [node for statement in block.body for node in _evaluated(statement)]
-    item = ast.unparse(block.items[0].optional_vars or block.items[0].context_expr)
-    body = (node for statement in block.body for node in ast.walk(statement))
-    if not any(isinstance(node, ast.Name) and node.id == item for node in body):
-        return []  # The background work is probably unrelated to the item.
     starters = [node for node in nodes if isinstance(node, ast.Call) and _name(node) in _STARTERS]
     # In `create_task(handle(value))`, the inner call only creates a coroutine.
     coroutines = [arg for c in starters if _name(c) in _COROUTINE_STARTERS for arg in c.args[:1]]
-    assignments = [node for node in nodes if isinstance(node, ast.Assign)]
-    results = {ast.unparse(node.targets[0]) for node in assignments if node.value in starters}
-
-    def uses_result(parent: ast.AST) -> bool:
-        return any(
-            node in starters or (isinstance(node, ast.Name) and node.id in results)
-            for node in ast.walk(parent)
-        )
+    uses_item = _dependency_test(
+        [block.items[0].optional_vars or block.items[0].context_expr], nodes
+    )
+    uses_result = _dependency_test(starters, nodes)
 
     def is_bookkeeping(node: ast.AST) -> bool:
         match node:
             case ast.Call(func=ast.Name("print")):
-                return not node.keywords  # With `file` or `flush`, printing may be the real work.
+                # With `file` or `flush`, printing the item may be the real work.
+                return not (node.keywords and uses_item(node))
+            case ast.Call(func=ast.Attribute(owner, "get")):
+                return uses_item(owner) and not uses_result(owner)
             case ast.Call():
                 name = _name(node)
                 return name in _BOOKKEEPING or (name in _TRACKING and uses_result(node))
             case ast.Assign():  # An assignment such as `shelf[key] = value` can save the item.
                 return all(map(_is_variable, node.targets)) or uses_result(node)
             case ast.AugAssign() | ast.AnnAssign():
-                return _is_variable(node.target)
-            case ast.For():
-                return not uses_result(node.iter)
+                return _is_variable(node.target) or not uses_item(node)
+            case ast.For() | ast.comprehension():  # Another iterator may wait for the work.
+                return uses_item(node.iter) and not uses_result(node.iter)
+            case ast.If() | ast.IfExp() | ast.BoolOp() | ast.Match():
+                return not uses_result(node)  # Conditional work, such as an alert, may be optional.
         return not isinstance(node, (ast.Delete, *_MAY_WAIT))
 
-    if all(node in starters or node in coroutines or is_bookkeeping(node) for node in nodes):
+    others = (node for node in nodes if node not in starters and node not in coroutines)
+    if any(map(uses_item, starters)) and all(map(is_bookkeeping, others)):
         return [ast.unparse(call.func) for call in starters]
     return []
+
+
+def _dependency_test(
+    sources: Sequence[ast.expr], nodes: list[ast.AST]
+) -> Callable[[ast.AST], bool]:
+    """Return a function that tells whether a node depends on one of the expressions in `sources`.
+
+    The dependency can be indirect, through a variable that is assigned in `nodes`.
+    """
+    known = set(map(ast.unparse, sources))
+
+    def depends(parent: ast.AST) -> bool:
+        kinds = ast.Name, ast.Attribute, ast.Call
+        return any(isinstance(n, kinds) and ast.unparse(n) in known for n in ast.walk(parent))
+
+    for node in nodes:
+        match node:
+            case ast.Assign([target], value) | ast.For(target, value) if depends(value):
+                known.update(map(ast.unparse, getattr(target, "elts", [target])))
+    return depends
 
 
 def _evaluated(node: ast.AST) -> list[ast.AST]:
@@ -135,7 +161,17 @@ def _is_variable(target: ast.expr) -> bool:
 def _is_starter(frame: FrameType, name: str) -> bool:
     """Return whether a dotted name refers to code in _PACKAGES. This runs no application code."""
     first, *attributes = name.split(".")
-    value = frame.f_locals.get(first, frame.f_globals.get(first))
+    variables, code = frame.f_locals, frame.f_code
+    value = variables.get(first, frame.f_globals.get(first))
+    if (
+        type(variables) is dict
+        and code.co_flags & inspect.CO_OPTIMIZED
+        and "locals" not in code.co_names
+    ):
+        # Before Python 3.13, the frame keeps this copy of its variables. Empty the copy, so that it
+        # does not keep an object such as a file alive after the application has dropped it.
+        for variable in code.co_varnames + code.co_cellvars + code.co_freevars:
+            variables.pop(variable, None)
     for attribute in attributes:
         value = inspect.getattr_static(value, attribute, None)
     is_code = issubclass(type(value), FunctionType | type)

@@ -3,7 +3,9 @@
 import asyncio
 import contextlib
 import runpy
+import sys
 import textwrap
+import weakref
 
 import pytest
 
@@ -11,7 +13,7 @@ import mpqueue
 from mpqueue.stores import MemoryStore, StoreQueue
 
 PROGRAM = """
-import asyncio, json, logging, multiprocessing.pool, subprocess, threading, types
+import asyncio, json, multiprocessing.pool, threading, types
 from concurrent.futures import ThreadPoolExecutor, wait
 
 class Cluster(ThreadPoolExecutor):
@@ -37,24 +39,28 @@ REFUSED = [
     "with item: futures.append(executor.submit(work, json.loads(item.value)))",
     "with item: table[executor.submit(work, item)] = item.seq",
     "with item: v = item.value; print(v); pool.apply_async(work, [v]); count += 1",
-    "with item:\n for part in item.value:\n  if part: executor.submit(work, part)",
+    "with item:\n for part in item.value:\n  executor.submit(work, part)",
     "with item: task = asyncio.create_task(async_work(item)); task.add_done_callback(id)",
     "with item: group.create_task(async_work(item.value))",
     "with item: threading.Thread(target=work, args=[item.value]).start()",
-    "with item: subprocess.Popen(['true', item.value])",
+    "with item: executor.submit(work, item.headers.get('a')); self.count += 1",
 ]
 ACCEPTED = [
+    "with item: pool.apply_async(work, [item.value]).get()",
+    "with item: result = pool.apply_async(work, [item.value]); result.get()",
+    "with item: print(item.value); executor.submit(work, 1)",
+    "with item:\n print(item.value)\n if item.value: executor.submit(work, item.value)",
     "with item: executor.submit(work, 'unrelated')",
     "with item: executor.submit(work, item.value).result()",
     "with item: wait([executor.submit(work, item.value)])",
     "with item: await asyncio.create_task(async_work(item.value))",
     "with item, executor: executor.submit(work, item.value)",
     "with item:\n with executor: executor.submit(work, item.value)",
-    "with item: work(item.value); executor.submit(int)",
+    "with item: work(item.value); executor.submit(id, item)",
     "with item: executor.submit(id, work(item.value))",
-    "with item: table[item.seq] = item.value; executor.submit(work, 1)",
-    "with item: futures.append(item.value); executor.submit(work, 1)",
-    "with item: print(item.value, flush=True); executor.submit(work, 1)",
+    "with item: table[item.seq] = item.value; executor.submit(work, item)",
+    "with item: futures.append(item.value); executor.submit(work, item)",
+    "with item: print(item.value, flush=True); executor.submit(work, item)",
     "with item: cluster.submit(work, item.value)",
     "with item: item.ack(); executor.submit(work, item.value)",
 ]
@@ -91,3 +97,28 @@ def test_a_block_runs_if_its_source_file_is_gone_or_invalid(tmp_path, source):
         code = compile("with item: submit(item.value)", script, "exec")
         exec(code, {"item": consumer.reserve(), "submit": len})
         assert len(q) == 0
+
+
+@pytest.mark.parametrize("traced", [False, True])
+def test_the_check_does_not_change_the_lifetime_of_variables(tmp_path, traced):
+    def consume(item, submit):
+        dropped = weakref.ref(resource := set())
+        with item:
+            submit(item.value)
+        del resource
+        return dropped(), submit
+
+    def trace(*_):
+        return trace
+
+    consume.__code__ = consume.__code__.replace()  # Each code object is checked only once.
+    with mpqueue.Queue(tmp_path / "q") as q, q.consumer() as consumer:
+        q.put(b"1")
+        previous = sys.gettrace()
+        sys.settrace(trace if traced else None)
+        try:
+            resource, submit = consume(consumer.reserve(), len)
+        finally:
+            sys.settrace(previous)
+        assert submit is len
+        assert traced or resource is None  # A trace function makes Python copy the variables again.

@@ -6,6 +6,12 @@
  * I1. state->plain_code is NULL or a code object for which check_block() returned False. */
 #include "python/checks/block_entry.h"
 
+int block_entry_load(struct state *state)
+{
+    return function_import(&state->check_block, "mpqueue._checks.block_entry", "check_block") ? 0
+                                                                                              : -1;
+}
+
 int block_entry_check(struct state *state)
 {
     PyFrameObject *frame = PyEval_GetFrame();
@@ -16,9 +22,8 @@ int block_entry_check(struct state *state)
         Py_DECREF(code);
         return 0;
     }
-    PyObject *check =
-        function_import(&state->check_block, "mpqueue._checks.block_entry", "check_block");
-    PyObject *result = check ? PyObject_CallNoArgs(check) : NULL;
+    PyObject *result =
+        block_entry_load(state) == 0 ? PyObject_CallNoArgs(state->check_block) : NULL;
     if (result == Py_False)
         field_replace(&state->plain_code, Py_NewRef(code));
     Py_DECREF(code);

@@ -4,6 +4,8 @@
 
 #include "python/support/state.h"
 
+/* Imports the check in advance, because imports fail while Python is exiting. Returns 0 or -1. */
+int block_entry_load(struct state *state);
 /* Raises UnsettledItem if the `with` block that the caller is entering would ack too early. */
 int block_entry_check(struct state *state);
 

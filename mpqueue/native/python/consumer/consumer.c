@@ -13,6 +13,7 @@
 #include "python/handle/objects.h"
 #include "python/handle/role.h"
 #include "python/handle/waiter.h"
+#include "python/checks/block_entry.h"
 #include "python/checks/interrupts.h"
 #include "python/item/item.h"
 #include "python/item/refund.h"
@@ -299,6 +300,8 @@ static int consumer_init(PyObject *object, PyObject *args, PyObject *kwargs)
                                      &PyType_Type, &items))
         return -1;
     if (wait && wait != Py_None && seconds_parse(wait, "wait", &timeout) < 0)
+        return -1;
+    if (block_entry_load(self->state) < 0)
         return -1;
     interrupts_watch();
     /* Check this only after parsing, which can run Python code that calls __init__ again. */
