@@ -361,6 +361,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                 if ops:
                     with suppress(NoSpace):  # On a full disk, count the attempts only in memory.
                         queue._commit_or_raise(ops, False)
+                        queue._turn_unstored = False
             except BaseException:
                 with self._lock:
                     for item in filter(self._has, items):
@@ -403,9 +404,10 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
 
     def _turn_writes(self) -> list[Op]:
         """Return the store operations that save `shared_turn`. The caller holds the lock."""
-        if (turn := self._returned.shared_turn) == self.queue._retry_turn:
+        queue, turn = self.queue, self._returned.shared_turn
+        if turn == queue._retry_turn and not queue._turn_unstored:
             return []
-        self.queue._retry_turn = turn
+        queue._retry_turn, queue._turn_unstored = turn, True
         return [(entries.RETRY_TURN, turn.to_bytes(8) if turn else None)]
 
     @defer_signals()

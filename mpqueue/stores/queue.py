@@ -218,6 +218,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         self._postponements = {seq: 1 for seq, count in self._counts.items() if count == 0}
         turn = self.store.get(entries.RETRY_TURN) if prefix == ITEMS else None
         self._retry_turn = int.from_bytes(turn or b"")  # See StoreConsumer._inherit().
+        self._turn_unstored = False  # `_retry_turn` has changed since its last successful write.
         self._next = entries.last_seq(self.store, prefix) + 1
         if prefix == ITEMS:  # Do not reuse a sequence number that a deduplication key refers to.
             self._next = max(self._next, entries.last_seq(self.store, KEYS) + 1)

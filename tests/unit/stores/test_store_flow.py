@@ -18,7 +18,7 @@ from mpqueue.aio import AsyncQueue
 from mpqueue.forward import Forwarder
 from mpqueue.outbox import Relay
 from mpqueue.stores import MemoryStore, Op, StoreQueue, isolation
-from mpqueue.stores.entry import DEAD_LETTERS, ITEMS
+from mpqueue.stores.entry import DEAD_LETTERS, ITEMS, RETRY_TURN
 
 
 class Clock:
@@ -474,3 +474,22 @@ def test_delivering_due_items_does_not_shift_the_others_each_time(clock: Clock) 
         assert consumer.reserve(0) is None
         assert min(lengths) == 0
         assert len(lengths) < 20
+
+
+@pytest.mark.parametrize("retry", ["reserve", "close", "next consumer"])
+def test_a_failed_write_of_the_retry_turn_is_repeated(retry: str) -> None:
+    with StoreQueue(store := MemoryStore()) as queue:
+        queue.put(b"retry")
+        with queue.consumer() as consumer:
+            for _ in range(2):
+                consumer.reserve().nack(0)
+        queue.put_many([b"1", b"2"])
+        consumer = queue.consumer()
+        with mock.patch.object(store, "commit", side_effect=mpqueue.NoSpace(errno.ENOSPC, "full")):
+            (item := consumer.reserve()).release()
+            if retry == "next consumer":
+                consumer.close()
+                consumer = queue.consumer()
+        assert (item.body, store.get(RETRY_TURN)) == (b"1", None)
+        consumer.close() if retry == "close" else consumer.reserve().ack()
+        assert store.get(RETRY_TURN) is not None
