@@ -278,12 +278,17 @@ def test_a_pass_delivers_an_overdue_retry_first_and_only_once(open_one: Open, ho
 
 @pytest.mark.each_value
 @pytest.mark.parametrize("restart", [True, False])
+@pytest.mark.parametrize("how", ["nack", "release"])
 @pytest.mark.extended
-def test_complete_passes_deliver_a_repeated_failure_last(open_one: Open, restart: bool) -> None:
+def test_complete_passes_deliver_a_repeated_failure_last(
+    open_one: Open, restart: bool, how: str
+) -> None:
     """Otherwise, a program that ends at its first error would never finish a large backlog."""
     fail_twice(q := open_one())
     consumer = q.consumer()
-    for count in 1, 1100, 1:
+    put(q, 1)
+    next(consumer.drain()).ack()  # A pass that ends early starts the count of overtaking items.
+    for count in 1100, 1, 1100, 1:
         put(consumer.queue, count)
         if restart:
             consumer.close()
@@ -291,7 +296,11 @@ def test_complete_passes_deliver_a_repeated_failure_last(open_one: Open, restart
         *others, last = consumer.drain()
         assert (len(others), last.body) == (count, b"retry")
         consumer.ack_many(others)
-        last.nack(0)
+        if how == "nack":
+            last.nack(0)
+        else:  # The pass does not end with a failure, which would also restart the count.
+            last.release(1e-6)
+            wait_until_due(consumer.queue)
     consumer.close()
 
 
