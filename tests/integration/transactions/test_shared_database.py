@@ -17,7 +17,7 @@ from unittest import mock
 
 import pytest
 
-from conftest import OpenQueue
+from conftest import OpenQueue, RunPython
 from databases import Backend
 from mpqueue import MpqueueError, Queue, destroy
 from mpqueue._sinks.sql import database
@@ -503,3 +503,39 @@ def test_the_next_relay_puts_a_row_that_the_queue_does_not_have(
         with Queue(spool) as q, Relay(own, q) as relay:
             relay.run(until_empty=True)
             assert len(q) == (2 if change == "restore" else 3)
+
+
+@pytest.mark.parametrize("written", [0, 1, 20])
+def test_a_relay_that_is_killed_while_it_saves_its_state_loses_nothing(
+    sqlite: Backend, open_queue: OpenQueue, run_python: RunPython, written: int
+) -> None:
+    script = """
+        import mpqueue, os, resource, signal, sqlite3, sys
+        from mpqueue.outbox import Relay, state_file
+        def save(*args, save=state_file.save):
+            # The kernel kills the process when the file reaches this size.
+            resource.setrlimit(resource.RLIMIT_FSIZE, (int(sys.argv[3]),) * 2)
+            resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+            signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
+            save(*args)
+        if os.fork():
+            assert os.waitstatus_to_exitcode(os.wait()[1]) == -signal.SIGXFSZ
+        else:
+            state_file.save = save
+            Relay(sqlite3.connect(sys.argv[2], timeout=0), mpqueue.Queue(sys.argv[1])).step()
+        """
+    box, q = Outbox(writer := sqlite.connect()), open_queue()
+    box.add(b"1")
+    box.add(b"2")
+    writer.commit()
+    box.add(b"3")  # This transaction keeps the relay from deleting the first two rows.
+    run_python(script, q.path, sqlite.place, written)
+    (saved,) = Path(q.path).glob("relay-*")
+    assert saved.stat().st_size == written
+    writer.commit()
+    with Relay(sqlite.connect(), q) as relay:
+        relay.run(until_empty=True)
+    with q.consumer() as consumer:
+        items = [(x.headers["once-id"], x.body) for x in consumer.drain(ack="on_read")]
+    assert list(dict(items).values()) == [b"1", b"2", b"3"]
+    assert (sqlite.count("mpqueue_outbox"), saved.exists()) == (0, False)
