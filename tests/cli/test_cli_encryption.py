@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+import forked
 import mpqueue
 from forked_cli import run_cli
 from mpqueue import codecs
@@ -241,3 +242,13 @@ def test_dead_letters_outside_their_queue(run: Run, path: str, keys: str, tmp_pa
         caught.value.item.release()
     (tmp_path / "copy").rename(f"{path}/dead")
     assert b"secret" in run("export", f"{path}/dead", "--key-file", keys).stdout
+
+
+def test_put_file_refuses_decrypted_output(run: Run, path: str, keys: str) -> None:
+    run("put", path, "--key-file", keys, stdin=b"secret\n")
+    export = f"{forked.MPQUEUE} export {path} --key-file {keys}"
+    put = f"{forked.MPQUEUE} put --file /dev/stdin"
+    assert forked.shell(f"{export} | {put} {path}-plain").returncode == 2
+    assert bodies(f"{path}-plain") == []
+    assert forked.shell(f"{export} | {put} {path}-encrypted --key-file {keys}").returncode == 0
+    assert forked.shell(f"{export} --allow-plaintext | {put} {path}-plain").returncode == 0

@@ -228,7 +228,7 @@ def run(args: argparse.Namespace) -> int:
         try:
             if args.file is not None:
                 with open(args.file, "rb") as file, output.attribute_errors_to(args.file):
-                    body = framing.read_whole(file.fileno(), max_size)
+                    body = framing.read_whole(file.fileno(), max_size, args.key_file is not None)
                 batches = iter([[framing.Entry(body, None, key)]])
             elif batches is None:
                 batches = framing.read_batches(

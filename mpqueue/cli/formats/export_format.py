@@ -31,7 +31,6 @@ KEY_WINDOW = 100_000
 EXTENSION_MAX = 1 << 16
 _ID = re.compile(r"([0-9a-f]{32}):(\d{1,19}):(\d{1,19})")
 _LOCATION = re.compile(r"([0-9a-f]{32}:\d{1,20})?", re.ASCII)
-_EXT_CHECKSUM, _EXT_LOCATION = 0x7FFE, 0x7FFF  # These extension types occur only in exports.
 _SECONDS_MAX = (1 << 63) / 1e9
 _FIELDS = ("seq", "id", "key", "key_base64", "attempts", "failures", "location", "checksum")
 _COPIED = (layout.EXT_HEADERS, layout.EXT_HISTORY)
@@ -69,10 +68,10 @@ def _full_frame(locate: framing.Locator, codec: str, record: QueueRecord, body: 
         layout.EXT_ORIGIN: extension.pack_origin(record.id),
         layout.EXT_CONTENT_TYPE: codec.encode(),
         layout.EXT_ENQUEUED: extension.pack_time(_ns(record.enqueued_at)),
-        _EXT_CHECKSUM: checksum(body, record.headers).encode(),
+        framing.EXT_CHECKSUM: checksum(body, record.headers).encode(),
     }
     if location := locate(record):
-        entries[_EXT_LOCATION] = location.encode()
+        entries[framing.EXT_LOCATION] = location.encode()
     if record.attempts:
         entries[layout.EXT_ATTEMPTS] = extension.pack_attempts(record.attempts)
     if record.due_at is not None:
@@ -187,9 +186,9 @@ def _from_frame(frame: bytes) -> framing.Entry:
     )
     headers = extension.unpack_headers(entries.get(layout.EXT_HEADERS, b"")) or None
     codec = entries.get(layout.EXT_CONTENT_TYPE, b"").decode("ascii", "replace") or None
-    location = _location(entries.get(_EXT_LOCATION, b"").decode("latin-1"))
+    location = _location(entries.get(framing.EXT_LOCATION, b"").decode("latin-1"))
     body, key = frame[4 + length :], entries.get(layout.EXT_KEY)
-    exported = entries.get(_EXT_CHECKSUM, b"").decode("latin-1")
+    exported = entries.get(framing.EXT_CHECKSUM, b"").decode("latin-1")
     return framing.Entry(
         body, headers, key, None, metadata, codec, location, id=_id_of(metadata), checksum=exported
     )

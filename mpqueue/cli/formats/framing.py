@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from mpqueue.reader.files import Meta
 
 FRAME_MAX = 1 << 31
+EXT_CHECKSUM, EXT_LOCATION = 0x7FFE, 0x7FFF  # These extension types occur only in exports.
+_FULL_START = struct.pack("<HH", layout.EXT_ORIGIN, 32)  # The start of an exported extension.
 _FIELDS = {"body", "body_base64", "headers", "due_at", "codec", "body_codec"}
 # The fields that mpqueue itself writes. They are accepted in any line that has `enqueued_at`.
 _OUTPUT_FIELDS = _FIELDS | {
@@ -162,13 +164,19 @@ def read_batches(
     if form == "jsonl":
         return read_json_lines(descriptor, max_size, functools.partial(parse_json_line, parse))
     if form == "u32":
-        batches = read_frames(descriptor, form, max_size)
-    else:
-        batches = _read_split(descriptor, form, max_size, max_size)
+        return parse_batches(read_frames(descriptor, form, max_size), _parse_u32, "frame")
+    batches = _read_split(descriptor, form, max_size, max_size)
     if key_from is None:
         return ([Entry(body, None) for body in batch] for batch in batches)
     unit = "line" if pipe_format.ENDINGS.get(form) == b"\n" else "frame"
     return parse_batches(batches, lambda body: Entry(body, None, _prefix(body, key_from)), unit)
+
+
+def _parse_u32(frame: bytes) -> Entry:
+    """Convert a u32 frame to an entry. Reject the format "full", which is also length-prefixed."""
+    if frame.startswith(_FULL_START, 4) and EXT_CHECKSUM in extension.unpack(frame[4:]):
+        raise InvalidEntry("contains exported metadata (use `mpqueue import --frame full`)")
+    return Entry(frame, None)
 
 
 def read_json_lines(
@@ -249,10 +257,15 @@ def _read_split(
         yield [rest]
 
 
-def read_whole(descriptor: int, max_size: int) -> bytes:
-    """Return the whole input, or only its first `max_size` + 1 bytes if it is too large."""
+def read_whole(descriptor: int, max_size: int, encrypted: bool) -> bytes:
+    """Return the whole input, or only its first `max_size` + 1 bytes if it is too large.
+
+    Raise UsageError if the input is decrypted output, unless the destination is `encrypted`.
+    """
     body = bytearray()
     for chunk in stdin_pipe.chunks(descriptor, "file"):
+        if not encrypted:
+            pipe_format.refuse_decrypted(descriptor)
         body += chunk
         if len(body) > max_size:
             break
@@ -264,6 +277,10 @@ def read_frames(descriptor: int, form: str, max_size: int) -> Iterator[list[byte
     pending = bytearray()
     for chunk in stdin_pipe.chunks(descriptor, form, pending.__len__):
         pending += chunk
+        # As a length, this text means 1.7 GB. Waiting for that much data would deadlock with
+        # `export`, which does not exit until its output has been read.
+        if pending.startswith(b'{"seq": '):
+            raise InvalidInput(f"the input is JSON Lines; pass --jsonl instead of --frame {form}")
         frames: list[bytes] = []
         offset = 0
         while len(pending) - offset >= 4:

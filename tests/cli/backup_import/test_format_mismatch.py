@@ -1,0 +1,35 @@
+"""An export that is read in the wrong format is rejected."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+import mpqueue
+from forked_cli import run_cli
+from mpqueue.cli.formats import export_format, framing
+from mpqueue.cli.support.exit_codes import UsageError
+
+
+def export(path: Path, *options: str) -> bytes:
+    with mpqueue.Queue(path) as queue:
+        queue.put(b"body")
+    return run_cli("export", path, *options).stdout
+
+
+@pytest.mark.parametrize("command", ["put", "import"])
+def test_full_frames_are_not_stored_as_bodies(tmp_path: Path, command: str) -> None:
+    data = export(tmp_path / "old", "--frame", "full")
+    with mpqueue.Queue(tmp_path / "new") as queue:
+        done = run_cli(command, queue.path, "--frame", "u32", stdin=data)
+        assert (done.returncode, len(queue)) == (2, 0)
+    assert b"import --frame full" in done.stderr
+
+
+@pytest.mark.parametrize("form", ["u32", "full"])
+def test_json_lines_are_rejected_before_the_writer_exits(spool: Path, form: str) -> None:
+    reading, writing = os.pipe()
+    with open(reading, "rb"), open(writing, "wb", buffering=0) as pipe:
+        pipe.write(export(spool))
+        with pytest.raises(UsageError, match="--jsonl"):
+            list(export_format.read(reading, form, framing.FRAME_MAX))
