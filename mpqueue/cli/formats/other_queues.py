@@ -99,9 +99,12 @@ def _queuelib(path: Path) -> Iterator[ForeignItem]:
     The chunk files are read to their end. The item count in info.json may be out of date, because
     queuelib updates that file only on close.
     """
-    number = offset = 0
+    number = offset = expected = found = 0
     if (path / "info.json").exists():
-        number, _, offset = json.loads((path / "info.json").read_bytes())["tail"]
+        info = json.loads((path / "info.json").read_bytes())
+        number, _, offset = info["tail"]
+        # The count is a lower bound, unless queuelib has since deleted a consumed chunk.
+        expected = info["size"] if (path / f"q{number:05}").exists() else 0
     for file in _chunks(path, number, offset):
         while head := file.read(4):
             (size,) = struct.unpack(">L", head.ljust(4, b"\0"))
@@ -109,6 +112,11 @@ def _queuelib(path: Path) -> Iterator[ForeignItem]:
             if len(head) < 4 or len(body) < size:
                 raise UsageError(f"{file.name} ends inside an item; earlier items were put")
             yield ForeignItem(body)
+            found += 1
+    if found < expected:
+        raise UsageError(
+            f"{path} is corrupt: its files lack {expected - found} of {count(expected, 'item')}"
+        )
 
 
 def _persistqueue(path: Path) -> Iterator[ForeignItem]:
