@@ -32,7 +32,7 @@ from mpqueue._native import Item
 from mpqueue._util import log, progress
 from mpqueue._util.plural import count
 from mpqueue.codecs.registry import decode_body
-from mpqueue.exceptions import Closed, Full, NoSpace, QueueRemoved, TooLarge
+from mpqueue.exceptions import Closed, ConsumerBusy, Full, NoSpace, QueueRemoved, TooLarge
 
 if TYPE_CHECKING:
     from mpqueue.codecs.fields import FieldCipher
@@ -165,7 +165,9 @@ class DeadLetters(Generic[T]):
                         f"{path}: cannot read the dead letters because the queue was moved or "
                         "removed; reopen it at its current path",
                     )
-        if not os.path.isdir(self.path):
+        try:
+            os.stat(self.path)  # os.path.isdir() would mistake an I/O error for a missing queue.
+        except (FileNotFoundError, NotADirectoryError, PermissionError):
             return False
         from mpqueue._util.queue_files import has_queue
 
@@ -384,7 +386,16 @@ class DeadLetters(Generic[T]):
 
     def _open_consumer(self, queue: Any) -> Any:
         """Open a consumer on the dead-letter queue. It logs and skips corrupt dead letters."""
-        return queue.consumer(views=True, on_loss=lambda loss: None)
+        try:
+            return queue.consumer(views=True, on_loss=lambda loss: None)
+        except ConsumerBusy as busy:
+            holder = f"process {busy.pid}" if busy.pid > 0 else "another process"
+            busy.strerror = (
+                f"{self.path}: {holder} is already redriving, deleting or consuming the dead "
+                "letters; try again when it has finished"
+            )
+            busy.args = (busy.errno, busy.strerror)
+            raise
 
     def __repr__(self) -> str:
         return f"<mpqueue.DeadLetters {self.path!r}>"

@@ -80,6 +80,11 @@ def run(args: argparse.Namespace) -> int:
     """
     default_path = os.environ.get("MPQUEUE_PATH")
     if default_path and args.path != default_path and args.path.isdecimal():
+        if has_queue(args.path):
+            raise exit_codes.UsageError(
+                f"{args.path} could be a queue or a sequence number; write `./{args.path}` for the "
+                f"queue, or `{default_path} {args.path}` for the dead letter"
+            )
         args.path, args.seqs = default_path, [int(args.path), *args.seqs]
     if args.action != "drop" and (args.older is not None or args.keep is not None):
         raise exit_codes.UsageError(f"dead {args.action}: --older and --keep apply only to drop")

@@ -6,6 +6,7 @@ rare interleavings by modifying the queue between the steps of a backup.
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import signal
@@ -514,3 +515,21 @@ def test_verify_rejects_a_backup_without_its_cursor_and_segments(tmp_path: Path)
     for file in (copy / "cursor", *copy.glob("segment-*")):
         file.unlink()
     assert verify(copy).corrupt
+
+
+def test_io_error_does_not_omit_the_dead_letters(
+    spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
+        queue.put(b"item")
+        consumer.reserve().dead_letter()
+    stat = os.stat
+
+    def failing_stat(path: Any, **options: Any) -> os.stat_result:
+        if str(path) == str(spool / "dead"):
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return stat(path, **options)
+
+    with monkeypatch.context() as patch, pytest.raises(OSError, match=os.strerror(errno.EIO)):
+        patch.setattr(os, "stat", failing_stat)
+        mpqueue.backup(spool, tmp_path / "copy")

@@ -194,3 +194,18 @@ def test_items_cannot_be_added_to_a_dead_letter_queue(queue_path: Path, command:
     done = run_cli(command, queue_path / "dead", stdin=exported)
     assert (done.returncode, b"cannot be added" in done.stderr) == (2, True)
     assert len(run("list", queue_path).splitlines()) == 3
+
+
+def test_numeric_queue_name_does_not_select_from_the_default_queue(
+    queue_path: Path, tmp_path: Path
+) -> None:
+    mpqueue.Queue(tmp_path / "2").close()
+    done = run_cli("dead", "drop", 2, "--all", cwd=tmp_path, env={"MPQUEUE_PATH": str(queue_path)})
+    assert done.returncode == 2 and b"./2" in done.stderr
+    assert len(run("list", queue_path).splitlines()) == 3
+
+
+def test_concurrent_retry_names_a_remedy_that_applies(queue_path: Path) -> None:
+    with mpqueue.Queue(queue_path / "dead") as dead, dead.consumer():
+        done = run_cli("dead", "retry", queue_path, "--all", text=True)
+    assert done.returncode == 4 and "try again" in done.stderr and "--wait" not in done.stderr
