@@ -779,6 +779,7 @@ uint32_t mpq_members(struct mpq_queue *queue, struct mpq_member_info *infos, uin
 struct mpq_event_info {
     uint64_t lost_items, lost_bytes, lock_holder_pid, producer_pid, torn_items, recovered_at_most;
     mpq_status dead_status;
+    int dead_errno; /* the errno that accompanies dead_status, or 0 */
 };
 /* Returns and clears this handle's pending events (MPQ_EVENT_* bits), and stores their details in
  * *info. If no event is pending, the call costs only one memory read. */

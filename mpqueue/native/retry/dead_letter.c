@@ -362,8 +362,10 @@ static void schedule_retry(struct mpq_consumer *consumer, uint64_t seq,
     dead->after_ns = queue->io->monotonic_ns(queue->io) + RETRY_NS;
     const bool report = !dead->reported;
     dead->reported = true;
-    if (report)
+    if (report) {
         queue->event_info.dead_status = error->status;
+        queue->event_info.dead_errno = error->os_errno;
+    }
     mpq_mutex_unlock(&consumer->mutex);
     if (report)
         mpq_event_post(queue, MPQ_EVENT_DEAD_LETTER_FAILED);

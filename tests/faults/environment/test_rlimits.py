@@ -291,3 +291,22 @@ for hard in (100, 32):
     copied, refused = run(script, tmp_path / "spool")
     assert copied == "40"
     assert "ulimit -Hn" in refused
+
+
+def test_a_failed_move_to_the_dead_letters_names_its_cause(
+    spool: Path, run_python: RunPython
+) -> None:
+    script = """
+import logging, os, sys
+with mpqueue.Queue(sys.argv[1], max_attempts=1) as q, q.consumer() as consumer:
+    q.put(b"x")
+    item = consumer.reserve()
+    logging.basicConfig(filename=sys.argv[2])
+    with limit_descriptors(0), contextlib.suppress(mpqueue.Empty):
+        item.nack()
+        consumer.reserve(timeout=0)
+    assert len(q) == 1
+"""
+    log = spool.with_name("log")
+    run_python(LIMITED + script, spool, log)
+    assert "/dead (Too many open files)" in log.read_text()

@@ -3,6 +3,8 @@
  * I1. The core queue is freed only with the last reference to its handle. */
 #include "python/handle/handle.h"
 
+#include <string.h>
+
 #include "python/support/arguments.h"
 #include "python/support/error.h"
 #include "python/handle/waiter.h"
@@ -48,14 +50,15 @@ void events_report(struct queue_object *queue)
     uint32_t events = mpq_events_take(queue->handle->queue, &info);
     if (LIKELY(!events))
         return;
+    const char *dead_cause = info.dead_status == MPQ_SYSTEM ? strerror(info.dead_errno)
+                                                            : mpq_status_name(info.dead_status);
     PyObject *done = PyObject_CallMethod((PyObject *)queue, "_report_events", "IKKKKKKs",
                                          (unsigned)events, (unsigned long long)info.lost_items,
                                          (unsigned long long)info.lost_bytes,
                                          (unsigned long long)info.lock_holder_pid,
                                          (unsigned long long)info.producer_pid,
                                          (unsigned long long)info.torn_items,
-                                         (unsigned long long)info.recovered_at_most,
-                                         mpq_status_name(info.dead_status));
+                                         (unsigned long long)info.recovered_at_most, dead_cause);
     if (!done)
         error_report((PyObject *)queue);
     Py_XDECREF(done);
