@@ -21,6 +21,7 @@ import functools
 import os
 import re
 import select
+import shutil
 import signal
 import subprocess
 import time
@@ -48,8 +49,10 @@ _FIRST_RUNS = 10
 _VARIABLE = b"_MPQUEUE_COMMAND"
 _SCRIPT = (
     # Bash prints the text of a command that a signal has killed, unless that signal has a trap.
-    b'[ -z "$BASH_VERSION" ] || trap "exit 1" HUP QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 '
-    b'ALRM TERM XCPU XFSZ SYS; eval "unset %b; $%b"' % (_VARIABLE, _VARIABLE)
+    # A subshell inherits only empty traps. Such a trap is harmless for SIGKILL, but would make the
+    # command ignore any other signal.
+    b'[ -z "$BASH_VERSION" ] || { trap "" KILL; trap "exit 1" HUP QUIT ILL TRAP ABRT BUS FPE USR1 '
+    b'SEGV USR2 ALRM TERM XCPU XFSZ SYS; }; eval "unset %b; $%b"' % (_VARIABLE, _VARIABLE)
 )
 _PIPE = re.compile(r"(?<![|>])\|(?!\|)")
 # Older versions of dash lack pipefail, so Bash is the fallback. Its options make it skip startup
@@ -264,7 +267,18 @@ def _refuse_misuse(command: str) -> None:
     """Raise SinkRefused if the shell would report a failure as a success, or print a secret."""
     if re.match(r"""[\s'"]*[\w+]+://""", command):
         raise SinkRefused("the command is a URL; pass the URL to a program such as curl")
+    quoted = re.fullmatch(r"""(['"])((?:(?!\1)[^$`\\])*)\1""", command.strip())
+    if quoted and " " in quoted[2] and not shutil.which(quoted[2]):
+        raise SinkRefused(
+            "the whole command is quoted, and no program has that name; remove the quotes"
+        )
     code = _code_of(command)
+    # An '&' can be literal in a here-document, or in a string that _code_of() has kept.
+    if re.search(r"\?\w+=[^\s&;]*&\w+=(?!\$!)", code) and "<<" not in code and '"' not in code:
+        raise SinkRefused(
+            "the '&' in a URL runs the command in the background, so a failure would be ignored; "
+            "quote the URL"
+        )
     if re.fullmatch(r"[^;\n]*&", code):
         raise SinkRefused(
             "the command runs in the background, so a failure would be ignored; remove the last '&'"

@@ -46,6 +46,8 @@ def q(open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
         ('test -z "$(sh reject | grep -q ERROR && echo bad)"', "pipefail"),
         ("cat | sh reject &", "background"),
         ("https://me:secret@host/path", "is a URL"),
+        ("cat >batch; sh reject https://host/?a=1&token=secret <batch", "quote the URL"),
+        ('"curl -u me:secret https://host"', "remove the quotes"),
     ],
 )
 def test_an_unsafe_command_is_refused(
@@ -67,12 +69,18 @@ def test_an_unsafe_command_is_refused(
         "set -euo pipefail; if ! cat | cat >out; then exit 1; fi",
         "set +o pipefail; cat >out || exit; ! cat out | grep -q ERROR",
         "cat >out || exit; true &",
+        "cat >out && true 'https://host/?a=1&b=2' https://host/?a=1\\&b=2",
+        "cat >out || exit; true https://host/?a=1&pid=$!; wait $pid",
+        "'./my script'",
+        '"$PWD/my script"',
         "cat >out && ! grep ERROR out >|errors",
     ],
 )
 def test_a_similar_safe_command_is_run(
     q: mpqueue.Queue, forward_once: ForwardOnce, command: str
 ) -> None:
+    Path("my script").write_text("cat >out")
+    Path("my script").chmod(0o700)
     forward_once(f"exec:{command}")
     assert "item" in Path("out").read_text()
 
@@ -83,6 +91,8 @@ def test_a_similar_safe_command_is_run(
         ("cat >batch; sh reject <batch &>/dev/null", "exit status 1"),
         ("set -o pipefail; sh reject | { ! grep ERROR; }", "exit status 1"),
         ("cat | TOKEN=secret sh -c 'kill -KILL $$'", "SIGKILL"),
+        ("cat | while read l; do sh -c 'kill -KILL $$' secret || exit; done", "SIGKILL"),
+        ("( (sh -c 'kill -KILL $$' secret); exit) | cat", "SIGKILL"),
         ("sh -c 'kill -ALRM $$' secret | cat", "SIGALRM"),
         ("cat >out; yes | grep -q y", "stops reading"),
         ("set +o pipefail; ! sh reject | grep -q ERROR", "exit status 1"),
