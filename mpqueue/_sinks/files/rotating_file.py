@@ -189,12 +189,12 @@ class RotatingFile:
         """The position of the last entry, or None if no entry was written."""
         return self._position if self._position != (0, 0) else None
 
-    def refresh(self) -> None:
+    def refresh(self, *, create: bool = False) -> None:
         """Pick up changes that another program has made to the file.
 
         `position` moves back if the file has lost its last entries, and `position_of` or `rewind`
         was given. Nothing happens if the file's descriptors were closed, or if an interrupted batch
-        is still to be resumed. A missing file is handled only if `was_deleted()` is true.
+        is still to be resumed. A missing file is handled only with `create` or if it was deleted.
 
         Raises:
             OSError: The file is `stale` (ESTALE), and its directory exists.
@@ -203,7 +203,8 @@ class RotatingFile:
             self._require_checkpoint()
         elif not self._on_missing:
             return  # logd does not retry after an error, and the directory may be created again.
-        if not (self._resuming or self._lost) and (os.path.exists(self.path) or self.was_deleted()):
+        ready = not (self._resuming or self._lost)
+        if ready and (create or os.path.exists(self.path) or self.was_deleted()):
             self._follow()
 
     def start_over(self) -> None:
@@ -553,9 +554,8 @@ class RotatingFile:
             # copytruncate copied the file before its first entry, so rewrite all its entries.
             self._position = min(self._position, self._start)
         elif self._on_missing and self._position_of:
-            corrupt_copy = line_files.has_corrupt_successor(path)
             overwritten = self._lines and ending and not has_entries
-            if erased or corrupt_copy or overwritten:
+            if erased or overwritten or line_files.has_corrupt_successor(path):
                 self._decide(gap=has_entries)
                 return
 

@@ -184,3 +184,17 @@ def test_check_leaves_the_warning_about_a_missing_file_to_the_next_run(
     assert "a rotation is assumed" in forward_once(url)
     assert main(["forward", str(q.path), url, "--check"]) == 0
     assert "OK" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("terminate", [False, True])
+def test_a_rename_just_before_the_forwarder_stops_is_remembered(
+    open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path, terminate: bool
+) -> None:
+    def consume() -> None:
+        (tmp_path / "F").rename(tmp_path / "taken").unlink()
+
+    q, url = open_queue(), f"file:{tmp_path}/F"
+    q.put(b"1")
+    with after_the_first_batch(consume, terminate=terminate):
+        text = forward_once(url, "--strict", code=143 if terminate else 0)
+    assert "--acked" not in text + forward_once(url, "--strict")
