@@ -661,10 +661,11 @@ class PostgresTables:
         try:
             yield
         except errors.UndefinedTable as error:
+            if not re.search("mpq_(message|source)", error.diag.message_primary or ""):
+                remedy = "create that table, or correct the trigger or function that uses it"
+                raise SinkRefused(f"{_line(error)}; {remedy}") from error
             refusal = SinkRefused(f"{_line(error)}; pass --create to create the tables")
-            if re.search("mpq_(message|source)", error.diag.message_primary or ""):
-                refusal._with_offset(None)
-            raise refusal from error
+            raise refusal._with_offset(None) from error
         except (errors.ProgrammingError, errors.IntegrityError) as error:
             raise SinkRefused(_line(error)) from error
         except psycopg.Error as error:

@@ -550,3 +550,13 @@ def test_check_lists_a_dropped_partition_as_unknown(
         assert main(["forward", q.path, url, "--check"]) == 0
         assert ("unknown: whether the rows of a dropped" in capfd.readouterr().err) != drained
         forward_once(url)
+
+
+def test_create_is_not_suggested_for_a_table_that_a_trigger_needs(
+    schema: Schema, forward_once: ForwardOnce
+) -> None:
+    q, url, client = schema
+    client.execute(trigger("INSERT INTO absent VALUES (1); RETURN NEW"))
+    q.put_many([b"1", b"2"])
+    text = forward_once(url, "--create", code=7)
+    assert ('"absent"' in text, "--create" in text, len(q)) == (True, False, 2)
