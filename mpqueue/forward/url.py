@@ -65,6 +65,11 @@ def servers(url: str) -> list[SplitResult]:
     """
     check(url)
     before, hosts, after = _around_hosts(url)
+    if not url.startswith("redis+unix:") and re.search(r"[^\s,]\s+[^\s,]", redacted(url)):
+        raise ValueError(
+            "the URL contains a space; remove any command-line options from it, and write "
+            "credentials as SCHEME://USER:PASSWORD@HOST"
+        )
     found = [_split(before + host + after) for host in hosts.split(",")]
     for parts in found:
         if len(found) > 1 and not parts.hostname:

@@ -16,8 +16,9 @@ from urllib.parse import parse_qsl, unquote, urlencode
 import redis
 from redis import exceptions as errors
 from redis.backoff import NoBackoff
-from redis.cluster import RedisCluster
+from redis.cluster import ClusterNode, NodesManager
 from redis.connection import parse_url
+from redis.crc import key_slot
 from redis.retry import Retry
 from redis.sentinel import Sentinel
 
@@ -38,7 +39,8 @@ _CLUSTER_DOWN = (
     "redis-cli --cluster check"
 )
 _OPTIONS = re.compile(
-    r"(db|port|protocol|max_connections|health_check_interval|ssl_min_version)=\d{1,9}"
+    r"(db|port|protocol|max_connections|health_check_interval)=\d{1,9}"
+    r"|ssl_min_version=(0|76[89]|77[012])"  # The values of ssl.TLSVersion, or 0 for no limit.
     r"|socket_(timeout|connect_timeout|read_size)=(?=.*[1-9])\d{0,9}(\.\d*)?"
     r"|encoding=(?i:utf-?8|ascii|latin-?1)"
     r"|(host|username|password|client_name|lib_name|lib_version|socket_keepalive|retry_on_timeout"
@@ -222,6 +224,7 @@ class Primary:
     def _ask_cluster(self, key: str) -> Address:
         settings = self._discovery_settings()
         settings.update({name: self._settings.get(name) for name in ("username", "password")})
+        del settings["retry"]  # NodesManager does not retry, and some versions reject this option.
         # Ask one node at a time, because the client reports only the last node's error. The order
         # is random, so that a node with an outdated view is not asked first on every attempt.
         addresses = list({*self._listed, *self._discovered})
@@ -229,11 +232,14 @@ class Primary:
         failures: list[SinkError] = []
         for host, port in addresses:
             try:
-                cluster: Any = RedisCluster(host, port, require_full_coverage=False, **settings)
+                # RedisCluster() would also connect to the first shard, and fail if that is down.
+                nodes = [ClusterNode(host, port)]  # type: ignore[no-untyped-call]
+                cluster: Any = NodesManager(nodes, require_full_coverage=False, **settings)
                 with closing(cluster):
-                    self._discovered = [(node.host, node.port) for node in cluster.get_nodes()]
-                    node = cluster.get_node_from_key(key)
-                    self.replicas = len(cluster.nodes_manager.slots_cache[cluster.keyslot(key)]) - 1
+                    known = cluster.nodes_cache.values()
+                    self._discovered = [(node.host, node.port) for node in known]
+                    node = cluster.get_node_from_slot(slot := key_slot(key.encode()))
+                    self.replicas = len(cluster.slots_cache[slot]) - 1
                     return node.host, node.port
             except IndexError:  # The client raises this if no slot has been assigned.
                 failures.append(SinkUnavailable(_CLUSTER_DOWN))
@@ -306,6 +312,10 @@ def sink_error(error: BaseException, reached: bool, key: str = "the stream's key
         )
     if isinstance(error, (errors.ClusterDownError, errors.SlotNotCoveredError)):
         return SinkUnavailable(_CLUSTER_DOWN)
+    if re.match(r"Error 2 connecting to \S+:\d+\.", text):
+        return SinkUnavailable(
+            f"{text.rstrip('.')}; check the paths in ssl_ca_certs, ssl_certfile and ssl_keyfile"
+        )
     if not reached and re.search(_WRONG_PORT, text):
         return SinkUnavailable(
             f"{text.rstrip('.')}; check that the server is running, that the URL has a Redis port, "

@@ -110,6 +110,8 @@ def refused(q: mpqueue.Queue, forward_once: ForwardOnce) -> Refused:
         ("redis+sentinel://:PASS@SENTINEL", 2, "add the master name"),
         ("redis+sentinel://:PASS@SENTINEL/main/x", 2, "must be a number"),
         ("redis+sentinel://:PASS@SENTINEL/main", 7, "sentinel_password"),
+        ("redis+sentinel://:PASS@PRIMARY/main", 7, "the address is that of a sentinel"),
+        ("rediss://:PASS@PRIMARY?ssl_ca_certs=/secret", 74, "ssl_ca_certs"),
         (f"redis+sentinel://SENTINEL,{CLOSED}/main?sentinel_password=secret", 7, "denied access"),
         ("redis+sentinel://:secret@SENTINEL/main?sentinel_password=SPASS", 7, "check the user"),
         ("redis+sentinel://:PASS@SENTINEL/mian?sentinel_password=SPASS", 7, "monitor: dead, main"),
@@ -344,6 +346,18 @@ def test_a_port_with_another_protocol_is_reported(
         finally:
             listener.shutdown(socket.SHUT_RDWR)
     assert remedy in text
+
+
+def test_an_outage_of_another_shard_does_not_stop_forwarding(
+    q: mpqueue.Queue, forward_once: ForwardOnce
+) -> None:
+    for cluster in run_server("redis", partial(RedisCluster, failover=False)):
+        first = cluster.leader()
+        slots = {name: first.run("CLUSTER KEYSLOT", f"mpq:{name}:{q.uuid}") for name in range(99)}
+        for node in cluster.nodes:
+            node.run("CONFIG", "SET", "cluster-require-full-coverage", "no")
+        first.kill()
+        assert "1 sent" in forward_once(cluster.url, "--name", max(slots, key=slots.get))
 
 
 def test_redis_user_needs_only_the_documented_commands(
