@@ -48,6 +48,11 @@ _OPTIONS = re.compile(
 )
 """The valid URL options. The client does not validate option values until it connects."""
 
+_CLUSTER_ERRORS: dict[str, type[Exception]] = {
+    "ASK": errors.AskError,
+    "MOVED": errors.MovedError,
+    "CLUSTERDOWN": errors.ClusterDownError,
+}
 _REFUSALS = ("NOAUTH", "WRONGPASS", "DB index")
 _DENIED = (errors.AuthenticationError, errors.AuthorizationError, errors.NoPermissionError)
 
@@ -300,6 +305,9 @@ def sink_error(error: BaseException, reached: bool, key: str = "the stream's key
         )
     if isinstance(error, errors.InvalidResponse):
         return SinkRefused("the server does not use the Redis protocol; check the URL's port")
+    code, _, details = text.partition(" ")
+    if kind := _CLUSTER_ERRORS.get(code):  # redis-py 5 raises a plain ResponseError for these.
+        error = kind(details)
     if isinstance(error, errors.MovedError):
         return SinkUnavailable(
             f"Redis Cluster has assigned the stream to {error.host}:{error.port}; a "
