@@ -74,6 +74,10 @@ _CONDITION = re.compile(
     """,
     re.VERBOSE | re.DOTALL,
 )
+_BACKGROUND = re.compile(r"(?<![&<>|;])&(?![&>])")
+# The parts of a command in which '&' need not be an operator: strings that contain code,
+# arithmetic, parameter expansions and here-documents.
+_MAY_BE_LITERAL = re.compile(r'".*"|\(\(.*\)\)|\$\{.*?\}|<<.*', re.DOTALL)
 _CHOOSES_PIPEFAIL = re.compile(r"set(?: +[-+]\w+)* +[-+]\w*o +pipefail\b")
 
 
@@ -263,6 +267,14 @@ def _code_of(command: str) -> str:
     return _QUOTED_OR_COMMENT.sub(replace, command).strip()
 
 
+def _ignores_background_command(command: str) -> bool:
+    """Return whether a shell command uses the operator '&' and has no `wait` with an argument."""
+    # _code_of() does not understand nested quotes, as in "$(curl "URL")", so remove those first.
+    code = _code_of(re.sub(r'\$\([^()"]*"[^()]*\)', "_", command))
+    waits = re.search(r'\bwait +[-$%_"]', code)
+    return not waits and bool(_BACKGROUND.search(_MAY_BE_LITERAL.sub("_", code)))
+
+
 def _refuse_misuse(command: str) -> None:
     """Raise SinkRefused if the shell would report a failure as a success, or print a secret."""
     if re.match(r"""[\s'"]*[\w+]+://""", command):
@@ -273,15 +285,11 @@ def _refuse_misuse(command: str) -> None:
             "the whole command is quoted, and no program has that name; remove the quotes"
         )
     code = _code_of(command)
-    # An '&' can be literal in a here-document, or in a string that _code_of() has kept.
-    if re.search(r"\?\w+=[^\s&;]*&\w+=(?!\$!)", code) and "<<" not in code and '"' not in code:
+    if _ignores_background_command(command):
         raise SinkRefused(
-            "the '&' in a URL runs the command in the background, so a failure would be ignored; "
-            "quote the URL"
-        )
-    if re.fullmatch(r"[^;\n]*&", code):
-        raise SinkRefused(
-            "the command runs in the background, so a failure would be ignored; remove the last '&'"
+            "the '&' runs a command in the background, so its failure would be ignored. If the '&' "
+            "is part of a URL, quote the URL. Otherwise, remove it, add 'wait $!', or use "
+            "'setsid -f COMMAND' for work that the batch does not depend on"
         )
     if _PIPE.search(code) and _CONDITION.search(code) and not _CHOOSES_PIPEFAIL.match(code):
         raise SinkRefused(

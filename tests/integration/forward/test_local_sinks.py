@@ -191,7 +191,7 @@ def test_command_is_killed_after_the_timeout(
     monkeypatch.chdir(tmp_path)
     open_queue().put(b"1")
     forward_once(
-        "exec:sleep 1000 & echo $! >pid; wait",
+        "exec:sleep 1000 & echo $! >pid; wait $!",
         "--timeout",
         "500ms",
         "--retry-timeout",
@@ -210,7 +210,9 @@ def test_a_command_does_not_outlive_a_killed_forwarder(
 ) -> None:
     """A surviving command could deliver its batch after the batches of the next forwarder."""
     open_queue().put(b"1")
-    process = forward("exec:sleep 1000 & echo $$; wait", "--timeout", "1h", stdout=subprocess.PIPE)
+    process = forward(
+        "exec:sleep 1000 & echo $$; wait $!", "--timeout", "1h", stdout=subprocess.PIPE
+    )
     assert process.stdout is not None
     with process.stdout as output:
         group = int(output.readline())
