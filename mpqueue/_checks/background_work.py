@@ -81,9 +81,11 @@ def _find_blocks(tree: ast.Module, code: CodeType) -> dict[int, list[str]]:
         line: names
         for node in ast.walk(tree)
         # A second context manager may wait for the work, as in `with item, executor:`.
-        if isinstance(node, ast.With) and len(node.items) == 1 and node.lineno in lines
+        if isinstance(node, ast.With) and len(node.items) == 1
+        # Which of these two lines enters the block depends on the version of Python.
+        if (entries := lines & {node.lineno, node.items[0].context_expr.lineno})
         if (names := _only_starters(node))
-        for line in (node.lineno, node.items[0].context_expr.lineno)
+        for line in entries
     }
 
 
