@@ -13,6 +13,11 @@ SOURCES := $(wildcard */test_*.c)
 TESTS := $(sort $(patsubst test_%.c,%,$(notdir $(SOURCES))))
 $(if $(TESTS),,$(error no tests found))
 $(if $(filter $(words $(SOURCES)),$(words $(TESTS))),,$(error two tests have the same file name))
+# Valgrind and qemu are slow. If EMULATED_SAMPLE is a number, it selects a third of the tests for
+# them. Three consecutive numbers cover every test.
+EMULATED_TESTS := $(if $(EMULATED_SAMPLE),$(shell printf '%s\n' $(TESTS) | \
+	awk 'NR % 3 == $(EMULATED_SAMPLE) % 3'),$(TESTS))
+$(if $(EMULATED_TESTS),,$(error EMULATED_SAMPLE selects no tests))
 vpath test_%.c $(sort $(dir $(SOURCES)))
 HEADERS := $(CORE_HEADERS) $(wildcard *.h)
 
@@ -54,7 +59,8 @@ check-tsan: $(BUILD)/tsan/test_threads $(BUILD)/tsan/test_notify_fd $(BUILD)/tsa
 # Valgrind is too slow for the concurrency tests, and it cannot resume a faulting load exactly,
 # which test_dedup and test_space_wait require.
 NO_VALGRIND := %/test_threads %/test_notify_fd %/test_wake %/test_dedup %/test_space_wait
-check-memcheck: $(filter-out $(NO_VALGRIND),$(TESTS:%=$(BUILD)/fast/test_%)) | $(BUILD)/fast/canary
+check-memcheck: $(filter-out $(NO_VALGRIND),$(EMULATED_TESTS:%=$(BUILD)/fast/test_%)) \
+		| $(BUILD)/fast/canary
 	$(call reports,$(VALGRIND) $| stray,Invalid read)
 	@set -e; for test in $^; do echo "== $$test"; $(VALGRIND) $$test; done
 
@@ -86,7 +92,7 @@ EMULATED := -O0 -static emulator.c -Wl,--wrap=madvise,--wrap=munmap
 $(eval $(call core,aarch64,-O0))
 $(eval $(call rules,aarch64,$(EMULATED)))
 $(BUILD)/aarch64/%: override CC := aarch64-linux-gnu-gcc
-check-aarch64: $(TESTS:%=$(BUILD)/aarch64/test_%)
+check-aarch64: $(EMULATED_TESTS:%=$(BUILD)/aarch64/test_%)
 	@set -e; for test in $^; do echo "== $$test"; qemu-aarch64 $$test; done
 
 clean:
