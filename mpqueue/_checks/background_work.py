@@ -33,7 +33,7 @@ _PACKAGES = {
 }
 # The names of the calls that neither process an item nor wait for a result.
 _BOOKKEEPING = {
-    *("debug", "info", "warning", "error", "exception", "format"),
+    *("debug", "info", "warning", "error", "format"),
     *("len", "str", "int", "bytes", "loads", "decode", "Path", "partial"),
 }
 # These are bookkeeping only if they apply to the starter's result, as in `tasks.add(task)`.
@@ -107,6 +107,9 @@ def _only_starters(block: ast.With) -> list[str]:
                 return not (node.keywords and uses_item(node))
             case ast.Call(func=ast.Attribute(owner, "get")):
                 return uses_item(owner) and not uses_result(owner)
+            case ast.Call(func=ast.Attribute(_, "exception")):
+                # Future.exception() waits for the result, whereas Logger.exception() has a message.
+                return bool(node.args) and not uses_result(node.func)
             case ast.Call():
                 name = _name(node)
                 return name in _BOOKKEEPING or (name in _TRACKING and uses_result(node))
