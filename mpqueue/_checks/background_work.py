@@ -106,7 +106,8 @@ def _only_starters(block: ast.With) -> list[str]:
                 # With `file` or `flush`, printing the item may be the real work.
                 return not (node.keywords and uses_item(node))
             case ast.Call(func=ast.Attribute(owner, "get")):
-                return uses_item(owner) and not uses_result(owner)
+                may_be_result = isinstance(owner, ast.Subscript) or uses_result(owner)
+                return uses_item(owner) and not may_be_result
             case ast.Call(func=ast.Attribute(_, "exception")):
                 # Future.exception() waits for the result, whereas Logger.exception() has a message.
                 return bool(node.args) and not uses_result(node.func)

@@ -46,6 +46,7 @@ REFUSED = [
     "with item: executor.submit(work, item.headers.get('a')); self.count += 1",
 ]
 ACCEPTED = [
+    "with item: table[item.id] = pool.apply_async(work, [item.value]); table[item.id].get()",
     "with item: assert executor.submit(work, item.value).exception() is None",
     "with item: pool.apply_async(work, [item.value]).get()",
     "with item: result = pool.apply_async(work, [item.value]); result.get()",
