@@ -268,7 +268,9 @@ def _code_of(command: str) -> str:
 
 
 def _ignores_background_command(command: str) -> bool:
-    """Return whether a shell command uses the operator '&' and has no `wait` with an argument."""
+    """Return whether a shell command uses the operator '&' without `wait PID` or `kill PID`."""
+    if re.search(r"\bkill [^;&|\n]*[$%]", command):
+        return False  # The background command is a helper, such as an SSH tunnel.
     # _code_of() does not understand nested quotes, as in "$(curl "URL")", so remove those first.
     code = _code_of(re.sub(r'\$\([^()"]*"[^()]*\)', "_", command))
     waits = re.search(r'\bwait +[-$%_"]', code)

@@ -71,6 +71,7 @@ def test_an_unsafe_command_is_refused(
         "set -euo pipefail; if ! cat | cat >out; then exit 1; fi",
         "set +o pipefail; cat >out || exit; ! cat out | grep -q ERROR",
         "cat >out || exit; setsid -f true",
+        "sleep 1000 & trap 'kill $!' EXIT; cat >out",
         "cat >out 2>&1 && true $((1 & 2)) ${URL:-a&b}",
         'cat >out && true "$(echo "a&b")"',
         "cat >out && true <<END\na&b\nEND",
