@@ -273,7 +273,7 @@ def _ignores_background_command(command: str) -> bool:
         return False  # The background command is a helper, such as an SSH tunnel.
     # _code_of() does not understand nested quotes, as in "$(curl "URL")", so remove those first.
     code = _code_of(re.sub(r'\$\([^()"]*"[^()]*\)', "_", command))
-    waits = re.search(r'\bwait +[-$%_"]', code)
+    waits = re.search(r'(?<![\w-])wait[ \t]+[-$%_"]', code)
     return not waits and bool(_BACKGROUND.search(_MAY_BE_LITERAL.sub("_", code)))
 
 

@@ -45,6 +45,7 @@ def q(open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
         ("(set +o pipefail); ! sh reject | grep -q ERROR", "pipefail"),
         ('test -z "$(sh reject | grep -q ERROR && echo bad)"', "pipefail"),
         ("cat | sh reject &", "background"),
+        ("sh reject --wait -f - &", "background"),
         ("cat >batch; sh reject <batch &", "background"),
         ("while read line; do sh reject & done; wait", "background"),
         ("https://me:secret@host/path", "is a URL"),
