@@ -22,7 +22,6 @@ from mpqueue._model.offset import Offset
 from mpqueue._sinks.files.checkpoint import source_uuid
 from mpqueue._sinks.files.line_audit import Audit, FileVanished, checksum
 from mpqueue._sinks.files.line_files import newest_position
-from mpqueue._sinks.files.rotated_copies import is_current
 from mpqueue._sinks.files.rotating_file import RotatingFile
 from mpqueue._util import linux
 from mpqueue._util.plural import count
@@ -245,11 +244,11 @@ class LinesFile:
     def close(self) -> None:
         """Implement `Sink.close`."""
         if self._file is not None:
-            # Only the open descriptor shows whether the file was deleted or renamed. Record that
-            # now, so that the next connection knows about it.
+            # Only the open descriptor shows whether a deleted file was renamed first, so record
+            # that now. If the file still exists, leave it for the next connection to check.
             self._acked = lambda: None
             with suppress(OSError, SinkRefused):
-                if not is_current(self._file.path, self._file._file):
+                if not (self._file._lost or os.fstat(self._file._fd).st_nlink):
                     self._file.refresh(create=True)
             self._file.close()
             self._file = None

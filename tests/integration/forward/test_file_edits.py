@@ -198,3 +198,14 @@ def test_a_rename_just_before_the_forwarder_stops_is_remembered(
     with after_the_first_batch(consume, terminate=terminate):
         text = forward_once(url, "--strict", code=143 if terminate else 0)
     assert "--acked" not in text + forward_once(url, "--strict")
+
+
+def test_a_file_that_is_renamed_and_later_restored_with_a_gap_is_refused(
+    open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
+) -> None:
+    file, moved = tmp_path / "F", tmp_path / "moved"
+    open_queue().put_many([b"1", b"2", b"3"])
+    with after_the_first_batch(lambda: file.rename(moved), terminate=False):
+        forward_once(f"file:{file}")
+    file.write_bytes(b"".join(moved.read_bytes().splitlines(keepends=True)[::2]))
+    assert "--acked" in forward_once(f"file:{file}", code=7)
