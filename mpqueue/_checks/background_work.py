@@ -76,7 +76,7 @@ def candidate_blocks(code: CodeType) -> dict[int, list[str]]:
 
 
 def _find_blocks(tree: ast.Module, code: CodeType) -> dict[int, list[str]]:
-    lines = {line for _, _, line in code.co_lines()}
+    lines = {line for _, _, line in code.co_lines() if line}
     return {
         line: names
         for node in ast.walk(tree)
