@@ -19,7 +19,7 @@ from types import CodeType, FrameType, FunctionType
 from mpqueue._checks.code_cache import code_cache
 from mpqueue.exceptions import UnsettledItem
 
-# The names of the functions and classes that start work without waiting for it.
+# A "starter" is a function or class that starts work without waiting for it. These are their names.
 _COROUTINE_STARTERS = {"create_task", "ensure_future", "run_coroutine_threadsafe"}
 _STARTERS = _COROUTINE_STARTERS | {
     *("submit", "apply_async", "map_async", "starmap_async", "run_in_executor"),
@@ -62,7 +62,7 @@ def refuse_background_work(frame: FrameType) -> None:
 def candidate_blocks(code: CodeType) -> dict[int, list[str]]:
     """Find the `with` blocks that appear to do nothing but start background work.
 
-    Return the names that each block calls, such as "self.pool.submit", keyed by the block's line
+    Return the starters that each block calls, such as "self.pool.submit", keyed by the block's line
     number. The result is empty if the source code is unavailable.
     """
     if _STARTERS.isdisjoint(code.co_names + code.co_varnames + code.co_freevars):
