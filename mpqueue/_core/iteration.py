@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, Self
 
 from typing_extensions import TypeVar
 
-# The C extension calls this module. Import it now, because an import can fail after the process has
-# dropped its privileges.
+# The C extension calls `block_entry`. Import it now, because an import can fail after the process
+# has dropped its privileges.
 from mpqueue._checks import block_entry as block_entry
 from mpqueue._checks.loop_variable import is_loop_variable
 from mpqueue._native import Item

@@ -64,7 +64,7 @@ class Options:
             Segments are deleted sooner if the disk or `max_segments` leaves too little space.
         lease_timeout: The number of seconds after which an item in flight is redelivered, unless it
             is settled or its lease is extended. Default None (never).
-        max_attempts: The number of deliveries, 1 to 65,535, after which a failing item is moved to
+        max_attempts: The number of attempts, 1 to 65,535, after which a failing item is moved to
             the dead-letter queue. Default None (no limit).
         backoff: Up to 16 retry delays in seconds, for the first failure, the second and so on. The
             last delay applies to all further failures. Default (0, 1, 4, 16, 64, 256). With (0,),

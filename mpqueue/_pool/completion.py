@@ -332,7 +332,7 @@ def _name(task: Any) -> str:
 
 
 def wait_limit() -> float:
-    """Return the seconds that a job may wait for its tasks after its function has ended."""
+    """Return the seconds that a job may wait for its leftover tasks or subprocesses."""
     return max(0.0, min(TASK_WAIT_SECONDS, _TIMEOUT_SHARE * (job.deadline - time.monotonic())))
 
 

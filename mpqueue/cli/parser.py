@@ -24,7 +24,7 @@ GROUPS = {
         "get": "write items to stdout and remove them from the queue",
         "exec": "run a command for each item, with retries and timeouts",
         "work": "run a Python function for each item in a pool of worker processes",
-        "peek": "list items by sequence number, not in delivery order",
+        "peek": "list items in order of sequence number without removing them",
         "dead": "list, show, retry or drop dead letters",
     },
     "manage": {

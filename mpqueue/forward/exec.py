@@ -290,7 +290,7 @@ def _refuse_misuse(command: str) -> None:
     if _ignores_background_command(command):
         raise SinkRefused(
             "the '&' runs a command in the background, so its failure would be ignored. If the '&' "
-            "is part of a URL, quote the URL. Otherwise, remove it, add 'wait $!', or use "
+            "is part of a URL, quote the URL. Otherwise, remove the '&', add 'wait $!', or use "
             "'setsid -f COMMAND' for work that the batch does not depend on"
         )
     if _PIPE.search(code) and _CONDITION.search(code) and not _CHOOSES_PIPEFAIL.match(code):

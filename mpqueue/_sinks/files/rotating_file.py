@@ -194,7 +194,7 @@ class RotatingFile:
 
         `position` moves back if the file has lost its last entries, and `position_of` or `rewind`
         was given. Nothing happens if the file's descriptors were closed, or if an interrupted batch
-        is still to be resumed. A missing file is handled only with `create` or if it was deleted.
+        is still to be resumed. A missing file is ignored unless it was deleted or `create` is true.
 
         Raises:
             OSError: The file is `stale` (ESTALE), and its directory exists.

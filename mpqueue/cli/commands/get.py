@@ -86,8 +86,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "--undecodable",
         choices=("stop", "keep", "skip", "dead"),
         default="stop",
-        help="how to handle an item that cannot be decoded or decrypted: stop exits, keep leaves "
-        "it queued and continues, skip deletes it, and dead dead-letters it (default: stop)",
+        help="how to handle an item that cannot be decoded or decrypted: exit (stop), leave it "
+        "queued and continue (keep), delete it (skip) or dead-letter it (dead) (default: stop)",
     )
     framing.add_format(parser, "lines")
     key_file.add_allow_plaintext(parser)

@@ -16,7 +16,9 @@ mpqueue purge jobs --yes
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the subcommand's arguments to `parser`."""
     arguments.add_path(parser)
-    parser.add_argument("--yes", action="store_true", help="confirm that the items are discarded")
+    parser.add_argument(
+        "--yes", action="store_true", help="confirm the purge; required unless the queue is empty"
+    )
 
 
 def run(args: argparse.Namespace) -> int:

@@ -277,8 +277,8 @@ def read_frames(descriptor: int, form: str, max_size: int) -> Iterator[list[byte
     pending = bytearray()
     for chunk in stdin_pipe.chunks(descriptor, form, pending.__len__):
         pending += chunk
-        # As a length, this text means 1.7 GB. Waiting for that much data would deadlock with
-        # `export`, which does not exit until its output has been read.
+        # Read as a length prefix, the start of a JSON Lines export means 1.7 GB. Waiting for that
+        # much data would deadlock with `export`, which does not exit until its output is read.
         if pending.startswith(b'{"seq": '):
             raise InvalidInput(f"the input is JSON Lines; pass --jsonl instead of --frame {form}")
         frames: list[bytes] = []

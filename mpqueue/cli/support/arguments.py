@@ -141,7 +141,8 @@ OPTIONS: Mapping[str, Option] = {
     ),
     "max_bytes": Option(
         _or_none(size),
-        "maximum queued bytes including framing, 64 or more; determines the segment options",
+        "maximum queued bytes including framing, 64 or more; sets the defaults of "
+        "--segment-size and --max-segments",
         "SIZE",
         "none",
     ),
@@ -180,7 +181,7 @@ OPTIONS: Mapping[str, Option] = {
         "none",
     ),
     "max_attempts": Option(
-        _or_none(positive_int), "dead-letter an item after N deliveries, 1 to 65535", "N", "none"
+        _or_none(positive_int), "dead-letter an item after N attempts, 1 to 65535", "N", "none"
     ),
     "backoff": Option(
         delays, "retry delays after each failure, or none", "TIME,...", "0s,1s,4s,16s,64s,256s"

@@ -52,7 +52,7 @@ def add_allow_plaintext(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--allow-plaintext",
         action="store_true",
-        help="for an encrypted queue, allow output that can be stored in an unencrypted queue",
+        help="allow the decrypted output to be stored in an unencrypted queue",
     )
 
 

@@ -1,8 +1,9 @@
 """Search a subject for gaps that its newest messages do not reveal.
 
 Following the whole chain of messages (see `nats.chain`) is slow, and it also finds the gaps that
-readers leave when they remove messages. The evidence of the current check therefore determines
-whether the subject is searched, and how much of it is read.
+readers leave when they remove messages. A subject is therefore searched only if the sink has seen
+a sign of possible loss, such as a rollback (see `nats.evidence`). Where possible, the search reads
+only part of the chain.
 """
 
 from __future__ import annotations

@@ -180,9 +180,10 @@ def check_triggers(session: Any, allow_weak: bool) -> bool:
 def verification(
     queue: UUID, batch: Sequence[Record], stored: set[Offset], has_triggers: bool
 ) -> bytes:
-    """Return a statement that fails unless the transaction has stored a batch of one epoch.
+    """Return an SQL statement that fails unless the transaction has stored `batch`.
 
-    The records in `stored` had a row before. They are ignored, because a reader can delete them.
+    All records must have the same epoch. `stored` holds the offsets of the records that had a row
+    before the transaction. They are not checked, because a reader may have deleted their rows.
     """
     (epoch, first), (_, last) = batch[0].offset, batch[-1].offset
     new = [record for record in batch if record.offset not in stored] if stored else batch
