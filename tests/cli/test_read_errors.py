@@ -1,0 +1,33 @@
+"""An I/O error is reported as such, and is not taken for a missing or corrupt file."""
+
+import errno
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from mpqueue._sinks.files import rotated_names
+
+
+@contextmanager
+def failing(owner: object, function: str, path: Path) -> Iterator[None]:
+    """Make a function fail with EIO if its first argument is `path`."""
+    original = getattr(owner, function)
+
+    def call(first: object, *args: Any, **kwargs: Any) -> Any:
+        if str(first) == str(path):
+            raise OSError(errno.EIO, os.strerror(errno.EIO), str(path))
+        return original(first, *args, **kwargs)
+
+    with mock.patch.object(owner, function, call):
+        yield
+
+
+def test_rotation_keeps_a_file_whose_status_is_unreadable(tmp_path: Path) -> None:
+    (tmp_path / "log.1").write_text("older lines")
+    with failing(os, "lstat", tmp_path / "log.1"), pytest.raises(OSError, match="Errno 5"):
+        next(rotated_names.shifts(str(tmp_path / "log"), 9))
