@@ -105,7 +105,7 @@ def _dead_letters(path: Path, deep: bool, sample: bool) -> tuple[list[Finding], 
         return [], 0
     try:
         report, skipped = _check(path, deep, sample)
-    except (MpqueueError, OSError) as error:
+    except MpqueueError as error:
         return [Finding("error", "dead/meta", -1, -1, str(error))], 0
     findings = list(report.findings)
     # Do not report a missing cursor file if there are no segments either. A full disk can interrupt

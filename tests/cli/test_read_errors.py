@@ -10,7 +10,9 @@ from unittest import mock
 
 import pytest
 
+import mpqueue
 from mpqueue._sinks.files import rotated_names
+from mpqueue.cli import main
 
 
 @contextmanager
@@ -31,3 +33,11 @@ def test_rotation_keeps_a_file_whose_status_is_unreadable(tmp_path: Path) -> Non
     (tmp_path / "log.1").write_text("older lines")
     with failing(os, "lstat", tmp_path / "log.1"), pytest.raises(OSError, match="Errno 5"):
         next(rotated_names.shifts(str(tmp_path / "log"), 9))
+
+
+def test_unreadable_dead_letters_are_not_reported_as_corrupt(spool: Path) -> None:
+    with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
+        queue.put(b"item")
+        consumer.reserve().dead_letter("invalid")
+    with failing(os, "open", spool / "dead/cursor"):
+        assert main(["verify", str(spool)]) == 74
