@@ -58,7 +58,7 @@ def group_leaders_with(variable: bytes) -> Iterator[int]:
 
 
 def boot_id() -> str:
-    """Return the kernel's boot ID, or an empty string if it cannot be read.
+    """Return the kernel's boot ID, or an empty string if it is hidden from this process.
 
     As in the C core, the first 39 bytes of the environment variable MPQ_BOOT_ID override the ID.
     """
@@ -66,7 +66,7 @@ def boot_id() -> str:
         return override[:39].decode("ascii", "replace")
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-    except OSError:
+    except (FileNotFoundError, PermissionError):
         return ""
 
 

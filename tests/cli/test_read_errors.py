@@ -41,3 +41,9 @@ def test_unreadable_dead_letters_are_not_reported_as_corrupt(spool: Path) -> Non
         consumer.reserve().dead_letter("invalid")
     with failing(os, "open", spool / "dead/cursor"):
         assert main(["verify", str(spool)]) == 74
+
+
+def test_unreadable_boot_id_is_not_taken_for_a_reboot(spool: Path) -> None:
+    mpqueue.Queue(spool).close()
+    with failing(Path, "read_text", Path("/proc/sys/kernel/random/boot_id")):
+        assert main(["verify", str(spool)]) == 74
