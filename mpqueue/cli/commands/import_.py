@@ -651,6 +651,8 @@ def _entries(
 def _encode_foreign(item: other_queues.ForeignItem, codec: str, number: int) -> bytes:
     """Encode an item from another library with the queue's codec, without encrypting it."""
     name, value = codec.removesuffix("+aes"), item.value
+    if isinstance(value, str) and not item.is_object and name.startswith(("bytes", "json")):
+        value = value.encode()
     if name == "bytes" and isinstance(value, str):
         return value.encode()
     if name == "bytes" and not isinstance(value, bytes):

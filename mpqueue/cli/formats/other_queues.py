@@ -30,7 +30,7 @@ DONE = 2
 
 
 class ForeignItem(NamedTuple):
-    """An item of another queue. `value` is bytes, or a deserialized object if `is_object` is set.
+    """An item of another queue. `value` is bytes or text, or any object if `is_object` is set.
 
     `key` (a permanent id) and `enqueued_at` (Unix time in ns) are set if the source stores them.
     """
@@ -202,8 +202,6 @@ def _rows(connection: sqlite3.Connection, path: Path, table: _Table) -> Iterator
     for key, value, is_object, when in connection.execute(table.items):
         if is_object:
             value = _deserialize(value)
-        elif isinstance(value, str):
-            value = value.encode()
         yield ForeignItem(value, None if key is None else key.encode(), bool(is_object), when)
 
 
