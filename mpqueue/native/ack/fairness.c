@@ -95,7 +95,8 @@ void mpq_fairness_open(struct mpq_consumer *consumer)
     const struct mpq_control *control = consumer->queue->control;
     consumer->fairness.inherited_turn_seq = mpq_load(control->retry_turn_seq);
     consumer->fairness.next_pass_turn_seq = consumer->fairness.inherited_turn_seq;
-    /* Strict alternation would fail for a program that opens two consumers in each run. */
+    /* Choose pseudorandomly which kind of retry goes first. With strict alternation, a program that
+     * opens two consumers per run would make the same choice for each of them in every run. */
     const uint64_t state[] = {mpq_load(control->consumer_opens), control->epoch, 0};
     consumer->fairness.undelayed_first = mpq_xxh64_24(state, 0) & 1;
 }

@@ -108,9 +108,11 @@ static int sys_open(MPQ_UNUSED mpq_io *io, int dirfd, const char *name, int flag
     if (fd < 0 || !inside)
         return fd;
     const mode_t kind = (flags & O_DIRECTORY) != 0 ? S_IFDIR : S_IFREG;
-    if (stat_without_times(fd, "", AT_EMPTY_PATH, &now) != 0 || (now.st_mode & S_IFMT) != kind) {
+    const bool known = stat_without_times(fd, "", AT_EMPTY_PATH, &now) == 0;
+    if (!known || (now.st_mode & S_IFMT) != kind) {
+        const int failed = known ? ELOOP : errno;
         close(fd);
-        errno = ELOOP;
+        errno = failed;
         return -1;
     }
     if ((flags & O_EXCL) != 0)

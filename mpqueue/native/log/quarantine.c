@@ -65,12 +65,12 @@ static bool evict_oldest(struct mpq_queue *queue, int dirfd, uint64_t bytes)
     return false;
 }
 
-void mpq_quarantine(struct mpq_queue *queue, const struct mpq_segment *segment, uint64_t from,
+bool mpq_quarantine(struct mpq_queue *queue, const struct mpq_segment *segment, uint64_t from,
                     uint64_t to)
 {
     mpq_io *io = queue->io;
     if (to <= from)
-        return;
+        return false;
     const uint64_t bytes = to - from;
     bool saved = false;
     int dirfd = -1;
@@ -97,4 +97,5 @@ void mpq_quarantine(struct mpq_queue *queue, const struct mpq_segment *segment, 
         mpq_counter_add(queue->control->corrupt_saved, 1);
     else
         mpq_counter_add(queue->control->corrupt_skipped, 1);
+    return saved;
 }

@@ -213,34 +213,43 @@ struct directory {
     int dirfd;
 };
 
-static int remove_queue_file(void *argument, const char *name)
+/* Returns 0, or -1 with errno set. A directory that has the name of a queue file is not ours. */
+static int remove_file(const struct directory *directory, const char *name)
 {
-    struct directory *directory = argument;
+    const int rc = directory->io->unlink(directory->io, directory->dirfd, name);
+    return rc == 0 || errno == ENOENT || errno == EISDIR ? 0 : -1;
+}
+
+static int remove_queue_file(void *directory, const char *name)
+{
     const enum mpq_name_kind kind = mpq_name_kind(name);
-    if (kind != MPQ_NAME_FOREIGN && kind != MPQ_NAME_META)
-        (void)directory->io->unlink(directory->io, directory->dirfd, name);
-    return 0;
+    return kind != MPQ_NAME_FOREIGN && kind != MPQ_NAME_META ? remove_file(directory, name) : 0;
 }
 
-static int remove_quarantined(void *argument, const char *name)
+static int remove_quarantined(void *directory, const char *name)
 {
-    struct directory *directory = argument;
-    if (mpq_name_is_quarantined(name))
-        (void)directory->io->unlink(directory->io, directory->dirfd, name);
-    return 0;
+    return mpq_name_is_quarantined(name) ? remove_file(directory, name) : 0;
 }
 
-/* Calls `each` for every entry of the directory `name`, then removes the directory if it is
- * empty. */
-static void remove_directory(mpq_io *io, int dirfd, const char *name,
-                             int (*each)(void *arg, const char *name))
+/* Calls `each` for every entry of the queue's subdirectory `name`, then removes that directory if
+ * it is empty. Does nothing if `name` is not a directory. */
+static mpq_status remove_directory(struct mpq_queue *queue, const char *name,
+                                   int (*each)(void *arg, const char *name),
+                                   struct mpq_error *error)
 {
-    struct directory directory = {io, io->open(io, dirfd, name, O_RDONLY | O_DIRECTORY, 0)};
+    mpq_io *io = queue->io;
+    struct directory directory = {io,
+                                  io->open(io, mpq_dir_fd(queue), name, O_RDONLY | O_DIRECTORY, 0)};
     if (directory.dirfd < 0)
-        return;
-    (void)io->list(io, directory.dirfd, each, &directory);
+        return errno == ENOENT || errno == ENOTDIR || errno == ELOOP
+                   ? MPQ_OK
+                   : mpq_fail_errno(error, "%s: cannot open the directory %s", queue->path, name);
+    mpq_status status = MPQ_OK;
+    if (io->list(io, directory.dirfd, each, &directory) != 0)
+        status = mpq_fail_errno(error, "%s: cannot remove the files in %s", queue->path, name);
     io->close(io, directory.dirfd);
-    (void)io->rmdir(io, dirfd, name);
+    (void)io->rmdir(io, mpq_dir_fd(queue), name);
+    return status;
 }
 
 /* A destroy takes effect when it renames `meta` to this name. The destroying process then removes
@@ -288,20 +297,20 @@ static mpq_status destroy_dead(struct mpq_queue *queue, struct mpq_error *error)
     if (status != MPQ_NOT_A_QUEUE)
         return status;
     /* The dead-letter queue was only partly created. */
-    remove_directory(queue->io, mpq_dir_fd(queue), MPQ_DEAD_LETTER_DIR, remove_queue_file);
-    return MPQ_OK;
+    return remove_directory(queue, MPQ_DEAD_LETTER_DIR, remove_queue_file, error);
 }
 
 static mpq_status remove_files(struct mpq_queue *queue, struct mpq_error *error)
 {
     mpq_io *io = queue->io;
     mpq_status status = destroy_dead(queue, error);
+    if (status == MPQ_OK)
+        status = remove_directory(queue, MPQ_QUARANTINE_DIR, remove_quarantined, error);
     if (status != MPQ_OK)
         return status;
     struct directory directory = {io, mpq_dir_fd(queue)};
-    remove_directory(io, mpq_dir_fd(queue), MPQ_QUARANTINE_DIR, remove_quarantined);
     if (io->list(io, mpq_dir_fd(queue), remove_queue_file, &directory) != 0)
-        return mpq_fail_errno(error, "%s: cannot list the directory", queue->path);
+        return mpq_fail_errno(error, "%s: cannot remove the queue's files", queue->path);
     if (io->unlink(io, mpq_dir_fd(queue), DESTROYED) != 0)
         return mpq_fail_errno(error, "%s: cannot remove the file `" DESTROYED "`", queue->path);
     if (io->sync(io, mpq_dir_fd(queue)) != 0)

@@ -44,7 +44,6 @@ mpq_status mpq_rebuild_check(const struct mpq_rebuild_state *r, struct mpq_error
 void mpq_rebuild_quarantine(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
                             uint64_t to)
 {
-    r->report->quarantined++;
-    if (!r->options->dry_run)
-        mpq_quarantine(r->queue, segment, from, to);
+    if (r->options->dry_run ? from < to : mpq_quarantine(r->queue, segment, from, to))
+        r->report->quarantined++;
 }

@@ -116,13 +116,11 @@ static mpq_status run_rebuild(struct mpq_rebuild_state *r, struct mpq_meta_slot 
     if (status == MPQ_OK) {
         status = mpq_rebuild_scan(r, found, meta, error);
     }
-    if (status == MPQ_OK && r->options->dry_run) {
-        r->report->torn_items = r->torn;
-        r->report->lost_items = r->lost;
-        r->report->lost_bytes = r->lost_bytes;
-    } else if (status == MPQ_OK) {
+    if (status == MPQ_OK && !r->options->dry_run)
         status = mpq_rebuild_commit(r, meta, found, error);
-    }
+    r->report->torn_items = r->torn;
+    r->report->lost_items = r->lost;
+    r->report->lost_bytes = r->lost_bytes;
     r->report->cleared_poison = status == MPQ_OK && r->options->poisoned;
     return status;
 }
@@ -234,5 +232,12 @@ mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, cons
     if (status != MPQ_OK)
         return status;
     mpq_load_identity(queue, meta);
-    return attempt_rebuild(queue, meta, boot_id, options, true, report, error);
+    const struct mpq_repair_report first = *report;
+    status = attempt_rebuild(queue, meta, boot_id, options, true, report, error);
+    /* The second attempt either counts the first one's losses again, or finds them repaired. */
+    report->torn_items = mpq_max64(report->torn_items, first.torn_items);
+    report->lost_items = mpq_max64(report->lost_items, first.lost_items);
+    report->lost_bytes = mpq_max64(report->lost_bytes, first.lost_bytes);
+    report->quarantined = mpq_max64(report->quarantined, first.quarantined);
+    return status;
 }

@@ -437,9 +437,6 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
      * only now, because it depends on the control file's inode. After a rebuild in memory, that
      * inode is not known until the file is installed. */
     mpq_store(queue->control->files_stamp, mpq_files_stamp(queue));
-    r->report->torn_items = r->torn;
-    r->report->lost_items = r->lost;
-    r->report->lost_bytes = r->lost_bytes;
     r->report->rebuilt = 1;
     if (r->restored)
         mpq_event_post(queue, MPQ_EVENT_RESTORED);
