@@ -651,7 +651,8 @@ def _entries(
 def _encode_foreign(item: other_queues.ForeignItem, codec: str, number: int) -> bytes:
     """Encode an item from another library with the queue's codec, without encrypting it."""
     name, value = codec.removesuffix("+aes"), item.value
-    if isinstance(value, str) and not item.is_object and name.startswith(("bytes", "json")):
+    stores_text = name.removesuffix("+zstd") in ("msgpack", "unsafe-pickle")
+    if isinstance(value, str) and not (item.is_object or stores_text):
         value = value.encode()
     if name == "bytes" and isinstance(value, str):
         return value.encode()
@@ -663,9 +664,10 @@ def _encode_foreign(item: other_queues.ForeignItem, codec: str, number: int) -> 
         )
     try:
         target = lookup(name)
-        if name == "json" and not item.is_object:  # The source stored serialized JSON.
-            target.decode(value)
-            return bytes(value)
+        if name in ("json", "json+zstd") and not item.is_object:
+            # The source stored serialized JSON, so validate it and keep its exact bytes.
+            lookup("json").decode(value)
+            return bytes(value if name == "json" else lookup("bytes+zstd").encode(value))
         body = bytes(target.encode(value))
         decoded = target.decode(body)
         if decoded != value and repr(decoded) != repr(value):  # repr() handles NaN != NaN.

@@ -10,7 +10,13 @@ from mpqueue.cli import main
 
 @pytest.mark.parametrize(
     ("codec", "expected"),
-    [("msgpack", "[1]"), ("unsafe-pickle", "[1]"), ("json", [1]), ("bytes+zstd", b"[1]")],
+    [
+        ("msgpack", "[1]"),
+        ("unsafe-pickle", "[1]"),
+        ("json", [1]),
+        ("json+zstd", [1]),
+        ("bytes+zstd", b"[1]"),
+    ],
 )
 def test_value_of_a_message(spool: Path, tmp_path: Path, codec: str, expected: object) -> None:
     from litequeue import LiteQueue
