@@ -44,7 +44,8 @@ def run(args: argparse.Namespace) -> int:
     )
     if lost:
         items = count(lost, "corrupt item", "would be" if args.dry_run else "were")
-        data = "repair saves the data in corrupt/" if repaired.quarantined else "no copy is saved"
+        saved = repaired.quarantined or args.dry_run
+        data = "repair saves the data in corrupt/" if saved else "no copy was saved"
         print(f"{output.printable(args.path)}: {items} removed; {data}")
     else:
         print(f"{output.printable(args.path)}: no items were lost")

@@ -208,46 +208,57 @@ mpq_status mpq_repair_queue(const char *path, const struct mpq_io *io, bool dry_
     return status;
 }
 
-struct directory {
-    mpq_io *io;
+struct removal {
+    struct mpq_queue *queue;
+    const char *directory;
     int dirfd;
+    bool (*matches)(const char *name);
+    mpq_status status; /* the first failure */
+    struct mpq_error *error;
 };
 
-/* Returns 0, or -1 with errno set. A directory that has the name of a queue file is not ours. */
-static int remove_file(const struct directory *directory, const char *name)
-{
-    const int rc = directory->io->unlink(directory->io, directory->dirfd, name);
-    return rc == 0 || errno == ENOENT || errno == EISDIR ? 0 : -1;
-}
-
-static int remove_queue_file(void *directory, const char *name)
+static bool is_queue_file(const char *name)
 {
     const enum mpq_name_kind kind = mpq_name_kind(name);
-    return kind != MPQ_NAME_FOREIGN && kind != MPQ_NAME_META ? remove_file(directory, name) : 0;
+    return kind != MPQ_NAME_FOREIGN && kind != MPQ_NAME_META;
 }
 
-static int remove_quarantined(void *directory, const char *name)
+static int remove_if_matching(void *argument, const char *name)
 {
-    return mpq_name_is_quarantined(name) ? remove_file(directory, name) : 0;
+    struct removal *r = argument;
+    if (!r->matches(name) || r->queue->io->unlink(r->queue->io, r->dirfd, name) == 0)
+        return 0;
+    /* A directory that has the name of a queue file belongs to the user. */
+    if (errno != ENOENT && errno != EISDIR && r->status == MPQ_OK)
+        r->status =
+            mpq_fail_errno(r->error, "%s: cannot remove %s/%s", r->queue->path, r->directory, name);
+    return 0;
 }
 
-/* Calls `each` for every entry of the queue's subdirectory `name`, then removes that directory if
+/* Removes as many of the matching files as possible, and returns the first failure. `directory` is
+ * the name of `dirfd` in error messages. */
+static mpq_status remove_matching(struct mpq_queue *queue, const char *directory, int dirfd,
+                                  bool (*matches)(const char *name), struct mpq_error *error)
+{
+    struct removal r = {queue, directory, dirfd, matches, MPQ_OK, error};
+    if (queue->io->list(queue->io, dirfd, remove_if_matching, &r) != 0)
+        return mpq_fail_errno(error, "%s: cannot list the directory %s/", queue->path, directory);
+    return r.status;
+}
+
+/* Removes the matching files from the queue's subdirectory `name`, then removes that directory if
  * it is empty. Does nothing if `name` is not a directory. */
 static mpq_status remove_directory(struct mpq_queue *queue, const char *name,
-                                   int (*each)(void *arg, const char *name),
-                                   struct mpq_error *error)
+                                   bool (*matches)(const char *name), struct mpq_error *error)
 {
     mpq_io *io = queue->io;
-    struct directory directory = {io,
-                                  io->open(io, mpq_dir_fd(queue), name, O_RDONLY | O_DIRECTORY, 0)};
-    if (directory.dirfd < 0)
+    const int dirfd = io->open(io, mpq_dir_fd(queue), name, O_RDONLY | O_DIRECTORY, 0);
+    if (dirfd < 0)
         return errno == ENOENT || errno == ENOTDIR || errno == ELOOP
                    ? MPQ_OK
                    : mpq_fail_errno(error, "%s: cannot open the directory %s", queue->path, name);
-    mpq_status status = MPQ_OK;
-    if (io->list(io, directory.dirfd, each, &directory) != 0)
-        status = mpq_fail_errno(error, "%s: cannot remove the files in %s", queue->path, name);
-    io->close(io, directory.dirfd);
+    const mpq_status status = remove_matching(queue, name, dirfd, matches, error);
+    io->close(io, dirfd);
     (void)io->rmdir(io, mpq_dir_fd(queue), name);
     return status;
 }
@@ -297,7 +308,7 @@ static mpq_status destroy_dead(struct mpq_queue *queue, struct mpq_error *error)
     if (status != MPQ_NOT_A_QUEUE)
         return status;
     /* The dead-letter queue was only partly created. */
-    return remove_directory(queue, MPQ_DEAD_LETTER_DIR, remove_queue_file, error);
+    return remove_directory(queue, MPQ_DEAD_LETTER_DIR, is_queue_file, error);
 }
 
 static mpq_status remove_files(struct mpq_queue *queue, struct mpq_error *error)
@@ -305,12 +316,11 @@ static mpq_status remove_files(struct mpq_queue *queue, struct mpq_error *error)
     mpq_io *io = queue->io;
     mpq_status status = destroy_dead(queue, error);
     if (status == MPQ_OK)
-        status = remove_directory(queue, MPQ_QUARANTINE_DIR, remove_quarantined, error);
+        status = remove_matching(queue, ".", mpq_dir_fd(queue), is_queue_file, error);
+    if (status == MPQ_OK)
+        status = remove_directory(queue, MPQ_QUARANTINE_DIR, mpq_name_is_quarantined, error);
     if (status != MPQ_OK)
         return status;
-    struct directory directory = {io, mpq_dir_fd(queue)};
-    if (io->list(io, mpq_dir_fd(queue), remove_queue_file, &directory) != 0)
-        return mpq_fail_errno(error, "%s: cannot remove the queue's files", queue->path);
     if (io->unlink(io, mpq_dir_fd(queue), DESTROYED) != 0)
         return mpq_fail_errno(error, "%s: cannot remove the file `" DESTROYED "`", queue->path);
     if (io->sync(io, mpq_dir_fd(queue)) != 0)
