@@ -41,6 +41,9 @@ def test_a_batch_does_not_ack_items_that_its_loop_never_reached(open_queue: Open
             next(iter(batch))
             batch.nack(slice(1, None))
         assert len(q) == 2
+        # Each item has its own backoff delay, so the two need not arrive in one batch.
+        assert [consumer.take().body for _ in range(2)] == [b"b", b"c"]
+        q.put_many([b"b", b"c"])
         with consumer.reserve_buffer(3) as batch:  # zip() does not exhaust the iterator.
             assert dict(zip(range(2), batch, strict=False)) == {0: b"b", 1: b"c"}
         assert len(q) == 0
