@@ -118,10 +118,15 @@ def _only_starters(block: ast.With) -> list[str]:
                 return all(map(_is_variable, node.targets)) or uses_result(node)
             case ast.AugAssign() | ast.AnnAssign():
                 return _is_variable(node.target) or not uses_item(node)
+            case ast.comprehension(ifs=[_, *_]):
+                return False
             case ast.For() | ast.comprehension():  # Another iterator may wait for the work.
                 return uses_item(node.iter) and not uses_result(node.iter)
-            case ast.If() | ast.IfExp() | ast.BoolOp() | ast.Match():
+            case ast.If() | ast.IfExp() | ast.BoolOp() | ast.Match() | ast.ExceptHandler():
                 return not uses_result(node)  # Conditional work, such as an alert, may be optional.
+            case ast.Continue() | ast.Break() | ast.Return():
+                # An early exit makes the work that follows it conditional.
+                return uses_result(node) or starters[-1].lineno <= node.lineno
         return not isinstance(node, (ast.Delete, *_MAY_WAIT))
 
     others = (node for node in nodes if node not in starters and node not in coroutines)

@@ -1,7 +1,8 @@
 """Decide whether the work of a function that has returned is complete.
 
 A function can return before its work is done: it can return a future or a lazy iterator, or leave
-asyncio tasks, executor calls or subprocesses running. The job must not be acked in that case.
+asyncio tasks or executor calls running. The job must not be acked in that case.
+`mpqueue._pool.subprocesses` deals with the subprocesses that a function abandons.
 """
 
 from __future__ import annotations

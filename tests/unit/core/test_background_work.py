@@ -44,8 +44,18 @@ REFUSED = [
     "with item: group.create_task(async_work(item.value))",
     "with item: threading.Thread(target=work, args=[item.value]).start()",
     "with item: executor.submit(work, item.headers.get('a')); self.count += 1",
+    "with item: return executor.submit(work, item.value)",
+    "with item:\n executor.submit(work, item.value)\n if count: return",
+    "with item:\n if not item.value: raise KeyError\n executor.submit(work, item.value)",
 ]
 ACCEPTED = [
+    *(
+        f"for _ in [1]:\n with item:\n  print(item.value)\n  if not item.value: {leave}\n"
+        "  executor.submit(work, item.value)"
+        for leave in ("continue", "break", "return")
+    ),
+    "with item:\n try: print(item.value[9])\n except IndexError: executor.submit(work, item.value)",
+    "with item: print(item.value); [executor.submit(work, item) for x in item.value if x]",
     "with item: table[item.id] = pool.apply_async(work, [item.value]); table[item.id].get()",
     "with item: assert executor.submit(work, item.value).exception() is None",
     "with item: pool.apply_async(work, [item.value]).get()",
