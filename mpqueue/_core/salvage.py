@@ -22,8 +22,9 @@ from mpqueue._native import xxh64
 from mpqueue._util import descriptors, linux, log
 from mpqueue._util.queue_files import has_queue, open_file, read_file
 from mpqueue.exceptions import FormatError, NoSpace, NotAQueue, QueueInUse
-from mpqueue.reader.files import check_version
-from mpqueue.reader.segment import list_segments
+from mpqueue.reader.control import read_control
+from mpqueue.reader.files import Meta, UnsupportedVersion, check_version, parse_meta, read_cursor
+from mpqueue.reader.segment import list_segments, read_roll
 
 # A restored `meta` skips this many sequence numbers, because more may have been issued after the
 # snapshot was taken. The margin is far more than one segment can hold, so no sequence number is
@@ -36,7 +37,7 @@ def restore_meta(directory: Path, *, dry_run: bool) -> None:
     """Restore `meta` durably if it is lost and a segment has a snapshot of it.
 
     Raises:
-        FormatError: `meta` has to be restored but `dry_run` is true, or the segments have a newer
+        FormatError: `meta` has to be restored but `dry_run` is true, or a file has a newer
             format version.
         NoSpace: The disk has no space for the file.
         NotAQueue: `meta` and all segments are missing, but other files of a queue remain.
@@ -63,6 +64,7 @@ def restore_meta(directory: Path, *, dry_run: bool) -> None:
             return
         source, values = found
         check_version(source, values["version"])
+        _refuse_newer_files(directory, parse_meta(values))
         if dry_run:
             raise FormatError(
                 f"{directory}: the file `meta` is missing or corrupt, so a dry run cannot count "
@@ -83,6 +85,19 @@ def restore_meta(directory: Path, *, dry_run: bool) -> None:
         directory,
         source.name,
     )
+
+
+def _refuse_newer_files(directory: Path, meta: Meta) -> None:
+    """Raise FormatError if a newer mpqueue has written to the queue since the snapshot `meta`."""
+    try:
+        for generation in list_segments(directory):
+            read_roll(directory, generation, meta)
+        read_cursor(directory, meta)
+        read_control(directory, meta)
+    except UnsupportedVersion:
+        raise
+    except (FormatError, OSError):
+        pass  # The repair that follows corrects or reports every other problem.
 
 
 def _checksum(data: bytes) -> bytes:

@@ -164,13 +164,29 @@ xxh64: Callable[[bytes | memoryview, int], int] = xxhash.xxh64_intdigest
 """Return the XXH64 hash of a buffer, given a 64-bit seed."""
 
 
+class UnsupportedVersion(FormatError):
+    """A file has a format version that this release cannot read, so it may well be intact."""
+
+
 def check_version(path: Path, version: int) -> None:
     """Raise FormatError if `version`, read from a header with a valid checksum, is unsupported."""
     if not layout.OLDEST_FORMAT_VERSION <= version <= layout.FORMAT_VERSION:
-        raise FormatError(
+        raise UnsupportedVersion(
             f"{path}: the file has format version {version}, but this mpqueue reads version "
             f"{layout.FORMAT_VERSION}; use a newer mpqueue; nothing was changed"
         )
+
+
+def check_header_versions(path: Path, data: bytes, second: int, magic: int) -> None:
+    """Raise FormatError if the headers at offsets 0 and `second` state the same newer version.
+
+    A newer format may compute its checksums differently, and one flipped bit cannot change both.
+    """
+    prefix = struct.Struct("<QI")
+    if len(data) >= second + prefix.size and data.startswith(data[: prefix.size], second):
+        found, version = prefix.unpack_from(data)
+        if found == magic and version > layout.FORMAT_VERSION:
+            check_version(path, version)
 
 
 # ---- meta ---------------------------------------------------------------------------------------
@@ -228,10 +244,12 @@ def read_meta(directory: Path) -> tuple[Meta, list[Finding]]:
             f"{path}: neither slot is valid, so the queue cannot be opened; nothing was changed. "
             "Run `mpqueue repair` to restore the file"
         )
-    return _meta(max(good, key=itemgetter("number"))), findings
+    return parse_meta(max(good, key=itemgetter("number"))), findings
 
 
-def _meta(values: dict[str, Any]) -> Meta:
+def parse_meta(fields: Mapping[str, Any]) -> Meta:
+    """Convert the unpacked fields of a valid meta slot."""
+    values = dict(fields)
     stages = layout.STAGE_NAMES
     stage = int(values["poison_stage"])
     copies = values["previous_uuid_count"]
@@ -306,6 +324,7 @@ def read_cursor(directory: Path, meta: Meta) -> tuple[Cursor | None, list[Findin
         text = "is missing: every item will be delivered again"
         return None, [Finding("warning", "cursor", -1, -1, text)]
     size = layout.cursor_slot_bytes(meta.window_items)
+    check_header_versions(directory / "cursor", data, size, layout.CURSOR_MAGIC)
     best: Cursor | None = None
     findings: list[Finding] = []
     for index in range(2):

@@ -12,7 +12,14 @@ from typing import Any, NamedTuple
 from mpqueue._model import layout, mark
 from mpqueue._util import descriptors
 from mpqueue._util.queue_files import SEGMENT_NAME, open_file
-from mpqueue.reader.files import Finding, Meta, check_version, read_meta, xxh64
+from mpqueue.reader.files import (
+    Finding,
+    Meta,
+    check_header_versions,
+    check_version,
+    read_meta,
+    xxh64,
+)
 
 
 class Roll(NamedTuple):
@@ -135,6 +142,7 @@ class SegmentFile:
         return b"".join(parts)
 
     def _read_static(self, path: Path, head: bytes, meta: Meta) -> bool:
+        check_header_versions(path, head, layout.SEGMENT_HEADER_B, layout.SEGMENT_MAGIC)
         identity = layout.SEGMENT_MAGIC, bytes.fromhex(meta.files_uuid), self.generation
         stated: int | None = None
         for letter, offset in (("A", layout.SEGMENT_HEADER_A), ("B", layout.SEGMENT_HEADER_B)):

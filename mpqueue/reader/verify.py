@@ -20,7 +20,7 @@ from mpqueue._util.queue_files import QUEUE_FILE_NAME, SEGMENT_NAME, has_queue
 from mpqueue.exceptions import MpqueueError
 from mpqueue.reader import forward_check
 from mpqueue.reader.acks import Acks
-from mpqueue.reader.files import Finding, check_keys, read_meta
+from mpqueue.reader.files import Finding, UnsupportedVersion, check_keys, read_meta
 from mpqueue.reader.frame import CORRUPT, GAP, LOST, LOST_HELD, SKIPPED, TORN, Frame
 from mpqueue.reader.inspect import Counts, Inspection, Tally
 from mpqueue.reader.scan import Scan
@@ -105,6 +105,8 @@ def _dead_letters(path: Path, deep: bool, sample: bool) -> tuple[list[Finding], 
         return [], 0
     try:
         report, skipped = _check(path, deep, sample)
+    except UnsupportedVersion:
+        raise
     except MpqueueError as error:
         return [Finding("error", "dead/meta", -1, -1, str(error))], 0
     findings = list(report.findings)
@@ -131,7 +133,7 @@ def verify(path: str | bytes | os.PathLike[str] | os.PathLike[bytes], deep: bool
 
     Raises:
         NotAQueue: The directory does not contain a queue.
-        FormatError: The meta file is corrupt or has an unsupported format version.
+        FormatError: The meta file is corrupt, or any file has an unsupported format version.
         OSError: A file cannot be read.
 
     Example::

@@ -25,6 +25,7 @@
 #include "log/quarantine.h"
 #include "retry/dead_letter.h"
 #include "recovery/rebuild_control.h"
+#include "recovery/version.h"
 #include "queue/open.h"
 
 bool mpq_is_shut_down(const struct mpq_queue *queue)
@@ -153,6 +154,22 @@ static struct mpq_repair_report persist_acks(const struct mpq_open_args *args,
     return found;
 }
 
+/* Gains exclusive access, and checks that no file has a newer format. Changes nothing. */
+static mpq_status begin_repair(struct exclusive *exclusive, const struct mpq_open_args *args,
+                               const struct mpq_call *call, struct mpq_error *error)
+{
+    mpq_status status = acquire_exclusive(exclusive, args, call, "repair", error);
+    if (status != MPQ_OK)
+        return status;
+    struct mpq_queue *queue = exclusive->queue;
+    struct mpq_generations found;
+    status = mpq_generations_list(queue, &found, error);
+    if (status == MPQ_OK)
+        status = mpq_versions_check(queue, &found, error);
+    queue->io->free(queue->io, found.list);
+    return status;
+}
+
 static mpq_status repair_one(const struct mpq_open_args *args, bool dry_run,
                              const struct mpq_call *call, struct mpq_repair_report *report,
                              struct mpq_error *error)
@@ -160,7 +177,7 @@ static mpq_status repair_one(const struct mpq_open_args *args, bool dry_run,
     struct exclusive exclusive = {.queue = NULL};
     memset(report, 0, sizeof *report);
     const struct mpq_repair_report found = dry_run ? *report : persist_acks(args, call);
-    mpq_status status = acquire_exclusive(&exclusive, args, call, "repair", error);
+    mpq_status status = begin_repair(&exclusive, args, call, error);
     struct mpq_meta_slot meta;
     char boot_id[40];
     if (status == MPQ_OK)
@@ -178,8 +195,8 @@ static mpq_status repair_one(const struct mpq_open_args *args, bool dry_run,
     return status;
 }
 
-/* Repair the dead-letter queue first. If another process has it open, this call then fails before
- * it has changed the main queue. */
+/* A refused repair must change neither queue. This function therefore checks the main queue, then
+ * repairs the dead-letter queue, and repairs the main queue last. */
 mpq_status mpq_repair_queue(const char *path, const struct mpq_io *io, bool dry_run,
                             const struct mpq_call *call, struct mpq_repair_report *report,
                             struct mpq_error *error)
@@ -189,7 +206,12 @@ mpq_status mpq_repair_queue(const char *path, const struct mpq_io *io, bool dry_
     const struct mpq_open_args args = {.path = path, .io = io};
     const struct mpq_open_args dead = {.path = name, .nested = true, .io = io};
     const int length = snprintf(name, sizeof name, "%s/" MPQ_DEAD_LETTER_DIR, path);
-    mpq_status status = MPQ_OK;
+    struct exclusive exclusive = {.queue = NULL};
+    memset(report, 0, sizeof *report);
+    mpq_status status = begin_repair(&exclusive, &args, call, error);
+    release_exclusive(&exclusive);
+    if (status != MPQ_OK)
+        return status;
     if (length > 0 && (size_t)length < sizeof name)
         status = repair_one(&dead, dry_run, call, &inner, error);
     if (status != MPQ_OK && status != MPQ_NOT_A_QUEUE) {

@@ -30,7 +30,6 @@
 #include "ack/cursor.h"
 #include "log/generations.h"
 #include "recovery/loss_bounds.h"
-#include "recovery/version.h"
 
 /* ---- reading the cursor file */
 
@@ -181,10 +180,6 @@ static mpq_status attempt_rebuild(struct mpq_queue *queue, struct mpq_meta_slot 
         status = mpq_fail_alloc(error, queue->path);
     else
         r->cursor_fd = -1;
-    /* Only a repair needs to check the format versions here. When a queue is opened, mpq_recover()
-     * has already checked them. */
-    if (status == MPQ_OK && options->repair)
-        status = mpq_versions_check(queue, &found, error);
     if (status == MPQ_OK && !options->dry_run)
         status = fill_holes(queue, &found, error);
     if (status == MPQ_OK) {
