@@ -395,6 +395,7 @@ class _Snapshot:
         last, offset = layout.position_parts(self._end)
         values["generation_high_water"] = max(1, last + (offset >= layout.SEGMENT_FIRST))
         values["own_uuid"] = self._uuid
+        values["intent"] = b""  # An unfinished recovery concerns only the original's files.
         values["previous_uuid_count"] = len(previous)
         values["previous_uuids"] = b"".join(
             layout.PREVIOUS_UUID.pack({"uuid": bytes.fromhex(uuid), "epoch": epoch})

@@ -673,7 +673,9 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
                 path,
                 count(torn_items, "item", "were"),
                 f"at most {at_most}" if bounded else "other unflushed items",
-                "; see corrupt/ for the discarded bytes" if torn_items else "",
+                "; the discarded bytes were saved in corrupt/ if space allowed"
+                if torn_items
+                else "",
             )
         # A backup never contains `dead/control`. If that file exists after a restore, the
         # dead-letter queue is left over from the queue that was overwritten.

@@ -40,7 +40,7 @@ add_library(mpqcore STATIC
   consumer/reserve.c consumer/reserve_fast.c consumer/reserve_wait.c consumer/resume_unacked.c
   recovery/count_held.c recovery/loss_bounds.c recovery/map_segment.c recovery/rebuild_control.c
   recovery/restore_dedup.c recovery/reuse_control.c recovery/scan_frames.c recovery/segment_sweep.c
-  recovery/upgrade.c recovery/version.c recovery/write_files.c
+  recovery/intent.c recovery/upgrade.c recovery/version.c recovery/write_files.c
   queue/admin.c queue/delay_index.c queue/encryption_keys.c queue/open.c queue/settings.c
   queue/abandoned.c queue/stats.c)
 set_target_properties(mpqcore PROPERTIES POSITION_INDEPENDENT_CODE ON)

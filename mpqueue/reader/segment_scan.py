@@ -393,6 +393,8 @@ class SegmentScan:
         If the consumer has resolved or held one of the items, the batch must have been complete
         before the power cut, so its intact items are kept.
         """
+        if not self._source.torn(batch[-1].position) and all(map(_is_published, batch)):
+            return batch  # No power cut has occurred, so only corruption can have removed an item.
         result = list(batch)
         passed = self._source.acks.passed
         pending: list[int] = []
@@ -400,7 +402,7 @@ class SegmentScan:
 
         def drop() -> None:
             for index in pending:
-                published = layout.CODE_OF_BYTE[batch[index].state & 0xFF] == layout.READY
+                published = _is_published(batch[index])
                 result[index] = batch[index]._replace(kind=TORN if published else GAP)
             pending.clear()
 
@@ -524,3 +526,7 @@ class SegmentScan:
         if code == layout.CLAIMED and self._source.control is not None:
             return self._source.liveness.alive(header.state >> 8)
         return self._body_is_valid(offset, header)
+
+
+def _is_published(frame: Frame) -> bool:
+    return layout.CODE_OF_BYTE[frame.state & 0xFF] == layout.READY

@@ -286,6 +286,14 @@ struct mpq_previous_uuid {
     uint64_t epoch; /* last epoch in which the UUID was in use */
 };
 
+/* Describes a rebuild that may have discarded items but has not finished. See recovery/intent.c. */
+struct mpq_rebuild_intent {
+    uint64_t active; /* 1 during such a rebuild; otherwise all fields are 0 */
+    uint64_t torn_items; /* the number of torn items that the rebuild discards */
+    uint64_t torn_before; /* the lifetime count of torn items before the rebuild */
+    uint64_t accepted; /* the lifetime count of accepted items, if some of them are missing */
+};
+
 /* One of the two copies of the metadata in the meta file. An update writes and syncs one slot, then
  * the other. */
 struct mpq_meta_slot {
@@ -315,7 +323,8 @@ struct mpq_meta_slot {
      * ones are kept. If the last entry's epoch equals `epoch`, the backup has not been opened
      * yet. */
     struct mpq_previous_uuid previous_uuids[MPQ_MAX_PREVIOUS_UUIDS];
-    uint8_t reserved[744];
+    struct mpq_rebuild_intent intent;
+    uint8_t reserved[712];
     uint32_t encryption_key_count; /* 0 if no encryption key has been used */
     uint32_t reserved1;
     struct mpq_encryption_key encryption_keys[MPQ_MAX_ENCRYPTION_KEYS]; /* oldest first */

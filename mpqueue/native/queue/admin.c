@@ -22,6 +22,7 @@
 #include "shm/meta.h"
 #include "shm/sigbus.h"
 #include "shm/wait.h"
+#include "log/flush.h"
 #include "log/quarantine.h"
 #include "retry/dead_letter.h"
 #include "recovery/rebuild_control.h"
@@ -141,6 +142,8 @@ static struct mpq_repair_report persist_acks(const struct mpq_open_args *args,
     struct mpq_consumer *consumer;
     if (mpq_open(args, call, &queue, NULL) != MPQ_OK)
         return found;
+    /* If the repair is interrupted, the next open can count only flushed items as lost. */
+    (void)mpq_flush_now(queue, NULL);
     const uint64_t saved = mpq_load(queue->control->corrupt_saved);
     if (mpq_consumer_open(queue, &now, &consumer, NULL) == MPQ_OK) {
         if (mpq_take_pending_loss(consumer, &loss))

@@ -91,6 +91,41 @@ static void restore_window(struct mpq_rebuild_state *r)
 
 /* ---- running the rebuild */
 
+/* Returns true if the segment belongs to another queue, which means that both copies of its header
+ * are identical and contain a different UUID. */
+static bool is_foreign(const struct mpq_rebuild_state *r, const struct mpq_segment *segment)
+{
+    struct mpq_segment_header a, b;
+    memcpy(&a, segment->base + MPQ_SEGMENT_HEADER_A, sizeof a);
+    memcpy(&b, segment->base + MPQ_SEGMENT_HEADER_B, sizeof b);
+    return a.magic == MPQ_SEGMENT_MAGIC && memcmp(&a, &b, sizeof a) == 0 &&
+           memcmp(a.uuid, r->queue->uuid, 16) != 0;
+}
+
+/* Fails if every segment belongs to a different queue than the meta file does. The meta file is
+ * then probably the wrong one, and a rebuild would discard all the segments. */
+static mpq_status check_owner(struct mpq_rebuild_state *r, const struct mpq_generations *found,
+                              struct mpq_error *error)
+{
+    uint32_t ours = 0, theirs = 0;
+    for (uint32_t i = 0; i < found->count; i++) {
+        struct mpq_segment *segment = mpq_rebuild_borrow(r, found->list[i]);
+        if (segment == NULL)
+            continue;
+        if (is_foreign(r, segment))
+            theirs++;
+        else
+            ours++;
+    }
+    if (theirs == 0 || ours != 0 || r->map_error.status != MPQ_OK)
+        return mpq_rebuild_check(r, error);
+    return mpq_fail(
+        error, MPQ_FORMAT,
+        "%s: all segments belong to another queue, not the one that `meta` describes; nothing was "
+        "changed. Restore the correct meta file, or move the segments elsewhere",
+        r->queue->path);
+}
+
 static uint64_t new_epoch(struct mpq_queue *queue, const struct mpq_meta_slot *meta)
 {
     uint32_t salt = 0;
@@ -112,9 +147,10 @@ static mpq_status run_rebuild(struct mpq_rebuild_state *r, struct mpq_meta_slot 
         if (r->options->dry_run)
             status = mpq_loss_bounds_load_acks(r->queue, meta, boot_id, &r->bounds, error);
     }
-    if (status == MPQ_OK) {
-        status = mpq_rebuild_scan(r, found, meta, error);
-    }
+    if (status == MPQ_OK)
+        status = check_owner(r, found, error);
+    if (status == MPQ_OK)
+        status = mpq_rebuild_scan_with_intent(r, found, meta, error);
     if (status == MPQ_OK && !r->options->dry_run)
         status = mpq_rebuild_commit(r, meta, found, error);
     r->report->torn_items = r->torn;
@@ -205,6 +241,7 @@ static mpq_status attempt_rebuild(struct mpq_queue *queue, struct mpq_meta_slot 
             io->close(io, r->cursor_fd);
         io->free(io, r->held.list);
         io->free(io, r->lost_keys);
+        io->free(io, r->initial);
         io->free(io, r->slots[0]);
         io->free(io, r->slots[1]);
         io->free(io, r);
@@ -222,10 +259,13 @@ mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, cons
     if (status != MPQ_NO_SPACE)
         return status;
     /* The failed attempt may have changed the files, but only as a crash would have. Read the meta
-     * file again and repeat the whole rebuild. */
+     * file again and repeat the whole rebuild. Keep the intent record even if the failed attempt
+     * has cleared it, so that the torn items are still logged. */
+    const struct mpq_rebuild_intent intent = meta->intent;
     status = mpq_meta_read(queue, meta, error);
     if (status != MPQ_OK)
         return status;
+    meta->intent = intent;
     mpq_load_identity(queue, meta);
     const struct mpq_repair_report first = *report;
     status = attempt_rebuild(queue, meta, boot_id, options, true, report, error);

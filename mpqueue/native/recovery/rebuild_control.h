@@ -25,6 +25,8 @@ struct mpq_rebuild_state {
     struct mpq_queue *queue;
     const struct mpq_rebuild_options *options;
     struct mpq_repair_report *report;
+    struct mpq_rebuild_intent intent; /* the intent record that covers this scan, or zeros */
+    struct mpq_rebuild_state *initial; /* a copy of this state from before the scan, or NULL */
     uint8_t *slots[2]; /* the two cursor slots, newest valid one first */
     int valid; /* number of valid slots */
     int newest_index;
@@ -101,7 +103,7 @@ struct mpq_segment *mpq_rebuild_borrow(struct mpq_rebuild_state *r, uint64_t gen
 mpq_status mpq_rebuild_check(const struct mpq_rebuild_state *r, struct mpq_error *error);
 
 /* Turns the byte range [from, to) into padding by writing one frame header at `from`. Does nothing
- * in a dry run, or if the range is too small for a header. */
+ * if mpq_rebuild_may_write() is false, or if the range is too small for a header. */
 void mpq_rebuild_pad(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
                      uint64_t to);
 
@@ -117,10 +119,24 @@ mpq_status mpq_rebuild_held(struct mpq_rebuild_state *r, const struct mpq_genera
                             struct mpq_error *error);
 
 /* Counts the held items, then classifies every item from the window start on as intact, torn or
- * lost. Below the durable watermark, only a repair verifies the bodies of published items. Fails
- * with MPQ_FORMAT if all segments belong to another queue. */
+ * lost. Below the durable watermark, only a repair verifies the bodies of published items. */
 mpq_status mpq_rebuild_scan(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                             const struct mpq_meta_slot *meta, struct mpq_error *error);
+
+/* Calls mpq_rebuild_scan(), and saves the intent record in meta before any item is discarded. */
+mpq_status mpq_rebuild_scan_with_intent(struct mpq_rebuild_state *r,
+                                        const struct mpq_generations *found,
+                                        struct mpq_meta_slot *meta, struct mpq_error *error);
+
+/* Returns false in a dry run, and if the scan has found torn items but has no intent record yet. */
+static inline bool mpq_rebuild_may_write(const struct mpq_rebuild_state *r)
+{
+    return !r->options->dry_run && (r->torn == 0 || r->intent.active);
+}
+
+/* Clears the intent record in the meta file, but keeps it in *meta for a repeated attempt. */
+mpq_status mpq_rebuild_clear_intent(struct mpq_rebuild_state *r, struct mpq_meta_slot *meta,
+                                    struct mpq_error *error);
 
 /* If the newest cursor slot has format 1, loads the items' attempt counts into the attempts table.
  * If the previous control file is current, also copies its acks into the in-memory slot. */

@@ -430,7 +430,7 @@ static mpq_status reuse_or_rebuild(struct mpq_queue *queue, struct mpq_meta_slot
     if (status != MPQ_OK)
         return status;
     (void)queue->io->list(queue->io, mpq_dir_fd(queue), remove_temporary, queue);
-    if (current && !rebuild_options.poisoned && !was_restored(queue))
+    if (current && !rebuild_options.poisoned && !meta->intent.active && !was_restored(queue))
         return reuse_control(queue, meta, found, active_gone, error);
     mpq_segments_evict_all(queue);
     mpq_control_unmap(queue);

@@ -39,12 +39,12 @@ static bool is_guaranteed(const struct mpq_rebuild_state *r, uint64_t generation
     return MPQ_POSITION(generation, offset) < mpq_max64(r->durable, r->bounds.position);
 }
 
-/* ---- changes to segments; a dry run makes none */
+/* ---- changes to segments */
 
 static void set_state(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t offset,
                       unsigned code)
 {
-    if (r->options->dry_run)
+    if (!mpq_rebuild_may_write(r))
         return;
     struct mpq_frame *frame = (void *)(segment->base + offset);
     uint64_t now = mpq_load(*mpq_frame_state(frame));
@@ -55,7 +55,7 @@ static void set_state(struct mpq_rebuild_state *r, struct mpq_segment *segment, 
 void mpq_rebuild_pad(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
                      uint64_t to)
 {
-    if (r->options->dry_run || to < from + MPQ_FRAME_HEADER)
+    if (!mpq_rebuild_may_write(r) || to < from + MPQ_FRAME_HEADER)
         return;
     struct mpq_frame header = {
         .state = MPQ_STATE(0, MPQ_PAD),
@@ -101,14 +101,28 @@ static void drop_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment)
 {
     const uint64_t torn_before = r->torn;
     while (r->batch_count > 0) {
-        set_state(r, segment, r->batch[--r->batch_count], MPQ_GAP);
+        r->batch_count--;
+        r->torn += r->batch_ready[r->batch_count];
+        set_state(r, segment, r->batch[r->batch_count], MPQ_GAP);
         r->report->gaps++;
         r->report->items--;
-        r->torn += r->batch_ready[r->batch_count];
     }
     if (r->torn != torn_before)
         note_torn(r, segment, r->batch[0], r->batch_end);
     r->batch_seq = 0;
+}
+
+/* Keeps the intact items of a batch whose items before `upto` were lost to corruption. A batch that
+ * its producer had not published is still discarded. */
+static void keep_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t upto)
+{
+    if (memchr(r->batch_ready, false, r->batch_count) != NULL) {
+        drop_batch(r, segment);
+        return;
+    }
+    r->batch_count = 0;
+    r->batch_complete = true;
+    r->batch_seq = upto;
 }
 
 static bool resolved_before(const struct mpq_rebuild_state *r, uint64_t seq)
@@ -200,8 +214,11 @@ static uint64_t count_missing(struct mpq_rebuild_state *r, bool guaranteed, uint
 static void handle_missing(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
                            uint64_t to, uint64_t upto)
 {
-    drop_batch(r, segment);
     const bool guaranteed = is_guaranteed(r, segment->generation, from);
+    if (guaranteed && upto > r->next)
+        keep_batch(r, segment, upto);
+    else
+        drop_batch(r, segment);
     const uint64_t count = count_missing(r, guaranteed, upto);
     if (guaranteed && !r->options->repair)
         return;
@@ -242,6 +259,7 @@ static void recover_frame(struct mpq_rebuild_state *r, struct mpq_segment *segme
             if (mpq_rebuild_lose_key(r, segment, offset, seq))
                 mpq_rebuild_pad(r, segment, offset, offset + info->extent);
             r->next = seq + 1;
+            keep_batch(r, segment, r->next);
             return;
         } else {
             if (info->code == MPQ_READY && !resolved_before(r, seq)) {
@@ -357,6 +375,8 @@ static void scan_segment(struct mpq_rebuild_state *r, struct mpq_segment *segmen
         offset += info.extent;
         r->scanned = MPQ_POSITION(segment->generation, offset);
     }
+    if (is_guaranteed(r, segment->generation, offset))
+        keep_batch(r, segment, r->next);
     drop_batch(r, segment);
     quarantine_torn(r, segment);
 }
@@ -391,41 +411,6 @@ static void close_segment(struct mpq_rebuild_state *r, struct mpq_segment *segme
     else if (!is_guaranteed(r, segment->generation, end) || r->options->repair)
         mpq_rebuild_pad(r, segment, end, segment->bytes);
     quarantine_torn(r, segment);
-}
-
-/* Returns true if the segment belongs to another queue, which means that both copies of its header
- * are identical and contain a different UUID. */
-static bool is_foreign(const struct mpq_rebuild_state *r, const struct mpq_segment *segment)
-{
-    struct mpq_segment_header a, b;
-    memcpy(&a, segment->base + MPQ_SEGMENT_HEADER_A, sizeof a);
-    memcpy(&b, segment->base + MPQ_SEGMENT_HEADER_B, sizeof b);
-    return a.magic == MPQ_SEGMENT_MAGIC && memcmp(&a, &b, sizeof a) == 0 &&
-           memcmp(a.uuid, r->queue->uuid, 16) != 0;
-}
-
-/* Fails if every segment belongs to a different queue than the meta file does. The meta file is
- * then probably the wrong one, and a rebuild would discard all the segments. */
-static mpq_status check_owner(struct mpq_rebuild_state *r, const struct mpq_generations *found,
-                              struct mpq_error *error)
-{
-    uint32_t ours = 0, theirs = 0;
-    for (uint32_t i = 0; i < found->count; i++) {
-        struct mpq_segment *segment = mpq_rebuild_borrow(r, found->list[i]);
-        if (segment == NULL)
-            continue;
-        if (is_foreign(r, segment))
-            theirs++;
-        else
-            ours++;
-    }
-    if (theirs == 0 || ours != 0)
-        return MPQ_OK;
-    return mpq_fail(
-        error, MPQ_FORMAT,
-        "%s: all segments belong to another queue, not the one that `meta` describes; nothing was "
-        "changed. Restore the correct meta file, or move the segments elsewhere",
-        r->queue->path);
 }
 
 /* Returns the index of the segment at which the scan starts if the cursor is lost: the one after
@@ -640,7 +625,7 @@ static void resolve_before(struct mpq_rebuild_state *r, struct mpq_segment *to, 
         roll.previous_end = r->scanned;
         roll.epoch = r->epoch;
     }
-    if (roll.previous_seq <= next || r->options->dry_run)
+    if (roll.previous_seq <= next || !mpq_rebuild_may_write(r))
         return;
     roll.previous_seq = next;
     mpq_roll_write(r->queue, to, &roll);
@@ -755,10 +740,8 @@ static bool has_item(struct mpq_rebuild_state *r, struct mpq_segment *segment, u
 mpq_status mpq_rebuild_scan(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                             const struct mpq_meta_slot *meta, struct mpq_error *error)
 {
-    mpq_status status = check_owner(r, found, error);
     init_scan(r, found);
-    if (r->map_error.status != MPQ_OK)
-        return mpq_rebuild_check(r, error);
+    mpq_status status = mpq_rebuild_check(r, error);
     if (status == MPQ_OK)
         status = mpq_rebuild_held(r, found, error);
     uint32_t open = 0; /* the first segment not yet checked for missing items at its end */

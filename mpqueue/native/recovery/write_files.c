@@ -430,6 +430,8 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
      * that created the directory may have died before syncing the parent. */
     status = mpq_sync_parent(queue, error);
     if (status == MPQ_OK)
+        status = mpq_rebuild_clear_intent(r, meta, error);
+    if (status == MPQ_OK)
         status = mpq_control_install(queue, error);
     if (status != MPQ_OK)
         return status;

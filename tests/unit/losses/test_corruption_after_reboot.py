@@ -105,3 +105,20 @@ def test_an_unflushed_batch_is_counted_and_quarantined(
         shutil.copytree(queue.path, spool)
     overwrite(spool, BODIES[index], 0, b"h")
     check_rebuild(spool, BODIES[:count], [], torn=True)
+
+
+@pytest.mark.parametrize("offset", [0, -layout.FRAME_HEADER], ids=["body", "header"])
+@pytest.mark.parametrize("index", [0, 5, 9])
+def test_without_a_reboot_an_unflushed_batch_loses_only_its_corrupt_item(
+    spool: Path, tmp_path: Path, index: int, offset: int
+) -> None:
+    with mpqueue.Queue(spool, durability="none", segment_size=SIZE) as queue:
+        queue.put_many(BODIES)
+        copy = shutil.copytree(spool, tmp_path / "copy")  # Opening a copy rebuilds `control`.
+    overwrite(copy, BODIES[index], offset, bytes(-offset or 1))
+    counts, repair = verify(copy).counts, mpqueue.repair(copy, dry_run=True)
+    assert (counts.ready, counts.torn) == (repair.items, repair.torn_items) == (9, 0)
+    assert mpqueue.repair(copy).lost_items == 1
+    with mpqueue.Queue(copy) as queue, queue.consumer() as consumer:
+        bodies = [item.body for item in consumer.drain(ack="on_read")]
+    assert bodies == BODIES[:index] + BODIES[index + 1 :]
