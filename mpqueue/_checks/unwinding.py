@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
 from itertools import takewhile
+from signal import SIGINT
 from threading import get_ident
 from traceback import walk_stack
 from types import CodeType, FrameType, MethodType
@@ -30,6 +31,12 @@ class Unwinding(NamedTuple):
     kind: type[BaseException]
     thread: int
     notes: dict[str, Any]  # The exception's __dict__, in which count() keeps its counter.
+
+    @property
+    def is_failure(self) -> bool:
+        """Whether the work has failed, as opposed to being interrupted."""
+        # Another thread sees Ctrl-C only as a CalledProcessError from its subprocess.
+        return issubclass(self.kind, Exception) and self.notes.get("returncode") != -SIGINT
 
     def count(self, step: int) -> bool:
         """Count a get() (+1) or task_done() (-1) that is called while this exception propagates.

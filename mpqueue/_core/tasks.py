@@ -519,7 +519,7 @@ class Tasks(FastTasks):
             raise ValueError(NOT_ITS_OWN)
         if found is None or not found.count(-1):
             call = Call(get_ident(), self.delivered, None)
-        elif issubclass(found.kind, Exception):
+        elif found.is_failure:
             call = Call(found.thread, self.delivered, found.kind.__name__)
         else:
             call = Call(found.thread, self.delivered, None, interrupted=True)

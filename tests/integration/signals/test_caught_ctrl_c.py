@@ -8,13 +8,15 @@ import sqlite3
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from functools import partial
 from pathlib import Path
+from subprocess import CalledProcessError
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import trio
 
 import mpqueue
 from conftest import RunPython
@@ -351,3 +353,56 @@ def test_a_greenlet_that_catches_its_kill_does_not_ack(run_python: RunPython, sp
             print(len(q))
         """
     assert run_python(script, spool) == "1\n"
+
+
+async def receive_sigterm_once() -> None:
+    loop, received = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_signal_handler(signal.SIGTERM, received.set)
+    signal.raise_signal(signal.SIGTERM)
+    await received.wait()
+    loop.remove_signal_handler(signal.SIGTERM)
+
+
+async def receive_sigterm_in_trio() -> None:
+    with trio.open_signal_receiver(signal.SIGTERM) as received:
+        signal.raise_signal(signal.SIGTERM)
+        await anext(received)
+
+
+@pytest.mark.parametrize("library", ["asyncio", "trio"])
+def test_a_loops_signal_handler_interrupts_only_blocks_around_the_loop(
+    q: Any, library: str
+) -> None:
+    receive = receive_sigterm_in_trio if library == "trio" else receive_sigterm_once
+    run = trio.run if library == "trio" else lambda main: asyncio.run(main())
+
+    async def finish_during_shutdown() -> None:
+        with consumer.reserve():
+            await receive()
+
+    previous = signal.getsignal(signal.SIGTERM)
+    try:
+        with q.consumer() as consumer:
+            run(finish_during_shutdown)
+            with consumer.reserve():
+                pass
+            with consumer.reserve():
+                run(receive)
+            assert remaining(consumer) == [b"c", b"interrupted", b"e", b"f"]
+    finally:
+        signal.signal(signal.SIGTERM, previous)
+
+
+@pytest.mark.parametrize(("status", "dead"), [(-signal.SIGINT, 0), (-signal.SIGSEGV, 1), (1, 1)])
+def test_a_job_whose_subprocess_received_ctrl_c_stays_queued(
+    q: Any, status: int, dead: int
+) -> None:
+    with pytest.raises(CalledProcessError):
+        value = q.get()
+        try:
+            raise CalledProcessError(status, "convert")
+        finally:
+            q.task_done(value)
+    assert (len(q), len(q.dead)) == (6 - dead, dead)
+    with nullcontext() if dead else pytest.warns(match="1 unacked item"):
+        q.close()
