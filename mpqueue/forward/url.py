@@ -67,8 +67,8 @@ def servers(url: str) -> list[SplitResult]:
     before, hosts, after = _around_hosts(url)
     if not url.startswith("redis+unix:") and re.search(r"[^\s,]\s+[^\s,]", redacted(url)):
         raise ValueError(
-            "the URL contains a space; remove any command-line options from it, and write "
-            "credentials as SCHEME://USER:PASSWORD@HOST"
+            "the URL contains a space; remove any command-line options from it, write "
+            "credentials as SCHEME://USER:PASSWORD@HOST, and write a space in a name as %20"
         )
     found = [_split(before + host + after) for host in hosts.split(",")]
     for parts in found:

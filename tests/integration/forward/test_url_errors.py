@@ -45,6 +45,7 @@ __all__ = ["forward_once"]  # a fixture
         ("rediss://h?ssl_min_version=3", "option 1"),
         ("redis://localhost -a secret", "contains a space"),
         ("redis+sentinel://127.0.0.1:1/main -a secret", "contains a space"),
+        ("redis+sentinel://127.0.0.1:1/my main", "%20"),
         ("nats://localhost --password secret", "contains a space"),
         ("redis://h?socket_timeout=-1", "option 1"),
         ("redis://h?encoding=zz", "option 1"),
