@@ -50,9 +50,10 @@ _VARIABLE = b"_MPQUEUE_COMMAND"
 _SCRIPT = (
     # Bash prints the text of a command that a signal has killed, unless that signal has a trap.
     # A subshell inherits only empty traps. Such a trap is harmless for SIGKILL, but would make the
-    # command ignore any other signal.
-    b'[ -z "$BASH_VERSION" ] || { trap "" KILL; trap "exit 1" HUP QUIT ILL TRAP ABRT BUS FPE USR1 '
-    b'SEGV USR2 ALRM TERM XCPU XFSZ SYS; }; eval "unset %b; $%b"' % (_VARIABLE, _VARIABLE)
+    # command ignore any other signal. Bash does not report the signals whose traps are reset.
+    b'[ -z "$BASH_VERSION" ] || { trap "exit 1" {1..64}; trap "" KILL; '
+    b"trap - INT PIPE CHLD CONT TSTP TTIN TTOU URG WINCH; }; "
+    b'eval "unset %b; $%b"' % (_VARIABLE, _VARIABLE)
 )
 _PIPE = re.compile(r"(?<![|>])\|(?!\|)")
 # Older versions of dash lack pipefail, so Bash is the fallback. Its options make it skip startup

@@ -101,6 +101,8 @@ def test_a_similar_safe_command_is_run(
         ("cat | while read l; do sh -c 'kill -KILL $$' secret || exit; done", "SIGKILL"),
         ("( (sh -c 'kill -KILL $$' secret); exit) | cat", "SIGKILL"),
         ("sh -c 'kill -ALRM $$' secret | cat", "SIGALRM"),
+        ("cat | sh -c 'kill -PROF $$' secret", "SIGPROF"),
+        ("cat | sh -c 'kill -40 $$' secret", "exit status 168"),
         ("cat >out; yes | grep -q y", "stops reading"),
         ("set +o pipefail; ! sh reject | grep -q ERROR", "exit status 1"),
         ('r="$(sh reject | cat)" && echo "$r" | grep -q .', "exit status 1"),
