@@ -9,6 +9,7 @@ stamp is replaced in each of these cases, none of which results from a rotation:
 
 - The checkpoint is missing, or is older than the last entry that the sink has confirmed.
 - The current file has entries, but has another inode or an earlier last entry.
+- The current file has gained an entry that was written to an earlier file.
 - The modification time of the current file has been set back.
 - The operator is asked about missing lines.
 
@@ -113,7 +114,7 @@ class Audit:
         runs = _joined((seq, seq) for _, seq in filter(None, map(self._position_of, file)))
         return mtime, _joined(sorted(runs))
 
-    def adopt(self, fd: int, until: int) -> int:
+    def adopt(self, fd: int, until: int, saved: Checkpoint | None) -> int:
         """Remember the open file's first item and modification time, to detect later changes.
 
         Return the number of the file's items whose sequence numbers are at most `until`.
@@ -122,6 +123,8 @@ class Audit:
         scanned, self._scanned = self._scanned, None
         self.mtime, runs = scanned or line_files.read(descriptor_link(fd), self._scan) or (0, [])
         self.first = runs[0][0] if runs else 0
+        if saved and runs and self.first < _first_of(saved):
+            self.distrust()
         return _count(runs, 0, until)
 
     def is_unchanged(self, fd: int, saved: Checkpoint | None) -> bool:
@@ -151,7 +154,7 @@ class Audit:
         deleted = f"{self._path} (deleted)"
         if fd is not None and self.is_unchanged(fd, saved) and descriptor_path(fd) != deleted:
             return False
-        first, last = saved.first or saved.start_seq + 1, saved.seq
+        first, last = _first_of(saved), saved.seq
         found: Runs = []
         end = 0
         for name in self._names(fd):
@@ -214,6 +217,11 @@ class Audit:
 def checksum(value: object) -> int:
     """Return a nonzero checksum of 31 bits."""
     return _native.xxh64(repr(value).encode()) >> 33 or 1
+
+
+def _first_of(saved: Checkpoint) -> int:
+    """Return the lowest sequence number that belongs in the file that `saved` describes."""
+    return saved.first or saved.start_seq + 1
 
 
 def _seqs(span: Span) -> tuple[int, int]:

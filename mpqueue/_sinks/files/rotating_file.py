@@ -638,7 +638,7 @@ class RotatingFile:
         if self._audit and (older or (found and (replaced or self._position < before))):
             self._audit.distrust()
         if self._audit and not self._audit.is_unchanged(self._fd, self._saved):
-            self._lines = self._audit.adopt(self._fd, self._position[1])
+            self._lines = self._audit.adopt(self._fd, self._position[1], self._saved)
 
     def _move_back_to_last_entry(self, fd: int, size: int, is_copy: bool) -> bool:
         """Move the resume point back to the last item in a file. Return whether it has any item.
@@ -719,7 +719,7 @@ class RotatingFile:
             self._position = last or self._start
             if self._audit and self.position:
                 self._audit.distrust()
-                self._lines = self._audit.adopt(self._fd, self._position[1])
+                self._lines = self._audit.adopt(self._fd, self._position[1], self._saved)
         # Each slot records whether batches are flushed (`synced`), and the previous run may have
         # used a different setting.
         self._write_both_slots()

@@ -209,3 +209,20 @@ def test_a_file_that_is_renamed_and_later_restored_with_a_gap_is_refused(
         forward_once(f"file:{file}")
     file.write_bytes(b"".join(moved.read_bytes().splitlines(keepends=True)[::2]))
     assert "--acked" in forward_once(f"file:{file}", code=7)
+
+
+@pytest.mark.parametrize(("kept", "code"), [((0, 2), 7), ((1, 2), 7), ((0, 1, 2), 0)])
+def test_lines_that_are_copied_back_after_a_rotation_are_checked(
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    tmp_path: Path,
+    kept: tuple[int, ...],
+    code: int,
+) -> None:
+    file = tmp_path / "F"
+    open_queue().put_many([b"1", b"2", b"3"])
+    forward_once(f"file:{file}")
+    lines = file.rename(tmp_path / "moved").read_bytes().splitlines(keepends=True)
+    forward_once(f"file:{file}")  # This creates an empty file, whose inode the next line keeps.
+    file.write_bytes(b"".join(lines[index] for index in kept))
+    forward_once(f"file:{file}", code=code)
