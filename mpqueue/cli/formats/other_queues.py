@@ -14,7 +14,7 @@ import re
 import sqlite3
 import struct
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, NoReturn
 
@@ -142,7 +142,7 @@ def _loader(start: bytes, path: Path) -> Callable[[BinaryIO], Any]:
         return _unpickle
     if start == b"{":
         return lambda file: json.loads(file.readline())
-    raise UsageError(f"{path}: unsupported serializer; only pickle and JSON can be imported")
+    raise _unknown_serializer(path)
 
 
 class _Unpickler(pickle.Unpickler):
@@ -167,6 +167,8 @@ class _Table(NamedTuple):
     """Selects a (key, value, is_object, time) row for each item, in delivery order."""
     failed: str = "SELECT 0"
     """Counts the items that are marked as failed."""
+    samples: str = ""
+    """Selects the serialized objects as bytes: first the pending ones, and then the others."""
 
 
 def _database(path: Path, table: str | None) -> Iterator[ForeignItem]:
@@ -199,19 +201,38 @@ def _choose_tables(connection: sqlite3.Connection, path: Path, name: str | None)
 def _rows(connection: sqlite3.Connection, path: Path, table: _Table) -> Iterator[ForeignItem]:
     if failed := connection.execute(table.failed).fetchone()[0]:
         report(f"{path}: {count(failed, 'item', 'are')} marked as failed and will not be imported")
+    load = None
     for key, value, is_object, when in connection.execute(table.items):
         if is_object:
-            value = _deserialize(value)
+            load = load or _serializer(path, (row[0] for row in connection.execute(table.samples)))
+            value = load(value)
         yield ForeignItem(value, None if key is None else key.encode(), bool(is_object), when)
 
 
-def _deserialize(data: bytes) -> Any:
-    if data[:1] == b"\x80":
-        return _unpickle(io.BytesIO(data))
-    try:
-        return json.loads(data)
-    except ValueError:
-        raise UsageError("an item is neither a pickle nor JSON; earlier items were put") from None
+def _serializer(path: Path, samples: Iterator[bytes]) -> Callable[[bytes], Any]:
+    """Return the function that loads all items of a persist-queue table, or raise UsageError.
+
+    The table does not record whether it uses pickle, JSON, MessagePack or CBOR. A single byte
+    cannot identify the format: b"1" is 1 in JSON, 49 in MessagePack and -18 in CBOR. CBOR's longer
+    negative integers, such as b"80", can also be valid JSON. Any other item is unambiguous.
+    """
+    for data in samples:
+        if re.fullmatch(rb".|8.|9..", data, re.DOTALL):
+            continue
+        if data.startswith(b"\x80"):
+            return lambda data: _unpickle(io.BytesIO(data))
+        with suppress(ValueError):
+            json.loads(data.decode())
+            return lambda data: json.loads(data.decode())
+        break
+    raise _unknown_serializer(path)
+
+
+def _unknown_serializer(path: Path) -> UsageError:
+    return UsageError(
+        f"{path}: unsupported serializer, or one that cannot be identified; only pickle and JSON "
+        "can be imported. Read the items with persist-queue and pass them to Queue.put()"
+    )
 
 
 def _has_row(connection: sqlite3.Connection, query: str) -> bool:
@@ -232,13 +253,15 @@ def _tables(connection: sqlite3.Connection) -> dict[str, _Table]:
             )
         elif {"_id", "data", "timestamp"} <= columns:  # persist-queue
             status = "status" if "status" in columns else "0"
-            order = "DESC" if "filo_queue" in name else "ASC"
+            order = "DESC" if name.startswith(("filo_queue_", "ack_filo_queue_")) else "ASC"
             priority = "priority, " if "priority" in columns else ""
+            data = f"SELECT CAST(data AS BLOB) FROM {quoted}"
             tables[name] = _Table(
-                "SELECT _id || '@' || printf('%.6f', timestamp), data, 1, "
+                "SELECT _id || '@' || printf('%.6f', timestamp), CAST(data AS BLOB), 1, "
                 "CAST(timestamp * 1e9 AS INTEGER) "
                 f"FROM {quoted} WHERE {status} < {ACKED} ORDER BY {priority}_id {order}",
                 f"SELECT count(*) FROM {quoted} WHERE {status} > {ACKED}",
+                f"{data} WHERE {status} < {ACKED} UNION ALL {data} WHERE {status} >= {ACKED}",
             )
         elif columns == {"id", "item"}:  # queuelib
             tables[name] = _Table(f"SELECT NULL, item, 0, 0 FROM {quoted} ORDER BY id")
