@@ -651,8 +651,8 @@ def _entries(
 def _encode_foreign(item: other_queues.ForeignItem, codec: str, number: int) -> bytes:
     """Encode an item from another library with the queue's codec, without encrypting it."""
     name, value = codec.removesuffix("+aes"), item.value
-    stores_text = name.removesuffix("+zstd") in ("msgpack", "unsafe-pickle")
-    if isinstance(value, str) and not (item.is_object or stores_text):
+    needs_bytes = name.removesuffix("+zstd") in ("bytes", "json")
+    if isinstance(value, str) and needs_bytes and not item.is_object:
         value = value.encode()
     if name == "bytes" and isinstance(value, str):
         return value.encode()
@@ -668,12 +668,18 @@ def _encode_foreign(item: other_queues.ForeignItem, codec: str, number: int) -> 
             # The source stored serialized JSON, so validate it and keep its exact bytes.
             lookup("json").decode(value)
             return bytes(value if name == "json" else lookup("bytes+zstd").encode(value))
-        body = bytes(target.encode(value))
+        try:
+            body = bytes(target.encode(value))
+        except TypeError:
+            if item.is_object or not isinstance(value, str):
+                raise
+            # A plugin codec that accepts only bytes receives UTF-8, as the codec "bytes" does.
+            body = bytes(target.encode(value := value.encode()))
         decoded = target.decode(body)
         if decoded != value and repr(decoded) != repr(value):  # repr() handles NaN != NaN.
             raise ValueError("its value would change (use the codec unsafe-pickle)")
         return body
-    except (TypeError, ValueError) as error:
+    except Exception as error:  # A plugin codec can raise any type of exception.
         raise exit_codes.UsageError(
             f"item {number} cannot be stored as {name}: {error}; the items before it were put"
         ) from None
