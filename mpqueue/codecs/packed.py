@@ -6,6 +6,7 @@ import dataclasses
 import itertools
 import math
 from collections.abc import Callable, Iterator, Sequence
+from datetime import datetime, time, timezone
 from enum import Enum
 from functools import partial
 from typing import Any, Generic, Literal, TypeVar
@@ -17,7 +18,8 @@ from mpqueue.codecs.schema import fingerprint, has_loose_equality
 
 T = TypeVar("T")
 
-_SCALARS = (type(None), bool, int, float, str, bytes)
+_SCALARS = (type(None), bool, int, float, str, bytes, bytearray, memoryview)
+_CONTAINERS = (dict, list, tuple, set, frozenset)
 
 
 class Msgpack(Base):
@@ -192,14 +194,38 @@ def _check_same(sent: Any, received: Any, encode: Callable[[Any], bytes]) -> Non
     if type(received) in _SCALARS:
         if received != sent and repr(received) != repr(sent):  # repr() handles NaN != NaN.
             raise _changed(sent, received)
+    elif isinstance(sent, datetime | time) and type(received) is type(sent):
+        if _instant(received) != _instant(sent):
+            raise ValueError(
+                f"the consumer would receive a different {type(sent).__name__} value; use a UTC "
+                "offset of whole minutes, and make __post_init__ idempotent"
+            )
+    elif type(received) is type(sent) and _is_atomic(sent):
+        if encode(received) != encode(sent) and received != sent:
+            raise _changed(sent, received)
     else:
         for part, kept in _parts(sent, received, encode):
             _check_same(part, kept, encode)
 
 
+def _instant(value: datetime | time) -> object:
+    """Return a comparison key. In a repeated hour, `==` is always false across time zones."""
+    offset = value.utcoffset()
+    return value if offset is None else value.replace(tzinfo=timezone(offset))
+
+
+def _is_atomic(value: object) -> bool:
+    """Return whether `value` has no fields or elements, like a Decimal or a UUID."""
+    return isinstance(value, Enum) or (
+        not isinstance(value, _CONTAINERS) and _field_names(value) is None
+    )
+
+
 def _parts(sent: Any, received: Any, encode: Callable[[Any], bytes]) -> Iterator[tuple[Any, Any]]:
     """Pair each field or element of `sent` with its decoded form. Raise if one was dropped."""
     names = () if isinstance(sent, Enum) and isinstance(received, Enum) else _field_names(sent)
+    if type(sent) is type(received) in _CONTAINERS and len(received) > len(sent):
+        raise _changed(sent, received)
     if names is not None and type(received) is not tuple:
         if type(received) is not type(sent):
             raise _changed(sent, received)
@@ -226,10 +252,13 @@ def _parts(sent: Any, received: Any, encode: Callable[[Any], bytes]) -> Iterator
                 yield sent[key], getattr(received, name)
     elif isinstance(received, set | frozenset):
         elements = {encode(each): each for each in received}
+        kinds = set(map(type, received)) - set(_CONTAINERS)
         for each in sent:
             if (body := encode(each)) in elements:
                 yield each, elements[body]
-            elif _field_names(each) is not None and each not in list(received):
+            elif (type(each) in kinds or _field_names(each) is not None) and each not in list(
+                received
+            ):
                 raise _changed(each, each)
     elif isinstance(sent, list | tuple | set | frozenset):
         if config := getattr(received, "__struct_config__", None):  # The struct is array-like.

@@ -2,7 +2,7 @@
 
 import math
 from dataclasses import dataclass, field
-from datetime import date
+from datetime import date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from enum import IntEnum
 from typing import Any, NamedTuple
@@ -198,3 +198,38 @@ def test_msgspec_accepts_values_that_keep_their_meaning(form: Any) -> None:
     ):
         codec = Msgspec(kind, form)
         assert codec.decode(codec.encode(value)) == expected
+
+
+@pytest.mark.parametrize("form", ["json", "msgpack"])
+def test_msgspec_detects_a_change_in_a_field_of_any_type(form: Any) -> None:
+    for kind, value, change in (
+        (Decimal, Decimal(1), lambda old: old * 100),
+        (datetime, datetime(2001, 2, 3), lambda old: old + timedelta(hours=1)),
+        (UUID, ID, lambda old: UUID(int=old.int + 1)),
+        (list[int], [], lambda old: [*old, 1]),
+        (set[int], {1}, lambda old: {max(old) + 1}),
+    ):
+        hook = {"__post_init__": lambda self, change=change: setattr(self, "x", change(self.x))}
+        struct = msgspec.defstruct("Job", [("x", kind)], namespace=hook)
+        with pytest.raises(ValueError, match="would receive a different"):
+            Msgspec(struct, form).encode(struct(value))
+
+
+def test_msgspec_rejects_a_rounded_utc_offset_and_text_for_a_buffer() -> None:
+    moment = datetime(2001, 2, 3, tzinfo=timezone(timedelta(seconds=20)))
+    for kind, value in ((datetime, moment), (time, moment.timetz()), (bytearray, "test")):
+        with pytest.raises(ValueError, match="the consumer would receive a"):
+            Msgspec(kind).encode(value)
+
+
+class RepeatedHour(tzinfo):
+    def utcoffset(self, moment: Any) -> timedelta:
+        return timedelta(hours=-4 - moment.fold)
+
+
+@pytest.mark.parametrize("form", ["json", "msgpack"])
+def test_msgspec_keeps_the_instant_in_a_repeated_hour(form: Any) -> None:
+    codec = Msgspec(datetime, form)
+    for fold in (0, 1):
+        moment = datetime(2020, 11, 1, 1, 30, tzinfo=RepeatedHour(), fold=fold)
+        assert codec.decode(codec.encode(moment)).timestamp() == moment.timestamp()
