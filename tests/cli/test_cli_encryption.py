@@ -252,3 +252,14 @@ def test_put_file_refuses_decrypted_output(run: Run, path: str, keys: str) -> No
     assert bodies(f"{path}-plain") == []
     assert forked.shell(f"{export} | {put} {path}-encrypted --key-file {keys}").returncode == 0
     assert forked.shell(f"{export} --allow-plaintext | {put} {path}-plain").returncode == 0
+
+
+def test_a_listing_that_is_read_in_another_format_does_not_stall(path: str, keys: str) -> None:
+    with mpqueue.Queue(path, codec=codecs.Aes(key_file=keys)) as queue:
+        queue.put(b"secret")
+    pipe = f"{forked.MPQUEUE} peek {path} --key-file {keys} | {forked.MPQUEUE}"
+    assert forked.shell(f"{pipe} put {path} --null --key-file {keys}").returncode == 0
+    assert len(bodies(path)) == 2
+    assert forked.shell(f"{pipe} put {path}-plain --null").returncode == 2
+    assert bodies(f"{path}-plain") == []
+    assert forked.shell(f"{pipe} import {path}-new --frame u32").returncode == 2

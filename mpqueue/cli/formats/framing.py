@@ -245,6 +245,8 @@ def _read_split(
         if parts:
             yield [b"".join(pending), *parts[:-1]]
             pending, size = [parts[-1]], len(parts[-1])
+        elif form == "null":
+            yield []  # The caller can detect decrypted input only while it is still in the pipe.
         # Reject binary input at the first NUL byte. Otherwise the search for a newline could read
         # the whole input, and an `mpqueue get` that writes to the pipe would ack items that are
         # never stored.

@@ -183,6 +183,11 @@ def carries_items(descriptor: int) -> bool:
     return _announced(descriptor, 0, len(_OPTIONS))
 
 
+def carries_decrypted_listing(descriptor: int) -> bool:
+    """Return whether the writer is `peek` or `dead`, and cannot exit until the pipe is empty."""
+    return _locked(descriptor, _DECRYPTED, _PIDS) and not _announced(descriptor, 0, len(_FORMATS))
+
+
 def announce_rejection(descriptor: int) -> None:
     """Tell `exec` or `work` that the pipe contains invalid output.
 

@@ -110,6 +110,10 @@ def chunks(
             # Leave an incomplete item in a pipe, but remove everything from a socket. On a
             # message-based socket, reading part of a message would discard the rest of it.
             end = max(0, len(data) - incomplete()) if stat.S_ISFIFO(mode) else len(data)
+            # A listing consists of lines. In any other format, its last item stays incomplete until
+            # the writer exits, so leaving that item in the pipe would cause a deadlock.
+            if ending != b"\n" and pipe_format.carries_decrypted_listing(descriptor):
+                end = len(data)
             remove(data[:end])
             kept = data[end:]
         truncated = jobs or from_get or pipe_sharing.ends_inside_item(descriptor)
