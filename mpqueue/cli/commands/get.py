@@ -18,7 +18,7 @@ import math
 import sys
 import time
 from collections.abc import Callable
-from functools import partial
+from functools import cached_property, partial
 from typing import BinaryIO, TypeVar
 
 import mpqueue
@@ -259,7 +259,7 @@ class _ItemWriter:
                 written.clear()
             raise
         finally:
-            self._consumer.ack_many(written)
+            self._consumer.ack_many([item for item in written if not item.settled])
             self.done += len(written)
         return error
 
@@ -316,7 +316,15 @@ class _ItemWriter:
                         written.append(item)
                     raise
             written.append(item)
+            # In `get A | put A`, the next put may need the space that this item occupies.
+            if piped and self._reader_stores_items:
+                item.ack()
         return None
+
+    @cached_property
+    def _reader_stores_items(self) -> bool:
+        """Whether the reader is `put` or `import`, which is known once it has read an item."""
+        return pipe_format.reader_format(self._reader.descriptor) is not None
 
     def _handle_undecodable(self, item: mpqueue.Item) -> None:
         """Dead-letter, delete or keep an undecodable item, as --undecodable specifies."""

@@ -261,7 +261,12 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _is_deadlocked(queue: mpqueue.Queue, progress: int) -> bool:
-    """Return whether the queue's consumer is waiting for this process to read stdin or to exit."""
+    """Return whether the queue's consumer is waiting for this process to read stdin or to exit.
+
+    Raise Full instead if that consumer is `get`, because the caller's message describes a pool.
+    """
+    if pipe_format.comes_from(0, queue.uuid):
+        raise queue._deadlock_error("`mpqueue get` acks an item only after its copy has been put")
     stalled = pipe_format.is_stalled(0, queue.uuid, progress)
     return stalled or blocked_puts.is_deadlocked(queue, progress)
 

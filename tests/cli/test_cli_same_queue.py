@@ -1,0 +1,34 @@
+"""`get A | put A` ends even if the queue has little or no free space."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import forked
+import mpqueue
+
+PUT = """
+import sys
+from mpqueue._core import stdlib_compat
+from mpqueue.cli import main
+stdlib_compat.STALL_WARN_SECONDS = 0
+sys.exit(main(["put", sys.argv[1]]))
+"""
+
+
+def test_space_for_one_item_is_enough(spool: Path) -> None:
+    with mpqueue.Queue(spool, capacity=3) as queue:
+        queue.put_many([b"a", b"b"])
+    script = f"{forked.MPQUEUE} get {spool} -n all | {forked.MPQUEUE} put {spool}"
+    assert forked.shell(script).returncode == 0
+    with mpqueue.inspect(spool) as view:
+        assert [(item.seq, item.body) for item in view.items()] == [(3, b"a"), (4, b"b")]
+
+
+def test_a_full_queue_is_reported(spool: Path) -> None:
+    with mpqueue.Queue(spool, capacity=1) as queue:
+        queue.put(b"a")
+        command = [sys.executable, "-m", "mpqueue", "get", str(spool)]
+        with forked.Popen(command, stdout=subprocess.PIPE) as get:
+            put = forked.run([sys.executable, "-c", PUT, str(spool)], stdin=get.stdout)
+        assert (put.returncode, get.returncode, len(queue)) == (6, 141, 1)
