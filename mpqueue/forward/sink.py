@@ -20,9 +20,11 @@ A sink that cannot store the list either defines neither method or returns None 
 `_load_omissions()`. It may instead define `_read_back(first)`, which yields the offsets of the
 records that the sink still has, starting at `first`.
 
-A sink calls `Source.acked` to report a possible loss. The report normally covers only the UUID and
-name with which the sink was opened. If the loss can affect every UUID and name, a built-in sink
-also sets its `_problem` attribute to a description of the loss.
+If a sink may have lost confirmed records, it calls `Source.acked()`. The call reports the possible
+loss and returns the operator's `--acked` choice, or None if no choice applies. The report normally
+covers only the records sent under the queue UUID and name with which the sink was opened. If the
+loss can affect every UUID and name that the queue has used, a built-in sink first sets its
+`_problem` attribute to a description of the loss.
 
 The `exec:` sink does not follow these rules. It cannot store an offset, and may receive a batch
 twice.

@@ -61,7 +61,7 @@ _OUTAGE_NAMES = ("OperationalError", "InterfaceError", "ConnectionError", "Timeo
 
 
 class HandlerOutage(Exception):
-    """The record was given up so that a failing handler would not block the other handlers."""
+    """The log record was dead-lettered so that a failing handler would not block the others."""
 
 
 class ListenerCrash(Exception):

@@ -249,8 +249,8 @@ def _used_attempts(attempts: int, export_codec: object, checksum: object) -> int
     `get` and `exec` count their own delivery in `attempts`. Subtract 1 for their lines, so that
     moving an item to another queue does not use up an attempt.
 
-    Their lines have a checksum, but `export_codec` is None. In a line from `export`, it is the
-    value of the `codec` field.
+    A line is treated as output of `get` or `exec` if it has a checksum and `export_codec` is None.
+    For a line from `export`, `export_codec` is the value of the line's `codec` field.
     """
     return attempts - 1 if attempts and checksum and export_codec is None else attempts
 

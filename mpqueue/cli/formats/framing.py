@@ -279,7 +279,7 @@ def read_frames(descriptor: int, form: str, max_size: int) -> Iterator[list[byte
     pending = bytearray()
     for chunk in stdin_pipe.chunks(descriptor, form, pending.__len__):
         pending += chunk
-        # Read as a length prefix, the start of a JSON Lines export means 1.7 GB. Waiting for that
+        # The start of a JSON Lines export would be decoded as a length of 1.7 GB. Waiting for that
         # much data would deadlock with `export`, which does not exit until its output is read.
         if pending.startswith(b'{"seq": '):
             raise InvalidInput(f"the input is JSON Lines; pass --jsonl instead of --frame {form}")

@@ -71,6 +71,9 @@ async def unless_server_gone(
 
 
 def _abandon(task: asyncio.Future[Any]) -> None:
-    """Cancel a task and discard its exception, because the client can ignore a cancellation."""
+    """Cancel a task without waiting for it, and discard any exception that it raises.
+
+    The NATS client can ignore a cancellation, so the task may keep running and fail later.
+    """
     task.cancel()
     task.add_done_callback(lambda done: done.cancelled() or done.exception())
