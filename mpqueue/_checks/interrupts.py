@@ -7,8 +7,7 @@ SIGINT or SIGTERM counts as an interruption in two cases:
 - Its handler raises an exception.
 - Its handler returns normally, and another handler is installed later. This detects the temporary
   handlers of asyncio.run() and trio.run(). Those handlers only cancel the work, and run() raises
-  KeyboardInterrupt afterward. A handler from loop.add_signal_handler() or Trio's signal receiver
-  counts only after its event loop has stopped, because the loop's tasks may finish their work.
+  KeyboardInterrupt afterward.
 
 SIGHUP and SIGQUIT count only in the first case, because they need not request a shutdown.
 
@@ -27,12 +26,11 @@ from types import FrameType
 from typing import Any, TypeVar, cast
 
 from mpqueue._checks import executors, unawaited
-from mpqueue._native import interrupts, note_loop_signal, note_signal
+from mpqueue._native import interrupts, note_signal
 
 _set_handler, _get_handler = _signal.signal, _signal.getsignal
 _COUNTED = (_signal.SIGINT, _signal.SIGTERM)
 _COUNTED_IF_RAISED = (_signal.SIGHUP, _signal.SIGQUIT)
-_LOOP_MODULES = ("asyncio.unix_events", "uvloop.loop", "trio._signals")
 F = TypeVar("F", bound=Callable[..., Any])
 
 
@@ -155,10 +153,7 @@ def _unwrap(handler: Any) -> Any:
 def _set_wrapped(number: int, handler: Any, /) -> Any:
     previous = _set_handler(number, _Wrapper(handler) if callable(handler) else handler)
     if type(previous) is _Wrapper and previous.returned and previous.handler != handler:
-        if getattr(previous.handler, "__module__", None) in _LOOP_MODULES:
-            note_loop_signal()
-        else:
-            note_signal(True)
+        note_signal(True)
     return _unwrap(previous)
 
 

@@ -162,8 +162,6 @@ static PyMethodDef functions[] = {
     {"puts_started", module_puts_started, METH_NOARGS, "Return the number of count_put() calls."},
     {"note_signal", module_note_signal, METH_O,
      "Count a signal, in interrupts() if the argument is True and otherwise in signals_handled()."},
-    {"note_loop_signal", module_note_loop_signal, METH_NOARGS,
-     "Count a signal in interrupts() once the main thread's event loop has stopped."},
     {"interrupts", module_interrupts, METH_NOARGS,
      "Return how often a signal such as SIGINT has interrupted this thread.\n"
      "Only signals that arrive after the first call are counted."},

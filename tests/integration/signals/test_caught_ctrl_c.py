@@ -16,7 +16,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-import trio
 
 import mpqueue
 from conftest import RunPython
@@ -355,42 +354,22 @@ def test_a_greenlet_that_catches_its_kill_does_not_ack(run_python: RunPython, sp
     assert run_python(script, spool) == "1\n"
 
 
-async def receive_sigterm_once() -> None:
-    loop, received = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_signal_handler(signal.SIGTERM, received.set)
-    signal.raise_signal(signal.SIGTERM)
-    await received.wait()
-    loop.remove_signal_handler(signal.SIGTERM)
-
-
-async def receive_sigterm_in_trio() -> None:
-    with trio.open_signal_receiver(signal.SIGTERM) as received:
-        signal.raise_signal(signal.SIGTERM)
-        await anext(received)
-
-
-@pytest.mark.parametrize("library", ["asyncio", "trio"])
-def test_a_loops_signal_handler_interrupts_only_blocks_around_the_loop(
-    q: Any, library: str
-) -> None:
-    receive = receive_sigterm_in_trio if library == "trio" else receive_sigterm_once
-    run = trio.run if library == "trio" else lambda main: asyncio.run(main())
-
-    async def finish_during_shutdown() -> None:
-        with consumer.reserve():
-            await receive()
+def test_a_block_that_cancels_its_own_work_on_sigterm_does_not_ack(q: Any) -> None:
+    async def main() -> None:
+        loop = asyncio.get_running_loop()
+        with q.consumer() as consumer, consumer.reserve():
+            job = loop.create_future()
+            loop.add_signal_handler(signal.SIGTERM, job.cancel)
+            signal.raise_signal(signal.SIGTERM)
+            await asyncio.wait([job])
+            loop.remove_signal_handler(signal.SIGTERM)
 
     previous = signal.getsignal(signal.SIGTERM)
     try:
-        with q.consumer() as consumer:
-            run(finish_during_shutdown)
-            with consumer.reserve():
-                pass
-            with consumer.reserve():
-                run(receive)
-            assert remaining(consumer) == [b"c", b"interrupted", b"e", b"f"]
+        asyncio.run(main())
     finally:
         signal.signal(signal.SIGTERM, previous)
+    assert len(q) == 6
 
 
 @pytest.mark.parametrize(("status", "dead"), [(-signal.SIGINT, 0), (-signal.SIGSEGV, 1), (1, 1)])

@@ -19,7 +19,6 @@
 
 static atomic_uint received;
 atomic_uint signals_handled;
-static atomic_bool loop_signal; /* A signal is to be added to `received` once no event loop runs. */
 static atomic_bool watching; /* whether the main thread has wrapped Python's signal handlers */
 /* Set to the current PID if this thread has failed to wrap the signal handlers, so that it does not
  * try again. A forked child has another PID, and therefore does try again. */
@@ -78,22 +77,8 @@ void interrupts_watch(void)
         tried_in = current_pid();
 }
 
-/* Every event loop installs hooks for asynchronous generators while it runs (PEP 525). */
-static bool event_loop_is_running(void)
-{
-    PyObject *get_hooks = PySys_GetObject("get_asyncgen_hooks");
-    PyObject *hooks = get_hooks ? PyObject_CallNoArgs(get_hooks) : NULL;
-    const bool running = hooks && PyTuple_GetItem(hooks, 0) != Py_None;
-    Py_XDECREF(hooks);
-    error_ignore();
-    return running;
-}
-
 unsigned interrupts_count(void)
 {
-    if (UNLIKELY(atomic_load_explicit(&loop_signal, memory_order_relaxed)) && is_main_thread() &&
-        !event_loop_is_running())
-        atomic_fetch_add(&received, atomic_exchange(&loop_signal, false));
     const unsigned count = atomic_load_explicit(&received, memory_order_relaxed);
     return LIKELY(count == 0) || is_main_thread() ? count : 0;
 }
@@ -135,12 +120,6 @@ PyObject *module_note_signal(PyObject *Py_UNUSED(module), PyObject *interrupted)
         atomic_fetch_add(&received, 1);
     else
         atomic_fetch_add(&signals_handled, 1);
-    Py_RETURN_NONE;
-}
-
-PyObject *module_note_loop_signal(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(ignored))
-{
-    atomic_store(&loop_signal, true);
     Py_RETURN_NONE;
 }
 

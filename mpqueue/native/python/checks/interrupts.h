@@ -34,7 +34,6 @@ bool is_exiting_after_ctrl_c(void);
 PyObject *module_is_exiting_after_ctrl_c(PyObject *module, PyObject *ignored);
 PyObject *module_signals_handled(PyObject *module, PyObject *ignored);
 PyObject *module_note_signal(PyObject *module, PyObject *interrupted);
-PyObject *module_note_loop_signal(PyObject *module, PyObject *ignored);
 PyObject *module_interrupts(PyObject *module, PyObject *ignored);
 
 #endif
