@@ -14,6 +14,7 @@ import ast
 import inspect
 import linecache
 from collections.abc import Callable, Sequence
+from math import inf
 from types import CodeType, FrameType, FunctionType
 
 from mpqueue._checks.code_cache import code_cache
@@ -99,6 +100,10 @@ def _only_starters(block: ast.With) -> list[str]:
         [block.items[0].optional_vars or block.items[0].context_expr], nodes
     )
     uses_result = _dependency_test(starters, nodes)
+    # A block may log every item and then skip optional work for some of them. If it skips items
+    # without logging them first, it is only validating its input.
+    statements = (each for each in block.body if isinstance(each, ast.Expr))
+    logged_at = next((x.lineno for x in statements if uses_item(x) and not uses_result(x)), inf)
 
     def is_bookkeeping(node: ast.AST) -> bool:
         match node:
@@ -118,15 +123,14 @@ def _only_starters(block: ast.With) -> list[str]:
                 return all(map(_is_variable, node.targets)) or uses_result(node)
             case ast.AugAssign() | ast.AnnAssign():
                 return _is_variable(node.target) or not uses_item(node)
-            case ast.comprehension(ifs=[_, *_]):
+            case ast.comprehension(ifs=[_, *_]) if logged_at <= node.iter.lineno:
                 return False
             case ast.For() | ast.comprehension():  # Another iterator may wait for the work.
                 return uses_item(node.iter) and not uses_result(node.iter)
             case ast.If() | ast.IfExp() | ast.BoolOp() | ast.Match() | ast.ExceptHandler():
                 return not uses_result(node)  # Conditional work, such as an alert, may be optional.
             case ast.Continue() | ast.Break() | ast.Return():
-                # An early exit makes the work that follows it conditional.
-                return uses_result(node) or starters[-1].lineno <= node.lineno
+                return uses_result(node) or not logged_at < node.lineno < starters[-1].lineno
         return not isinstance(node, (ast.Delete, *_MAY_WAIT))
 
     others = (node for node in nodes if node not in starters and node not in coroutines)
