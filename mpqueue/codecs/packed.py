@@ -6,6 +6,7 @@ import dataclasses
 import itertools
 import math
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from datetime import datetime, time, timezone
 from enum import Enum
 from functools import partial
@@ -198,11 +199,12 @@ def _check_same(sent: Any, received: Any, encode: Callable[[Any], bytes]) -> Non
         if _instant(received) != _instant(sent):
             raise ValueError(
                 f"the consumer would receive a different {type(sent).__name__} value; use a UTC "
-                "offset of whole minutes, and make __post_init__ idempotent"
+                "offset of whole minutes, and pass a value that __post_init__ does not change"
             )
     elif type(received) is type(sent) and _is_atomic(sent):
-        if encode(received) != encode(sent) and received != sent:
-            raise _changed(sent, received)
+        with suppress(TypeError):  # A private field can hold an object that is never encoded.
+            if encode(received) != encode(sent) and received != sent:
+                raise _changed(sent, received)
     else:
         for part, kept in _parts(sent, received, encode):
             _check_same(part, kept, encode)

@@ -50,7 +50,7 @@ _VARIABLE = b"_MPQUEUE_COMMAND"
 _SCRIPT = (
     # Bash prints the text of a command that a signal has killed, unless that signal has a trap.
     # A subshell inherits only empty traps. Such a trap is harmless for SIGKILL, but would make the
-    # command ignore any other signal. Bash does not report the signals whose traps are reset.
+    # command ignore any other signal. The signals in the last list need no trap.
     b'[ -z "$BASH_VERSION" ] || { trap "exit 1" {1..64}; trap "" KILL; '
     b"trap - INT PIPE CHLD CONT TSTP TTIN TTOU URG WINCH; }; "
     b'eval "unset %b; $%b"' % (_VARIABLE, _VARIABLE)

@@ -317,14 +317,19 @@ class _ItemWriter:
                     raise
             written.append(item)
             # In `get A | put A`, the next put may need the space that this item occupies.
-            if piped and self._reader_stores_items:
+            if piped and self._reader_may_need_space:
                 item.ack()
         return None
 
     @cached_property
-    def _reader_stores_items(self) -> bool:
-        """Whether the reader is `put` or `import`, which is known once it has read an item."""
-        return pipe_format.reader_format(self._reader.descriptor) is not None
+    def _reader_may_need_space(self) -> bool:
+        """Whether the queue has a size limit and the pipe's reader is `put` or `import`.
+
+        The reader is known only after it has read an item.
+        """
+        options = self._consumer.queue.options
+        bounded = bool(options.capacity or options.max_bytes)
+        return bounded and pipe_format.reader_format(self._reader.descriptor) is not None
 
     def _handle_undecodable(self, item: mpqueue.Item) -> None:
         """Dead-letter, delete or keep an undecodable item, as --undecodable specifies."""

@@ -233,3 +233,16 @@ def test_msgspec_keeps_the_instant_in_a_repeated_hour(form: Any) -> None:
     for fold in (0, 1):
         moment = datetime(2020, 11, 1, 1, 30, tzinfo=RepeatedHour(), fold=fold)
         assert codec.decode(codec.encode(moment)).timestamp() == moment.timestamp()
+
+
+def test_msgspec_accepts_a_private_field_that_cannot_be_encoded() -> None:
+    @attrs.define
+    class Job:
+        name: str
+        _lock: Any = attrs.field(init=False, default=None)
+
+        def __attrs_post_init__(self) -> None:
+            self._lock = object()
+
+    codec = Msgspec(Job)
+    assert codec.decode(codec.encode(Job("resize"))).name == "resize"
