@@ -49,7 +49,10 @@ mpq_status mpq_rebuild_scan_with_intent(struct mpq_rebuild_state *r,
                                         struct mpq_meta_slot *meta, struct mpq_error *error)
 {
     mpq_status status = MPQ_OK;
+    if (r->valid == 0) /* Without the cursor, the lifetime totals start again at zero. */
+        meta->intent.accepted = 0;
     r->bounds.accepted = mpq_max64(r->bounds.accepted, meta->intent.accepted);
+    r->bounds.position = mpq_max64(r->bounds.position, meta->intent.position);
     if (meta->intent.torn_items != 0) {
         r->intent = meta->intent;
         if (!r->options->dry_run) /* The interrupted rebuild may not have synced the record. */
@@ -57,7 +60,7 @@ mpq_status mpq_rebuild_scan_with_intent(struct mpq_rebuild_state *r,
     } else if (r->options->repair && !r->options->dry_run) {
         status = save_intent(r, meta, 0, error);
     }
-    /* A repair scans only once, because it first opens the queue, which discards the torn items. */
+    /* A repair scans only once. Unless the queue could not be opened, no torn items remain. */
     if (status == MPQ_OK)
         status = r->options->repair ? mpq_rebuild_scan(r, found, meta, error)
                                     : scan_and_discard(r, found, meta, error);
@@ -67,12 +70,12 @@ mpq_status mpq_rebuild_scan_with_intent(struct mpq_rebuild_state *r,
         head->totals.torn_items = r->intent.torn_before;
         r->torn = r->intent.torn_items;
     }
-    /* The old control file may be the only evidence of a loss, and it is ignored once meta has the
-     * new epoch. Add its count to that write. A lost cursor resets the totals, so the count would
-     * be meaningless in that case. */
-    if (r->missing_end + r->lost != 0 && r->valid != 0) {
+    /* mpq_rebuild_commit() writes a new epoch to meta, which invalidates the old control file. Save
+     * what only that file shows in the same write. The segments are synced before it. */
+    if (r->missing_end + r->lost != 0 || r->bounds.position > r->durable) {
         meta->intent.active = 1;
-        meta->intent.accepted = r->bounds.accepted;
+        meta->intent.accepted = r->valid != 0 ? r->bounds.accepted : 0;
+        meta->intent.position = r->bounds.position;
     }
     return status;
 }

@@ -33,6 +33,9 @@ struct mpq_rebuild_state {
     int cursor_fd;
     uint64_t cursor_missing_bytes; /* the disk space that the cursor file still needs */
     uint64_t window_start, window_position, durable;
+    /* The seq after the last frame that a repair has kept. The consumer expects this seq next, even
+     * if the repair has discarded later frames. */
+    uint64_t kept_end;
     uint64_t next; /* seq expected next */
     uint64_t epoch; /* epoch of the last scanned segment */
     uint64_t last; /* number of the segment that contains the last item found, or 0 */

@@ -219,6 +219,11 @@ static void handle_missing(struct mpq_rebuild_state *r, struct mpq_segment *segm
         keep_batch(r, segment, upto);
     else
         drop_batch(r, segment);
+    /* The next frame may belong to another batch, which may be unpublished or torn. */
+    struct mpq_frame_info after;
+    if (mpq_frame_read(r->queue, segment, to, upto, &after) == MPQ_FRAME_VALID &&
+        (after.code == MPQ_CLAIMED || !is_guaranteed(r, segment->generation, to)))
+        r->batch_seq = 0;
     const uint64_t count = count_missing(r, guaranteed, upto);
     if (guaranteed && !r->options->repair)
         return;
@@ -275,7 +280,7 @@ static void recover_frame(struct mpq_rebuild_state *r, struct mpq_segment *segme
         r->delayed_end = MPQ_POSITION(segment->generation, offset + info->extent);
     if (MPQ_POSITION(segment->generation, offset) >= r->durable)
         track_batch(r, segment, offset, info, item);
-    r->next = seq + 1;
+    r->kept_end = r->next = seq + 1;
 }
 
 /* Returns the offset of a valid frame that lies within the frame `outer`, or 0 if there is none.
@@ -681,7 +686,7 @@ static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_ge
                                 uint32_t open, uint32_t i, uint64_t first_seq,
                                 struct mpq_error *error)
 {
-    const uint64_t next = r->next, unresolved = r->unresolved;
+    const uint64_t next = r->options->repair ? r->kept_end : r->next, unresolved = r->unresolved;
     mpq_status status = close_up_to(r, found, open, i, first_seq, error);
     struct mpq_segment *segment =
         status == MPQ_OK ? mpq_rebuild_map(r, found->list[i], &status, error) : NULL;
@@ -744,6 +749,7 @@ mpq_status mpq_rebuild_scan(struct mpq_rebuild_state *r, const struct mpq_genera
     mpq_status status = mpq_rebuild_check(r, error);
     if (status == MPQ_OK)
         status = mpq_rebuild_held(r, found, error);
+    r->kept_end = r->next;
     uint32_t open = 0; /* the first segment not yet checked for missing items at its end */
     while (open < found->count && found->list[open] < MPQ_POSITION_GEN(r->window_position))
         open++;

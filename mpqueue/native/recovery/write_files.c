@@ -161,7 +161,8 @@ static void fill_control(struct mpq_rebuild_state *r, const struct mpq_meta_slot
     mpq_count_detached(r->queue, &r->held, oldest);
     mpq_store(control->delayed_end, r->delayed_end);
     mpq_store(control->epoch_first_seq, tail->next_seq);
-    mpq_store(control->epoch_previous_seq, mpq_max64(r->next, 1));
+    mpq_store(control->epoch_previous_seq,
+              mpq_max64(r->options->repair ? r->kept_end : r->next, 1));
     mpq_store(control->delivered_items, head->delivered_items);
     mpq_store(control->redelivered_items, head->redelivered_items);
     mpq_store(control->nacked_items, head->nacked_items);

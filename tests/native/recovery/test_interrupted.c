@@ -51,6 +51,11 @@ static int simulated_boot_id(mpq_io *io, char out[40])
     return 0;
 }
 
+static uint64_t changed_ctime(mpq_io *io, int fd)
+{
+    return mpq_io_system.ctime_ns(io, fd) + 1;
+}
+
 static struct mpq_queue *open_with(uint32_t durability)
 {
     struct mpq_open_args args = fixture_args(&fixture, durability);
@@ -99,6 +104,13 @@ static void repair(void)
                  error);
 }
 
+static bool has_quarantined(void)
+{
+    char path[128];
+    snprintf(path, sizeof path, "%s/corrupt", fixture.path);
+    return rmdir(path) != 0 && errno == ENOTEMPTY;
+}
+
 /* Consumes the queue, and checks that one item is delivered and the others are counted once. */
 static void check_outcome(uint64_t torn, uint64_t lost, bool quarantined)
 {
@@ -119,9 +131,7 @@ static void check_outcome(uint64_t torn, uint64_t lost, bool quarantined)
     CHECK_EQ(stats.lost_items, lost);
     close_consumer(consumer);
     close_queue(queue);
-    char path[128];
-    snprintf(path, sizeof path, "%s/corrupt", fixture.path);
-    CHECK(!quarantined || (rmdir(path) != 0 && errno == ENOTEMPTY));
+    CHECK(!quarantined || has_quarantined());
     fixture_remove(&fixture);
 }
 
@@ -136,14 +146,36 @@ static void test_a_killed_recovery_counts_its_torn_items(void)
     }
 }
 
-static void test_a_killed_repair_counts_its_lost_items(void)
+static void test_a_killed_recovery_finds_no_torn_items_without_a_reboot(void)
+{
+    table.ctime_ns = mpq_io_system.ctime_ns;
+    for (int call = 1, killed = 1; killed; call++) {
+        fixture_make(&fixture);
+        CHECK(is_killed(put_and_die, 0));
+        table.ctime_ns = changed_ctime; /* This forces a rebuild, as restoring the files would. */
+        killed = is_killed(recover, call);
+        check_outcome(0, 1, true);
+        table.ctime_ns = mpq_io_system.ctime_ns;
+    }
+    table.ctime_ns = NULL;
+}
+
+static void check_killed_repairs(bool reboot)
 {
     for (int call = 1, killed = 1; killed; call++) {
         fixture_make(&fixture);
         CHECK(is_killed(put_and_die, 0));
         killed = is_killed(repair, call);
+        /* By the time it quarantines the item, the repair must also be able to survive a reboot. */
+        boot += reboot && has_quarantined();
         check_outcome(0, 1, true);
     }
+}
+
+static void test_a_killed_repair_counts_its_lost_items(void)
+{
+    check_killed_repairs(false);
+    check_killed_repairs(true);
 }
 
 static void test_a_killed_recovery_counts_the_items_of_a_missing_segment(void)
@@ -190,6 +222,7 @@ int main(void)
     table.boot_id = simulated_boot_id;
     table.ctime_ns = NULL; /* Without this, any write to meta would also force a rebuild. */
     RUN(test_a_killed_recovery_counts_its_torn_items);
+    RUN(test_a_killed_recovery_finds_no_torn_items_without_a_reboot);
     RUN(test_a_killed_repair_counts_its_lost_items);
     RUN(test_a_killed_recovery_counts_the_items_of_a_missing_segment);
     RUN(test_a_rebuild_that_is_repeated_on_a_full_disk_logs_its_torn_items_once);

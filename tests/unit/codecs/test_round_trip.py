@@ -8,6 +8,7 @@ from enum import IntEnum
 from typing import Any, NamedTuple
 from uuid import UUID
 
+import attrs
 import msgspec
 import pytest
 

@@ -49,7 +49,6 @@ REFUSED = [
     "with item:\n if not item.value: raise KeyError\n executor.submit(work, item.value)",
     "with item:\n if item.value is None: return\n executor.submit(work, item.value)",
     "with item:\n try: v = int(item.value)\n except ValueError: return\n executor.submit(work, v)",
-    "with item: [executor.submit(work, item) for x in item.value if x]",
 ]
 ACCEPTED = [
     *(

@@ -6,6 +6,7 @@ same rebuild as a reboot. No consumer runs before the rebuild, so the cursor rec
 
 from __future__ import annotations
 
+import os
 import shutil
 from pathlib import Path
 from typing import Any
@@ -122,3 +123,33 @@ def test_without_a_reboot_an_unflushed_batch_loses_only_its_corrupt_item(
     with mpqueue.Queue(copy) as queue, queue.consumer() as consumer:
         bodies = [item.body for item in consumer.drain(ack="on_read")]
     assert bodies == BODIES[:index] + BODIES[index + 1 :]
+
+
+def test_corruption_before_a_torn_batch_does_not_deliver_part_of_it(
+    spool: Path, tmp_path: Path
+) -> None:
+    with mpqueue.Queue(spool, durability="none", segment_size=SIZE) as queue:
+        queue.put_many(BODIES[:2])
+        queue.flush()
+        queue.put_many(BODIES[2:])
+        copy = shutil.copytree(spool, tmp_path / "copy", ignore=shutil.ignore_patterns("control"))
+    for body in BODIES[1:3]:
+        overwrite(copy, body, -layout.FRAME_HEADER, bytes(layout.FRAME_HEADER))
+    with mpqueue.Queue(copy, on_loss=id) as queue, queue.consumer() as consumer:
+        assert [item.body for item in consumer.drain(ack="on_read")] == BODIES[:1]
+
+
+@pytest.mark.parametrize("later", [[], [bytes(SIZE // 2)] * 2], ids=["last", "middle"])
+def test_a_repair_counts_a_corrupt_item_before_a_truncation_once(
+    spool: Path, later: list[bytes]
+) -> None:
+    with mpqueue.Queue(spool, segment_size=SIZE) as queue:
+        for body in *BODIES[:2], bytes(8000), *later:
+            queue.put(body)
+    overwrite(spool, BODIES[1], 0, b"h")
+    os.truncate(spool / layout.segment_name(1), layout.SEGMENT_FIRST + layout.PAGE)
+    lost = mpqueue.repair(spool).lost_items
+    with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
+        queue.put(b"new")
+        delivered = sum(1 for _ in consumer.drain(ack="on_read"))
+        assert queue.stats().lost_items == lost == 4 + len(later) - delivered
