@@ -30,8 +30,8 @@ def failed_items(deliveries: list[Delivery], calls: list[Call]) -> dict[Any, str
 
     `calls` are the task_done() calls without an argument, some of which were made during an
     exception. If every thread alternated between get() and task_done(), each such failure belongs
-    to the item that the thread got last. Otherwise, a failure could belong to any item that get()
-    had returned by then, so all of those items are returned.
+    to the item that the thread got last. Otherwise, a failure could belong to any item, so all
+    items are returned.
     """
     failure = next((call.failure for call in calls if call.failure), None)
     if failure is None:
@@ -46,8 +46,7 @@ def failed_items(deliveries: list[Delivery], calls: list[Call]) -> dict[Any, str
                 f"{reason_for(failure)} for this item or another one in progress; call "
                 "task_done(value) to identify the item"
             )
-            last = max(call.delivered for call in calls if call.failure)
-            return {each.item: reason for each in deliveries if each.number <= last}
+            return {each.item: reason for each in deliveries}
         if call.failure:
             failed[delivery.item] = reason_for(call.failure)
         previous = call
