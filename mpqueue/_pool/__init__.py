@@ -1,7 +1,8 @@
 """Run jobs in child processes, for `WorkerPool`, `mpqueue work` and `mpqueue exec`.
 
-`supervisor` is the event loop, and `deliveries` decides how items are settled. `pool`, `worker`,
-`channel` and `handler` build the worker pool on them.
+The module `supervisor` contains the event loop, and `deliveries` decides how items are settled. The
+modules `pool`, `scheduler`, `worker`, `channel` and `handler` use those two to implement
+WorkerPool.
 """
 
 # The exit codes of a run that did not complete every job. The command line defines the others.

@@ -67,7 +67,7 @@ class JobOutput:
 
 
 class Capture:
-    """A pipe that serves as a child's stdout. The caller must close `writing`."""
+    """A pipe that serves as a child's stdout. The caller must close the write end, `writing`."""
 
     def __init__(self, secret: bool, delimiter: bytes = b"") -> None:
         self._secret = secret

@@ -101,15 +101,17 @@ def finish(
 
 
 def _find_work(result: object) -> list[object]:
-    """Return the objects in `result` that stand for unfinished or failed work.
+    """Return the objects in a handler's `result` that stand for unfinished or failed work.
 
-    An exception inside a dict is not a failure, because the function has presumably caught it and
-    put it in a report. An exception in a list or tuple is a failure, because the function may have
-    returned the result of `gather(..., return_exceptions=True)` without checking it.
+    An exception inside a dict is not a failure unless it is a Retry or Reject, because the handler
+    has presumably caught it and put it in a report. An exception in a list or tuple is a failure,
+    because the handler may have returned the result of `gather(..., return_exceptions=True)`
+    without checking it.
     """
     work: list[object] = []
     seen: set[int] = set()
-    # Search the dicts last, so that an exception that also occurs outside them is not skipped.
+    # Search the dicts last. Each object is examined only once, so an exception that occurs both
+    # inside and outside a dict must be found outside first, where it counts as a failure.
     values, in_dicts = deque([result]), deque[object]()
     while values or (values := in_dicts):
         value: Any = values.popleft()
@@ -275,7 +277,8 @@ async def _wait_with_tasks(result: object, shared_loop: bool) -> object:
     _job_tasks.set(tasks)
     sys.set_asyncgen_hooks(firstiter=start_generator)
     loop.set_task_factory(create_task)
-    # asyncio has no hook for executor calls, so shadow the method while the job runs.
+    # asyncio has no hook for executor calls. To track them, override run_in_executor() on this loop
+    # object while the job runs.
     shadowed = vars(loop).get("run_in_executor")
     vars(loop)["run_in_executor"] = lambda *args, **named: track(run_in_executor(*args, **named))
     try:

@@ -1,4 +1,4 @@
-"""Detect that a job has written to a deleted file, such as a log that gzip has compressed."""
+"""Detect that a job has written to a deleted file, such as a log that gzip has replaced."""
 
 from __future__ import annotations
 

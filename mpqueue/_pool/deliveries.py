@@ -33,8 +33,8 @@ from mpqueue.exceptions import Corrupt, Full, MpqueueError, NoSpace, Sealed
 
 Items = Sequence[Item[Any]]
 
-# The delay before retrying a dead-lettering that failed for lack of space. postpone() also uses it
-# if the backoff has no positive delay.
+# The delay in seconds before retrying a dead-lettering that failed for lack of space. It is also
+# the default delay of postpone() if all the remaining delays in the backoff are 0.
 POSTPONE_S = 1.0
 _IDLE_REJECTS_MAX = 5
 _REJECTS_PER_S = 100
@@ -249,8 +249,8 @@ class Deliveries:
         If `delay` is None, the delay is taken from the backoff.
         """
         if delay is None:
-            # Skip any zeros in the backoff. The attempt count does not grow, so a delay of 0 would
-            # retry the item in a busy loop.
+            # Skip any zeros in the backoff. Postponing counts no attempt, so the item never
+            # advances to the next delay, and a delay of 0 would retry it in a busy loop.
             delay = next(filter(None, self._delays(items[0])), POSTPONE_S)
         if cause is not None:
             self._monitor.report(f"{describe(items)}: {cause}; {_retrying(delay)}")

@@ -77,7 +77,8 @@ def main(
     multiprocessing.set_start_method(application.start_method, force=True)
     _serve(application, end, inherited, preloaded)
     failures = output.finalize(inherited, needed=end) + stray_errors.thread_failures[:1]
-    # Python is about to remove its signal handlers. Keep their signals from killing the worker.
+    # Ignore each signal that has a Python handler. The exiting interpreter is about to restore the
+    # default action of those signals, which could then kill the worker.
     for number in signal.valid_signals() - {signal.SIGCHLD}:
         if callable(_signal.getsignal(number)):
             signal.signal(number, signal.SIG_IGN)
@@ -106,7 +107,8 @@ def _serve(
         _restore_signals()
         files = output.OpenFiles(inherited)
         stray_errors.install()
-        # Report the errors of tasks from startup now, so that they do not fail the first job.
+        # Report the errors of the asyncio tasks that ran during startup. If they were reported
+        # later, they would fail the first job.
         stray_errors.collect_kept_tasks()
         # Flush the text that was printed during startup, so that it is not attributed to a job.
         with contextlib.suppress(Exception):

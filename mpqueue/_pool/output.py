@@ -451,7 +451,7 @@ def _disown(file: Any) -> None:
         # replacement. Turn off buffering, so that such a write reaches the layer below and fails
         # there.
         with contextlib.suppress(OSError):
-            file.flush()  # This discards the supervisor's pending text.
+            file.flush()  # The write fails, which discards the text inherited from the supervisor.
         file.reconfigure(write_through=True)
     vars(file).update(methods)
 
@@ -606,9 +606,10 @@ def _run_finalizers(needed: object) -> list[str]:
 def _call_finalizer(each: Any) -> None:
     """Run an object's finalizer, and raise its exception.
 
-    Unlike a call of `__del__()`, this keeps Python from running the finalizer again. It is
-    therefore safe to let the interpreter free all objects at exit. Some objects of C extensions,
-    such as `dbm` databases, are closed only when they are freed.
+    Unlike a direct call of `__del__()`, this function marks the object as finalized. The
+    interpreter can therefore still free all objects at exit without running a finalizer twice.
+    Freeing them matters because some objects of C extensions, such as `dbm` databases, are closed
+    only when they are freed.
     """
     import ctypes
 

@@ -380,8 +380,10 @@ def _lost_output(worker: Worker, code: int, cause: str, killed: str) -> str:
     """
     reported = worker.exit_failure is not None
     if worker.quitting:
-        # C libraries write their output after the worker's last report, so a signal can still lose
-        # it. A positive status is ignored then, because reap() returns one if the status is lost.
+        # If the worker has reported the end of its cleanup, only death by a signal counts as a
+        # failure. A signal can still lose output then, because C libraries flush their buffers
+        # after that report. A positive status is ignored, because reap() returns 1 if the real
+        # status is unknown.
         died = code < 0 if reported else code != 0
         ending = killed or (f"it died while it was exiting ({cause})" if died else "")
         return "; ".join(filter(None, (worker.exit_failure, ending)))

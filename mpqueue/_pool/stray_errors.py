@@ -121,7 +121,8 @@ def collect_write_error(error: object, path: object = None, *, certain: bool = F
     """Make the job fail if `error`, which a finalizer raised, means that data was not written.
 
     Other errors, such as a failure to delete a temporary file that was renamed, are harmless.
-    `certain` says that the error is known to come from writing a regular file.
+    If `certain` is true, `error` is known to come from writing a regular file, so any OSError fails
+    the job.
     """
     if isinstance(error, OSError) and (certain or error.errno in _WRITE_ERRORS):
         message = f"{error.strerror} while writing a file that the handler did not close"

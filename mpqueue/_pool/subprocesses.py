@@ -47,7 +47,8 @@ def wait_for_discarded(earlier: list[subprocess.Popen[Any]]) -> None:
 
 
 def _belongs_to_job(process: subprocess.Popen[Any]) -> bool:
-    # The application may have kept the pipe for later jobs, as in `out = Popen(...).stdin`.
+    # Do not wait for a process whose stdin or stdout pipe is still open. The application may have
+    # kept that pipe for later jobs, as in `out = Popen(...).stdin`.
     if any(pipe and not pipe.closed for pipe in (process.stdin, process.stdout)):
         return False
     try:

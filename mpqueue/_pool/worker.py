@@ -101,7 +101,7 @@ class Worker(Child):
         would then create a new client, and the job would be retried forever.
         """
         self.items = []
-        """The jobs of the batch that are not settled yet, in order."""
+        """The items of the current batch that are not settled yet, in order."""
         self.first = 0
         """The number of jobs that have finished and been removed from the start of the batch."""
         self.working = False

@@ -346,7 +346,7 @@ class AsyncConsumer(Generic[T]):
             durable: Return only after the ack is on disk.
 
         Raises:
-            StaleItem: The item was already settled.
+            StaleItem: The item was already nacked, released or moved.
         """
         self._threads.check_process()
         if durable or self._acks_wait:
@@ -481,8 +481,8 @@ def _close(consumer: Consumer[Any], shutdown: threading.Event) -> None:
     `shutdown` is set if the process or its event loop is shutting down in an orderly way. In that
     case, no delivery attempt is counted for the items in flight.
     """
-    # Raise SystemExit for a shutdown. While it is propagating, close() counts no attempt for the
-    # items in flight.
+    # Consumer.close() recognizes an orderly shutdown by the exception that is propagating in its
+    # thread, so raise SystemExit around the call.
     with contextlib.suppress(SystemExit):
         try:
             if shutdown.is_set():

@@ -1,8 +1,8 @@
 """Keep the waiting puts of one event loop in order, and combine their flushes.
 
 Puts write in FIFO order, and only the first one waits for space in a thread. If the first put keeps
-failing, smaller puts of other tasks may try to overtake it. The C core ensures that they cannot
-starve the first put (see native/producer/starvation.c).
+finding the queue full, smaller puts of other tasks may try to overtake it. The C core ensures that
+they cannot starve the first put (see native/producer/starvation.c).
 
 After writing its item, a put may receive a ticket, which is a number that identifies the disk work
 that it must wait for. Each event loop gets its own coordinator, so a put that was abandoned when
@@ -68,8 +68,9 @@ class PutCoordinator:
         # take quadratic time.
         self._unreviewed: OrderedDict[Turn, None] = OrderedDict()
         self._overtaking: Turn | None = None  # The put that is trying to overtake the first one.
-        # The smallest put that has failed to write, counting from the first put's latest failure.
-        # _review() uses it to skip puts that are at least as large, which would not fit either.
+        # The smallest put that has failed to write. It is reset to the first put in line whenever
+        # that put fails. _review() skips puts that are at least as large, because they would not
+        # fit either.
         self._smallest: Turn | None = None
         self._stalled = False  # Whether the first put has failed more than once.
         self._review_scheduled = False

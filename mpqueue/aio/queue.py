@@ -296,8 +296,8 @@ class AsyncQueue(Generic[T]):
                     if next_wait(turn.deadline) == 0:
                         if not yields:
                             raise
-                        # The timeout has expired. This put has been leaving free space to a larger
-                        # waiting put, so try once more, this time using that space too.
+                        # The timeout has expired. The earlier tries may have left free space to a
+                        # larger waiting put, so try once more and allow this put to use that space.
                         attempt = functools.partial(_native.repeat_put, claim, False)
                         wait, yields = 0.0, False
                         continue
@@ -387,7 +387,8 @@ class AsyncQueue(Generic[T]):
         if self._threads.forked():
             return
         try:
-            # Stop the standby consumers first, so that none of them takes over from the open one.
+            # First close the consumers that are still waiting for the consumer role, so that none
+            # of them takes the role when the active consumer closes.
             for consumer in sorted(self._consumers, key=lambda each: not each.closed):
                 await consumer.close()
         finally:

@@ -36,7 +36,10 @@ class Throttle:
         return self._left >= 0 and now < self._until
 
     def reset(self) -> None:
-        """Reset the count of calls, unless tasks are waiting. Call this before a task sleeps."""
+        """Reset the call count and the time slice, unless tasks are waiting to be admitted.
+
+        Call this before a task waits for an item, because the event loop can then do other work.
+        """
         if not self._waiting:
             self._left, self._until = RESERVES_PER_ITERATION, 0.0
 

@@ -34,8 +34,9 @@ class Codec(Protocol[T]):
         """Return the value stored in `body`, which must be treated as untrusted data.
 
         With ``consumer(views=True)``, `body` is a read-only memoryview. Raise an exception for
-        invalid input. If a second call fails too, the caller receives a `CodecError`, and the item
-        stays in the queue. MemoryError is never converted.
+        invalid input. mpqueue then calls this method again, to rule out a transient error. If that
+        call also fails, the application receives a `CodecError`, and the item stays in the queue. A
+        MemoryError is always propagated unchanged.
 
         Args:
             body: The stored bytes of one item.

@@ -34,7 +34,7 @@ from mpqueue.exceptions import KeyMismatch, MpqueueError
 KeyState = tuple[str, str, tuple[tuple[int, bytes], ...], bytes]
 """What a queue stores about its encryption keys.
 
-The fields are the queue's UUID, its codec name, the ID and fingerprint of each key (oldest first),
+The fields are the queue's UUID, its codec name, the ID and check value of each key (oldest first),
 and the encrypted secret that protects deduplication keys. See K2 and K4 above.
 """
 
@@ -103,7 +103,7 @@ class KeyRing(_Unpicklable):
         return self.current == other.current and self._keys == other._keys
 
     def reloaded(self) -> KeyRing:
-        """Read the key file again and return its keys. Return `self` if it cannot be read."""
+        """Return the keys now in the key file, or `self` if there is no valid, readable file."""
         if os.path.isfile(self._file):  # Opening a pipe could block.
             with contextlib.suppress(OSError, ValueError):
                 return read_keys(self._file)
@@ -161,7 +161,7 @@ class KeyRing(_Unpicklable):
         return _Secret(a ^ b for a, b in zip(data, pad, strict=True))
 
     def verify(self, key_state: KeyState, path: str) -> bool:
-        """Compare these keys with the queue's records. Return whether it knows the current key.
+        """Check these keys against a queue. Return whether the queue has recorded key `current`.
 
         Raise KeyMismatch if a key differs from the recorded key with the same ID, or if the queue's
         newest key is missing.
@@ -189,9 +189,9 @@ class KeyRing(_Unpicklable):
 class ProducerKey:
     """Choose the key for a queue's new items, so that a retired key is not used.
 
-    The key file shows whether a key is retired. A process may have no key file, or be unable to
-    read it after dropping privileges. Such a process follows the queue's key rotations instead,
-    because every process that opens the queue has the newest key (K3).
+    A key is retired by removing it from the key file. A process may have no key file, or be unable
+    to read it after dropping privileges. Such a process switches to the queue's newest key instead.
+    That key is safe to use, because a consumer must have it to open the queue (K3).
     """
 
     def __init__(self, ring: KeyRing, queue: object = None) -> None:
@@ -242,8 +242,8 @@ class ProducerKey:
         self.id, self._recorded = newest, recorded
 
     def _key_state(self, queue: Queue[object]) -> KeyState:
-        # Read the meta file by its path if possible. After a fork, the handle must first rejoin the
-        # queue, which could take longer than the put's timeout.
+        # Read the meta file by its path instead of through the queue handle if possible. After a
+        # fork, the handle must first reattach to the queue, which could exceed the put's timeout.
         with contextlib.suppress(MpqueueError, OSError):
             if (state := read_meta(os.fsencode(self._path)))[0] == self._uuid:
                 return state

@@ -211,7 +211,11 @@ def _check_same(sent: Any, received: Any, encode: Callable[[Any], bytes]) -> Non
 
 
 def _instant(value: datetime | time) -> object:
-    """Return a comparison key. In a repeated hour, `==` is always false across time zones."""
+    """Return `value` with its time zone replaced by a fixed UTC offset, for use in comparisons.
+
+    During the hour that repeats when daylight saving time ends, Python treats datetimes in
+    different time zones as unequal even if they denote the same instant.
+    """
     offset = value.utcoffset()
     return value if offset is None else value.replace(tzinfo=timezone(offset))
 

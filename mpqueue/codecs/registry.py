@@ -234,7 +234,8 @@ def _failure(item: Item[Any], name: str, path: str, error: Exception) -> CodecEr
     failure = CodecError(
         f"{path}: item {item.id} cannot be decoded as {name!r}: {type(error).__name__}: {error}"
     )
-    # A traceback shows the note. The subcommands print only the message, and their own remedy.
+    # Put the advice in a note, which appears only in a traceback. The command-line tool prints just
+    # the message, and adds advice of its own.
     failure.add_note(advice)
     failure.item = item
     failure.id = item.id

@@ -1,7 +1,8 @@
 """Count the delayed items and find the oldest ready item, following `queue/delay_index.c`.
 
-A live consumer publishes the count for the items that it has read. The other frames are read only
-up to `delayed_end`, the position after which no frame has a due time.
+A live consumer stores in the control file how many of the items that it has read are delayed. The
+other delayed items are counted by reading their frames. That scan stops at `delayed_end`, the
+position after which no frame has a due time.
 """
 
 from __future__ import annotations

@@ -180,7 +180,8 @@ def check_version(path: Path, version: int) -> None:
 def check_header_versions(path: Path, data: bytes, second: int, magic: int) -> None:
     """Raise FormatError if the headers at offsets 0 and `second` state the same newer version.
 
-    A newer format may compute its checksums differently, and one flipped bit cannot change both.
+    The checksums are not verified, because a newer format may compute them differently. Requiring
+    both headers to agree keeps one flipped bit from being mistaken for a newer version.
     """
     prefix = struct.Struct("<QI")
     if len(data) >= second + prefix.size and data.startswith(data[: prefix.size], second):

@@ -76,7 +76,7 @@ class QueueRecord(NamedTuple):
     def key(self) -> bytes | None:
         """The producer's deduplication key as it is stored, without decryption, or None.
 
-        A key that an import generated is not returned.
+        If the item had no key and `mpqueue import` generated one, the result is None.
         """
         key = self.extension.get(layout.EXT_KEY)
         if key is None:
@@ -324,7 +324,8 @@ class Inspection:
             if resolved and unacked_only:
                 continue
             size = layout.FRAME_HEADER + ext + length
-            # Use the scan's latest buffer. An older one may have been read during the item's put.
+            # Use the scan's latest buffer. An older buffer may have been read while the producer
+            # was still writing this item, so its copy of the body could be incomplete.
             if data is not scan.segment.buffer or offset + size > stop or offset < base:
                 data, base = scan.segment.window(offset, size)
                 stop = base + len(data)
@@ -367,7 +368,8 @@ class Inspection:
     def _attempts(self, frame: Frame, entries: Mapping[int, bytes]) -> int:
         """Return the attempts of an item, including those made before it was moved or imported."""
         stored = self.acks.attempts(frame.seq, frame.state)
-        # The attempts in a dead letter's extension were made in its original queue.
+        # For a dead letter, ignore the attempt count in the metadata, because those attempts were
+        # made in the item's original queue.
         if layout.EXT_REASON in entries:
             return stored
         inherited = extension.integer(entries, layout.EXT_ATTEMPTS)

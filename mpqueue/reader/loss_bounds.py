@@ -40,7 +40,12 @@ class LossBounds(NamedTuple):
     skipped: range = range(0)
 
     def items_from(self, seq: int, window: int) -> int:
-        """Count the accepted items from `seq` on, as mpq_loss_bounds_items_from() does."""
+        """Count the accepted items from `seq` on, as mpq_loss_bounds_items_from() does.
+
+        The count is derived from sequence numbers. Every rebuild skips some numbers, but only those
+        of the last rebuild are known. If more than `window` numbers precede that rebuild, some may
+        never have been items, so all of them together count as one item.
+        """
         seq = max(seq, self.seqs.start)
         earlier = max(0, min(self.skipped.start, self.seqs.stop) - seq)
         current = max(0, self.seqs.stop - max(seq, self.skipped.stop))

@@ -186,8 +186,9 @@ class Scan:
     def _count_unissued(self) -> int:
         """Return how many of the unresolved sequence numbers never belonged to an item.
 
-        A rebuild skips numbers, and a scan can mistake them for lost items. They are the difference
-        between the scan's count and the number of unresolved items that the queue has recorded.
+        A rebuild of the control file skips sequence numbers, and a scan can mistake those for lost
+        items. To count them, subtract the number of unresolved items that the queue has recorded
+        from the number that a scan finds.
         """
         source = self._source
         scan = Scan(source, deep=False, resolved=False)

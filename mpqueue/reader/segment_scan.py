@@ -295,8 +295,8 @@ class SegmentScan:
     def _classify_after_reboot(self, kind: str, code: int, seq: int, offset: int) -> str:
         """Return a frame's kind, changed from CORRUPT to TORN or GAP if a power cut explains it.
 
-        If this is the first frame to prove that producers have written to the segment, also record
-        its sequence number.
+        If this is the first frame to prove that producers have written to the segment, also save
+        its sequence number in `first_valid_seq`.
         """
         torn = self._source.torn(layout.position(self._segment.generation, offset))
         shows_use = kind == ITEM or code == layout.GAP

@@ -85,7 +85,10 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         return self._deliver_one(item), max(first, item.seq + 1), False, False
 
     def _set_unfinished(self, count: int) -> None:
-        """Do nothing, because a store has no other handle that could read the count."""
+        """Do nothing, because a StoreQueue has no other handles.
+
+        In a `Queue`, this method tells all handles how many acked items are still being processed.
+        """
 
     @defer_signals()
     def _end_seq(self) -> int:
@@ -142,8 +145,8 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
     def _pop_ready(self, seqs: range | None) -> int | None:
         """Take the next ready item in delivery order, and return its sequence number.
 
-        Return None if there is none. During drain(), `seqs` is the range that the pass has yet to
-        visit. The caller holds the lock.
+        Return None if there is none. During drain(), `seqs` is the range of sequence numbers that
+        drain() has yet to visit. The caller holds the lock.
         """
         withheld = self._isolation.has_other_suspect()
         if not withheld and not self._isolation.is_turn_of_others():
@@ -264,20 +267,23 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         return StoreItem(self, seq, entry, before, None)
 
     def _is_moved_back(self, seq: int, count: int, due_ns: int) -> bool:
-        """Return whether a ready item that an earlier consumer left must let others go first."""
+        """Return whether other items must go before a retry inherited from an earlier consumer."""
         queue = self.queue
         postponed = count == 0 and seq in queue._postponements
         if not (count >= 2 or postponed) or not attempts.may_reorder(queue):
             return False
-        if not due_ns:  # With max_attempts, an item that keeps failing becomes a dead letter.
+        # A retry without a delay is moved back only if attempts are unlimited. With max_attempts,
+        # it cannot block the queue for long, because it will become a dead letter.
+        if not due_ns:
             return count >= 2 and queue.max_attempts is None
         return count >= 2 or due_ns > self._find_unread()[1]
 
     def _inherit(self, seq: int, count: int, due_ns: int, turn: int) -> None:
-        """Place a retry from an earlier consumer behind the unread items below the seq `turn`.
+        """Return a retry from an earlier consumer to the queue, behind some of the unread items.
 
-        A repeated failure keeps the turn that an earlier consumer chose, so that frequent restarts
-        cannot postpone it forever. The caller holds the lock.
+        Unread items with sequence numbers below `turn` go first. If the item has failed repeatedly
+        and an earlier consumer saved such a limit, that limit is used instead. Otherwise, frequent
+        restarts could postpone the item forever. The caller holds the lock.
         """
         queue = self.queue
         if count >= 2 and self._inherited_turn:
@@ -399,11 +405,17 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             self._set_attributed(item.seq, self._sole_seq == item.seq)
         self._unstored.difference_update(seqs)
         if any(item.attempts > 2 for item in items):
-            self._returned.shared_turn = 0  # The repeated failures have had their turn.
+            # An item that failed repeatedly is being retried, so clear the saved limit up to which
+            # unread items go before such items.
+            self._returned.shared_turn = 0
         return attempts.writes(queue, seqs) + self._turn_writes()
 
     def _turn_writes(self) -> list[Op]:
-        """Return the store operations that save `shared_turn`. The caller holds the lock."""
+        """Return the store operations that save `ReadyItems.shared_turn` if it has changed.
+
+        The next consumer delivers the unread items below that sequence number before the items that
+        have failed repeatedly. The caller holds the lock.
+        """
         queue, turn = self.queue, self._returned.shared_turn
         if turn == queue._retry_turn and not queue._turn_unstored:
             return []
@@ -642,7 +654,9 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             self._guard.check()
             if (item := self._next(deliver=False, retire=False)) is None:
                 return None
-            with self._lock:  # A late ack or nack of an expired delivery must not race the commit.
+            # Forget any expired delivery of the item, so that a late ack or nack cannot settle the
+            # item while it is being deleted.
+            with self._lock:
                 self._expired.pop(item.seq, None)
             self._discard([item.seq])
         return item.seq

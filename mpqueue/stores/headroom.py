@@ -4,7 +4,8 @@ A database needs space even to delete a key. The store therefore preallocates a 
 a commit such as an ack fails for lack of space, the store shrinks the file and tries again. Puts
 cannot use that space, and must first restore the file's full size.
 
-In a store that is a directory, the file also shows that the database belongs to mpqueue.
+If the store is a directory, the presence of the headroom file also shows that the database belongs
+to mpqueue.
 """
 
 from __future__ import annotations

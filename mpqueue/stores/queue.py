@@ -214,7 +214,8 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         self._waiting: list[Put] = []
         self._consumer_ref: Callable[[], StoreConsumer[T] | None] = lambda: None
         self._counts, self._unattributed = attempts.load(self)
-        # How often each item was released with a delay. After a restart, the count is at most 1.
+        # How often each item was released with a delay. This number is not stored. However, a
+        # stored attempt count of 0 shows that there was such a release, so start those items at 1.
         self._postponements = {seq: 1 for seq, count in self._counts.items() if count == 0}
         turn = self.store.get(entries.RETRY_TURN) if prefix == ITEMS else None
         self._retry_turn = int.from_bytes(turn or b"")  # See StoreConsumer._inherit().

@@ -7,6 +7,8 @@ Items are normally delivered in sequence order. An "unread" item is one that the
 reached yet. A "repeated failure" is an item that has had at least two unsuccessful attempts. An
 attempt that ended in a crash of the consumer counts as unsuccessful. To "postpone" an item is to
 release it with a delay. An item that was postponed twice or more is treated as a repeated failure.
+An "inherited" item is a retry that an earlier consumer left in the queue. A "round" of retries ends
+when every retry that was ready at its start has been delivered.
 
 The following rules let other items go before repeated failures. They do not apply in the
 dead-letter queue, or if the queue's `backoff` is empty or ends with a delay of 0.
@@ -21,9 +23,10 @@ I2  If the consumer crashed during an item's second or later attempt, all unread
 I3  Repeated failures do not starve each other. Retries are delivered in the order in which they
     became due. Inherited items that have no due time, as after a crash, form a second group, in
     which those with fewer attempts go first. Each consumer chooses at random which group is first.
-I4  A pass (one call of drain()) delivers repeated failures last. If passes end early, the repeated
-    failures become overdue once OTHERS_PER_FAILURE items have overtaken them. The next pass then
-    delivers them before any unread item. A pass that ends with a failure restarts the count.
+I4  A pass (one call of drain()) delivers repeated failures last, so an application that always
+    leaves its loop early would never reach them. They therefore become "overdue" once
+    OTHERS_PER_FAILURE items have overtaken them, and the next pass delivers them before any unread
+    item. If the last item of a pass fails, the count of overtaking items restarts at 0.
 
 Two more kinds of items let others go first: those that the application keeps releasing, and
 "deferred" items, which may have crashed the consumer and await their retry (see isolation.py).
@@ -72,12 +75,17 @@ class ReadyItems:
         self._pass_turn = 0
         self._next_pass_turn = inherited_turn
         self.shared_turn = inherited_turn
-        """The seq at which the next consumer stops letting unread items go first (I1), or 0."""
+        """The next consumer delivers unread items below this seq before repeated failures (I1).
+
+        The value is saved in the store. If it is 0, the next consumer chooses its own limit.
+        """
         self._pass_seq = 0  # The item that a pass delivered most recently.
-        self._pass_failed = False  # That item has failed since.
+        self._pass_failed = False  # Whether the item `_pass_seq` has failed since that delivery.
         # Unread items below this sequence number go before items that have failed repeatedly (I1).
         self._others_end = 0
-        self._undelayed_first = os.urandom(1)[0] < 128  # The application may have seeded `random`.
+        # Choose which group of inherited items goes first (I3). Do not use `random`, because an
+        # application that seeds it would get the same choice after every restart.
+        self._undelayed_first = os.urandom(1)[0] < 128
 
     def __len__(self) -> int:
         return len(self._sorted) - self._head
@@ -124,7 +132,7 @@ class ReadyItems:
         self._next_retry_rank += 1
 
     def rank_inherited(self, seq: int, attempts: int, due_ns: int) -> None:
-        """Place a retry that an earlier consumer left after the ordinary items (I3).
+        """Order a retry inherited from an earlier consumer after the ordinary items (I3).
 
         `due_ns` is 0 if the retry had no delay. Call this before adding the item.
         """
@@ -189,18 +197,21 @@ class ReadyItems:
             self._next_pass_turn = read_seq + OTHERS_PER_FAILURE
 
     def end_pass(self) -> None:
-        """Restart the wait of the repeated failures if the latest pass ended with a failure."""
+        """If the last item from drain() failed, make the repeated failures go last again (I4)."""
         if self._pass_failed:
             self._next_pass_turn = self.shared_turn = 0
 
     def note_pass_delivery(self, seq: int, was_unread: bool) -> None:
-        """Record a delivery by a pass. After an unread item, retries wait until the pass ends."""
+        """Record that drain() has delivered an item.
+
+        Once it has delivered an unread item, repeated failures go last for the rest of that call.
+        """
         self._pass_seq, self._pass_failed = seq, False
         if was_unread:
             self._pass_turn = 0
 
     def note_failure(self, seq: int) -> None:
-        """Record that an item has failed, which may end the current pass."""
+        """Record whether the failed item `seq` is the last one that drain() delivered (I4)."""
         self._pass_failed |= seq == self._pass_seq
 
     def pop_in_pass(self, read: Callable[[int], int | None], seqs: range) -> int | None:

@@ -10,7 +10,7 @@ from mpqueue.stores.base import Op, Store
 
 
 class ReentryGuard:
-    """Tracks the threads that are inside a commit, because a store may lock while it commits."""
+    """Refuses calls from a thread that is inside a commit, and so may hold the store's lock."""
 
     def __init__(self, store: Store, path: str) -> None:
         self._store, self._path = store, path

@@ -1,7 +1,11 @@
 """Read and write F.mark, the checkpoint file of `mpqueue._sinks.files.rotating_file`.
 
-The file has two slots. The sink's omissions may follow them, as checksummed entries of which
-the last valid one is current. See `mpqueue._model.ledger.Omissions`.
+A checkpoint records how far the data file F has been written. The checkpoint file has two slots,
+each of which stores one checkpoint.
+
+The slots may be followed by the omissions, which list the items that F lacks because they were lost
+or dead-lettered (see `mpqueue._model.ledger.Omissions`). Each version of that list is appended with
+a checksum, and the last valid version is current.
 """
 
 from __future__ import annotations
@@ -29,7 +33,7 @@ _LOCK_WAIT_S = 5.0
 class Checkpoint(NamedTuple):
     """The contents of one slot of the checkpoint file. The field names are stored on disk."""
 
-    turn: int  # The slot with the higher value is current.
+    turn: int  # A serial number. The slot with the higher number has the current checkpoint.
     queue: str
     epoch: int
     seq: int
@@ -50,7 +54,7 @@ class Checkpoint(NamedTuple):
     # lines twice.
     start_epoch: int = 0
     start_seq: int = 0
-    generation: int = 0  # The generation of the inode, or 0 if it is unknown.
+    generation: int = 0  # Distinguishes files that reuse an inode number. It is 0 if unknown.
     line: int = 0  # A hash of the whole first line, or 0 if it is unknown.
     first: int = 0  # The sequence number of the first entry that the data file must hold.
     mtime: int = 0  # The data file's modification time when it was last written or scanned.
@@ -131,7 +135,7 @@ class CheckpointFile:
             raise OSError(error.errno, error.strerror, self._path) from error
 
     def record_deletion(self, fd: int) -> None:
-        """Record that the open file `fd` was deleted, if the checkpoint still describes it."""
+        """Record that the open data file `fd` was deleted, if the checkpoint refers to it."""
         saved = read_newest(self.file.fileno())
         if saved and not saved.is_replaced_by(fd) and not self.is_stale():
             self.write(saved._replace(turn=saved.turn + 1, inode=0), flush=True)
@@ -168,7 +172,10 @@ class CheckpointFile:
 
 
 def describe(path: str, queue: str) -> Checkpoint | None:
-    """Return a checkpoint without a position for a data file, or None if the file is missing."""
+    """Build a checkpoint from the contents of a data file, or return None if it is unreadable.
+
+    The checkpoint's epoch and sequence number are 0, because the file's last item is not known.
+    """
 
     def scan(file: BinaryIO) -> Checkpoint:
         head, inode = line_files.read_head(file.fileno()), os.fstat(file.fileno()).st_ino
@@ -214,8 +221,8 @@ def _newest(data: bytes) -> Checkpoint | None:
     slots = data[:SLOT], data[SLOT:]
     decoded = (sector_record.unpack(slot, Checkpoint) for slot in slots)
     valid = [saved for saved in decoded if saved is not None]
-    # If one slot is invalid, assume that an append was in progress. The invalid slot may have been
-    # the one that said so.
+    # If one slot is invalid, assume that an append was in progress, because that slot may have had
+    # its `appending` flag set.
     if len(valid) == 1:
         return valid[0]._replace(appending=True)
     return max(valid, default=None)

@@ -3,9 +3,10 @@
 A reader may delete rotated files, so normally only the current file must be complete. After a
 restore from a backup, the rotated files must be checked too, because the backup can omit some.
 
-To detect a restore, the sink saves the output's *identity* in its receipt. The identity is a
-checksum of the checkpoint file's inode and of a random number, the *stamp*, in the checkpoint. The
-stamp is replaced in each of these cases, none of which results from a rotation:
+To detect a restore, the sink saves the output's *identity* in its receipt, a value that the
+forwarder stores in the queue directory. The identity is a checksum of the checkpoint file's inode
+and of a random number, the *stamp*, in the checkpoint. The stamp is replaced in each of these
+cases, none of which results from a rotation:
 
 - The checkpoint is missing, or is older than the last entry that the sink has confirmed.
 - The current file has entries, but has another inode or an earlier last entry.
@@ -48,8 +49,9 @@ class Audit:
     """Detect that entries (the lines of items) are missing before the output's last entry.
 
     Attributes:
-        checking: Whether the writer raises `FileVanished` instead of assuming a rotation, which
-            would erase the evidence from the checkpoint.
+        checking: Whether `forward --check` is running. If the output file has disappeared, the
+            writer then raises `FileVanished`. Normally it assumes a rotation and overwrites the
+            checkpoint, which is the only evidence of the missing file.
         first: The sequence number of the first entry that the current file must hold.
         mtime: The modification time of the file when it was last written or scanned.
         stamp: A random number that `distrust()` replaces, or 0 if it was never called.
@@ -119,7 +121,8 @@ class Audit:
 
         Return the number of the file's items whose sequence numbers are at most `until`.
         """
-        # Reuse the scan of has_gap(). A new scan would accept any later change without checking it.
+        # Reuse the scan that has_gap() has checked. If the file has changed since then, a new scan
+        # would record the changed file as correct, and the change would never be checked.
         scanned, self._scanned = self._scanned, None
         self.mtime, runs = scanned or line_files.read(descriptor_link(fd), self._scan) or (0, [])
         self.first = runs[0][0] if runs else 0
@@ -198,11 +201,13 @@ class Audit:
 
     def _lacks(self, found: Runs, first: int, end: int, saved: Checkpoint) -> bool:
         """Return whether `found` lacks an entry whose sequence number is from `first` to `end`."""
-        # Prefer the checkpoint's count of entries to the ledger, which can list items that the
-        # operator skipped, and only summarizes old items. Suppose that 10 entries were written, and
-        # 7 are found up to `end`. The 3 `others` are either missing or came after `end`. If 3 items
-        # were sent after `end`, none is missing. If fewer than 3 sequence numbers follow `end`,
-        # some are missing.
+        # Decide from the checkpoint's count of entries if possible. The ledger is less exact,
+        # because it can list items that the operator skipped, and only summarizes old items.
+        #
+        # For example, suppose that 10 entries were written, and 7 are found up to `end`. The other
+        # 3 (`others`) are either missing or came after `end`. If 3 items were sent after `end`,
+        # none is missing. If there are fewer than 3 sequence numbers after `end`, some are missing.
+        # Otherwise, look for each item that the ledger lists.
         others = saved.lines - _count(found, first, end)
         if others <= _count(self._expected(end + 1, saved.seq), 0, saved.seq):
             return False

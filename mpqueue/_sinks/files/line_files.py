@@ -22,7 +22,7 @@ BLANK = (b"", b"\n")  # The contents of an emptied file. `echo > FILE` leaves a 
 CHUNK = 1 << 16
 DECOMPRESSORS = {".gz": "gzip", ".bz2": "bz2", ".xz": "lzma", ".zst": "compression.zstd"}
 DATED = re.compile(r"\.\d{8}-\d{6}-\d{6}")  # Matches the dated names that `rotated_names` creates.
-_TRUNCATE_WAIT_S = 300  # How long a rotation waits for a suspected copytruncate.
+_TRUNCATE_WAIT_S = 300  # How long to postpone a rotation if logrotate may be copying the file.
 _MAGIC = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd")
 
 
@@ -76,7 +76,7 @@ def bytes_before(fd: int, size: int, length: int = TAIL) -> bytes:
 class Head(NamedTuple):
     """Hashes of the first line of a file. Both are 0 if the file is empty."""
 
-    start: int = 0  # Covers the first 64 bytes, which many lines have in common.
+    start: int = 0  # Covers at most the first 64 bytes, so different lines can have the same hash.
     line: int = 0  # Covers the whole line. It is 0 if the line is incomplete or was not hashed.
 
     def matches(self, other: Head) -> bool:
@@ -185,7 +185,8 @@ def may_be_truncated(path: str, fd: int, due_us: int) -> bool:
 
     if abs(time.time_ns() / 1e9 - due_us / 1e6) < _TRUNCATE_WAIT_S and linux.has_other_writer(fd):
         return True
-    # The copy and the last rotated file can have the same modification time, so read both.
+    # Check the two newest rotated files. logrotate's copy can have the same modification time as
+    # the file that was rotated before it, so either one may be listed first.
     return any(read(name, is_incomplete_copy) for name in names_of(path, dated=False)[1:3])
 
 
@@ -208,8 +209,8 @@ def has_empty_successor(path: str, since_ns: int) -> bool:
         return True
     times = {name: descriptors.stat_first(name) for name in names_of(path)[1:]}
     newer = [name for name, found in times.items() if found and found.st_mtime_ns >= since_ns]
-    # If several rotated files exist and all are newer than `since_ns`, the one that was rotated
-    # first may already have been deleted.
+    # Return False if the first file that was rotated after `since_ns` cannot be identified. If
+    # there are several rotated files and all are newer than that time, it may have been deleted.
     if not newer or 1 < len(newer) == len(times):
         return False
     # Also try to read the next older file. If it is unreadable, it may contain the missing lines,

@@ -82,9 +82,10 @@ class CopySearch(NamedTuple):
                     continue
                 if name == self.path:
                     return Fate.IN_PLACE
-                # If entries do not contain their positions, unrelated files can have the same first
-                # line. A file without the tail then counts as a copy only if it is shorter, or was
-                # modified after the checkpoint, or the original was emptied as by copytruncate.
+                # This file has the right first line, but not the last bytes that were written. If
+                # lines do not include sequence numbers, it could be an unrelated file. In that
+                # case, accept it as a copy only if it is shorter than the original, or was modified
+                # after the checkpoint, or the original was emptied as by copytruncate.
                 shorter = found.size < self.size or found.lines < self.lines
                 newer = (status := stat_first(name)) and status.st_mtime_ns >= self.saved_ns
                 if self.position_of or shorter or newer or emptied:
@@ -139,7 +140,9 @@ def was_emptied(path: str, file: Descriptor | None, checkpoint_file: Descriptor)
     Call this only if no copy of the file was found.
     """
     if file is not None and not file.closed:
-        # If the open file has another name and has data, it may only have reused the inode.
+        # The file was emptied if it is still at `path`, or if it was renamed and is blank. A
+        # renamed file that has data proves nothing, because it may be an unrelated file that has
+        # reused the inode number.
         blank = os.pread(file.fileno(), 2, 0) in line_files.BLANK
         if is_current(path, file) or (blank and os.fstat(file.fileno()).st_nlink > 0):
             return True

@@ -5,8 +5,8 @@ increase in queue order. The file F has a companion, F.mark, which stores a chec
 F, its committed size S, and the position P of the last entry.
 
 A batch is written in four steps: (1) the checkpoint is flagged as appending, (2) the entries are
-appended, (3) the checkpoint is advanced, and (4) the caller acks the items. SIGINT and SIGTERM
-wait until step 3 ends, because an interrupted batch is repeated if F is then compressed.
+appended, (3) the checkpoint is advanced, and (4) the caller acks the items. SIGINT and SIGTERM are
+deferred until step 3 ends, because an interrupted batch cannot be resumed once F is compressed.
 
 I1  Bytes after S come from an interrupted batch or from another program. Recovery never removes
     them. It compares them with the redelivered entries, keeps each entry that is already there, and
@@ -110,8 +110,8 @@ class RotatingFile:
                 from.
             position_of: Returns the position in a line, or None if the line is not a complete
                 entry. It is needed to detect that the file was replaced by an older copy.
-            rewind: Replaces `position_of` if entries do not contain their positions. It receives
-                the last position and a description of the change, and returns the new position.
+            rewind: Used instead of `position_of` if entries lack positions. If the file loses
+                lines, it receives the last position and a `Delta`, and returns the new position.
             locate: Is used with `rewind` if the file was replaced and no rotated copy is found. It
                 receives the last position, the last bytes of the new file, and whether that file
                 predates the checkpoint. It returns the new position, or None for a new log.
@@ -150,7 +150,7 @@ class RotatingFile:
         self._end = (0, 0)  # The file's size and the hash of its last 64 bytes, as last saved.
         self._resuming = False  # Whether the file may end with part of an interrupted batch.
         self._turn = 0
-        self._undecided = False  # Whether lines are missing, so that --acked is required.
+        self._undecided = False  # Lines are missing, and the operator has yet to pass --acked.
         self._file: descriptors.Descriptor | None = None
         self._inode = self._generation = self._size = 0
         self._tail = b""
@@ -202,7 +202,7 @@ class RotatingFile:
         if os.path.isdir(os.path.dirname(self.path)):
             self._require_checkpoint()
         elif not self._on_missing:
-            return  # logd does not retry after an error, and the directory may be created again.
+            return  # The directory may be created again, so do not stop logd with an error.
         ready = not (self._resuming or self._lost)
         if ready and (create or os.path.exists(self.path) or self.was_deleted()):
             self._follow()
@@ -257,7 +257,7 @@ class RotatingFile:
         for position, data in entries:
             if limit is not None and size and size + len(data) > limit:
                 self._append(lines, last)
-                if self._size <= limit:  # A file above the limit has already recorded this time.
+                if self._size <= limit:  # Record the time only when the limit is first reached.
                     self._rotated = max(self._rotated, time.time_ns() // 1000)
                 postponed = line_files.may_be_truncated(self.path, self._fd, self._rotated)
                 self._follow()  # Detect changes by other programs before a rotation hides them.
@@ -474,7 +474,7 @@ class RotatingFile:
             self._move_back_to_last_entry(self._fd, size, is_copy)
 
     def _check_changes(self) -> None:
-        """Look for lost items, and arrange to rewrite them or to require --acked."""
+        """Look for lost items. Arrange to rewrite them, or ask the operator to pass --acked."""
         self._check_rotated_copy()
         if self._has_gap():
             self._decide(gap=True)
@@ -541,7 +541,7 @@ class RotatingFile:
         has_entries = bool(current and current.last)
 
         if self._rewind is not None:  # logd rewrites lines without asking the operator.
-            if erased := erased and not (known_loss and ending):  # Search a new file first.
+            if erased := erased and not (known_loss and ending):  # A replacement is searched below.
                 self._rewind_emptied(self._rewind)
             if ending and self._locate is not None:  # The file may be an older log.
                 found, saved_ns = descriptors.stat_first(path), self._checkpoints.modified_ns()
@@ -671,7 +671,7 @@ class RotatingFile:
     def _handle_damage(
         self, lines: int, size: int, ending: bytes, rewind: Rewind, repeated: Position = (0, 0)
     ) -> None:
-        """Arrange to rewrite what a file lacks, given the lines and bytes that it has now."""
+        """Arrange to rewrite a file's lost entries. `lines` and `size` describe what remains."""
         if (lost := self._lines - lines) > 0:
             self._warn(f"{self.path}: the file has lost {count(lost, 'line')}")
         tail = _native.xxh64(ending[-TAIL:])
@@ -689,7 +689,7 @@ class RotatingFile:
             self._audit.load(self._checkpoints.file.fileno(), saved)
         queue, position = (saved.queue, (saved.epoch, saved.seq)) if saved else ("", (0, 0))
         if self._choose_position is not None:
-            # Scan the file first, so that a change during the search for the position is detected.
+            # Build a missing checkpoint first, to detect changes made while the position is chosen.
             saved = saved or describe(self.path, self._queue)
             self._position = self._choose_position(queue, position)
         elif queue == self._queue:
@@ -720,8 +720,8 @@ class RotatingFile:
             if self._audit and self.position:
                 self._audit.distrust()
                 self._lines = self._audit.adopt(self._fd, self._position[1], self._saved)
-        # Each slot records whether batches are flushed (`synced`), and the previous run may have
-        # used a different setting.
+        # Rewrite both slots, because each records whether batches are flushed (`synced`), and the
+        # previous run may have used a different setting.
         self._write_both_slots()
 
     def _write_both_slots(self) -> None:

@@ -1,19 +1,22 @@
 """Detect that the database of an inbox has lost committed transactions.
 
 Each transaction advances a *commit counter*, which is a row of the *counter table*. After the
-commit, the counter is copied to a file in the queue directory. The forwarder's ledger does not
-apply here, because it requires a sink that stores items in order, whereas an inbox commits them in
-any order. The counters are not in the inbox table, because an application may have given that table
-partitions, policies or privileges that suit only the rows of items.
+commit, the counter is copied to a file in the queue directory. If a row is later found to be older
+than its copy, the database has lost commits.
+
+The forwarder detects such losses with its ledger, but that method requires items to be stored in
+order, whereas an inbox commits them in any order. The counters have a table of their own, because
+an application may have given the inbox table partitions, policies or privileges that suit only the
+rows of items.
 
 I1  A copy is written only after its commit. A crash or a restore of the queue can make the copy
     older or invalid, but never newer. A row that is older than its copy therefore proves a loss.
 I2  A row that is older than its copy is never advanced, so later commits cannot hide the loss.
 I3  Concurrent transactions use different counters. A shared row would make them wait for each
     other, or fail under PostgreSQL's stricter isolation levels.
-I4  The file is named after the `Database.address()` at which the table was first used, and the rows
-    store that name. The file is therefore found if the database has moved, or if it has lost all of
-    the rows. A missing table counts as an empty one.
+I4  The file of copies is named after the `Database.address()` at which the table was first used,
+    and the rows store that name. If the database has moved, the file is found through the rows. If
+    the rows are lost, it is found through the address. A missing table counts as an empty one.
 I5  A row's primary key includes the counter's time, so it changes with each commit. While a
     snapshot is open, as during pg_dump, PostgreSQL visits every row version that has had the
     requested key. A constant key would make each transaction slower than the previous one.
@@ -46,7 +49,8 @@ from mpqueue._util import descriptors, log, sector_record
 from mpqueue._util.plural import count
 from mpqueue._util.queue_files import open_file, read_file
 
-# An inbox table's name has at most 31 characters, so the result fits PostgreSQL's limit of 63.
+# The counter table's name is the inbox table's name, which has at most 31 characters, followed by
+# this suffix. It therefore fits PostgreSQL's limit of 63 characters.
 _SUFFIX = "_commit_counters"
 _PRIVILEGES = ("SELECT", "INSERT", "UPDATE", "DELETE")
 
@@ -64,7 +68,8 @@ class _Unusable(Exception):
 class _Counter(NamedTuple):
     items: int = 0
     # The start of the last transaction, in microseconds. It increases even if the clock is set
-    # back. Unlike `items`, it also orders the commits of two databases that have diverged.
+    # back. A row and its copy are compared by this time, because two databases that have diverged
+    # can reach the same value of `items` through different commits.
     time: int = 0
 
     def advanced(self, items: int) -> _Counter:
@@ -101,7 +106,8 @@ class CommitCounters:
     def __init__(self, database: Database, inbox_table: str, queue: Queue[Any]) -> None:
         self._database, self._directory = database, Path(queue.path)
         self._inbox_table, self._table = inbox_table, _counter_table(inbox_table)
-        # A restored backup has a new UUID, so it ignores the files that the original left behind.
+        # The rows and the file of copies are identified by the queue's UUID. A queue that was
+        # restored from a backup has a new UUID, so it ignores the original queue's counters.
         self._key = queue.uuid
         self._insert = (
             f"INSERT INTO {self._table} (queue, id, items, advanced_at_us) VALUES (?, ?, ?, ?)"
@@ -110,7 +116,8 @@ class CommitCounters:
         address = os.fsencode(f"{queue.uuid} {database.address()} {inbox_table}")
         self._names = [f"inbox-{xxh64(address):016x}"]
         with self._disabling_if_refused():
-            # There are several names only if the first connections used different addresses.
+            # If rows exist, take the file names from them (I4). They name several files only if the
+            # first connections reached the database through different addresses.
             if names := {counter_id.partition("/")[0] for counter_id in self._read_rows()}:
                 self._names = sorted(names)
 
@@ -120,7 +127,9 @@ class CommitCounters:
         Confirming a loss requires a new transaction. If the connection cannot begin one now, this
         method returns without raising. A later call can still detect the loss (I2).
         """
-        copies = self._read_copies()  # Read them first, because other threads may be committing.
+        # Read the copies before the rows. In the opposite order, another thread could commit in
+        # between, and its row would appear to be older than its copy.
+        copies = self._read_copies()
         if self._current_loss(copies) is None:
             return
         # The rows may only appear to be old, because the connection read them from a stale
@@ -188,7 +197,7 @@ class CommitCounters:
                 os.fsync(directory)
 
     def _create_table(self) -> None:
-        """Add the counter table to an existing inbox table if necessary.
+        """Create the counter table if it does not exist.
 
         The constructor cannot do this, because the application may have a transaction open then.
         """
@@ -202,8 +211,9 @@ class CommitCounters:
     def _table_exists(self) -> bool:
         """Return whether the counter table exists. Raise _Unusable if access to it is limited.
 
-        Trying a statement instead could abort the application's transaction, and would not reveal
-        that row-level security hides rows.
+        This method queries the system catalog. A failed query of the table itself could abort the
+        application's transaction, and a successful one would not reveal that row-level security
+        hides rows.
         """
         if self._database.kind == "sqlite":
             sql = "SELECT 1 FROM main.sqlite_master WHERE name = ? COLLATE NOCASE"
@@ -229,7 +239,10 @@ class CommitCounters:
             self._disable(error)
 
     def _disable(self, reason: Exception) -> None:
-        """Turn detection off (I6). Warn once per process, which may create many inboxes."""
+        """Stop using the counters, so that rollbacks of the database are no longer detected (I6).
+
+        A process may create many inboxes, so it logs the warning only once for each table.
+        """
         self._enabled = False
         if (key := (self._database.address(), self._table)) not in _reported:
             _reported.add(key)
@@ -275,8 +288,9 @@ class CommitCounters:
         if self._database.kind == "sqlite":
             sql = f"UPDATE {self._table} {change} WHERE queue = ? AND id = ? AND advanced_at_us = ?"
             return self._database.run(sql, [*new, *key, old.time]) == 1
-        # A SELECT or a plain UPDATE would make serializable transactions conflict. If the row is
-        # missing, this statement inserts a placeholder with 0 items, which the caller removes.
+        # Update the row with an upsert, because a SELECT or a plain UPDATE would make serializable
+        # transactions conflict. If no row has the old value, the upsert inserts a placeholder with
+        # 0 items, which the caller removes.
         sql = f"{self._insert} ON CONFLICT (queue, id, advanced_at_us) DO UPDATE {change}"
         return bool(self._database.read(f"{sql} RETURNING items", [*key, 0, old.time, *new])[0][0])
 

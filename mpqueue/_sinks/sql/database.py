@@ -68,7 +68,7 @@ class Database(Protocol):
     kind: str
     """Either "sqlite" or "postgres"."""
     lock_wait_ms: int
-    """A limit on each wait for a lock, for a caller that retries. 0 adds no limit."""
+    """The maximum milliseconds to wait for each lock, or 0 to use only the connection's timeout."""
 
     def transaction(
         self, before_commit: Callable[[], None] = ...
@@ -95,7 +95,8 @@ class Database(Protocol):
         """Return a function that tells whether the outbox row just inserted awaits its commit.
 
         The function returns False after a commit or rollback, or if the state is unknown. It does
-        not keep the connection alive, and is safe to call after another thread has borrowed it.
+        not keep the connection alive, and is safe to call even after a connection pool has given
+        the connection to another thread.
         """
 
     def run(self, sql: str, arguments: Sequence[object] = ()) -> int:
@@ -341,8 +342,9 @@ class Sqlite:
             before_commit()
             self._require_same_file()
             commit = self._connection.commit if self._always_open else lambda: self.run("COMMIT")
-            # With a rollback journal, a commit waits for readers. It gets more time than other
-            # statements, because a timeout admits new readers.
+            # With a rollback journal, a commit blocks new readers and waits for the current ones.
+            # Give it more time than other statements, because a timeout would let new readers in,
+            # and the next commit would have to wait for those too.
             sqlite_locks.retry(self._connection, commit, 5 * self.lock_wait_ms)
         except BaseException:
             with contextlib.suppress(sqlite3.Error):
@@ -414,7 +416,10 @@ class Sqlite:
                 self._connection.commit()
 
     def table(self, name: str) -> str:
-        """Quote a table of the main database. Commits across attached files may not be atomic."""
+        """Return the quoted name of a table in the main database.
+
+        Attached databases are not supported, because a commit to several files may not be atomic.
+        """
         return "main." + _quoted(name, _NAME, "up to 31 letters, digits and _")
 
     def index(self, table: str, columns: str) -> str:
@@ -720,7 +725,7 @@ class Postgres:
         return found, ""
 
     def address(self) -> str:
-        """Include the user in the address, because a pooler may choose the server by that name."""
+        """Return "user@host:port/database". A pooler may route each user to a different server."""
         info = self._connection.info
         return f"{info.user}@{info.host}:{info.port}/{info.dbname}"
 

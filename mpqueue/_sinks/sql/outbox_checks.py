@@ -26,7 +26,8 @@ INCOMPLETE = {
     "= ANY (string_to_array(names, chr(10))) END",
 }
 
-# Returns a row if row-level security applies, unless the policies allow reading every row.
+# This query returns a row if PostgreSQL's row-level security may hide outbox rows from the current
+# role. It returns none if the policies allow reading every row.
 HIDDEN = """
     SELECT 1 FROM to_regclass(?) AS outbox WHERE row_security_active(outbox) AND (
         SELECT bool_or(polpermissive AND allows_all) AND bool_and(polpermissive OR allows_all)

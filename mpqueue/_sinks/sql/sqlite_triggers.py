@@ -117,9 +117,10 @@ def order_guard(database: Database, table: str, key: list[str], prefix: str, eve
     else:
         equal = same(list(columns), "NEW", " COLLATE BINARY")
         changed = f"NOT EXISTS (SELECT 1 {source} {same(key, 'NEW')} AND {equal})"
-    # A trigger cannot list the TEMP triggers. However, if no newer trigger exists, only a TEMP
-    # trigger or a foreign key action can have changed the row. `no_action` is an SQL condition that
-    # rules out a foreign key action, which requires a delete or a change to a unique key.
+    # Abort only if a trigger, and not a foreign key action, may have changed the row. Newer
+    # triggers are looked up below, but TEMP triggers cannot be listed from inside a trigger. A TEMP
+    # trigger is therefore assumed whenever a foreign key action is impossible. The SQL condition
+    # `no_action` tests for that: such an action requires a delete or a change to a unique key.
     no_action = "1" if event == "insert" else "0"
     if event == "update":
         unique = database.read(

@@ -30,7 +30,7 @@ _DECRYPTED = "MPQUEUE_DECRYPTED"
 
 
 def _file_name(text: str) -> str:
-    if not text:  # An unset shell variable must not turn encryption off.
+    if not text:  # With an unset variable, `--key-file "$FILE"` must not turn encryption off.
         raise argparse.ArgumentTypeError("the name is empty; name a file or unset MPQUEUE_KEY_FILE")
     return text
 
@@ -153,8 +153,10 @@ def create(path: str, key_file: str | None, options: dict[str, Any]) -> mpqueue.
 def open_or_create(path: str, key_file: str | None, **defaults: Any) -> mpqueue.Queue[Any]:
     """Like `open_queue`, but create a missing queue and report that on stderr.
 
-    The options of a new queue come from the environment, falling back to `defaults`. Raises
-    UsageError for a dead-letter queue, whose items need a reason and their queue's encryption.
+    The options of a new queue come from the environment, falling back to `defaults`.
+
+    Raises UsageError if `path` is a dead-letter queue. Items cannot be put there directly, because
+    a dead letter must have a failure reason and be encrypted with the keys of its main queue.
     """
     if parent := _parent_queue(path):
         raise exit_codes.UsageError(
@@ -213,7 +215,7 @@ def codec_field(codec: str) -> dict[str, str]:
 
     The result is empty if the bodies are plain bytes. `put` and `import` accept a line with this
     field only if the destination queue has the same codec or the codec "bytes". The `codec` field
-    of an export makes no such exception for "bytes".
+    of an export is stricter, because it is not enough for the destination to have "bytes".
     """
     name = codec.removesuffix(_AES)
     return {} if name == "bytes" else {"body_codec": name}

@@ -195,8 +195,9 @@ def replace_file(path: str, text: str, signature: bytes) -> None:
                     os.fchmod(descriptor, 0o644)  # The file is usually read by another user.
                 file.write(text)
                 file.flush()
-                # Sync before the rename. A power cut could otherwise leave a file without the
-                # signature, which the next run would refuse to replace.
+                # Sync before the rename. A power cut could otherwise leave a file with invalid
+                # contents. They would not match `signature`, so the next run would refuse to
+                # replace the file.
                 os.fsync(descriptor)
             os.replace(temporary, path)
         except BaseException:

@@ -150,8 +150,9 @@ def has_other_codec(descriptor: int, codec: str) -> bool:
 
 
 def _codec_offset(codec: str) -> int:
-    # Each codec has its own slot of lock offsets. Leave the first and last slots unused, so that
-    # has_other_codec() never tests a range of length 0 before or after a codec's slot.
+    # Each codec has its own range of lock offsets, called a slot. has_other_codec() looks for locks
+    # before and after a codec's slot. Leave the first and last slots unused so that neither range
+    # is empty, because fcntl() takes a length of 0 to mean "all remaining offsets".
     return _CODECS + (1 + zlib.crc32(codec.encode())) * _PIDS
 
 
@@ -184,7 +185,10 @@ def carries_items(descriptor: int) -> bool:
 
 
 def carries_decrypted_listing(descriptor: int) -> bool:
-    """Return whether the writer is `peek` or `dead`, and cannot exit until the pipe is empty."""
+    """Return whether a command such as `peek` or `dead` writes decrypted items to the pipe.
+
+    Such a command announces no format, and does not exit until all its output has been read.
+    """
     return _locked(descriptor, _DECRYPTED, _PIDS) and not _announced(descriptor, 0, len(_FORMATS))
 
 

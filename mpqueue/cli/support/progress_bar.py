@@ -41,7 +41,7 @@ def shown(enabled: bool = True) -> Iterator[None]:
 
 
 def erased() -> contextlib.AbstractContextManager[None]:
-    """Erase the bar that `draw` has drawn when the `with` block ends."""
+    """Return a context manager that, on exit, erases any progress bar that draw() has drawn."""
     return shown(enabled=False)
 
 

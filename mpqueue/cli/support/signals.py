@@ -55,7 +55,8 @@ class Interrupts:
     If the process ignores one of them on entry, it stays ignored. A second signal makes the process
     exit immediately, unless it arrives within `DUPLICATE_WINDOW_S` of the first.
 
-    An ignored SIGCHLD is reset to its default, because it would discard exit statuses.
+    If SIGCHLD is ignored, it is reset to its default action within the block, because the kernel
+    would otherwise discard the exit statuses of child processes.
     """
 
     number = 0

@@ -110,8 +110,9 @@ def chunks(
             # Leave an incomplete item in a pipe, but remove everything from a socket. On a
             # message-based socket, reading part of a message would discard the rest of it.
             end = max(0, len(data) - incomplete()) if stat.S_ISFIFO(mode) else len(data)
-            # A listing consists of lines. In any other format, its last item stays incomplete until
-            # the writer exits, so leaving that item in the pipe would cause a deadlock.
+            # Empty the pipe if the writer is a command such as `peek` that prints decrypted lines,
+            # but this process expects another format. The last item would otherwise stay in the
+            # pipe until the writer exits, while the writer waits for the pipe to be emptied.
             if ending != b"\n" and pipe_format.carries_decrypted_listing(descriptor):
                 end = len(data)
             remove(data[:end])
