@@ -229,11 +229,14 @@ def _is_atomic(value: object) -> bool:
 
 def _parts(sent: Any, received: Any, encode: Callable[[Any], bytes]) -> Iterator[tuple[Any, Any]]:
     """Pair each field or element of `sent` with its decoded form. Raise if one was dropped."""
-    names = () if isinstance(sent, Enum) and isinstance(received, Enum) else _field_names(sent)
-    if type(sent) is type(received) in _CONTAINERS and len(received) > len(sent):
+    same_type = type(sent) is type(received)
+    both_enums = isinstance(sent, Enum) and isinstance(received, Enum)
+    names = () if both_enums else _field_names(sent)
+    if same_type and type(sent) in _CONTAINERS and len(received) > len(sent):
         raise _changed(sent, received)
+    # A named tuple may be decoded as a plain tuple. The last branch compares those by position.
     if names is not None and type(received) is not tuple:
-        if type(received) is not type(sent):
+        if not same_type:
             raise _changed(sent, received)
         for name in names:
             yield getattr(sent, name, None), getattr(received, name, None)
@@ -247,7 +250,8 @@ def _parts(sent: Any, received: Any, encode: Callable[[Any], bytes]) -> Iterator
         keys = {key: key for key in received}
         for (key, field), other in zip(sent.items(), received, strict=False):
             kept = keys.get(key, other)
-            if type(key) not in (int, float) and type(kept) not in (int, float):
+            numeric_key = type(key) in (int, float) or type(kept) in (int, float)
+            if not numeric_key:
                 yield key, kept
             yield field, received[kept]
     elif isinstance(sent, dict):
@@ -258,13 +262,15 @@ def _parts(sent: Any, received: Any, encode: Callable[[Any], bytes]) -> Iterator
                 yield sent[key], getattr(received, name)
     elif isinstance(received, set | frozenset):
         elements = {encode(each): each for each in received}
-        kinds = set(map(type, received)) - set(_CONTAINERS)
+        decoded_types = set(map(type, received)) - set(_CONTAINERS)
         for each in sent:
             if (body := encode(each)) in elements:
                 yield each, elements[body]
-            elif (type(each) in kinds or _field_names(each) is not None) and each not in list(
-                received
-            ):
+                continue
+            # No decoded element has the same encoding. That is acceptable if decoding may have
+            # converted this element to another type. Otherwise, the set must have an equal element.
+            must_be_equal = type(each) in decoded_types or _field_names(each) is not None
+            if must_be_equal and each not in list(received):  # `each` may be unhashable.
                 raise _changed(each, each)
     elif isinstance(sent, list | tuple | set | frozenset):
         if config := getattr(received, "__struct_config__", None):  # The struct is array-like.
