@@ -212,8 +212,8 @@ META_SLOT = Layout(
     "magic:Q version:I slot_bytes:I number:Q uuid:16s hash_seed:Q created_at:Q epoch:Q "
     "seq_high_water:Q generation_high_water:Q inode:Q device:Q poison_errno:i poison_stage:I "
     "sealed:I directory_inode:I "
-    "options:400s own_uuid:16s previous_uuid_count:I reserved3:I previous_uuids:768s intent:40s "
-    "reserved:704s encryption_key_count:I reserved1:I encryption_keys:512s dedup_mask:32s "
+    "options:400s own_uuid:16s previous_uuid_count:I reserved3:I previous_uuids:768s intent:48s "
+    "reserved:696s encryption_key_count:I reserved1:I encryption_keys:512s dedup_mask:32s "
     "reserved2:1488s hash:Q",
 )
 

@@ -291,8 +291,9 @@ struct mpq_rebuild_intent {
     uint64_t active; /* 1 during such a rebuild; otherwise all fields are 0 */
     uint64_t torn_items; /* the number of torn items that the rebuild discards */
     uint64_t torn_before; /* the lifetime count of torn items before the rebuild */
-    uint64_t accepted; /* the lifetime count of accepted items, or 0 if unknown */
+    uint64_t accepted; /* `resolved_before` plus the intact and lost items, or 0 if unknown */
     uint64_t position; /* No write below this position can be torn. */
+    uint64_t resolved_before; /* the lifetime count of resolved items before the rebuild */
 };
 
 /* One of the two copies of the metadata in the meta file. An update writes and syncs one slot, then
@@ -325,7 +326,7 @@ struct mpq_meta_slot {
      * yet. */
     struct mpq_previous_uuid previous_uuids[MPQ_MAX_PREVIOUS_UUIDS];
     struct mpq_rebuild_intent intent;
-    uint8_t reserved[704];
+    uint8_t reserved[696];
     uint32_t encryption_key_count; /* 0 if no encryption key has been used */
     uint32_t reserved1;
     struct mpq_encryption_key encryption_keys[MPQ_MAX_ENCRYPTION_KEYS]; /* oldest first */

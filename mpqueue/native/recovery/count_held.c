@@ -16,7 +16,7 @@
 #include "recovery/rebuild_control.h"
 
 /* Saves a corrupt unresolved item in corrupt/ and durably removes it from the queue.
- * mpq_rebuild_held() then counts it as lost. A dry run only updates the counts. */
+ * mpq_rebuild_held() then counts it as lost. Only the second scan removes it (see intent.c). */
 static mpq_status discard(struct mpq_rebuild_state *r, struct mpq_segment *segment,
                           const struct mpq_frame_iter *iter, struct mpq_error *error)
 {
@@ -25,7 +25,7 @@ static mpq_status discard(struct mpq_rebuild_state *r, struct mpq_segment *segme
         return mpq_rebuild_check(r, error);
     mpq_rebuild_quarantine(r, segment, iter->offset, iter->next);
     r->lost_bytes += iter->frame.extent;
-    if (r->options->dry_run)
+    if (!mpq_rebuild_may_write(r))
         return MPQ_OK;
     mpq_store(*mpq_frame_state((void *)(segment->base + iter->offset)), mpq_mark_resolved(0));
     return io->msync(io, segment->base, iter->next) == 0

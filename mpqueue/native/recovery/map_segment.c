@@ -44,8 +44,8 @@ mpq_status mpq_rebuild_check(const struct mpq_rebuild_state *r, struct mpq_error
 void mpq_rebuild_quarantine(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
                             uint64_t to)
 {
-    if (r->intent.torn_items != 0 && !r->options->repair)
-        return; /* The scan that counted the torn items has saved these bytes. */
+    if (r->discarding || (r->resumed.torn_items != 0 && !r->options->repair))
+        return; /* The scan that counted the items has saved these bytes. */
     if (r->options->dry_run ? from < to : mpq_quarantine(r->queue, segment, from, to))
         r->report->quarantined++;
 }

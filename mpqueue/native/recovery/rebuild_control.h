@@ -25,7 +25,8 @@ struct mpq_rebuild_state {
     struct mpq_queue *queue;
     const struct mpq_rebuild_options *options;
     struct mpq_repair_report *report;
-    struct mpq_rebuild_intent intent; /* the intent record that covers this scan, or zeros */
+    struct mpq_rebuild_intent resumed; /* the intent record of an interrupted rebuild, or zeros */
+    bool discarding; /* This is the second scan, which discards what the first one counted. */
     struct mpq_rebuild_state *initial; /* a copy of this state from before the scan, or NULL */
     uint8_t *slots[2]; /* the two cursor slots, newest valid one first */
     int valid; /* number of valid slots */
@@ -131,10 +132,18 @@ mpq_status mpq_rebuild_scan_with_intent(struct mpq_rebuild_state *r,
                                         const struct mpq_generations *found,
                                         struct mpq_meta_slot *meta, struct mpq_error *error);
 
-/* Returns false in a dry run, and if the scan has found torn items but has no intent record yet. */
+/* Returns false in a dry run, and once the first scan has found an item to discard. */
 static inline bool mpq_rebuild_may_write(const struct mpq_rebuild_state *r)
 {
-    return !r->options->dry_run && (r->torn == 0 || r->intent.active);
+    return !r->options->dry_run && (r->discarding || r->torn + r->lost + r->lost_bytes == 0);
+}
+
+/* Returns the number of items that were resolved before this rebuild, plus those that the scan has
+ * found or counted as missing. Torn items and failed puts that the scan has found are excluded. */
+static inline uint64_t mpq_rebuild_items_counted(const struct mpq_rebuild_state *r)
+{
+    const struct mpq_cursor_slot *head = (const void *)r->slots[0];
+    return head->totals.resolved_items + r->lost + r->unresolved - r->report->gaps;
 }
 
 /* Clears the intent record in the meta file, but keeps it in *meta for a repeated attempt. */

@@ -505,6 +505,11 @@ static bool newest_segment_missing(struct mpq_rebuild_state *r, const struct mpq
         return false;
     while (mpq_segment_has_successor(r->queue, mpq_rebuild_borrow(r, newest)))
         newest++;
+    /* An earlier repair has accounted for a truncated file if it placed the tail at its end. */
+    const struct mpq_segment *file = mpq_rebuild_borrow(r, newest);
+    const uint64_t tail = ((const struct mpq_cursor_slot *)(void *)r->slots[0])->durable_position;
+    if (file != NULL && MPQ_POSITION(newest, file->bytes) - tail < MPQ_FRAME_HEADER)
+        return false;
     return newest != MPQ_POSITION_GEN(r->scanned) && newest < meta->generation_high_water &&
            !is_intact(r, newest);
 }
@@ -572,8 +577,11 @@ static void count_missing_end(struct mpq_rebuild_state *r, const struct mpq_meta
         const uint64_t window = r->queue->initial_options.window_items;
         count = mpq_max64(count, mpq_loss_bounds_items_from(&r->bounds, r->next, window));
     }
-    if (count == 0 && (all_segments_missing(r, meta) ||
-                       (!r->bounds.resolved_known && newest_segment_missing(r, meta))))
+    /* An interrupted rebuild took its count before it removed any evidence of the loss. */
+    if (r->resumed.accepted != 0)
+        count = mpq_max64(count, mpq_excess(r->resumed.accepted, mpq_rebuild_items_counted(r)));
+    else if (count == 0 && (all_segments_missing(r, meta) ||
+                            (!r->bounds.resolved_known && newest_segment_missing(r, meta))))
         count = 1;
     count = mpq_min64(count, mpq_excess(MPQ_SEQ_MAX, r->next));
     r->accounted += count;

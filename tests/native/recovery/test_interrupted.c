@@ -1,5 +1,6 @@
 /* test_interrupted.c - Check that an interrupted recovery or repair hides no discarded item. */
 #include <errno.h>
+#include <fcntl.h>
 #include <signal.h>
 #include <sys/wait.h>
 
@@ -178,24 +179,61 @@ static void test_a_killed_repair_counts_its_lost_items(void)
     check_killed_repairs(true);
 }
 
-static void test_a_killed_recovery_counts_the_items_of_a_missing_segment(void)
+static void remove_file(const char *name)
+{
+    char path[256];
+    snprintf(path, sizeof path, "%s/%s", fixture.path, name);
+    CHECK(unlink(path) == 0);
+}
+
+/* Creates a queue with one item in its first segment and two in its second, and reboots. Stores the
+ * path of the second segment in `path`. */
+static void fill_two_segments(char path[256])
 {
     static const char body[40000]; /* A segment has room for only one such item. */
+    fixture_make(&fixture);
+    struct mpq_queue *queue = open_with(MPQ_DURABILITY_GROUP);
+    put_ok(queue, body, sizeof body);
+    put_ok(queue, body, sizeof body);
+    char name[MPQ_NAME_MAX];
+    mpq_segment_name(MPQ_POSITION_GEN(mpq_tail_position(queue->control)), name);
+    put_ok(queue, "small", 5);
+    close_queue(queue);
+    snprintf(path, 256, "%s/%s", fixture.path, name);
+    boot++;
+}
+
+static void check_missing_segment(const char *also_missing, uint64_t lost)
+{
     for (int call = 1, killed = 1; killed; call++) {
-        fixture_make(&fixture);
-        struct mpq_queue *queue = open_with(MPQ_DURABILITY_GROUP);
-        put_ok(queue, body, sizeof body);
-        put_ok(queue, body, sizeof body);
-        char name[MPQ_NAME_MAX], path[256];
-        mpq_segment_name(MPQ_POSITION_GEN(mpq_tail_position(queue->control)), name);
-        put_ok(queue, "small", 5);
-        close_queue(queue);
-        snprintf(path, sizeof path, "%s/%s", fixture.path, name);
+        char path[256];
+        fill_two_segments(path);
         CHECK(unlink(path) == 0);
-        boot++;
+        if (also_missing != NULL)
+            remove_file(also_missing);
         killed = is_killed(recover, call);
-        check_outcome(0, 2, false);
+        check_outcome(0, lost, false);
     }
+}
+
+static void test_a_killed_recovery_counts_the_items_of_a_missing_segment(void)
+{
+    check_missing_segment(NULL, 2);
+    check_missing_segment("cursor", 2);
+    check_missing_segment("control", 1); /* No other file records the number of items. */
+}
+
+static void test_a_repaired_truncation_is_not_counted_again(void)
+{
+    char path[256];
+    fill_two_segments(path);
+    /* Corrupt the segment's first item, and cut off its second one. */
+    const int fd = open(path, O_WRONLY);
+    CHECK(pwrite(fd, "x", 1, MPQ_SEGMENT_FIRST + 100) == 1);
+    CHECK(ftruncate(fd, MPQ_SEGMENT_FIRST + MPQ_FRAME_EXTENT(0, 40000)) == 0 && close(fd) == 0);
+    repair();
+    remove_file("control");
+    check_outcome(0, 2, true);
 }
 
 static void test_a_rebuild_that_is_repeated_on_a_full_disk_logs_its_torn_items_once(void)
@@ -225,6 +263,7 @@ int main(void)
     RUN(test_a_killed_recovery_finds_no_torn_items_without_a_reboot);
     RUN(test_a_killed_repair_counts_its_lost_items);
     RUN(test_a_killed_recovery_counts_the_items_of_a_missing_segment);
+    RUN(test_a_repaired_truncation_is_not_counted_again);
     RUN(test_a_rebuild_that_is_repeated_on_a_full_disk_logs_its_torn_items_once);
     return 0;
 }
