@@ -177,13 +177,26 @@ def _check_fields(sent: object, received: object) -> None:
     elif isinstance(sent, list) and isinstance(received, list):
         # If the list was decoded as a set, duplicates were removed and `received` is shorter.
         # Repeat its elements, so that every element of `sent` is still checked.
-        for pair in zip(sent, itertools.cycle(received)):
-            _check_fields(*pair)
+        try:
+            for pair in zip(sent, itertools.cycle(received)):
+                _check_fields(*pair)
+        except ValueError:
+            if _unordered(sent) != _unordered(received):  # Decoding can also reorder a set.
+                raise
     elif isinstance(sent, int) and isinstance(received, float) and float(sent) != sent:
         raise ValueError(
             f"the consumer would receive the integer {sent} as the float {float(sent)}; declare "
             "the field as int or int | float, or convert the value with float()"
         )
+
+
+def _unordered(value: object) -> str:
+    """Return a representation of `value` that does not depend on the order of its lists."""
+    if isinstance(value, dict):
+        return "{" + ",".join(f"{key!r}:{_unordered(each)}" for key, each in value.items()) + "}"
+    if isinstance(value, list):
+        return "[" + ",".join(sorted(map(_unordered, value))) + "]"
+    return repr(value)
 
 
 def _check_same(sent: Any, received: Any, encode: Callable[[Any], bytes]) -> None:

@@ -247,3 +247,21 @@ def test_msgspec_accepts_a_private_field_that_cannot_be_encoded() -> None:
 
     codec = Msgspec(Job)
     assert codec.decode(codec.encode(Job("resize"))).name == "resize"
+
+
+class Left(msgspec.Struct, frozen=True, tag=True):
+    left: int
+
+
+class Right(msgspec.Struct, frozen=True, tag=True):
+    right: int
+
+
+def test_msgspec_accepts_a_set_that_decoding_reorders() -> None:
+    codec = Msgspec[Any](set[Left | Right])
+    for value in (
+        [Left(1), Right(2)],
+        [Right(2), Left(1)],
+        [Left(n) for n in range(20)] + [Right(0)],
+    ):
+        assert codec.decode(codec.encode(value)) == set(value)
