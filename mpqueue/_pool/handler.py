@@ -245,8 +245,8 @@ def _traceback(error: BaseException) -> str:
     Return "" if no frame is left. A long traceback is cut to its last _DETAILS_MAX characters.
     """
     entry = error.__traceback__
-    own = (__name__, completion.__name__, "pkgutil", "importlib", "asyncio")
-    while entry and entry.tb_frame.f_globals.get("__name__", "").startswith(own):
+    own = (f"{__name__}.", f"{completion.__name__}.", "pkgutil.", "importlib.", "asyncio.")
+    while entry and f"{entry.tb_frame.f_globals.get('__name__')}.".startswith(own):
         entry = entry.tb_next
     if entry is None:
         return ""
