@@ -42,7 +42,7 @@ from mpqueue._model import forward_file, layout, mark
 from mpqueue._model.stats import Backup
 from mpqueue._native import xxh64
 from mpqueue._util import descriptors, linux, log, progress
-from mpqueue._util.paths import absolute
+from mpqueue._util.paths import absolute, lexists
 from mpqueue._util.queue_files import SEGMENT_NAME, open_file, read_file
 from mpqueue.codecs.encrypted import SUFFIX as _AES
 from mpqueue.exceptions import InternalError, MpqueueError
@@ -284,7 +284,7 @@ class _Snapshot:
             self._write_file(target / "keys", read_file(self._directory / "keys"))
         if with_forward_state:
             self._write_file(target / forward_file.NAME, self._forwarded())
-            if (logd := self._directory / forward_file.LOGD_NAME).is_file():
+            if lexists(logd := self._directory / forward_file.LOGD_NAME) and not logd.is_dir():
                 self._write_file(target / logd.name, read_file(logd))
         self._write_file(target / "cursor", 2 * self._cursor(acks))
         self._write_file(target / TEMPORARY_META, 2 * self._newest_meta())

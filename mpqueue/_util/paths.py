@@ -1,4 +1,4 @@
-"""Make a path absolute without changing the file that it refers to."""
+"""Stricter versions of functions in `os.path`."""
 
 import os
 from pathlib import PurePath
@@ -17,3 +17,12 @@ def absolute(path: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> str:
         return os.path.join(os.getcwd(), *parts)
     start = os.path.realpath(PurePath(*parts[:end])) if end else ""
     return os.path.abspath(os.path.join(start, *parts[end:]))
+
+
+def lexists(path: str | os.PathLike[str]) -> bool:
+    """Like `os.path.lexists()`, but do not mistake an I/O error for a missing file."""
+    try:
+        os.lstat(path)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return True

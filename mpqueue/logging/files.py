@@ -19,6 +19,7 @@ from typing import Any
 
 from mpqueue._native import file_status
 from mpqueue._util import linux
+from mpqueue._util.paths import lexists
 
 _SIZED = logging.handlers.RotatingFileHandler
 _TIMED = logging.handlers.TimedRotatingFileHandler
@@ -57,7 +58,7 @@ def roll_over(handler: Any, call: partial[Any]) -> Any:
         if in_place := _is_intact(path, before):
             with contextlib.suppress(OSError):
                 for old, new, status in backups:
-                    if _is_intact(new, status) and not os.path.lexists(old):
+                    if _is_intact(new, status) and not lexists(old):
                         os.rename(new, old)
                         names_known = True
         if not (in_place and names_known and all(_is_intact(old, x) for old, _, x in backups)):
@@ -93,7 +94,7 @@ def is_rollover_error(error: BaseException) -> bool:
 
 def rotate(call: Callable[[str, str], Any], source: str, dest: str) -> Any:
     """Run `call`, which is a handler's rotate(), and delete its incomplete copy if it fails."""
-    before, existed = _status(source), os.path.lexists(dest)
+    before, existed = _status(source), lexists(dest)
     try:
         return call(source, dest)
     except BaseException:

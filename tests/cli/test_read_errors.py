@@ -13,6 +13,7 @@ import pytest
 import mpqueue
 from mpqueue._sinks.files import rotated_names
 from mpqueue.cli import main
+from mpqueue.logging import files
 
 
 @contextmanager
@@ -47,3 +48,12 @@ def test_unreadable_boot_id_is_not_taken_for_a_reboot(spool: Path) -> None:
     mpqueue.Queue(spool).close()
     with failing(Path, "read_text", Path("/proc/sys/kernel/random/boot_id")):
         assert main(["verify", str(spool)]) == 74
+
+
+def test_a_failed_rollover_keeps_a_backup_whose_status_is_unreadable(tmp_path: Path) -> None:
+    log, backup = tmp_path / "log", tmp_path / "log.1"
+    log.touch()
+    backup.write_text("older lines")
+    with failing(os, "lstat", backup), pytest.raises(OSError, match="Errno 5"):
+        files.rotate(mock.Mock(side_effect=OSError(errno.EIO, "")), str(log), str(backup))
+    assert backup.read_text() == "older lines"

@@ -18,21 +18,13 @@ import time
 from collections.abc import Iterator
 
 from mpqueue._sinks.files.line_files import DATED, names_of
-
-
-def _exists(path: str) -> bool:
-    """Like `os.path.lexists()`, but raise on an I/O error, so that no file is overwritten."""
-    try:
-        os.lstat(path)
-    except FileNotFoundError:
-        return False
-    return True
+from mpqueue._util.paths import lexists
 
 
 def shifts(path: str, backups: int | None) -> Iterator[tuple[str, str]]:
     """Yield the old and the new name for each step of a rotation with numbered names."""
     free = 1
-    while free != backups and _exists(f"{path}.{free}"):
+    while free != backups and lexists(f"{path}.{free}"):
         free += 1
     for number in range(free, 0, -1):
         yield f"{path}.{number - 1}" if number > 1 else path, f"{path}.{number}"
@@ -42,7 +34,7 @@ def next_dated(path: str, previous: int) -> tuple[int, str]:
     """Return a time in microseconds that is after `previous`, and its unused name."""
     now = max(time.time_ns() // 1000, previous + 1)
     name = f"{path}.{time.strftime('%Y%m%d-%H%M%S', time.gmtime(now // 10**6))}-{now % 10**6:06}"
-    return next_dated(path, now) if _exists(name) else (now, name)
+    return next_dated(path, now) if lexists(name) else (now, name)
 
 
 def prune_dated(path: str, backups: int) -> None:
