@@ -64,9 +64,9 @@ T = TypeVar("T")
 
 _KEEP_S = 7 * 86400.0
 _PRUNE_EVERY = 1000
-# An inbox that is interrupted or discarded early never reaches _PRUNE_EVERY acks, so an item whose
-# sequence number is a multiple of this value also triggers pruning. The value is prime, so that an
-# inbox that receives only every nth item still gets such items.
+# A short-lived inbox never reaches _PRUNE_EVERY acks, so an item whose sequence number is a
+# multiple of this value also triggers pruning. The value is prime, so that an inbox that receives
+# only every second or third item, for example, still sees such multiples.
 _PRUNE_SEQ = 997
 _ROLLBACK_PAUSE_S = 1.0
 # An item's row in the inbox table has this `seq` until the item's once() block has finished.
@@ -74,7 +74,7 @@ _INCOMPLETE = -1
 # A `seq` of at least this value is a hash of the item's body. See _seq_column().
 _HASHED = 1 << 62
 _IDS_PER_DELETE = 500
-_EXPIRE_AT_ONCE = 10_000  # Limits the duration of prune() when the rows of a burst expire.
+_EXPIRE_AT_ONCE = 10_000  # Limits the duration of prune() if many rows expire at the same time.
 
 _in_block: set[int] = set()  # The id() of each connection that is inside a once() block.
 
@@ -124,9 +124,10 @@ def _require_in_flight(items: Iterable[Item[Any]]) -> None:
 def _seq_column(item: Item[Any], queue: Queue[Any]) -> int:
     """Return the value for the `seq` column of an item's completed inbox row.
 
-    The duplicates of a pipeline's output or an outbox row should have the same body, so a hash of
-    the body replaces the sequence number. If the body is encrypted, the hash covers the plaintext,
-    and is keyed and salted so that the table reveals nothing about it.
+    Normally the value is the item's sequence number. For an item from `pipeline.put()` or an
+    outbox, it is a hash of the body instead, so that the inbox can warn if a supposed duplicate has
+    a different body. If the body is encrypted, the hash covers the plaintext, and is keyed and
+    salted so that the table reveals nothing about it.
     """
     if _CHECK not in _stored_headers(item):
         return item.seq
@@ -528,7 +529,8 @@ class Inbox:
         self._collect_enclosed()
         # Read the queue's state first and call checkpoint() afterward. Every ack that this state
         # reflects is then durable before the item's row is deleted.
-        # Check for dead letters first, so that `now` covers any that are redriven meanwhile.
+        # Check for dead letters before calling stats(). In the opposite order, both calls would
+        # miss a dead letter that is redriven in between.
         has_dead_letters = self._has_dead_letters()
         now = self._consumer.queue.stats()
         queue, table = self._consumer.queue._files_uuid, self._table
@@ -592,9 +594,9 @@ class Inbox:
     def _expired(self, cutoff: float) -> list[str]:
         """Return the IDs of the rows before `cutoff` that match no queued item or dead letter.
 
-        Finding them requires reading all of those items. To keep the cost per ack constant, that is
-        done at most once per `threshold` acks, and only if more than `threshold` rows are old
-        enough. Otherwise, the result is empty.
+        Finding those rows requires reading every queued item and dead letter. To keep the cost per
+        ack constant, a search of N items is made at most once per N / 10 acks, and only if more
+        than N / 10 rows are old enough. Otherwise, the result is empty.
         """
         queue, dead = self._consumer.queue, self._dead_letters()
         items = len(queue) + len(dead)
@@ -602,13 +604,15 @@ class Inbox:
         if self._acks_since_expiry < threshold:
             return []
         self._acks_since_expiry = 0
-        # The limit exceeds the number of acks between two searches, so the table still shrinks.
+        # Allow more rows to be deleted than are added between two searches, so that the table
+        # shrinks even while items keep arriving.
         limit = _EXPIRE_AT_ONCE + 2 * (threshold + len(self._acked))
         sql = (
             f"SELECT id FROM {self._table} WHERE queue = ? AND marked_at < ? AND seq >= 0 "
             "ORDER BY marked_at LIMIT ?"
         )
-        # Each item can protect one row, so read that many more.
+        # A row must stay if it matches a queued item or dead letter. Read one extra row for each of
+        # those, so that up to `limit` rows remain after the matching ones are excluded.
         rows = self._database.read(sql, [queue._files_uuid, cutoff, limit + items])
         expired = {database.text(key) for (key,) in rows}
         if len(expired) <= threshold:

@@ -303,7 +303,8 @@ class Traced:
             details: Attributes = {"messaging.batch.message_count": len(items)} if batch else {}
             if items and not batch:
                 details = _item_attributes(items[0])
-            # Reading `item.headers` would count as starting to process the item.
+            # Avoid `item.headers`, because mpqueue would conclude that the application has started
+            # to process the item.
             contexts = [propagate.extract(item._stored_headers, Context()) for item in items]
             return self._tracer.start_span(
                 f"receive {self.name}",
@@ -364,7 +365,8 @@ class Traced:
 
 
 def _item_attributes(item: mpqueue.Item) -> Attributes:
-    # Reading `item.body` would count as starting to process the item.
+    # Avoid `item.body`, because mpqueue would conclude that the application has started to process
+    # the item.
     return {
         "messaging.message.id": item.id,
         "messaging.message.body.size": memoryview(item._stored_body).nbytes,

@@ -45,7 +45,8 @@ _PUT_TIMEOUT_S = 1.0
 _LOCK_POLL_S = 0.05
 _LOCK_WAIT_S, _LOCK_WAIT_MAX_S = 1.0, 30.0
 _LOCKED_TIMEOUT_S = 300.0
-# The most locked rows that a relay passes. Each step reads them again.
+# If other transactions have locked some rows, the relay enlarges its batch in order to reach the
+# rows after them. It adds at most this many rows, because each step reads the locked rows again.
 _LOCKED_ROWS_MAX = 10_000
 _WATCH_CHECK_S = 10.0
 _MIGRATION_S = 60.0  # How long a running relay waits for watch() after a table is recreated.
@@ -219,13 +220,14 @@ class Outbox:
             f"REVOKE ALL ON FUNCTION {add}() FROM PUBLIC",
         ]
         # The function `add` inserts into the outbox table with its owner's privileges, and so any
-        # trigger on that table runs with them too. A superuser therefore transfers the function to
-        # the table's owner.
+        # trigger on that table runs with them too. If the caller is a superuser, transfer the
+        # function to the table's owner, who could otherwise add a trigger that runs as a superuser.
         if superuser == "on":
             statements.append(f"ALTER FUNCTION {add}() OWNER TO {owner}")
             statements.append(f"ALTER SEQUENCE {scratch} OWNER TO {owner}")
-        # Dropping a table drops its triggers, so record its name in the function's comment. The
-        # relay needs no privilege to read it there.
+        # Record the watched table's name in the SQL comment of the trigger function, which any role
+        # can read. If the table is dropped and recreated, the relay can then notice that its
+        # triggers are missing.
         query = (
             "SELECT quote_literal(string_agg(name, chr(10) ORDER BY name)) FROM (SELECT "
             "unnest(string_to_array(obj_description(to_regproc(?), 'pg_proc'), chr(10))) UNION "
@@ -437,7 +439,7 @@ class Relay:
         self._name = table if self._database.kind == "sqlite" else self._table
         self._incomplete: dict[str, float] = {}  # When each table was found to lack a trigger.
         self._locked_rows = 0  # The number of rows that the last step found locked.
-        self._lockers: set[Any] = set()  # The transactions seen during the current table lock.
+        self._lockers: set[Any] = set()  # The transactions seen competing for the table's lock.
         self._next_check = 0.0
         self._warned_full = False
         self._blocked: Full | LockTimeout | None = None  # The error that ended the last step.
@@ -566,7 +568,10 @@ class Relay:
                 )
 
     def _identify(self, number: int, key: Any, body: Any, headers: Any) -> tuple[int, int]:
-        """Return a row's id, and a fingerprint that a row update or a queue restore changes."""
+        """Return a row's id, and a hash of its contents and the queue's epoch.
+
+        If the row is updated or the queue is restored, the hash changes, so the row is put again.
+        """
         content = _native.xxh64(body) if isinstance(body, bytes | memoryview) else body
         return number, _native.xxh64(ascii((self._epoch, key, content, headers)).encode())
 
@@ -728,8 +733,10 @@ class Relay:
     def _lock_wait(self, extension: float) -> float:
         """Return the seconds to wait for a lock before retrying.
 
-        A short wait lets run() notice new rows and `stop`. However, a timeout gives up the relay's
-        place in PostgreSQL's lock queue, so add `extension` if other transactions take turns.
+        A short wait lets run() notice new rows and `stop`. However, after each timeout the relay
+        moves to the back of PostgreSQL's queue for the lock. If other transactions keep taking the
+        lock one after another, the relay might never reach the front. In that case, the wait is
+        `extension` seconds longer, up to a limit.
         """
         if extension <= 0 or self._database.kind != "postgres":
             self._lockers.clear()

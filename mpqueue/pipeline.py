@@ -206,8 +206,9 @@ def put(
     # item was requeued, this output may be new work that an inbox will wrongly discard. It may also
     # be a harmless retry, so log one warning instead of raising.
     if len(versions := _versions(key)) < 2:
-        # Detect a requeue by the changed sequence number. An item that was moved back from the
-        # dead-letter queue also has a new number, but its attempt count starts again at 1.
+        # A requeued item has a different sequence number than the one in its ID. So does an item
+        # that was moved back from the dead-letter queue. The test of `attempts` excludes that case,
+        # because a redrive resets the count.
         requeued = item.attempts > 1 and not item.id.endswith(f":{item.seq}")
         versions.add((_native.xxh64(plain), item.seq if requeued else 0))
         if len(versions) == 2:

@@ -385,9 +385,9 @@ class _Snapshot:
         `meta` is read again here because it stores an upper bound on the sequence numbers in use,
         which must cover everything that was copied.
 
-        The upper bound on segment numbers is lowered to match the last copied segment. If the
-        backup is later copied over an existing queue, any segment beyond that bound is known to be
-        left over from that queue.
+        `meta` also stores an upper bound on the segment numbers, which is lowered to match the last
+        copied segment. If the backup is later copied over an existing queue, any segment beyond
+        that bound is known to be left over from that queue.
         """
         values = max(intact_meta_slots(self._directory), key=itemgetter("number"))
         previous = [*self._meta.previous_uuids, (self._meta.uuid, values["epoch"])]
@@ -437,8 +437,9 @@ class _Snapshot:
             "committed_mark_number": acks.committed_mark_number,
             "window": 8 * len(bitmap),
             # The number of items that recovery expects when the copy is first opened. Recovery
-            # reports any shortfall as lost. Store 0 unless items really are missing, because
-            # recovery could otherwise report the items that were acked during the snapshot as lost.
+            # reports any shortfall as lost. Items that were acked during the snapshot could look
+            # like a shortfall too. Unless items really are missing, store 0, which turns the check
+            # off.
             "durable_items": self._claimed if self._segments_missing or self._end_is_lost() else 0,
         }
         head.update({name: values[name] for name in ("recoveries", *layout.CONSUMER_COUNTERS)})

@@ -50,7 +50,7 @@ class Batch(Generic[T]):
         self._queue = queue
         self._timeout = timeout
         self._entries: list[_Entry] = []
-        self._committed = [0]  # See record_append().
+        self._committed = [0]  # The value of puts_started() at the last successful commit.
         self._pid = os.getpid()
         self._committing = threading.RLock()
         self.seqs: range | list[int] | None = None

@@ -24,8 +24,8 @@ Invariants:
         `progress`.
     I6. Missing ledger entries are normally reconstructed by assuming that the sink confirmed every
         removed item. A purge breaks that assumption. If a full disk keeps the ledger from being
-        saved after a purge, each confirmation is therefore synced in `State` before its items are
-        acked.
+        saved after a purge, only `State` can show which items the sink confirmed. `State` is then
+        synced after each confirmation, before the confirmed items are acked.
 
 If the disk has no space for the file, the state is kept in memory until forwarding has freed some.
 After a crash in that period, the next forwarder may refuse to continue with the sink, but it never
@@ -112,9 +112,10 @@ class StateFile:
         corrupt: Whether the file had contents that could not be used.
         incomplete: Whether the ledger that was loaded may lack records up to `state.offered`.
         purged: Whether a purge may have removed items since the ledger was last saved (I6).
-        synced: The older state in `forward`, if a power cut has left a newer one in `progress` that
-            only counts more records as confirmed. Otherwise, None. The loaded ledger matches the
-            older state, so `ledger_recovery` starts from that state to reconstruct the rest.
+        synced: Normally None. After a power cut, `progress` can hold a newer state than `forward`.
+            If the newer state merely counts more records as confirmed, this is the older state. It
+            matches the loaded ledger, so `ledger_recovery` starts from it to reconstruct the
+            missing entries.
     """
 
     def __init__(self, queue: Queue[Any], name: str = NAME) -> None:

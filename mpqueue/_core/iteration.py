@@ -42,9 +42,9 @@ _LIVELOCK_ITEMS = 32
 # first errors cause no delay, so that the items keep their order while the user fixes the loop.
 _DROP_LOOP = 10
 
-# For each queue UUID, the number of reported drops, the monotonic time at which delays began, and
-# the time of the last drop. The key is not a handle, because an application may reopen the queue
-# after each error.
+# For each queue UUID: the number of errors about dropped items, the monotonic time at which the
+# delays began, and the time of the last error. This state is not stored in the Queue object,
+# because an application may reopen the queue after each error.
 _drops: dict[str, tuple[int, float, float]] = {}
 
 
@@ -339,8 +339,8 @@ class IterationMixin(Generic[T]):
         Each item is delivered at most once, even if it is nacked. Items put after this call are
         left in the queue, as are items that are in flight when the pass reaches them. Items that
         become due during the pass may be left too. Like reserve(), the pass waits for a producer
-        that is in the middle of a put, and for a limited time for each item that must be retried
-        with no other item in flight.
+        that is in the middle of a put. If an item must be retried alone, the pass also waits a
+        limited time for the items in flight to be settled.
 
         Args:
             ack: See follow().

@@ -1,7 +1,8 @@
 """Handle the items that task_done() must not ack, because their work failed or was interrupted.
 
 Code written for `queue.Queue` does not expect an item to be delivered again. A failed item is
-therefore dead-lettered, and an interrupted one stays in flight until the consumer closes.
+therefore dead-lettered, and one that Ctrl-C or an exit interrupted normally stays in flight until
+the consumer closes.
 """
 
 from __future__ import annotations

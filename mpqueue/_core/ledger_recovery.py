@@ -50,8 +50,9 @@ def purging(queue: Queue[Any]) -> Iterator[None]:
     """Keep the items that are purged inside this `with` block from counting as forwarded.
 
     If a forwarder has crashed, `reconstruct()` assumes that every item that has left the queue
-    reached the sink. That is false for purged items, so reconstruct the ledger before the purge.
-    The ledger is also synced first, in case the process is killed during the purge.
+    reached the sink. That is false for purged items, so this function reconstructs the ledger
+    before the purge. The ledger is also synced first, in case the process is killed during the
+    purge.
 
     Errors are ignored. At worst, a purged item then counts as sent, which cannot hide the loss of
     another item. The caller must hold the consumer role.
@@ -134,8 +135,9 @@ def reconstruct(queue: Queue[Any], ledger: Ledger, state: State) -> tuple[Change
     limit = position_of(state.offered)
     start = max(ledger.end, position_of((epoch, max(state.seq, state.since))))
     # `unresolved` will be the position of the first unresolved item that is neither delayed nor
-    # rejected. The first loop limits it to the position after the epoch's last item. Higher
-    # sequence numbers in that epoch were never assigned, or their items were lost in the power cut.
+    # rejected. It must not exceed the position after the last item of `epoch`, which the loop over
+    # the segment headers finds. Higher sequence numbers in that epoch were never assigned, or their
+    # items were lost in the power cut.
     unresolved = position_of((epoch, queue.stats().next_seq))
     presumed = Span(start + 1, limit, last_seq, Kind.PRESUMED)
     for roll in read_rolls(Path(queue.path)):

@@ -131,9 +131,9 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         KeyMismatch: The encryption key is missing or wrong.
         UnsupportedFilesystem: The filesystem cannot store a queue safely.
         NoSpace: The disk is full.
-        ValueError: An option is out of range, the limits contradict each other, or the codec is
-            unknown.
-        TypeError: An argument has the wrong type.
+        ValueError: An option is out of range or has the wrong type, the limits contradict each
+            other, or the codec is unknown.
+        TypeError: `path`, `codec` or `on_loss` has the wrong type.
         ImportError: The codec's library is not installed.
         OSError: A file could not be opened.
 

@@ -78,7 +78,10 @@ def progress_of(stats: Stats) -> int:
 
 
 def _expects_signal() -> bool:
-    """Return whether a signal handler may run for a reason other than a shutdown."""
+    """Return whether a signal handler may run for a reason other than a shutdown.
+
+    Such a handler could ack an item, so a wait in the only thread is not necessarily a deadlock.
+    """
     numbers = signal.SIGCHLD, signal.SIGHUP, signal.SIGIO, signal.SIGUSR1, signal.SIGUSR2
     has_alarm = signal.getitimer(signal.ITIMER_REAL)[0] > 0
     return has_alarm or any(callable(signal.getsignal(number)) for number in numbers)
@@ -102,8 +105,9 @@ class StdlibMixin(Generic[T]):
     _is_shutdown: bool
     # After shutdown(immediate=True), join() does not wait for undelivered items.
     _immediate_shutdown = False
-    # The state of _stall(): the monotonic time at which the queue stopped making progress, the time
-    # of the latest check, and the result of progress_of() at that check.
+    # _stall() uses these values to measure how long a call has been blocked: the monotonic time at
+    # which the queue stopped making progress, the time of the latest check, and the result of
+    # progress_of() at that check.
     _self_blocked = (0.0, 0.0, 0)
     _stall_check_at = 0.0  # The monotonic time of the next check in _warn_if_stalled().
     _warned_in_join = False

@@ -7,8 +7,9 @@ threads.
 Invariants:
     An item is acked only if it is passed to task_done() or every tracked item is finished.
     Until all are finished, each task_done() call without an argument is counted as a deferred ack.
-    After a function's get() raises, its task_done() without an argument cannot finish another
-    thread's item. This rule is not enforced in a thread that runs an event loop.
+    If get() raises, and the same function then calls task_done() without an argument, that call
+        cannot finish another thread's item. This rule is not enforced in a thread that runs an
+        event loop.
     A possibly interrupted item is not acked. While it is kept in flight, join() ignores it.
     An item whose work may have failed with an exception is dead-lettered instead of acked.
     No object in this module refers to the Queue, so dropping the Queue closes its consumer.
@@ -147,7 +148,8 @@ class Tasks(FastTasks):
         # For each thread, how many puts the process had started at the thread's last get().
         self._puts_started: dict[int, int] = {}
         # For each asyncio task, the items that it received through `await to_thread(q.get)`. Each
-        # item maps to the process's count of started puts at the time of that get().
+        # item maps to the number of puts that the process had started at the time of that get(), so
+        # that task_done() can check that the later puts have finished.
         self._task_items: WeakKeyDictionary[Any, dict[Any, int]] = WeakKeyDictionary()
         self._handed_off = False  # Whether a thread without an item has ever called task_done().
         self._flow = TaskFlow()
@@ -440,7 +442,8 @@ class Tasks(FastTasks):
         interrupted stays unacked.
         """
         stack = call_stack.capture(2)
-        # Install the fix for Task.cancelling() here too, because the C version of get() omits it.
+        # Keep a failed TaskGroup from making its task look canceled (see `task_groups`). get()
+        # installs the same workaround, but not when it runs in C.
         task_groups.repair()
         in_callback, found = unwinding.done_callback(stack)
         found = found or unwinding.current(stack)
@@ -455,9 +458,10 @@ class Tasks(FastTasks):
             for item, puts in items_of_task.items() if len(items_of_task) == 1 else ():
                 if value is ... or value is item.value:
                     uncommitted.refuse_uncommitted(puts)
-        # Python is exiting if an executor has rejected work. In a done callback, leave the item
-        # unacked instead of raising SystemExit below. That exception would end the executor's
-        # thread, and its remaining futures would never complete.
+        # An executor that rejects work shows that Python is exiting, and refuse_rejected() below
+        # can then raise SystemExit. In a future's done callback, that exception would end the
+        # executor's thread, and the remaining futures would never complete. In such a callback,
+        # leave the item unacked instead.
         if in_callback and executors.has_rejected():
             found = unwinding.interruption()
         if executors.has_rejected() and (found is None or issubclass(found.kind, Exception)):
@@ -468,8 +472,9 @@ class Tasks(FastTasks):
             self._merge_fast_path()
             sole, thread = self._sole, get_ident()
             simple = sole and sole[1] == thread and found is None
-            # Refuse to finish the item while a put is unfinished, but only if this thread has
-            # exactly one item. With several items, the put may belong to another one.
+            # Refuse to finish the item if a put that began after its get() is unfinished, as in an
+            # uncommitted Batch. Check this only if the thread has exactly one item, because
+            # otherwise the put may be part of the work on a different item.
             if simple or (found is None and self._owed.get(thread) == 1):
                 uncommitted.refuse_uncommitted(self._puts_started[thread])
             elif found is None and value is not ...:

@@ -59,8 +59,9 @@ class State(NamedTuple):
             restored backup.
         running: Whether the ledger on disk is complete. It is 0 if every change has been synced,
             -1 if some changes were never written, and -2 if the journal is older than the header.
-            The value -3 is like -1, but acked items after `seq` do not count as confirmed. Any
-            other value is the epoch in which changes were written but not synced.
+            The value -3 is like -1, but the queue was also purged, so the removal of an item after
+            `seq` does not show that the sink confirmed it. Any other value is the epoch in which
+            changes were written but not synced.
         size: The length of the journal in bytes.
         events: The value of the queue's `loss_events` counter that a forwarder last reported on
             exit. Until the first report, it is 0.

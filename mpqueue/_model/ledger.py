@@ -21,9 +21,10 @@ Every decision of the forwarder follows from this invariant:
 - If the forwarder switches to another destination, the ledger is kept and only `Bases` changes.
   The bases of the previous destination are saved, and apply again if the forwarder returns to it.
 
-Rolling the queue's disk back to a snapshot breaks the invariant, because the ledger regains the
-records that were lost or dead-lettered since then. The queue cannot distinguish this from a power
-cut, so the sink lists those records. See `Omissions`.
+Rolling the queue's disk back to a snapshot breaks the invariant. The older ledger still lists the
+records that were removed from it later, when they were lost or dead-lettered, and the sink does not
+have those records. The queue cannot distinguish such a rollback from a power cut, so the forwarder
+also stores a list of the removed records in the sink. See `Omissions`.
 """
 
 from __future__ import annotations
@@ -88,7 +89,7 @@ class Span(NamedTuple):
             return []
         width = (last - first & _SEQ_MASK) + 1
         if first & _SEQ_MASK == (last & _SEQ_MASK) + 1:
-            width = 0  # The part crosses an epoch boundary, but contains no sequence number.
+            width = 0  # For example, no item lies between (epoch 1, seq 5) and (epoch 2, seq 6).
         return [Span(first, last, min(self.records, width), self.kind)]
 
 
@@ -175,7 +176,7 @@ class Base(NamedTuple):
     The current sink is then not expected to have this range or any earlier one.
     """
     receipt: int = 0
-    """The sink's receipt for the last of these records, or for a later record with the same UUID.
+    """The sink's data for detecting a loss, saved when it confirmed this range or a later record.
     """
     name: str = ""
     """The former name under which the records were sent, or "" for the queue's current name."""

@@ -46,7 +46,8 @@ def _check_bits(payload: int) -> int:
 def held(attempts: int) -> int:
     """Return the state word for a held item with the given number of attempts.
 
-    The word has no retry time, and records that another item may have caused the last failure.
+    The word's due time is 0. That value means that the item can be retried at once, and that
+    another item may have caused its last failure.
     """
     return attempts << PAYLOAD_SHIFT | _check_bits(attempts) << 8 | layout.MARK_HELD
 

@@ -161,9 +161,10 @@ class Descriptor:
     def fileno(self) -> int:
         """Return the descriptor's number, or raise OSError if any code has closed it.
 
-        A forked child does not inherit its parent's lock on the file, so this method tries to take
-        the lock. If that fails, the child may still use the file while the parent is alive. After
-        the parent has exited, the failure raises BlockingIOError.
+        A forked child does not inherit its parent's lock on the file, so in a child this method
+        tries to take the lock. While the parent is alive, a failure is ignored, because the parent
+        presumably holds the lock. After the parent has exited, a failure means that another process
+        holds it, and BlockingIOError is raised.
         """
         if self.closed or self.lost:
             who = "" if self.closed else " by other code in this process"

@@ -23,15 +23,18 @@ from mpqueue._util.paths import lexists
 
 _SIZED = logging.handlers.RotatingFileHandler
 _TIMED = logging.handlers.TimedRotatingFileHandler
-# The handler's attribute for the file sizes at which, and the time until which, it skips rollovers.
+# The name of an attribute that is set on a handler after a failed rollover. Its value is a pair
+# (sizes, until). Rollovers are skipped while the file's size is in the range `sizes` and the time
+# is before `until`.
 _POSTPONED = "mpqueue_postponed"
 
 
 def roll_over(handler: Any, call: partial[Any]) -> Any:
     """Run `call`, which is a handler's doRollover(), so that it is safe to retry after a failure.
 
-    Each rollover can delete a backup, even if it fails. A failed rollover is therefore repeated
-    only if it was undone. Otherwise, the handler appends to its file until the next one is due.
+    Each rollover can delete a backup, even if it fails. After a failure, this function tries to
+    give the backups their previous names. The rollover is retried only if that restores all of
+    them. Otherwise, the handler appends to its file until the next rollover is due.
     """
     path, due = handler.baseFilename, getattr(handler, "rolloverAt", None)
     if postponed := getattr(handler, _POSTPONED, None):
@@ -42,7 +45,8 @@ def roll_over(handler: Any, call: partial[Any]) -> Any:
     before, names = _status(path), []
     standard = getattr(call.func, "__func__", None) in (_SIZED.doRollover, _TIMED.doRollover)
     if isinstance(handler, _SIZED):
-        # Older versions of Python rotate an empty file on each retry of a record above maxBytes.
+        # Do not rotate an empty file. Older versions of Python would do so, and delete a backup, on
+        # each retry of a record that is larger than maxBytes.
         if standard and not _size(path) and handler.stream and not handler.stream.tell():
             return None
         # A subclass with its own naming scheme may reject these names or have a huge backupCount.
@@ -53,7 +57,9 @@ def roll_over(handler: Any, call: partial[Any]) -> Any:
     try:
         return call()
     except BaseException:
-        # Custom code can keep backups anywhere. Their names are known only if it renumbered them.
+        # A retry is safe only if the backups are known to be intact. A customized handler may keep
+        # them under other names than those in `names`, so trust that list only if the handler is
+        # standard, or if the loop below finds that it renamed one of those files.
         names_known = standard and not handler.rotator and type(handler).rotate is _SIZED.rotate
         if in_place := _is_intact(path, before):
             with contextlib.suppress(OSError):
@@ -67,7 +73,7 @@ def roll_over(handler: Any, call: partial[Any]) -> Any:
 
 
 def _postpone(handler: Any, due: float | None, in_place: bool) -> None:
-    """Skip a handler's rollovers for as long as a successful one would have made them unnecessary.
+    """After a failed rollover, skip further attempts until the next regular rollover is due.
 
     `due` is the time of the failed rollover, and `in_place` is whether it left the log file intact.
     """

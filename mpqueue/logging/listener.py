@@ -5,8 +5,9 @@ it. A handler that fails collects its records in its own backlog (see `output`),
 retries. An outage therefore does not count toward the queue's `max_attempts`. A listener that stops
 saves the progress of its unacked records, so that the next one skips the finished handlers.
 
-The queue counts an attempt only while the handlers are processing a new record. A record's earlier
-attempts are therefore the crashes that it may have caused.
+The queue counts an attempt only while the handlers are processing a new record. The attempt is
+refunded afterward, unless the process crashes. A record's count of earlier attempts is therefore
+the number of crashes that it may have caused.
 """
 
 from __future__ import annotations
@@ -51,9 +52,10 @@ BATCH_S = 0.05
 BACKLOG_RECORDS = 30_000
 _NO_SPACE_RETRY_S = 10.0
 _PROBE_ATTRIBUTE_MAX = 1000  # Longer attributes are emptied in a test message.
-# A test message can use up a rate limit, so the record gets more attempts than the test needed.
+# How often a failing record is retried after its handler has accepted a test message. One retry is
+# not enough, because the test message may have used up a server's rate limit.
 _TEST_ATTEMPTS = 8
-_OUTAGE_S = 10.0  # A failure that spans a restart must last this long to count as an outage.
+_OUTAGE_S = 10.0  # The seconds after which a failure from before a restart counts as an outage.
 _DISK_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 # The names of exception classes that suggest an outage. They are matched by name because each
 # database driver (PEP 249) and network client defines its own classes.
@@ -163,8 +165,10 @@ class QueueListener(logging.handlers.QueueListener):
         # listener first stopped at that record, and the queue's `items_dropped` at that time.
         self._outages: dict[tuple[int, float], list[Any]] = {}
         self._counted: list[mpqueue.Item] = []  # The records dispatched since the last commit.
-        # Earlier crashes may have involved a whole batch, so a record gets one more attempt alone.
-        # There is no default limit, because the process may have been killed for another reason.
+        # A record is dead-lettered after this many crashes. The limit is one more than
+        # `max_attempts`, because another record of the same batch may have caused the first crash.
+        # If the queue has no `max_attempts`, there is no limit, because the process may have been
+        # killed for reasons unrelated to the record.
         self._max_crashes = (queue.options.max_attempts or math.inf) + 1
         self._reported_backlog = False
         self._overflowing: list[Output] = []  # The failed handlers that blocked a working one.
@@ -223,7 +227,8 @@ class QueueListener(logging.handlers.QueueListener):
         """
         with contextlib.closing(self._watch), self._consumer:
             self._consumer._supervise(0)
-            # Without a limit, newer records must be able to overtake one that causes crashes.
+            # Deliver records strictly in order only if one that keeps crashing the process is
+            # eventually dead-lettered. Otherwise, that record would block all later ones forever.
             if self._max_crashes < math.inf:
                 self._consumer._keep_order()
             self._load_progress()
@@ -293,8 +298,9 @@ class QueueListener(logging.handlers.QueueListener):
         """
         failed = []
         for output in (each for each in self._outputs() if each.backlog):
-            # A stopping listener has no time for a backoff, so it cannot tell a brief failure from
-            # an outage. It relies on an earlier listener that failed on the same record.
+            # A listener that is stopping cannot wait between retries, so its own failures do not
+            # prove an outage. Assume an outage if an earlier listener stopped at the same record at
+            # least _OUTAGE_S seconds ago, and the handler still fails.
             outage = self._outages.get(_key(output.backlog[0].delivery.item))
             if outage and output.reported and time.time() - outage[0] >= _OUTAGE_S:
                 self._dropped = min(self._dropped, outage[1])
@@ -518,7 +524,10 @@ class QueueListener(logging.handlers.QueueListener):
                     self._outages[seq, at] = outage
 
     def _save_progress(self, blocked: set[tuple[int, float]]) -> None:
-        """Save the progress. `blocked` has the key of the oldest record in each backlog."""
+        """Save which handlers have written each unacked record, for the next listener.
+
+        `blocked` has the `_key()` of the oldest unwritten record of each handler with an outage.
+        """
         with contextlib.suppress(mpqueue.MpqueueError, OSError):
             stats = self._consumer.queue.stats()
             outages = {key: [time.time(), stats.items_dropped] for key in blocked} | self._outages
@@ -555,7 +564,7 @@ _STANDARD_METHODS = [QueueListener.handle, QueueListener.prepare]
 
 
 def _key(item: mpqueue.Item | None) -> tuple[int, float]:
-    """Identify a record across restarts. The listener's own messages match no saved record."""
+    """Return a key that identifies a record across restarts, or (0, 0) if it has no item."""
     return (0, 0) if item is None else (item.seq, item.enqueued_at)
 
 
@@ -611,7 +620,8 @@ def _is_available(output: Output, error: BaseException) -> bool:
     Try a test message with the same attributes. A working handler may reject that message too, for
     example because an attribute caused the failure. Up to two later records are therefore tried as
     well, unless the error indicates a failed connection. If the error indicates a full disk, a full
-    queue or a failed rollover, return False without trying, because a shorter message may fit.
+    queue or a failed rollover, return False without trying. A shorter message might fit, and the
+    record would then wrongly appear to be unwritable.
     """
     if files.is_rollover_error(error):
         return False

@@ -16,8 +16,9 @@ from mpqueue.logging.output import (
 )
 from mpqueue.logging.wrappers import Wrapped, copies, install_hooks, lock, loggers, owns, wrap
 
-# Looking for discarded handlers requires unwrapping and rewrapping them. refresh() does that rarely
-# enough to rewrap at most this many handlers per refresh on average.
+# To free the handlers that the application has discarded, refresh() must unwrap handlers and wrap
+# them again, which is slow. With N handlers, it does so once per N / _REWRAPS_PER_REFRESH
+# refreshes.
 _REWRAPS_PER_REFRESH = 64
 
 

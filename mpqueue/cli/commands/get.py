@@ -325,7 +325,8 @@ class _ItemWriter:
     def _reader_may_need_space(self) -> bool:
         """Whether the queue has a size limit and the pipe's reader is `put` or `import`.
 
-        The reader is known only after it has read an item.
+        Use this property only after an item has been read. Before that, the reader may not have
+        identified itself yet.
         """
         options = self._consumer.queue.options
         bounded = bool(options.capacity or options.max_bytes)
@@ -376,7 +377,10 @@ def _release(items: list[mpqueue.Item]) -> None:
 
 
 def _next_is_corrupt(consumer: mpqueue.Consumer) -> bool:
-    """Return whether the next reserve would skip corruption, which is reported only once."""
+    """Return whether the next item is corrupt, without skipping it.
+
+    A reserve would skip the item, and the next `get` could then no longer report the corruption.
+    """
     try:
         consumer.peek()
     except (Corrupt, Sealed) as error:

@@ -192,8 +192,8 @@ class _Importer:
 
     Commands such as `get` remove the items that they write, so the input may be an item's last
     copy. Such an item is skipped only if the copy from the earlier import is still in this queue.
-    Remembering that import is not enough, because its copy may since have been lost in another
-    queue that was restored from a backup.
+    It is not enough that the item was imported once. That copy may since have been moved to another
+    queue, and lost when that queue was restored from a backup.
     """
 
     def __init__(
@@ -210,7 +210,8 @@ class _Importer:
         self._allow_plaintext = allow_plaintext
         # The _identity() of each stored item that has a deduplication key, loaded on first use.
         self._ids: set[bytes] | None = None
-        # The location of each unacked copy by its _identity(), loaded on first use.
+        # The unacked items that were imported or moved. Maps each _identity() to the location in
+        # this queue, as "UUID:SEQ". It is loaded on first use.
         self._queued: dict[bytes, str] | None = None
         # The queue's lowest unresolved sequence number, which is read at most once per batch.
         self._floor: int | None = None

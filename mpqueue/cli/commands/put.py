@@ -263,7 +263,8 @@ def run(args: argparse.Namespace) -> int:
 def _is_deadlocked(queue: mpqueue.Queue, progress: int) -> bool:
     """Return whether the queue's consumer is waiting for this process to read stdin or to exit.
 
-    Raise Full instead if that consumer is `get`, because the caller's message describes a pool.
+    If that consumer is `mpqueue get`, raise Full here. Returning True would also make the put fail,
+    but with a message that blames a worker pool.
     """
     if pipe_format.comes_from(0, queue.uuid):
         raise queue._deadlock_error("`mpqueue get` acks an item only after its copy has been put")

@@ -102,8 +102,9 @@ def _connection(args: argparse.Namespace) -> Iterator[Any]:
             try:
                 yield session
             except exit_codes.Terminated:
-                # psycopg does this on Ctrl-C. A session that is waiting for a lock does not notice
-                # a disconnection, so it would keep the relay lock and exclude the next relay.
+                # Cancel the running query on SIGTERM, as psycopg itself does on Ctrl-C. A session
+                # that is waiting for a lock does not notice a disconnection, so it would keep the
+                # relay lock and exclude the next relay.
                 with contextlib.suppress(psycopg.Error, AttributeError):
                     session.cancel_safe(timeout=1)  # This method is new in psycopg 3.2.
                 raise

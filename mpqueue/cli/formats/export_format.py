@@ -109,7 +109,8 @@ def _from_json(value: Mapping[str, Any]) -> framing.Entry:
         location=location,
         id=_id_of(metadata),
         checksum=str(value.get("checksum", "")),
-        # Without its location, a dead letter cannot be distinguished from the original item.
+        # A line counts as a listed dead letter only if it has a location. Without one, its identity
+        # would be the same as that of the original item.
         listed_by="dead" if location and "dead_at" in value else "peek" if peeked else "",
     )
 

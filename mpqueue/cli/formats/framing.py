@@ -74,7 +74,7 @@ class Entry(NamedTuple):
     body_codec: str | None = None
     """The codec that encoded `body`, if known.
 
-    If only this field is set, and not `codec`, the item can also go into a queue of plain bytes.
+    Unlike `codec`, this field does not prevent putting the item into a queue of plain bytes.
     """
     id: str = ""
     """The text of the item ID that is packed in `metadata.origin`."""
@@ -246,7 +246,7 @@ def _read_split(
             yield [b"".join(pending), *parts[:-1]]
             pending, size = [parts[-1]], len(parts[-1])
         elif form == "null":
-            yield []  # The caller can detect decrypted input only while it is still in the pipe.
+            yield []  # Let the caller refuse decrypted input before it leaves the pipe.
         # Reject binary input at the first NUL byte. Otherwise the search for a newline could read
         # the whole input, and an `mpqueue get` that writes to the pipe would ack items that are
         # never stored.
