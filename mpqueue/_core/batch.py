@@ -114,6 +114,9 @@ class Batch(Generic[T]):
             Sealed: The queue is sealed or its handle is shut down.
             Closed: The handle is closed, or the batch belongs to the parent process.
         """
+        return self._commit(even_if_empty=True)
+
+    def _commit(self, *, even_if_empty: bool) -> range | list[int]:
         self._check_process()
         results: list[range | list[int]] = []
         locked: list[bool] = []
@@ -130,6 +133,8 @@ class Batch(Generic[T]):
                     f"{self._queue.path}: another thread was still committing this batch after "
                     f"{wait:g} s; commit again, or use a separate batch in each thread",
                 )
+            if not (even_if_empty or self._entries or self.seqs is None):
+                return self.seqs
             if timeout is not None:
                 timeout = max(0.0, float(timeout) - (monotonic() - started))
             appends, count = puts_started(), len(self._entries)
@@ -171,8 +176,8 @@ class Batch(Generic[T]):
         discard = True
         try:
             if kind is None:
-                if self._entries or self.seqs is None:
-                    self.commit()
+                # The batch also looks empty during another thread's commit, which can still fail.
+                self._commit(even_if_empty=False)
                 discard = False  # Another thread may have appended during the commit.
             elif kind is GeneratorExit or (isinstance(error, SystemExit) and not error.code):
                 # Warn about the discarded items, because these exceptions produce neither a

@@ -458,7 +458,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         """
         if (consumer := self._own_consumer()) is not None:
             return purge(consumer)
-        with self.consumer() as temporary:
+        with self._role_lock(), self.consumer() as temporary:
             return purge(temporary)
 
     def checkpoint(self) -> None:
@@ -489,7 +489,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             if consumer is not None:
                 consumer.checkpoint()
             else:
-                with self.consumer() as temporary:
+                with self._role_lock(), self.consumer() as temporary:
                     temporary.checkpoint()
         except ConsumerBusy:
             if self._consumer_is_other() or not may_retry:

@@ -19,7 +19,7 @@ from mpqueue._core.ready_count import ReadyCount
 from mpqueue._core.stall import NO_PROGRESS_S
 from mpqueue._core.tasks import SLOW_WARN_SECONDS, STALL_WARN_SECONDS, TOO_MANY, Tasks
 from mpqueue._native import getpid
-from mpqueue._util import blocked_puts, log
+from mpqueue._util import blocked_puts, log, threads
 from mpqueue._util.plural import count
 from mpqueue.exceptions import (
     Closed,
@@ -89,9 +89,7 @@ def _expects_signal() -> bool:
 
 def _sleeps_alone() -> bool:
     """Return whether no other thread or greenlet can run while the caller is in time.sleep()."""
-    # active_count() omits the threads that other libraries, such as Qt, have started.
-    only_thread = threading.active_count() == 1 and len(sys._current_frames()) == 1
-    return only_thread and not _uses_greenlets()
+    return threads.is_only_thread() and not _uses_greenlets()
 
 
 def _uses_greenlets() -> bool:
@@ -137,13 +135,17 @@ class StdlibMixin(Generic[T]):
         self._tasks: dict[int, Tasks] = {}
         self._role_locks: dict[int, threading.RLock] = {}
 
+    def _role_lock(self) -> threading.RLock:
+        """Return the lock that makes get() wait while another method borrows the consumer role."""
+        return self._role_locks.setdefault(getpid(), threading.RLock())
+
     def _take_role(self) -> Tasks:
         """Open the consumer that get() uses, and return the object that tracks its items.
 
         If another thread has just opened the consumer, that thread's object is returned.
         """
         pid = getpid()
-        with self._role_locks.setdefault(pid, threading.RLock()):
+        with self._role_lock():
             tasks = self._tasks.get(pid)
             if tasks is None:
                 try:
@@ -166,6 +168,8 @@ class StdlibMixin(Generic[T]):
         """
         if not (tasks := self._tasks.get(getpid())):
             self._refuse_blocked_loop()
+            self._refuse_deadlock()
+        elif self._auto_ack or not tasks.unfinished:
             self._refuse_deadlock()
         else:
             tasks.put_blocked(self)
@@ -193,8 +197,8 @@ class StdlibMixin(Generic[T]):
         has entered or left the queue for STALL_WARN_SECONDS.
         """
         # If greenlet is imported, assume that another greenlet may be consuming, because
-        # active_count() does not count greenlets.
-        alone = threading.active_count() == 1 and "greenlet" not in sys.modules
+        # is_only_thread() does not count greenlets.
+        alone = threads.is_only_thread() and "greenlet" not in sys.modules
         if alone and self._own_consumer() is not None:
             if self._stall()[0] < STALL_WARN_SECONDS:
                 return

@@ -40,7 +40,7 @@ from mpqueue._core.kept_items import KeptItems
 from mpqueue._core.stall import item_due_soon
 from mpqueue._core.task_matching import Call, Delivery, choose, failed_items, reason_for
 from mpqueue._native import FastTasks, interrupts, is_exiting_after_ctrl_c
-from mpqueue._util import log
+from mpqueue._util import log, threads
 from mpqueue._util.plural import count
 from mpqueue.exceptions import Empty, MpqueueError, Sealed, UnfinishedTasks
 
@@ -703,7 +703,7 @@ class Tasks(FastTasks):
             return
         if prolonged or (noticeable and owes_acks):
             self._warn(problem)
-        deadlocked = noticeable and left == math.inf and threading.active_count() == 1
+        deadlocked = noticeable and left == math.inf and threads.is_only_thread()
         # No other thread is working on an item. Unless the application passes items between
         # threads, nothing will ack them, so raise after a long wait. Also raise if get() times out
         # while UNACKED_MAX keeps it from returning ready items, because Empty would be misleading.
@@ -742,7 +742,7 @@ class Tasks(FastTasks):
         recently = time.monotonic() - 2 * STALL_WARN_SECONDS
         others -= {thread for thread, at in self._put_blocked_at.copy().items() if at > recently}
         others.discard(get_ident())
-        return any(thread.ident in others for thread in threading.enumerate())
+        return bool(others and others & threads.live_ids())
 
     def _warn(self, problem: str) -> None:
         if not self._warned:

@@ -676,7 +676,7 @@ def test_put_raises_instead_of_waiting_for_its_own_consumer(
     opener: Open, monkeypatch: pytest.MonkeyPatch, links: int
 ) -> None:
     monkeypatch.setattr("mpqueue._core.stdlib_compat.STALL_WARN_SECONDS", 0)
-    monkeypatch.setattr(threading, "active_count", lambda: 1)
+    monkeypatch.setattr("mpqueue._util.threads.is_only_thread", lambda: True)
     monkeypatch.delitem(sys.modules, "greenlet", raising=False)
     monkeypatch.setattr("mpqueue.stores.producer.POLL_S", 0.01)
     with opener(capacity=links) as q, q.consumer() as consumer:
@@ -707,7 +707,7 @@ def test_redrive_raises_instead_of_waiting_for_its_own_consumer(
     opener: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("mpqueue._core.stdlib_compat.STALL_WARN_SECONDS", 0)
-    monkeypatch.setattr(threading, "active_count", lambda: 1)
+    monkeypatch.setattr("mpqueue._util.threads.is_only_thread", lambda: True)
     monkeypatch.delitem(sys.modules, "greenlet", raising=False)
     with opener(capacity=1) as q, q.consumer() as consumer:
         for job in jobs(2):

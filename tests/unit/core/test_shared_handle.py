@@ -1,0 +1,101 @@
+"""Calls on one handle wait for other threads, and report a deadlock only if there are none."""
+
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor, wait
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import forked
+import mpqueue
+from conftest import OpenQueue
+
+# The thread frees space only after the waiting call has checked for a deadlock.
+FOREIGN_THREAD = """
+import _thread, sys, threading, mpqueue
+from mpqueue._core import stdlib_compat, tasks
+stdlib_compat.STALL_WARN_SECONDS = tasks.STALL_WARN_SECONDS = 0
+started, checked = threading.Event(), threading.Event()
+def observe(frame, event, _):
+    if event == "return" and frame.f_code.co_name in ("_refuse_deadlock", "_check_stall"):
+        checked.set()
+def work():
+    started.set()
+    checked.wait()
+    finish()
+    threading.Event().wait()
+q = mpqueue.Queue(sys.argv[1], capacity=1)
+q.put(b"first")
+if sys.argv[2] == "get":
+    q.get()
+    finish = q.task_done
+else:
+    consumer = q.consumer()
+    finish = consumer.reserve().ack
+_thread.start_new_thread(work, ())
+started.wait()
+sys.setprofile(observe)
+q.put(b"second")
+"""
+
+
+@pytest.mark.parametrize("method", ["get", "reserve"])
+def test_a_put_waits_for_a_thread_that_another_library_started(spool: Path, method: str) -> None:
+    assert forked.run([sys.executable, "-c", FOREIGN_THREAD, str(spool), method]).returncode == 0
+
+
+@pytest.mark.parametrize("auto_ack", [False, True])
+def test_a_put_raises_if_only_its_own_thread_could_call_get(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, auto_ack: bool
+) -> None:
+    monkeypatch.setattr("mpqueue._core.stdlib_compat.STALL_WARN_SECONDS", 0)
+    monkeypatch.setattr("mpqueue._util.threads.is_only_thread", lambda: True)
+    monkeypatch.delitem(sys.modules, "greenlet", raising=False)
+    q = open_queue(capacity=1, auto_ack=auto_ack)
+    q.put(b"page")
+    q.get()
+    if not auto_ack:
+        q.task_done()
+    q.put(b"first link")
+    with pytest.raises(mpqueue.Full, match="also the consumer"):
+        q.put(b"second link")
+
+
+def test_the_first_get_waits_for_a_checkpoint(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    q, gets = open_queue(), []
+    q.put(b"job")
+    with ThreadPoolExecutor(1) as other:
+
+        def checkpoint(_: object) -> None:
+            gets.append(other.submit(q.get))
+            assert not wait(gets, timeout=0.1).done
+
+        monkeypatch.setattr(mpqueue.Consumer, "checkpoint", checkpoint)
+        q.checkpoint()
+    assert gets[0].result() == b"job"
+    q.task_done()
+
+
+def test_a_block_does_not_succeed_while_another_thread_commits_its_items(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    putting, finish = threading.Event(), threading.Event()
+
+    def put(*_: Any, **__: Any) -> None:
+        putting.set()
+        finish.wait()
+
+    with ThreadPoolExecutor(1) as other:
+        try:
+            with pytest.raises(mpqueue.LockTimeout), open_queue().batch(timeout=0) as batch:
+                batch.commit()
+                batch.append(b"item")
+                monkeypatch.setattr(mpqueue.Queue, "_put_encoded", put)
+                other.submit(batch.commit)
+                putting.wait()
+        finally:
+            finish.set()
