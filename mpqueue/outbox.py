@@ -582,7 +582,7 @@ class Relay:
             self.skipped += 1
             return
         stored = json.loads(headers) if headers else {}
-        data = body.encode() if isinstance(body, str) else body
+        data = body.encode(errors="surrogateescape") if isinstance(body, str) else body
         try:
             if self._validate is not None:
                 self._validate(data)

@@ -181,6 +181,24 @@ def require_durable(database: Database, allow_weak: bool) -> bool:
     return not weakness
 
 
+def _fetch_all(cursor: sqlite3.Cursor, sql: str, arguments: Sequence[object]) -> list[Any]:
+    """Return the rows of a query. Text that is not valid UTF-8 is decoded with surrogate escapes.
+
+    SQLite does not validate text. For example, `||` turns two blobs into text.
+    """
+    try:
+        return cursor.execute(sql, arguments).fetchall()
+    except sqlite3.OperationalError as error:
+        if not str(error).startswith("Could not decode to UTF-8"):
+            raise
+    connection, factory = cursor.connection, cursor.connection.text_factory
+    try:
+        connection.text_factory = lambda data: data.decode(errors="surrogateescape")
+        return cursor.execute(sql, arguments).fetchall()
+    finally:
+        connection.text_factory = factory
+
+
 def text(value: Any) -> str:
     """Decode a text column, which is bytes under a text_factory or the SQL_ASCII encoding."""
     return value.decode() if isinstance(value, bytes) else str(value)
@@ -406,7 +424,7 @@ class Sqlite:
         try:
             return sqlite_locks.retry(
                 self._connection,
-                lambda: cursor.execute(sql, arguments).fetchall(),
+                lambda: _fetch_all(cursor, sql, arguments),
                 self.lock_wait_ms,
             )
         finally:

@@ -751,3 +751,16 @@ def test_a_foreign_key_action_may_change_its_own_row(sqlite: Backend, key: str) 
     Outbox(connection).watch("t")
     connection.executescript("UPDATE t SET id = 2")
     assert connection.execute("SELECT * FROM t").fetchall() == [(2, 2)]
+
+
+def test_invalid_sqlite_text_does_not_block_the_relay(q: mpqueue.Queue, tmp_path: Path) -> None:
+    connection = sqlite3.connect(tmp_path / "invalid.db")
+    with Relay(connection, q) as relay:
+        connection.executescript(
+            "INSERT INTO mpqueue_outbox (key, body) VALUES (x'ff' || 'k', 'a'), ('k', x'ff' || 'b')"
+        )
+        relay.run(until_empty=True)
+    assert (relay.refused, connection.text_factory) == (1, str)
+    connection.close()
+    with mpqueue.inspect(q.path) as view:
+        assert [record.body for record in view.items()] == [b"\xffb"]
