@@ -284,6 +284,8 @@ def read_all(paths: Iterable[StrPath], report: Report | None = None) -> list[Rea
     Returns:
         One reading for each distinct absolute path, in the order given.
     """
+    if isinstance(paths, str):
+        raise TypeError(f"paths must be a list of directories, not a string; pass [{paths!r}]")
     readings = {reading.queue: reading for reading in map(read, paths)}
     for reading in readings.values():
         if reading.error is not None and report is not None:

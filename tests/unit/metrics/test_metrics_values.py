@@ -550,3 +550,8 @@ def test_stats_of_a_queue_that_is_not_live_are_none(open_queue: OpenQueue, spool
     with reader.inspect(spool) as view:
         assert read_stats(view) is None
         assert read_members(view) == []
+
+
+def test_a_string_is_not_taken_for_a_list_of_paths() -> None:
+    with pytest.raises(TypeError, match="list of directories"):
+        metrics.render("spool")
