@@ -263,3 +263,29 @@ def test_a_listing_that_is_read_in_another_format_does_not_stall(path: str, keys
     assert forked.shell(f"{pipe} put {path}-plain --null").returncode == 2
     assert bodies(f"{path}-plain") == []
     assert forked.shell(f"{pipe} import {path}-new --frame u32").returncode == 2
+
+
+@pytest.fixture
+def key_path(tmp_path: Path) -> str:
+    (file := tmp_path / "queue.keys").touch(0o600)
+    file.write_text(f"1 {KEY.hex()}\n")
+    return str(file)
+
+
+@pytest.mark.parametrize("inner", ["bytes", "bytes+zstd", "msgpack"])
+def test_logd_decodes_the_items_that_it_decrypts(
+    run: Run, path: str, key_path: str, tmp_path: Path, inner: str
+) -> None:
+    with mpqueue.Queue(path, codec=codecs.Aes(inner, key_file=key_path)) as queue:
+        queue.put(b"text" * 100)
+    run("logd", path, "--raw", "--file", "log", "--until-empty", "--key-file", key_path)
+    assert (tmp_path / "log").read_bytes() == b"text" * 100 + b"\n"
+
+
+def test_get_ends_at_a_seal_although_it_keeps_an_item(run: Run, path: str, key_path: str) -> None:
+    run("put", path, "--key-file", key_path, stdin=b"valid\n")
+    with mpqueue.Queue(path, raw=True) as queue:
+        queue.put(b"invalid")
+        queue.seal()
+        done = run("get", path, "--follow", "--undecodable", "keep", "--key-file", key_path, code=8)
+        assert (done.stdout, len(queue)) == (b"valid\n", 1)

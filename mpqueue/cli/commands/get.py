@@ -134,7 +134,7 @@ def run(args: argparse.Namespace) -> int:
             items: list[mpqueue.Item] = []
             try:
                 if counted and writer.done:
-                    if not _wait(consumer.wait, timeout):
+                    if not _wait(consumer.wait, timeout, writer):
                         break
                     if _next_is_corrupt(consumer):
                         output.report(
@@ -142,7 +142,8 @@ def run(args: argparse.Namespace) -> int:
                         )
                         break
                 size = 1 if counted else wanted
-                items = _wait(partial(consumer.reserve_many, size, max_bytes=BATCH_BYTES), timeout)
+                reserve = partial(consumer.reserve_many, size, max_bytes=BATCH_BYTES)
+                items = _wait(reserve, timeout, writer)
                 if counted and items:
                     _extend_until_corruption(consumer, items, wanted)
             except Sealed:
@@ -345,6 +346,12 @@ class _ItemWriter:
         else:
             self._kept.append(item)
 
+    def stop_if_sealed(self) -> None:
+        """Raise Sealed if only the undecodable items that were kept remain in a sealed queue."""
+        queue = self._consumer.queue
+        if self._kept and queue.stats().sealed and len(queue) <= len(self._kept):
+            raise Sealed(f"{queue.path}: the queue is sealed, and has only undecodable items")
+
     def end(self, if_empty: int) -> int:
         """Release the undecodable items that were kept in flight, and return the exit code.
 
@@ -406,7 +413,7 @@ def _extend_until_corruption(
             items += more
 
 
-def _wait(attempt: Callable[..., T], timeout: float | None) -> T:
+def _wait(attempt: Callable[..., T], timeout: float | None, writer: _ItemWriter) -> T:
     """Call `attempt` until its result is true or `timeout` seconds pass, and return the result.
 
     Raise BrokenPipeError if the reader closes stdout during the wait.
@@ -418,3 +425,4 @@ def _wait(attempt: Callable[..., T], timeout: float | None) -> T:
             return result
         if stdout_pipe.reader_gone():
             raise BrokenPipeError
+        writer.stop_if_sealed()

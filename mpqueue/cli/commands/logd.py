@@ -10,6 +10,7 @@ import argparse
 import contextlib
 import logging
 import os
+import re
 import signal
 import sys
 import time
@@ -124,15 +125,9 @@ def _finalize_status() -> None:
 
 
 def _open(path: str, keys: str | None) -> mpqueue.Queue:
-    """Open the queue so that bytes, JSON and encrypted items are read as plaintext bytes.
-
-    An unencrypted queue with any other codec is opened with that codec, because its bodies are not
-    text.
-    """
-    codec = key_file.stored_codec(path)
-    if keys is not None or codec in ("bytes", "json") or key_file.is_encrypted(codec):
-        return key_file.open_queue(path, keys)
-    return mpqueue.Queue(path, create=False)
+    """Open the queue so that its items are decrypted, and also decoded unless they are text."""
+    is_text = re.fullmatch(r"(bytes|json(:[^+]*)?)(\+aes)?", key_file.stored_codec(path))
+    return key_file.open_queue(path, keys, decoded=not is_text)
 
 
 @contextlib.contextmanager

@@ -17,6 +17,7 @@ from mpqueue._core import retries, stdlib_compat
 from mpqueue._model.extension import KEY_MAX
 from mpqueue._util import blocked_puts
 from mpqueue._util.plural import count
+from mpqueue._util.queue_files import has_queue
 from mpqueue.cli.formats import framing
 from mpqueue.cli.support import (
     arguments,
@@ -202,6 +203,8 @@ def run(args: argparse.Namespace) -> int:
     stdlib_compat.pool_is_deadlocked = _is_deadlocked
     headers = _headers(args.header)
     key_from, key = _keys(args)
+    if key_from or key:
+        _require_deduplication(args.path)
     form = args.format or "lines"
     options: dict[str, Any] = {}
     batches = None
@@ -294,6 +297,15 @@ def _headers(texts: Sequence[str]) -> dict[str, str]:
     if problem := framing.headers_problem(headers):
         raise exit_codes.UsageError(f"--header: {problem}")
     return headers
+
+
+def _require_deduplication(path: str) -> None:
+    """Refuse to create a queue that would reject keys, because key_window cannot be added later."""
+    if not has_queue(path) and not arguments.environment_options().get("key_window"):
+        raise exit_codes.UsageError(
+            f"{path}: the queue does not exist, and a default queue does not accept deduplication "
+            f"keys; create it with `mpqueue init {path} --key-window N`"
+        )
 
 
 def _keys(args: argparse.Namespace) -> tuple[str | None, bytes | None]:

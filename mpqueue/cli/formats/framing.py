@@ -325,6 +325,16 @@ def _field(value: Mapping[str, Any], path: str) -> bytes:
         raise InvalidEntry(f"has a field {path!r} that is not valid Unicode") from None
 
 
+def _fields_beside(value: Mapping[str, Any], path: str | None) -> Iterator[str]:
+    """Yield the dotted names of the fields in `value` that do not lead to the field `path`."""
+    first, dot, rest = (path or "").partition(".")
+    for name, field in value.items():
+        if path is None or name != first:
+            yield name
+        elif dot:
+            yield from (f"{name}.{inner}" for inner in _fields_beside(field, rest))
+
+
 def checked_key(key: bytes) -> bytes:
     """Return the deduplication key, or raise InvalidEntry if its length is invalid."""
     if not 1 <= len(key) <= KEY_MAX:
@@ -363,12 +373,12 @@ def parse_entry(
     # Reject unknown fields, whose data would be lost.
     known = _OUTPUT_FIELDS if "enqueued_at" in value else _FIELDS
     if not known.issuperset(value):
-        for name in value:
-            if name not in known and name not in also and name != (key_from or "").split(".")[0]:
-                raise InvalidEntry(
-                    f"has the field {name!r}, which would be discarded (move it into headers, or "
-                    "use `mpqueue put --lines` to store each line as it is)"
-                )
+        unknown = {name: value[name] for name in value if name not in known and name not in also}
+        for name in _fields_beside(unknown, key_from):
+            raise InvalidEntry(
+                f"has the field {name!r}, which would be discarded (move it into headers, or "
+                "use `mpqueue put --lines` to store each line as it is)"
+            )
     return Entry(body, headers or None, key, due_at, codec=codec, body_codec=body_codec)
 
 

@@ -17,7 +17,7 @@ from mpqueue import _native
 from mpqueue._model import extension, layout
 from mpqueue._util.paths import absolute
 from mpqueue.cli.support import arguments, exit_codes, output, queues
-from mpqueue.codecs import Aes, Bytes, Codec
+from mpqueue.codecs import Aes, Bytes, Codec, registry
 from mpqueue.codecs.encrypted import DEAD_LETTER_ADVICE
 from mpqueue.codecs.encrypted import SUFFIX as _AES
 from mpqueue.codecs.fields import FieldCipher
@@ -103,13 +103,14 @@ def is_encrypted(name: str) -> bool:
     return name.endswith(_AES)
 
 
-def codec(name: str, key_file: str) -> Aes[Any]:
-    """Return a codec that applies only the encryption layer of the codec `name`.
+def codec(name: str, key_file: str, inner: Codec[Any] | None = None) -> Aes[Any]:
+    """Return a codec that applies the encryption layer of the codec `name`, and `inner` if given.
 
     Raises UsageError if the key file is invalid or the cryptography package is missing.
     """
-    inner = Bytes()
-    inner.name = name.removesuffix(_AES)
+    if inner is None:
+        inner = Bytes()
+        inner.name = name.removesuffix(_AES)
     with exit_codes.as_usage_error(ImportError, TypeError, ValueError):
         return Aes(inner, key_file=key_file)
 
@@ -125,21 +126,24 @@ def _parent_queue(path: str) -> str | None:
     return parent if name == "dead" and os.path.isfile(f"{parent}/meta") else None
 
 
-def open_queue(path: str, key_file: str | None) -> mpqueue.Queue[bytes]:
+def open_queue(path: str, key_file: str | None, *, decoded: bool = False) -> mpqueue.Queue[Any]:
     """Open an existing queue whose items are read and written as plaintext bytes.
+
+    If `decoded` is true, the items are instead the values that the queue's codec produces.
 
     Raises KeyMismatch as `check` does, and UsageError for an encrypted dead-letter queue.
     """
     name = stored_codec(path)
     check(path, name, key_file)
     if key_file is None:
-        return queues.open_raw(path)
+        return mpqueue.Queue(path, create=False) if decoded else queues.open_raw(path)
     if parent := _parent_queue(path):
         raise exit_codes.UsageError(
             f"{path}: encrypted dead letters cannot be consumed directly; read them with "
             f"`mpqueue export`, or move them back with `mpqueue dead retry {parent}`"
         )
-    return mpqueue.Queue(path, create=False, codec=codec(name, key_file))
+    inner = registry.recorded(name.removesuffix(_AES), path) if decoded else None
+    return mpqueue.Queue(path, create=False, codec=codec(name, key_file, inner))
 
 
 def create(path: str, key_file: str | None, options: dict[str, Any]) -> mpqueue.Queue[Any]:

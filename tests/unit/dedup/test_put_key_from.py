@@ -158,3 +158,16 @@ def test_a_job_that_puts_its_own_key_is_told_how_to_retry(keyed: Path) -> None:
     assert done.returncode == 2
     assert b"exit with status 75" in done.stderr
     assert b"nack" not in done.stderr
+
+
+def test_the_fields_next_to_a_nested_key_are_not_discarded(keyed: Path) -> None:
+    put = "put", keyed, "--jsonl", "--key-from", "meta.id"
+    run(*put, stdin='{"body": "x", "meta": {"id": 1}}\n')
+    done = run(*put, stdin='{"body": "x", "meta": {"id": 2, "amount": 5}}\n', exit_code=2)
+    assert "'meta.amount'" in done.stderr
+
+
+def test_no_queue_is_created_that_would_reject_the_keys(tmp_path: Path) -> None:
+    done = run("put", tmp_path / "new", "--key-from", ":", stdin="1:one\n", exit_code=2)
+    assert "--key-window" in done.stderr
+    assert not (tmp_path / "new").exists()
