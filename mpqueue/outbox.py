@@ -167,13 +167,13 @@ class Outbox:
         This applies only to TEMP triggers and to triggers that were created after this call.
 
         Args:
-            table: The table to watch.
+            table: The table to watch. Its name can have up to 63 letters, digits and underscores.
 
         Raises:
             TransactionError: The connection is in a transaction.
             ValueError: The name is invalid, or the SQLite table does not exist.
         """
-        watched = self._database.table(table)
+        watched = self._database.table(table, max_length=63)  # PostgreSQL truncates longer names.
         with self._database.transaction():
             for statement in self._triggers(table, watched):
                 self._database.run(statement)

@@ -34,7 +34,9 @@ else:
     Connection = Any  # psycopg is optional.
 
 _SYNCHRONOUS = ("off", "normal", "full", "extra")
-_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,30}", re.ASCII)
+# The names of mpqueue's own tables leave space for suffixes within PostgreSQL's limit of 63.
+_OWN_NAME_MAX = 31
+_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
 _NAME_IN_SCHEMA = re.compile(rf"({_NAME.pattern}\.)?{_NAME.pattern}", re.ASCII)
 _SAVEPOINT = "mpqueue_point"
 _RELAY_LOCK = "(hashtext('mpqueue relay'), hashtext(to_regclass(?)::oid::text))"
@@ -108,7 +110,7 @@ class Database(Protocol):
     def read(self, sql: str, arguments: Sequence[object] = ()) -> list[tuple[Any, ...]]:
         """Return the rows of a query without leaving a new transaction open."""
 
-    def table(self, name: str) -> str:
+    def table(self, name: str, max_length: int = _OWN_NAME_MAX) -> str:
         """Return the quoted table name. Raise ValueError if it is not a simple identifier."""
 
     def index(self, table: str, columns: str) -> str:
@@ -154,9 +156,13 @@ def wrap(connection: Connection) -> Database:
     )
 
 
-def _quoted(name: str, pattern: re.Pattern[str], allowed: str) -> str:
-    if not isinstance(name, str) or pattern.fullmatch(name) is None:
-        raise ValueError(f"invalid table name {name!r}; use {allowed}")
+def _quoted(name: str, pattern: re.Pattern[str], max_length: int, allowed: str) -> str:
+    if (
+        not isinstance(name, str)
+        or pattern.fullmatch(name) is None
+        or max(map(len, name.split("."))) > max_length
+    ):
+        raise ValueError(f"invalid table name {name!r}; use up to {max_length} {allowed}")
     return ".".join(f'"{part}"' for part in name.split("."))
 
 
@@ -433,12 +439,12 @@ class Sqlite:
                 # End the read transaction, so that the next query sees newer commits.
                 self._connection.commit()
 
-    def table(self, name: str) -> str:
+    def table(self, name: str, max_length: int = _OWN_NAME_MAX) -> str:
         """Return the quoted name of a table in the main database.
 
         Attached databases are not supported, because a commit to several files may not be atomic.
         """
-        return "main." + _quoted(name, _NAME, "up to 31 letters, digits and _")
+        return "main." + _quoted(name, _NAME, max_length, "letters, digits and _")
 
     def index(self, table: str, columns: str) -> str:
         """Implement `Database.index`."""
@@ -648,10 +654,10 @@ class Postgres:
                 with contextlib.suppress(self._psycopg.Error):
                     self._connection.rollback()
 
-    def table(self, name: str) -> str:
+    def table(self, name: str, max_length: int = _OWN_NAME_MAX) -> str:
         """Quote a table name. A name without a schema is resolved through the search_path."""
-        allowed = "up to 31 letters, digits and _, optionally preceded by a schema and a dot"
-        return _quoted(name, _NAME_IN_SCHEMA, allowed)
+        allowed = "letters, digits and _, optionally preceded by a schema and a dot"
+        return _quoted(name, _NAME_IN_SCHEMA, max_length, allowed)
 
     def index(self, table: str, columns: str) -> str:
         """Implement `Database.index`."""

@@ -764,3 +764,22 @@ def test_invalid_sqlite_text_does_not_block_the_relay(q: mpqueue.Queue, tmp_path
     connection.close()
     with mpqueue.inspect(q.path) as view:
         assert [record.body for record in view.items()] == [b"\xffb"]
+
+
+def test_tables_with_long_names_can_be_watched(backend: Backend, q: mpqueue.Queue) -> None:
+    connection = backend.connect()
+    box = Outbox(connection)
+    names = ["t" * 62 + last for last in "ab"]
+    for name in names:
+        connection.execute(f"CREATE TABLE {name} (n INTEGER)")
+    connection.commit()
+    for name in names * 2:
+        box.watch(name)
+    for name in names:
+        connection.execute(f"INSERT INTO {name} VALUES (1)")
+    connection.commit()
+    assert [json.loads(body)["table"] for body in _relayed(backend, q)] == names
+    with pytest.raises(ValueError, match="up to 63"):
+        box.watch(names[0] + "x")
+    with pytest.raises(ValueError, match="up to 31"):
+        Outbox(connection, table="t" * 32)
