@@ -556,7 +556,17 @@ def _expired(
 def _matching(select: Select | None) -> _Choose | None:
     if select is None:
         return None
-    return lambda letters: (each.seq for each in filter(_predicate(select), letters))
+
+    def choose(letters: Iterator[DeadLetter]) -> Iterator[int]:
+        chosen = select if callable(select) or isinstance(select, range) else _as_container(select)
+        # Stop after the last selected seq, so that a loop with one call for each dead letter does
+        # not take quadratic time. An ID needs a full scan, because dead letters can share it.
+        if isinstance(chosen, set) and all(isinstance(one, int) for one in chosen):
+            last = max(chosen, default=0)
+            letters = takewhile(lambda each: each.seq <= last, letters)
+        return (each.seq for each in filter(_predicate(chosen), letters))
+
+    return choose
 
 
 def parked(select: Select | None) -> Callable[[DeadLetter], bool]:
@@ -608,6 +618,8 @@ def _as_container(select: Any) -> Container[int | str]:
     for one in chosen:
         if isinstance(one, bool) or not (isinstance(one, str) or hasattr(one, "__index__")):
             raise TypeError(f"select a dead letter by its seq or its id, not by {one!r:.100}")
+        if isinstance(one, str) and one.isdecimal():
+            raise TypeError(f"the string {one!r:.100} is not an id; convert a seq with int()")
     return set(chosen)
 
 

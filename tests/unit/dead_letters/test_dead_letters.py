@@ -583,3 +583,22 @@ def test_an_open_consumer_uses_the_current_dead_letter_directory(spool: Path, ch
     if change != "deleted":
         with mpqueue.Queue(archive) as archived:
             assert (len(archived), archived.get()) == (1, b"old")
+
+
+def test_selecting_by_seq_does_not_read_all_dead_letters(open_queue: OpenQueue) -> None:
+    q = open_queue()
+    add_dead_letters(q, *[b"x"] * 20)
+    letters = list(q.dead)
+    convert = dead_letters.to_dead_letter
+    with mock.patch.object(dead_letters, "to_dead_letter", wraps=convert) as read:
+        for letter in letters:
+            assert q.dead.redrive([letter.seq]) == 1
+    assert read.call_count <= 2 * len(letters)
+
+
+def test_a_seq_in_a_string_is_rejected(open_queue: OpenQueue) -> None:
+    q = open_queue()
+    add_dead_letters(q, b"x")
+    with pytest.raises(TypeError, match=r"'1'.*int\(\)"):
+        q.dead.redrive(["1"])
+    assert bodies(q) == [b"x"]
