@@ -127,7 +127,8 @@ class QueueListener(logging.handlers.QueueListener):
         Raises:
             RuntimeError: The listener is already running.
             ValueError: The listener has no handlers, so it would discard every record.
-            TypeError: A handler's `emit()`, `handle()` or `flush()` is a coroutine function.
+            TypeError: A handler has no `handle()` method, or its `emit()`, `handle()` or `flush()`
+                is a coroutine function.
             ConsumerBusy: The queue already has a consumer.
             MpqueueError: The queue cannot be opened.
         """
@@ -135,6 +136,13 @@ class QueueListener(logging.handlers.QueueListener):
             raise RuntimeError("the listener is already started; call stop() first")
         if not self.handlers and type(self) is QueueListener:
             raise ValueError("the listener would discard every record; pass at least one handler")
+        if getattr(self.handle, "__func__", None) in _STANDARD_METHODS:
+            for handler in self.handlers:
+                if not hasattr(handler, "handle"):
+                    raise TypeError(
+                        f"{handler!r} is not a log handler because it has no handle() method; "
+                        "pass each handler object as a separate argument"
+                    )
         for owner in (self, *self.handlers, *watch.with_targets(self.handlers)):
             for name in wrappers.WRITING_METHODS:
                 if inspect.iscoroutinefunction(getattr(owner, name, None)):

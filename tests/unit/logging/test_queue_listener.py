@@ -684,3 +684,9 @@ def test_a_retried_rollover_keeps_the_backups(open_queue: OpenQueue, tmp_path: P
     with contextlib.closing(handler), QueueListener(q, handler):
         q.join()
     assert [path.read_text().strip() for path in sorted(tmp_path.glob("log*"))] == [*"54321"]
+
+
+def test_a_list_of_handlers_is_rejected(open_queue: OpenQueue) -> None:
+    listener = QueueListener(open_queue(), [Collector()])  # type: ignore[arg-type]
+    with pytest.raises(TypeError, match="separate argument"), listener:
+        pass
