@@ -131,7 +131,8 @@ void mpq_fairness_begin_pass(struct mpq_consumer *consumer)
         fairness->next_pass_turn_seq = consumer->read_seq + OTHERS_PER_FAILURE;
 }
 
-/* Returns the seq below which unread items go before an item that an earlier consumer left. */
+/* Decides how long an item from an earlier consumer must wait (I1 and I2). Unread items whose seqs
+ * are below the result are delivered first. */
 static uint64_t inherited_turn(struct mpq_consumer *consumer, const struct mpq_scan_result *item)
 {
     struct mpq_control *control = consumer->queue->control;
@@ -154,7 +155,8 @@ uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_sc
         return 0;
     /* Ignore the due time of a delayed put, because it does not advance with each retry. */
     const uint64_t due = item->marked ? mpq_mark_decode(header->state).due : 0;
-    /* With max_attempts set, an item that keeps ending the consumer becomes a dead letter. */
+    /* If max_attempts is set, an item that repeatedly crashes the consumer becomes a dead letter,
+     * so it cannot starve the others and need not be moved back. */
     if (due == 0 && mpq_attempts_limit(consumer) != 0)
         return 0;
     if (item->attempts < 2 && due <= consumer->fairness.oldest_unread_at)
@@ -205,7 +207,8 @@ static bool postpone(struct mpq_consumer *consumer, struct mpq_entry *entry)
     entry->postponements = entry->postponements == 0 ? 1 : 2;
     if (entry->postponements < 2)
         return false;
-    /* Retries that succeed are not counted, so limit the round to the items that still wait. */
+    /* A retry that succeeds does not decrement round_left, so the value can be too high. Limit it
+     * to the number of ready items plus this one. */
     const uint64_t left = mpq_min64(consumer->fairness.round_left, consumer->ready.count + 1);
     consumer->fairness.round_left = left != 0 ? left - 1 : consumer->ready.count;
     return left == 0;

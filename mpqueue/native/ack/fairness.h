@@ -33,7 +33,8 @@ void mpq_fairness_restart_wait(struct mpq_consumer *consumer);
 /* Called when a consumer closes. */
 void mpq_fairness_close(struct mpq_consumer *consumer);
 
-/* Called for each redelivery. The retry of a repeated failure ends its wait for other items. */
+/* Called for each redelivery. From the third attempt on, clears retry_turn_seq, so that the next
+ * consumer again lets unread items go before the retries (see I1 in fairness.c). */
 static inline void mpq_fairness_note_redelivery(struct mpq_consumer *consumer, uint32_t attempt)
 {
     if (attempt > 2)

@@ -30,7 +30,8 @@ uint64_t mpq_timers_next_timeout(const struct mpq_consumer *consumer);
 bool mpq_deadline_due(const struct mpq_consumer *consumer);
 
 /* Returns the monotonic time at which a stored item's delay ends, or 0 if the item can be delivered
- * now. After mpq_keep_order(), retry delays are ignored, but delays set by a put still apply. */
+ * now. After mpq_keep_order(), the result is always 0 unless the item was put with a delay or was
+ * copied by compaction. */
 uint64_t mpq_delay_deadline(struct mpq_consumer *consumer, const struct mpq_segment *segment,
                             uint64_t offset, const struct mpq_frame *header);
 

@@ -3,8 +3,8 @@
  * These operations advance the scan as a reserve does, but add the items to the ready heap.
  *
  * I1. Peeking does not count as a delivery attempt.
- * I2. A peek dead-letters the items that it omits because they have no attempts left. Otherwise a
- *     following skip would discard an item that the caller has not seen. */
+ * I2. A peek omits the items that have no attempts left, and schedules them to be dead-lettered.
+ *     Otherwise a following skip would discard an item that the caller has not seen. */
 #include "base/error.h"
 #include "shm/handle.h"
 #include "ack/ack.h"

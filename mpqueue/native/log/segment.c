@@ -479,8 +479,8 @@ void mpq_detached_publish(struct mpq_queue *queue, uint64_t bytes)
     atomic_store(&queue->control->held_segments, (bytes + whole - 1) / whole);
 }
 
-/* Producers are limited to max_segments - 1 segments. The last one is reserved for the consumer,
- * which copies delayed items there to free older segments. */
+/* Producers are limited to max_segments - 1 segments. The consumer may use two more for the items
+ * that it moves to the tail (see spare_available() in segment_prepare.c). */
 bool mpq_ring_has_space(const struct mpq_queue *queue, uint64_t generation)
 {
     return mpq_ring_used(queue, generation) <= (uint64_t)mpq_load(queue->control->max_segments) - 1;

@@ -104,7 +104,7 @@ static mpq_status nack_entry(struct mpq_consumer *consumer, struct mpq_entry *en
     return status;
 }
 
-/* Publishes the result of a nack, and wakes a thread that is waiting for items. */
+/* Commits the result of a nack, and wakes a thread that is waiting for items. */
 static void finish(struct mpq_consumer *consumer)
 {
     struct mpq_control *control = consumer->queue->control;
@@ -208,7 +208,8 @@ mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *
         if (entry->state == MPQ_ENTRY_READY || entry->state == MPQ_ENTRY_DELAYED) {
             entry->token = 0;
         } else if (entry->state == MPQ_ENTRY_IN_FLIGHT) {
-            /* Start at the shortest delay, because a brief outage can cause this many attempts. */
+            /* Only the attempts beyond MPQ_BUSY_LOOP_ATTEMPTS count toward the backoff. A loop can
+             * reach that number during a brief outage, which does not justify a long delay. */
             const uint64_t delay_ns =
                 entry->attempts > MPQ_BUSY_LOOP_ATTEMPTS
                     ? mpq_backoff(consumer->queue, entry->attempts - MPQ_BUSY_LOOP_ATTEMPTS)
