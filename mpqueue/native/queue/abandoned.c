@@ -6,7 +6,8 @@
  * which the put of a recently killed producer is normally found.
  *
  * I1. The result never includes an item that is resolved, deliverable or counted as delayed.
- * I2. Every unread item is examined if fewer than SEARCH_ITEMS of them are not abandoned. */
+ * I2. Abandoned items do not count toward a search's limit. If there are fewer than SEARCH_ITEMS
+ *     other unread items, every unread item is examined. */
 #include "shm/control.h"
 #include "shm/dead_process.h"
 #include "shm/handle.h"

@@ -112,7 +112,7 @@ void mpq_rebuild_pad(struct mpq_rebuild_state *r, struct mpq_segment *segment, u
                      uint64_t to);
 
 /* Saves the bytes [from, to) in corrupt/ and counts them in the report. A dry run only counts
- * them. */
+ * them. The second scan does neither, because the first one has done both. */
 void mpq_rebuild_quarantine(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
                             uint64_t to);
 

@@ -106,7 +106,7 @@ PyObject *consumer_ack_many(PyObject *object, PyObject *const *args, Py_ssize_t 
         arguments_parse(self->state, SIGNATURE_ACK_MANY, args, nargs, kwnames, given) < 0 ||
         flag_parse(given[1], &durable) < 0)
         return NULL;
-    /* Without the GIL, another thread could change a list during the call. */
+    /* On free-threaded Python, copy a list, because another thread could change it. */
     PyObject *items = !FREE_THREADED && PyList_CheckExact(given[0]) ? Py_NewRef(given[0])
                                                                     : PySequence_Tuple(given[0]);
     if (!items)

@@ -68,7 +68,7 @@ struct consumer_object {
     uint64_t stall_check_ns; /* the earliest time of the next call to Queue._reserve_blocked() */
     char views;
     char opening; /* __init__ is waiting for the role with the GIL released */
-    char typed; /* whether items are decoded by the queue's `decode` callable */
+    char typed; /* whether the queue's Decoder converts bodies to values */
 };
 
 /* A snapshot of event counters. If one of them increases during a `with` block, the work of the

@@ -72,8 +72,8 @@ static PyObject *settle_on_exit(PyObject *object, PyObject *args)
         self->settled = 1;
     } else if (item_ack(self, false) < 0) {
         return NULL;
-        /* Another thread entered `with item:` during the checks, and its item is now acked. */
     } else if (UNLIKELY(self->blocks != 0)) {
+        /* Another thread entered `with item:` during the checks, and its item is now acked. */
         item_report_reentry(self);
     }
     Py_RETURN_FALSE;

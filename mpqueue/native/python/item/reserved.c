@@ -459,8 +459,8 @@ static PyObject *reserved_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
 /* Returns true if a loop over the batch did not reach an item, and that item is still unsettled.
  *
  * After a `break` at the last item, it is unknown whether that item was processed, so it counts as
- * not reached. The exception is if the application nacked an empty slice or range. For example,
- * batch.nack(slice(3, None)) on a batch of three items says that all three were processed. */
+ * not reached. It does count as reached if the application nacked an empty slice or range. For
+ * example, batch.nack(slice(3, None)) on a batch of three items says that all were processed. */
 static bool has_unread_item(const struct reserved_object *self)
 {
     size_t first = self->iterated ? self->reached : self->count;
