@@ -47,6 +47,9 @@ def run(args: argparse.Namespace) -> int:
         saved = repaired.quarantined or args.dry_run
         data = "repair saves the data in corrupt/" if saved else "no copy was saved"
         print(f"{output.printable(args.path)}: {items} removed; {data}")
-    else:
+    if torn := repaired.torn_items:
+        items = count(torn, "item", "would be" if args.dry_run else "were")
+        print(f"{output.printable(args.path)}: {items} removed as incomplete or corrupt")
+    if not (lost or torn):
         print(f"{output.printable(args.path)}: no items were lost")
     return code

@@ -131,7 +131,8 @@ static void release_exclusive(struct exclusive *exclusive)
 /* Saves the acks and the durable watermark to the cursor file before a repair, by opening and
  * closing a consumer. If the queue or the consumer cannot be opened, the repair uses the existing
  * cursor. Opening the consumer can reveal that held items are missing, and the returned report
- * counts those items as lost. */
+ * counts those items as lost. It also counts the torn items that opening the queue has discarded.
+ */
 static struct mpq_repair_report persist_acks(const struct mpq_open_args *args,
                                              const struct mpq_call *call)
 {
@@ -145,10 +146,12 @@ static struct mpq_repair_report persist_acks(const struct mpq_open_args *args,
     /* If the repair is interrupted, the next open can count only flushed items as lost. */
     (void)mpq_flush_now(queue, NULL);
     const uint64_t saved = mpq_load(queue->control->corrupt_saved);
+    found.torn_items = queue->event_info.torn_items;
+    found.quarantined = found.torn_items != 0 ? saved : 0;
     if (mpq_consumer_open(queue, &now, &consumer, NULL) == MPQ_OK) {
         if (mpq_take_pending_loss(consumer, &loss))
             found.lost_items = loss.lost_items;
-        found.quarantined = mpq_load(queue->control->corrupt_saved) - saved;
+        found.quarantined += mpq_load(queue->control->corrupt_saved) - saved;
         (void)mpq_consumer_close(consumer, NULL);
         mpq_consumer_free(consumer);
     }
@@ -194,6 +197,7 @@ static mpq_status repair_one(const struct mpq_open_args *args, bool dry_run,
     }
     release_exclusive(&exclusive);
     report->lost_items += found.lost_items;
+    report->torn_items += found.torn_items;
     report->quarantined += found.quarantined;
     return status;
 }

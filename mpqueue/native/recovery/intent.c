@@ -58,7 +58,10 @@ static mpq_status scan_and_discard(struct mpq_rebuild_state *r, const struct mpq
     *r = *r->initial;
     r->report->items = r->report->gaps = 0;
     r->discarding = true;
-    return scan(r, found, meta, error);
+    const mpq_status status = scan(r, found, meta, error);
+    /* The first scan may have published items of a torn batch, which would now count as torn. */
+    r->torn = meta->intent.torn_items;
+    return status;
 }
 
 mpq_status mpq_rebuild_scan_with_intent(struct mpq_rebuild_state *r,

@@ -236,6 +236,38 @@ static void test_a_repaired_truncation_is_not_counted_again(void)
     check_outcome(0, 2, true);
 }
 
+/* Dies with a batch whose first item is unpublished and whose second item is corrupt. */
+static void put_batch_and_die(void)
+{
+    struct mpq_queue *queue = open_with(MPQ_DURABILITY_NONE);
+    const struct mpq_item_in items[] = {{.body = "leader", .length = 6},
+                                        {.body = "victim", .length = 6}};
+    uint64_t seq, ticket;
+    put_ok(queue, "intact", 6);
+    const uint64_t position = mpq_tail_position(queue->control);
+    CHECK_STATUS(mpq_put_batch(queue, items, 2, &FOREVER, &seq, &ticket, &error), MPQ_OK, error);
+    mpq_mutex_lock(&queue->mutex);
+    struct mpq_segment *segment = mpq_segment_map(queue, MPQ_POSITION_GEN(position), &error);
+    segment->base[MPQ_POSITION_OFF(position)] = MPQ_CLAIMED;
+    *(char *)memmem(segment->base, segment->bytes, "victim", 6) ^= 1;
+    raise(SIGKILL);
+}
+
+static void test_a_repair_reports_the_torn_items_that_its_dry_run_does(void)
+{
+    fixture_make(&fixture);
+    CHECK(is_killed(put_batch_and_die, 0));
+    boot++;
+    for (int dry_run = 1; dry_run >= 0; dry_run--) {
+        struct mpq_repair_report report;
+        CHECK_STATUS(mpq_repair_queue(fixture.path, &table, dry_run, &FOREVER, &report, &error),
+                     MPQ_OK, error);
+        CHECK_EQ(report.torn_items, 1);
+        CHECK_EQ(report.quarantined, 1);
+    }
+    check_outcome(1, 0, true);
+}
+
 static void test_a_rebuild_that_is_repeated_on_a_full_disk_logs_its_torn_items_once(void)
 {
     fixture_make(&fixture);
@@ -264,6 +296,7 @@ int main(void)
     RUN(test_a_killed_repair_counts_its_lost_items);
     RUN(test_a_killed_recovery_counts_the_items_of_a_missing_segment);
     RUN(test_a_repaired_truncation_is_not_counted_again);
+    RUN(test_a_repair_reports_the_torn_items_that_its_dry_run_does);
     RUN(test_a_rebuild_that_is_repeated_on_a_full_disk_logs_its_torn_items_once);
     return 0;
 }
