@@ -394,7 +394,7 @@ static uint64_t window_generation(const struct mpq_consumer *consumer)
     return MPQ_POSITION_GEN(consumer->record.window_position);
 }
 
-#define RECLAIM_RETRY_NS (250 * MPQ_MS)
+#define RETRY_NS (250 * MPQ_MS)
 #define DELAY_CHECK_MIN_NS (10 * MPQ_MS)
 /* The writer thread checks the delayed items at least this often, so that it notices a change of
  * the wall clock. */
@@ -440,8 +440,8 @@ static void wake_writer(struct mpq_consumer *consumer)
 static void writer_idle(struct mpq_consumer *consumer)
 {
     const bool unreclaimed = has_unreclaimed(consumer);
-    uint64_t ns = mpq_min64(unreclaimed ? RECLAIM_RETRY_NS : FOREVER_NS,
-                            mpq_interval_check_ns(consumer->queue));
+    uint64_t ns =
+        mpq_min64(unreclaimed ? RETRY_NS : FOREVER_NS, mpq_interval_check_ns(consumer->queue));
     consumer->writer_deadline = mpq_next_deadline(consumer);
     if (consumer->writer_deadline != UINT64_MAX) {
         const uint64_t now = mpq_now(consumer);
@@ -455,6 +455,37 @@ static void writer_idle(struct mpq_consumer *consumer)
     if (unreclaimed)
         mpq_reclaim(consumer);
     mpq_mutex_lock(&consumer->mutex);
+}
+
+/* Syncs the acks, and frees segments if that was requested. Releases consumer->mutex meanwhile.
+ * If a write fails that may succeed later, renews the requests and returns false. */
+static bool serve_requests(struct mpq_consumer *consumer)
+{
+    struct mpq_queue *queue = consumer->queue;
+    const bool reclaim = consumer->writer_reclaim_requested;
+    consumer->writer_sync_requested = consumer->writer_reclaim_requested = false;
+    consumer->held.emptied &= !reclaim;
+    mpq_mutex_unlock(&consumer->mutex);
+    /* Errors need not be reported here. A failed flush is recorded in shared memory, and after a
+     * failed write the acks still count as unsaved. The next call that needs them on disk
+     * therefore fails or retries. */
+    mpq_flush_if_due(queue);
+    mpq_status status = mpq_cursor_write(consumer, NULL);
+    if (status == MPQ_OK && reclaim)
+        status = mpq_cursor_write(consumer, NULL);
+    if (status == MPQ_OK && reclaim)
+        mpq_reclaim(consumer);
+    mpq_mutex_lock(&consumer->mutex);
+    consumer->held.emptied |= reclaim && status != MPQ_OK;
+    /* Do not wait for another ack to renew the requests. Producers may need the space first. */
+    const bool retry =
+        status != MPQ_OK && consumer->cursor_dirty && mpq_load(queue->control->poison_errno) == 0;
+    consumer->writer_sync_requested |= retry;
+    consumer->writer_reclaim_requested |= retry;
+    /* Another thread may have requested reclamation while the cursor was being written. Cancel
+     * any such request if no segment is left to reclaim. */
+    consumer->writer_reclaim_requested &= can_reclaim(consumer);
+    return !retry;
 }
 
 static void *writer_main(void *argument)
@@ -489,26 +520,8 @@ static void *writer_main(void *argument)
         }
         if (consumer->writer_stop)
             break;
-        bool reclaim = consumer->writer_reclaim_requested;
-        consumer->writer_sync_requested = consumer->writer_reclaim_requested = false;
-        consumer->held.emptied &= !reclaim;
-        mpq_mutex_unlock(&consumer->mutex);
-        /* Errors can be ignored here. A failed flush is recorded in shared memory, and after a
-         * failed write the acks still count as unsaved. The next call that needs them on disk
-         * therefore fails or retries. */
-        mpq_flush_if_due(queue);
-        mpq_status status = mpq_cursor_write(consumer, NULL);
-        if (status == MPQ_OK && reclaim)
-            status = mpq_cursor_write(consumer, NULL);
-        if (status == MPQ_OK && reclaim)
-            mpq_reclaim(consumer);
-        mpq_mutex_lock(&consumer->mutex);
-        /* If saving the acks failed, keep the request to free segments so that it is retried. */
-        consumer->held.emptied |= reclaim && status != MPQ_OK;
-        /* Another thread may have requested reclamation while the cursor was being written. Cancel
-         * that request if no segment is left to reclaim. */
-        if (!can_reclaim(consumer))
-            consumer->writer_reclaim_requested = false;
+        if (!serve_requests(consumer) && !consumer->writer_stop)
+            (void)writer_wait(consumer, RETRY_NS);
     }
     mpq_mutex_unlock(&consumer->mutex);
     return NULL;
@@ -517,11 +530,42 @@ static void *writer_main(void *argument)
 static void run_writer(struct mpq_consumer *consumer)
 {
     mpq_io *io = consumer->queue->io;
-    if (consumer->writer_started)
+    if (consumer->writer_started) {
         wake_writer(consumer);
-    else
-        consumer->writer_started =
-            io->spawn(io, &consumer->writer_thread, writer_main, consumer) == 0;
+    } else if (consumer->writer_retry_ns == 0) {
+        const int failed = io->spawn(io, &consumer->writer_thread, writer_main, consumer);
+        consumer->writer_started = failed == 0;
+        if (failed != 0 && failed != MPQ_SPAWN_SIMULATED)
+            consumer->writer_retry_ns = mpq_now(consumer) + RETRY_NS;
+    }
+}
+
+bool mpq_cursor_writer_retry_due(struct mpq_consumer *consumer)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    return consumer->writer_retry_ns != 0 && !consumer->writer_stop &&
+           mpq_now(consumer) >= consumer->writer_retry_ns;
+}
+
+bool mpq_cursor_writer_retry(struct mpq_consumer *consumer)
+{
+    mpq_mutex_lock(&consumer->mutex);
+    const bool due = mpq_cursor_writer_retry_due(consumer);
+    if (due) {
+        consumer->writer_retry_ns = 0;
+        run_writer(consumer);
+    }
+    const bool failed = due && !consumer->writer_started;
+    if (failed && (consumer->writer_sync_requested || consumer->writer_reclaim_requested)) {
+        (void)serve_requests(consumer);
+        consumer->writer_retry_ns =
+            mpq_now(consumer) + RETRY_NS; /* The write may have been slow. */
+    }
+    const bool unreclaimed = failed && has_unreclaimed(consumer);
+    mpq_mutex_unlock(&consumer->mutex);
+    if (unreclaimed)
+        mpq_reclaim(consumer);
+    return due;
 }
 
 static MPQ_INLINE void request_work(struct mpq_consumer *consumer, bool dirty)

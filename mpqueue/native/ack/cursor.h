@@ -35,6 +35,12 @@ mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *er
 void mpq_cursor_writer_notify(struct mpq_consumer *consumer);
 void mpq_cursor_writer_stop(struct mpq_consumer *consumer);
 
+/* Returns true if the writer thread could not be started, and it is time to try again. */
+bool mpq_cursor_writer_retry_due(struct mpq_consumer *consumer);
+/* Tries again to start the writer thread if that is due, and returns whether it was due. If the
+ * process still cannot start threads, the calling thread syncs the acks and frees segments. */
+bool mpq_cursor_writer_retry(struct mpq_consumer *consumer);
+
 /* Starts the cursor writer thread if a new consumer already has work for it. That is the case if
  * previous consumers left delayed items, if they left segment files that must be freed, or if the
  * durability policy is `interval`. */

@@ -46,6 +46,7 @@ struct mpq_isolation {
     /* A suspect waits for the items in flight to finish. This is the deadline of that wait, or
      * 0. */
     uint64_t wait_end_ns;
+    uint64_t waiting_seq; /* the suspect that is waiting for the items in flight, or 0 */
     /* A suspect waits until wait_end_ns for the items in flight to finish. If some do not, these
      * fields identify the oldest such delivery, so that later suspects do not wait for it again.
      * Both are 0 until that happens. */
@@ -55,7 +56,6 @@ struct mpq_isolation {
     uint64_t turn_began_ns;
     uint64_t next_turn_ns; /* Until this time, other items go before suspects. */
     uint16_t attempts; /* the attempt count of item `seq` before its latest delivery */
-    bool waiting; /* An item will be retried alone once the items in flight have finished. */
     bool deferred; /* Ready items may have a rank of MPQ_RANK_DEFERRED or higher. */
     bool reported; /* mpq_take_suspect() has already reported an isolated retry. */
     bool blocking; /* The last reserve delivered nothing so that an item can be retried alone. */
@@ -216,6 +216,7 @@ struct mpq_consumer {
     bool writer_asleep;
     /* The background thread checks for ended leases and delays no later than this time. */
     uint64_t writer_deadline;
+    uint64_t writer_retry_ns; /* when to try again to start the writer thread, or 0 */
     /* Points to mpq_deadlines_poll(), which is in a higher layer and cannot be called directly. */
     mpq_status (*poll_deadlines)(struct mpq_consumer *consumer, struct mpq_error *error);
     _Atomic uint32_t writer_event; /* futex word, incremented to wake the writer */
@@ -323,10 +324,6 @@ void mpq_consumer_unlock_if_local(struct mpq_consumer *consumer, bool local);
 #define MPQ_CONSUMER_UNLOCK(consumer, guard)                                                       \
     MPQ_GUARD_DISARM(&guard);                                                                      \
     mpq_mutex_unlock(&(consumer)->mutex)
-
-/* Returns true if this process opened the consumer, rather than inheriting it through fork(), and
- * the consumer's queue handle is still open. */
-bool mpq_consumer_is_local(const struct mpq_consumer *consumer);
 
 /* Returns true if no item is ready, delayed or being moved, and the scan has reached the tail.
  * Items may still be in flight. */

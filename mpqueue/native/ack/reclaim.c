@@ -346,6 +346,19 @@ static void free_detached(struct mpq_consumer *consumer)
     }
 }
 
+/* Drops the cached view of a segment below `end`, which would keep the file's blocks allocated. */
+static void drop_cached_view(struct mpq_consumer *consumer, uint64_t end)
+{
+    struct mpq_segment *view = NULL;
+    mpq_mutex_lock(&consumer->mutex);
+    if (consumer->view != NULL && consumer->view->generation < end) {
+        view = consumer->view;
+        consumer->view = NULL;
+    }
+    mpq_mutex_unlock(&consumer->mutex);
+    mpq_segment_release(view);
+}
+
 static void reclaim_segments(struct mpq_consumer *consumer)
 {
     struct mpq_queue *queue = consumer->queue;
@@ -357,6 +370,7 @@ static void reclaim_segments(struct mpq_consumer *consumer)
         MPQ_POSITION_GEN(mpq_min64(consumer->slot_position[0], consumer->slot_position[1]));
     const uint64_t used = mpq_ring_used(queue, 0);
     const uint64_t wanted = mpq_load(control->wanted_bytes);
+    drop_cached_view(consumer, end);
     /* Detached segments are older, so free them first if retained items must make room. */
     free_detached(consumer);
     if (mpq_load(control->poison_errno) == 0)

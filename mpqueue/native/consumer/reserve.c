@@ -16,6 +16,7 @@
 #include "ack/ack.h"
 #include "ack/attempts.h"
 #include "ack/corruption.h"
+#include "ack/cursor.h"
 #include "ack/inflight.h"
 #include "ack/fairness.h"
 #include "ack/reread.h"
@@ -190,7 +191,7 @@ static mpq_status next_with_attempts_left(struct mpq_consumer *consumer, struct 
     mpq_isolation_set_blocking(consumer, mpq_isolation_blocks(consumer));
     if (isolation->blocking)
         return MPQ_EMPTY;
-    isolation->waiting = false;
+    isolation->waiting_seq = 0;
     for (;;) {
         mpq_status status = next_candidate(consumer, range, out, error);
         if (status != MPQ_OK || (consumer->peeking && !out->attributed) ||
@@ -335,8 +336,9 @@ static mpq_status empty_or_sealed(struct mpq_consumer *consumer, const struct mp
             return status;
         if (consumer->notify_started)
             mpq_notify_arm(consumer);
-        return mpq_compaction_due(consumer) || mpq_head_orphaned(consumer, false) ? MPQ_AGAIN
-                                                                                  : MPQ_EMPTY;
+        const bool has_work = mpq_compaction_due(consumer) || mpq_head_orphaned(consumer, false) ||
+                              mpq_cursor_writer_retry_due(consumer);
+        return has_work ? MPQ_AGAIN : MPQ_EMPTY;
     }
     return mpq_fail(error, MPQ_SEALED, "%s: %s; no more items will arrive", queue->path,
                     mpq_load(queue->shutdown) == MPQ_SHUTDOWN_NONE ? "sealed and drained"

@@ -137,7 +137,9 @@ bool mpq_head_orphaned(struct mpq_consumer *consumer, bool map)
     const enum head head = read_head(consumer, map, &segment, &offset, &info);
     if (head != HEAD_VALID)
         return head == HEAD_UNREADABLE;
-    if (info.code == MPQ_GAP || mpq_member_is_dead(queue, MPQ_STATE_INC(info.header.state)))
+    /* A put that failed can leave a gap or padding, which its producer will never flush. */
+    if (info.code == MPQ_GAP || info.code == MPQ_PAD ||
+        mpq_member_is_dead(queue, MPQ_STATE_INC(info.header.state)))
         return true;
     if (info.code == MPQ_CLAIMED)
         mpq_note_unfinished_put(consumer, MPQ_STATE_INC(info.header.state));
@@ -357,7 +359,7 @@ mpq_status mpq_reserve_wait(struct mpq_consumer *consumer, const struct mpq_call
         return status;
     if (mpq_dead_letter_run(consumer))
         status = check_move_deadline(consumer, call);
-    else if (!mpq_compaction_run(consumer))
+    else if (!mpq_compaction_run(consumer) && !mpq_cursor_writer_retry(consumer))
         status = wait_with_others(consumer, call, error);
     mpq_exit(consumer->queue);
     return status;

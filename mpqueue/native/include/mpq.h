@@ -421,6 +421,8 @@ void mpq_consumer_free(struct mpq_consumer *consumer);
  * closing the consumer, when no reserve will follow. Each error is returned only once. */
 bool mpq_take_pending_loss(struct mpq_consumer *consumer, struct mpq_error *error);
 bool mpq_consumer_is_closed(const struct mpq_consumer *consumer);
+/* Returns false if the consumer was inherited through fork() or its handle is closed. */
+bool mpq_consumer_is_local(const struct mpq_consumer *consumer);
 
 /* Restricts a reserve to the seqs from `first` up to, but not including, `end`. If compaction has
  * moved an item to the tail, the item's original seq decides whether it is in the range. */

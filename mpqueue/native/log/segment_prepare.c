@@ -31,6 +31,7 @@
 #include "log/meta_snapshot.h"
 #include "shm/wait.h"
 #include "log/segment.h"
+#include "log/segment_delete.h"
 
 #define PREPARER_TIMEOUT_NS (500 * MPQ_MS)
 
@@ -82,15 +83,19 @@ static int reuse_kept_file(struct mpq_queue *queue, uint64_t bytes, const char *
         /* Do not reuse a file if some of its blocks were freed, because writing there could fail on
          * a full disk. */
         const bool allocated = mpq_segment_trimmed_bytes(queue, generation) == 0;
-        if (io->rename(io, mpq_dir_fd(queue), kept, name) != 0)
+        if (io->rename(io, mpq_dir_fd(queue), kept, name) != 0) {
+            (void)mpq_segment_delete(queue, kept); /* No ring entry refers to the file any more. */
+            mpq_store(entry->bytes, 0);
             continue;
+        }
         int fd = io->open(io, mpq_dir_fd(queue), name, O_RDWR, 0);
         struct stat now;
         /* Reuse the file only if MPQ_BYTE_VIEWS can be locked. The lock fails while any process,
-         * such as a forked child, still has zero-copy views of the file. */
+         * such as a forked child, still has zero-copy views of the file. Do not overwrite a file
+         * that has another hard link either. */
         if (fd >= 0 && allocated && io->lock(io, fd, F_WRLCK, MPQ_BYTE_VIEWS, 1) == 0 &&
             io->fstat(io, fd, &now) == 0 && (uint64_t)now.st_size == bytes &&
-            (uint64_t)now.st_blocks * 512 >= bytes &&
+            (uint64_t)now.st_blocks * 512 >= bytes && now.st_nlink <= 1 &&
             io->lock(io, fd, F_UNLCK, MPQ_BYTE_VIEWS, 1) == 0)
             return fd;
         if (fd >= 0)

@@ -47,11 +47,15 @@
 /* After retrying items alone for this long, the consumer gives other items a turn. */
 #define TURN_NS (2000 * MPQ_MS)
 
+static bool has_state(struct mpq_consumer *consumer, uint64_t seq, unsigned state)
+{
+    const struct mpq_entry *entry = mpq_entry_of(consumer, seq);
+    return seq != 0 && entry->seq == seq && entry->state == state;
+}
+
 static bool suspect_in_flight(struct mpq_consumer *consumer)
 {
-    const uint64_t seq = consumer->isolation.seq;
-    const struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-    return seq != 0 && entry->seq == seq && entry->state == MPQ_ENTRY_IN_FLIGHT;
+    return has_state(consumer, consumer->isolation.seq, MPQ_ENTRY_IN_FLIGHT);
 }
 
 static bool suspect_excludes(struct mpq_consumer *consumer)
@@ -64,7 +68,8 @@ bool mpq_isolation_blocks(struct mpq_consumer *consumer)
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const struct mpq_isolation *isolation = &consumer->isolation;
     return MPQ_UNLIKELY(isolation->until_ns != 0) && consumer->in_flight != 0 &&
-           (isolation->waiting || suspect_in_flight(consumer)) &&
+           (has_state(consumer, isolation->waiting_seq, MPQ_ENTRY_READY) ||
+            suspect_in_flight(consumer)) &&
            mpq_now(consumer) < isolation->until_ns;
 }
 
@@ -209,8 +214,8 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
          * them. */
         if (isolation->wait_end_ns == 0)
             isolation->wait_end_ns = deadline(consumer, ISOLATION_NS);
-        isolation->waiting = mpq_now(consumer) < isolation->wait_end_ns;
-        if (isolation->waiting) {
+        if (mpq_now(consumer) < isolation->wait_end_ns) {
+            isolation->waiting_seq = entry->seq;
             isolation->until_ns = isolation->wait_end_ns;
             return MPQ_EMPTY;
         }

@@ -83,6 +83,22 @@ static void a_suspect_waits_a_limited_time_for_items_in_flight(void)
     end();
 }
 
+static void the_wait_ends_when_the_suspect_is_resolved(void)
+{
+    uint64_t discarded;
+    start(4, 1);
+    PUT(0, 8, SECOND);
+    for (uint32_t id = 1; id < 4; id++)
+        PUT(id, 8, 0);
+    crash_with(1, 3);
+    monotonic += SECOND;
+    const uint64_t first = take(0).seq;
+    CHECK_EMPTY();
+    CHECK_STATUS(mpq_discard_until(consumer, first + 3, &discarded, &error), MPQ_OK, error);
+    ack(take(3));
+    end();
+}
+
 /* Lets another process reserve suspect 0, wait for `limit`, reserve item `other` and die. */
 static void crash_beside(uint32_t other, uint64_t limit)
 {
@@ -432,6 +448,7 @@ int main(void)
     RUN(only_the_suspect_that_crashes_again_becomes_a_dead_letter);
     RUN(a_suspect_withholds_other_items_for_a_limited_time);
     RUN(a_suspect_waits_a_limited_time_for_items_in_flight);
+    RUN(the_wait_ends_when_the_suspect_is_resolved);
     RUN(a_slow_suspect_gets_more_time_until_it_fails_alone);
     RUN(a_suspect_that_fails_next_to_a_long_job_is_delayed);
     RUN(a_long_job_pauses_delivery_only_once);

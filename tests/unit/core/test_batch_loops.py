@@ -127,3 +127,11 @@ def test_leaving_a_loop_counts_as_a_failure(open_queue: OpenQueue) -> None:
     with q.consumer() as c, pytest.raises(mpqueue.UnsettledItem), c.reserve_buffer(1) as batch:
         break_in_the_second_loop(batch)
     assert (len(q), len(q.dead)) == (0, 1)
+
+
+def test_only_the_outermost_block_acks_a_batch(c: mpqueue.Consumer) -> None:
+    with c.reserve_buffer(2) as batch:
+        with batch:
+            pass
+        assert len(c.queue) == 2
+    assert len(c.queue) == 0

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import operator
+import signal
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -499,3 +500,26 @@ def test_reserve_array_does_not_nack_a_valid_item_after_another_thread_took_the_
         c.reserve_array(2, "u4")
     with c.reserve(0) as item:
         assert (item.body, item.attempts) == (b"good", 1)
+
+
+@pytest.mark.parametrize("method", ["reserve", "reserve_buffer"])
+def test_an_earlier_ctrl_c_does_not_keep_an_exit_stack_from_acking(
+    open_queue: OpenQueue, method: str
+) -> None:
+    q = open_queue()
+    q.put(b"job")
+    with q.consumer() as consumer:
+        with consumer.reserve(), contextlib.suppress(KeyboardInterrupt):
+            signal.raise_signal(signal.SIGINT)
+        assert len(q) == 1
+        with contextlib.ExitStack() as stack:
+            stack.push(getattr(consumer, method)(1))
+    assert len(q) == 0
+
+
+def test_ack_up_to_accepts_a_numpy_integer(open_queue: OpenQueue) -> None:
+    q = open_queue()
+    end = np.uint64(q.put(b"job") + 1)
+    with q.consumer() as consumer:
+        batch = consumer.reserve_buffer(1)
+        assert (consumer.ack_up_to(end), batch.settled) == (1, True)

@@ -63,6 +63,26 @@ def test_a_put_raises_if_only_its_own_thread_could_call_get(
         q.put(b"second link")
 
 
+INHERITED_CONSUMER = """
+import os, sys, mpqueue
+q = mpqueue.Queue(sys.argv[1])
+q.put(b"job")
+inherited = q.consumer()
+if os.fork():
+    inherited.close()
+    os.wait()
+    sys.exit(len(q))
+with q.consumer(wait=60) as own:
+    item = own.reserve()
+    inherited.close()
+    item.ack()
+"""
+
+
+def test_closing_an_inherited_consumer_does_not_release_the_items_of_another(spool: Path) -> None:
+    assert forked.run([sys.executable, "-c", INHERITED_CONSUMER, str(spool)]).returncode == 0
+
+
 def test_the_first_get_waits_for_a_checkpoint(
     open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:

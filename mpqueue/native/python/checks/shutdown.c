@@ -110,7 +110,8 @@ bool is_shared_failure(PyObject *error)
 
 void exit_report(struct role *role, PyObject *error)
 {
-    if (!PyErr_GivenExceptionMatches(error, PyExc_SystemExit) || role_check(role, NULL) != MPQ_OK)
+    if (!PyErr_GivenExceptionMatches(error, PyExc_SystemExit) || role_check(role, NULL) != MPQ_OK ||
+        !mpq_consumer_is_local(role->consumer))
         return;
     PyObject *path = PyUnicode_DecodeFSDefault(mpq_path(role->handle->queue));
     PyObject *module = path ? PyImport_ImportModule("mpqueue._checks.blame") : NULL;

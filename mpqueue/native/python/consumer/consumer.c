@@ -84,8 +84,8 @@ static PyObject *consumer_peek_many(PyObject *object, PyObject *number)
 {
     struct consumer_object *self = (struct consumer_object *)object;
     uint64_t wanted;
-    struct role *role = role_of(self);
-    if (!role || number_parse(number, "n", &wanted) < 0)
+    struct role *role = number_parse(number, "n", &wanted) < 0 ? NULL : role_of(self);
+    if (!role)
         return NULL;
     const uint32_t count = wanted < PEEK_MAX ? (uint32_t)wanted : PEEK_MAX;
     struct mpq_item *items = PyMem_Malloc((count + 1) * sizeof *items);
@@ -115,8 +115,8 @@ static PyObject *consumer_discard_until(PyObject *object, PyObject *number)
 {
     struct consumer_object *self = (struct consumer_object *)object;
     uint64_t seq, dropped = 0;
-    struct role *role = role_of(self);
-    if (!role || number_parse(number, "seq", &seq) < 0)
+    struct role *role = number_parse(number, "seq", &seq) < 0 ? NULL : role_of(self);
+    if (!role)
         return NULL;
     struct mpq_error error;
     PyThreadState *thread = PyEval_SaveThread();
@@ -167,7 +167,9 @@ static int role_close(struct consumer_object *self)
 {
     struct role *role = self->role;
     if (!role->closing) { /* on_loss or another thread may have started the close */
-        items_refund(role->handle);
+        /* If this consumer was inherited, the items in flight belong to another one. */
+        if (mpq_consumer_is_local(role->consumer))
+            items_refund(role->handle);
         role->closing = true;
     }
     struct mpq_error error;
@@ -563,8 +565,8 @@ static PyMethodDef consumer_methods[] = {
      "Args:\n"
      "    n: The maximum number of items. Values above 65,536 are treated as 65,536.\n\n"
      "Returns:\n"
-     "    A list of items in delivery order. They cannot be acked. Items that are corrupt\n"
-     "    are omitted, and items that have no attempts left are dead-lettered."},
+     "    A list of items in delivery order. They cannot be acked. A corrupt item is omitted,\n"
+     "    and can end the list. Items that have no attempts left are dead-lettered."},
     {"discard_until", consumer_discard_until, METH_O,
      "discard_until($self, seq, /)\n"
      "--\n\n"

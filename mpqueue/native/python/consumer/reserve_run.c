@@ -13,6 +13,7 @@
 #include "python/handle/handle.h"
 #include "python/handle/role.h"
 #include "python/item/body.h"
+#include "python/item/lease.h"
 #include "python/item/reserved.h"
 #include "python/consumer/loss.h"
 #include "python/consumer/reserve.h"
@@ -89,8 +90,10 @@ PyObject *consumer_reserve_run(PyObject *object, PyObject *args)
             exported = run_export(found, &run);
         if (reserved > 0)
             mpq_segment_release(run.segment);
-        if (exported)
+        if (exported) {
+            redelivery_report(self->role);
             return (PyObject *)found;
+        }
         if (found)
             reserved_unreserve(found);
         Py_XDECREF((PyObject *)found);

@@ -137,7 +137,7 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     self->ext = self->headers = self->on_drop = self->outputs = self->read_id = NULL;
     self->rejected = self->started = 0;
     self->blocks = 0;
-    self->entered = (struct block_events){.puts = puts_started};
+    self->entered = (struct block_events){.interrupts = interrupts_count(), .puts = puts_started};
     self->signals = atomic_load(&signals_handled);
     item_link(self);
     if (UNLIKELY(consumer->typed))

@@ -45,6 +45,8 @@ struct reserved_object *reserved_new(struct consumer_object *consumer, PyObject 
         self->role = consumer->role;
         self->role->references++;
         self->signals = atomic_load(&signals_handled);
+        self->entered.puts = puts_started;
+        self->entered.interrupts = interrupts_count();
         self->link = &self->role->handle->batches;
         if ((self->next = *self->link))
             self->next->link = &self->next;
@@ -452,7 +454,8 @@ static PyObject *reserved_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
     struct reserved_object *self = (struct reserved_object *)object;
     if (refuse_settled(self, "enter") || block_entry_check(self->role->state) < 0)
         return NULL;
-    self->entered = block_events(self->role->state);
+    if (self->blocks++ == 0)
+        self->entered = block_events(self->role->state);
     return Py_NewRef(object);
 }
 
@@ -507,6 +510,8 @@ static PyObject *settle_on_exit(PyObject *object, PyObject *args)
             dead_letter_exhausted(self, NULL, self->count);
         Py_RETURN_FALSE;
     }
+    if (self->blocks != 0) /* Only the outermost block acks. */
+        Py_RETURN_FALSE;
     const int unfinished =
         self->settled ? 0 : block_is_unfinished(self->role->state, self->entered, self->signals);
     if (unfinished < 0)
@@ -527,7 +532,8 @@ static PyObject *settle_on_exit(PyObject *object, PyObject *args)
 
 static PyObject *reserved_exit(PyObject *object, PyObject *args)
 {
-    const struct reserved_object *self = (struct reserved_object *)object;
+    struct reserved_object *self = (struct reserved_object *)object;
+    self->blocks -= self->blocks != 0; /* ExitStack.push() exits a block that it has not entered. */
     return block_exit(object, args, self->entered.exception, settle_on_exit);
 }
 

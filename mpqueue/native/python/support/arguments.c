@@ -120,7 +120,9 @@ int seconds_parse(PyObject *object, const char *name, uint64_t *ns)
 
 int number_parse(PyObject *object, const char *name, uint64_t *number)
 {
-    *number = PyLong_AsUnsignedLongLong(object);
+    PyObject *integer = PyNumber_Index(object);
+    *number = integer ? PyLong_AsUnsignedLongLong(integer) : UINT64_MAX;
+    Py_XDECREF(integer);
     if (*number != UINT64_MAX || !PyErr_Occurred())
         return 0;
     if (PyErr_ExceptionMatches(PyExc_OverflowError))
