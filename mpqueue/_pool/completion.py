@@ -50,6 +50,7 @@ _LAZY_MODULES = ("builtins", "itertools", "multiprocessing.pool")
 _CONTAINER_ITERATORS = tuple(
     type(iter(each)) for each in ([0], (), {0}, {0: 0}, {0: 0}.values(), reversed([0]))
 )
+_DICT_VIEWS = (type({0: 0}.keys()), type({0: 0}.values()))
 _OTHER_PROCESSES = (
     "asyncio.subprocess.Process",
     "gevent.subprocess.Popen",
@@ -120,7 +121,9 @@ def _find_work(result: object) -> list[object]:
             continue
         seen.add(id(value))
         if issubclass(kind, dict):
-            in_dicts.extend(value.values())
+            in_dicts.extend([*value.keys(), *value.values()])
+        elif kind in _DICT_VIEWS:
+            in_dicts.extend(value)
         elif issubclass(kind, list | tuple | set | frozenset):
             values.extend(value)
         elif kind in _CONTAINER_ITERATORS:
@@ -285,8 +288,11 @@ async def _wait_with_tasks(result: object, shared_loop: bool) -> object:
         result = await _wait(result)
         seconds = wait_limit()
         pending = await _wait_until_idle(tasks, generators, seconds)
-    except Exception:
-        if shared_loop:
+    except (Exception, asyncio.CancelledError) as error:
+        # Awaiting a canceled future is an ordinary failure. If the job's own task was canceled,
+        # it must end without waiting.
+        own: Any = asyncio.current_task()
+        if shared_loop and (isinstance(error, Exception) or not own.cancelling()):
             await _end_failed_job(tasks)
         raise
     finally:

@@ -195,7 +195,7 @@ def _run_jobs(
             report = _report(position, error)
             stream_error = error if output.is_stream_error(error) else None
             # Free the job's local variables, even if a future or log record keeps the exception.
-            error.__traceback__ = None
+            error.with_traceback(None)  # A frozen dataclass would reject an assignment.
         _restore_signals()
         if report is not None:
             # Free the exceptions before checking the files, because their tracebacks can keep the
@@ -222,7 +222,7 @@ def _report(position: int, error: BaseException) -> Report:
             " (a job succeeds only if its handler returns; return instead of calling sys.exit(), "
             "catch SystemExit in the handler, or pass standalone_mode=False to a Click command)"
         )
-    if stray_errors.UNRETRIEVED_NOTE in getattr(error, "__notes__", ()):
+    if stray_errors.UNRETRIEVED_NOTE in vars(error).get("__notes__", ()):
         cause += f" ({stray_errors.UNRETRIEVED_NOTE})"
     # List the innermost stack frame first, because a long reason is truncated at its end.
     frames = traceback.extract_tb(error.__traceback__)[:0:-1][:20]

@@ -191,6 +191,6 @@ def _collect(message: object, error: object) -> None:
 
 def note_unretrieved(error: BaseException) -> None:
     """Add a note that explains why `error` fails a job whose handler has returned."""
-    if UNRETRIEVED_NOTE not in getattr(error, "__notes__", ()):
+    if UNRETRIEVED_NOTE not in vars(error).get("__notes__", ()):
         with contextlib.suppress(AttributeError, TypeError):  # The exception may be immutable.
             error.add_note(UNRETRIEVED_NOTE)

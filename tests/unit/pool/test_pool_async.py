@@ -90,7 +90,7 @@ def test_a_client_outlives_the_failed_job_that_created_it(
     assert run(rig, handle).done == 1 + isinstance(ending, mpqueue.Retry)
 
 
-@pytest.mark.parametrize("kind", ["task", "gather", "gathered thread"])
+@pytest.mark.parametrize("kind", ["task", "gather", "canceled", "gathered thread"])
 def test_the_work_of_a_failed_job_ends_before_its_retry(rig: Rig, kind: str) -> None:
     async def fail() -> None:
         raise KeyError("broken")
@@ -114,6 +114,9 @@ def test_the_work_of_a_failed_job_ends_before_its_retry(rig: Rig, kind: str) -> 
             await task
         elif kind == "gather":
             await asyncio.gather(work(0.05), fail())
+        elif kind == "canceled":
+            (future := asyncio.Future[None]()).cancel()
+            await asyncio.gather(work(0.05), future)
         else:
             await asyncio.gather(asyncio.to_thread(blocking_work), fail())
 

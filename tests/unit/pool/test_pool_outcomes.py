@@ -10,6 +10,7 @@ import signal
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -359,3 +360,48 @@ def test_the_supervisor_reaps_the_orphans_that_it_inherits(
     with forked._adopting_orphans(), subprocess.Popen(["false"]) as unrelated:
         assert rig.run(handle, processes=1, start_method="fork").done == 1
     assert unrelated.returncode == 1
+
+
+def test_the_traceback_includes_a_module_whose_name_starts_with_asyncio(
+    rig: Rig, caplog: pytest.LogCaptureFixture
+) -> None:
+    module: dict[str, Any] = {"__name__": "asyncio_jobs"}
+    exec(compile("async def handle(value): 1 / 0", "asyncio_jobs.py", "exec"), module)
+    rig.put("job")
+    rig.run(module["handle"], processes=1, start_method="fork", max_attempts=1)
+    assert re.findall(r'File "(.*)"', caplog.text) == ["asyncio_jobs.py"]
+
+
+@dataclass(frozen=True)
+class FrozenError(Exception):
+    code: int
+
+
+class ResponseError(Exception):
+    def __getattr__(self, name: str) -> None:
+        return None
+
+
+@pytest.mark.parametrize("kind", [FrozenError, ResponseError])
+def test_an_unusual_exception_does_not_kill_the_worker(rig: Rig, kind: type[Exception]) -> None:
+    def handle(value: object) -> None:
+        raise kind(503)
+
+    rig.put("job")
+    rig.run(handle, processes=1, start_method="fork", max_attempts=1)
+    assert rig.dead()[0].reason.startswith(f"{kind.__name__}: 503")
+
+
+def test_futures_in_dict_keys_and_views_must_succeed(rig: Rig) -> None:
+    def handle(value: list[str]) -> object:
+        future = ThreadPoolExecutor().submit(divmod, 1, 0)
+        return {
+            "dict": {future: "url"},
+            "keys": {future: "url"}.keys(),
+            "values": {"url": future}.values(),
+            "report": {KeyError(): {"url": KeyError()}.values()},
+        }[value[2]]
+
+    rig.put("dict", "keys", "values", "report")
+    rig.run(handle, processes=1, start_method="fork", max_attempts=1)
+    assert sorted(rig.dead()) == [0, 1, 2]
