@@ -105,21 +105,24 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             return (queue._sealed or queue._is_shutdown) and queue._depth == len(self._in_flight)
 
     @defer_signals()
-    def _wait_for_more(self, deadline: float) -> bool:
+    def _wait_for_more(self, deadline: float, lingering: bool = False) -> bool:
         """Wait until an item may be ready. Return False if the deadline passes first.
 
-        Raise Sealed if the queue is sealed or shut down and no more items will be delivered.
+        Raise Sealed if the queue is sealed or shut down and no more items will be delivered. If
+        `lingering` is true, the caller has a partial batch, so do not wait for the items in flight
+        to be settled.
         """
         queue = self.queue
         with self._lock:
             while True:
                 self._check()
-                if queue._immediate_shutdown or (queue._is_shutdown and queue._depth == 0):
+                drained = queue._depth == (len(self._in_flight) if lingering else 0)
+                if queue._immediate_shutdown or (queue._is_shutdown and drained):
                     raise Sealed(f"{queue.path}: this handle was shut down")
                 isolating = self._isolation.blocks()
                 if not isolating and (self._has_deliverable() or self._read_seq < queue._written):
                     return True
-                if queue._sealed and queue._depth == 0:
+                if queue._sealed and drained:
                     raise Sealed(f"{queue.path}: the queue is sealed and drained")
                 now = time.monotonic()
                 if deadline <= now:
@@ -522,7 +525,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                         deadline = time.monotonic() + linger
                     items.append(item)
                     size += len(item._entry.body)
-                elif not self._wait_for_more(deadline):
+                elif remaining <= 0 or not self._wait_for_more(deadline, lingering=bool(items)):
                     break
         except Sealed:
             if not items:

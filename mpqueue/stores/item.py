@@ -365,7 +365,9 @@ class StoreItem(Generic[T]):
             self._unreserve()
             blame.report_exit(self._consumer.queue.path, error)
         elif self._consumer._holds(self):
-            reason = f"{kind.__name__}: {error}"
+            reason = kind.__name__
+            with contextlib.suppress(Exception):  # The exception's __str__() may raise.
+                reason += f": {error}"
             if blame.is_shared(error, depth=2):
                 self._consumer._fail_shared(self, reason)
             else:

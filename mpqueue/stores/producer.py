@@ -7,6 +7,7 @@ waiting threads in one commit, except under the "sync" policy, which commits eac
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Iterable, Mapping, Sequence
@@ -386,8 +387,6 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         `enqueued_at` is a Unix time in nanoseconds, and defaults to now. If `bounded` is false, the
         items are accepted even if the queue is full or sealed.
         """
-        if len(bodies) > min(self.capacity or layout.BATCH_MAX, layout.BATCH_MAX):
-            raise TooLarge(f"{self.path}: a batch of size {len(bodies)} can never fit; split it")
         for body, _ in bodies:
             if len(body) > self.max_item:
                 raise TooLarge(
@@ -417,9 +416,14 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         caller, woken_at = object(), 0.0
         with self._state_lock, ExitStack() as cleanup:
             while True:
+                capacity = self.capacity or math.inf
                 if hashes:
                     fresh = self._dedup.fresh(hashes)
                     values = [given[at] for at in fresh]
+                if len(given) > layout.BATCH_MAX or len(values) > capacity:
+                    raise TooLarge(
+                        f"{self.path}: a batch of size {len(given)} can never fit; split it"
+                    )
                 self._check(writes=True)
                 if not bounded:
                     break
@@ -429,7 +433,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
                     raise Sealed(f"{self.path}: this handle was shut down; open the queue again")
                 left = time_left(deadline)
                 expired = left is not None and left <= 0
-                fits = self.capacity is None or self._depth + len(values) <= self.capacity
+                fits = not values or self._depth + len(values) <= capacity
                 if fits and (not full or expired or not self._must_yield(len(values), woken_at)):
                     break
                 if not full:

@@ -319,13 +319,19 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
     @defer_signals()
     def qsize(self) -> int:
         """Return the number of ready items, which excludes delayed items and items in flight."""
+        self._expire_leases()
+        with self._state_lock:
+            consumer = self._own_consumer()
+            in_flight = len(consumer._in_flight) if consumer else 0
+            return max(0, self._depth - in_flight - self._count_delayed())
+
+    def _expire_leases(self) -> None:
+        """End the deliveries whose lease has expired, unless this thread is inside the queue."""
         reentrant = self._state_lock._is_owned()  # type: ignore[attr-defined]
         with self._state_lock:
             consumer = self._own_consumer()
             if consumer and consumer._pid == os.getpid() and not reentrant:
-                consumer._check()  # End the deliveries whose lease has expired.
-            in_flight = len(consumer._in_flight) if consumer else 0
-            return max(0, self._depth - in_flight - self._count_delayed())
+                consumer._check()
 
     def _count_delayed(self) -> int:
         """Make the due items ready, and return the number still delayed. The lock is held."""
@@ -344,6 +350,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         Raises:
             Closed: The store is closed.
         """
+        self._expire_leases()
         return stats_of(self)
 
     @defer_signals()

@@ -1,0 +1,57 @@
+"""Contract tests for edge cases, which run against Queue and every store."""
+
+import math
+import time
+
+import pytest
+
+import mpqueue
+from test_contract import Open, put
+from test_contract import open_one as open_one
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("ending", ["seal", "shutdown", "max_bytes"])
+def test_a_batch_that_cannot_grow_does_not_linger(open_one: Open, ending: str) -> None:
+    q = open_one()
+    put(q, 2)
+    if ending != "max_bytes":
+        getattr(q, ending)()
+    with q.consumer() as consumer:
+        limit = 2 if ending == "max_bytes" else None
+        items = consumer.reserve_many(3, max_bytes=limit, linger=math.inf)
+        assert len(items) == 2
+
+
+def test_duplicates_do_not_count_toward_the_capacity(open_one: Open) -> None:
+    q = open_one(capacity=2, key_window=10)
+    with pytest.raises(mpqueue.TooLarge):
+        q.put_many([b""] * 3, keys=["a", "b", "c"])
+    assert q.put_many([b""] * 3, keys=["a", "b", "a"]) == [1, 2, 1]
+    if isinstance(q, mpqueue.Queue):
+        q.set_options(capacity=1)
+    else:
+        q = open_one(capacity=1, key_window=10)
+    assert q.put_nowait(b"", key="b") == 2
+
+
+def test_a_block_nacks_after_an_exception_that_cannot_be_formatted(open_one: Open) -> None:
+    class BrokenError(Exception):
+        def __str__(self) -> str:
+            raise AttributeError("message")
+
+    q = open_one()
+    put(q, 1)
+    with q.consumer() as consumer:
+        with pytest.raises(BrokenError), consumer.reserve() as item:
+            raise BrokenError
+        assert item.settled
+
+
+def test_stats_include_expired_leases(open_one: Open) -> None:
+    q = open_one(lease_timeout=0.01)
+    put(q, 1)
+    with q.consumer() as consumer, consumer.reserve():
+        while (stats := q.stats()).reserved_items:
+            time.sleep(0.005)
+        assert (stats.ready_items, stats.leases_expired) == (1, 1)
