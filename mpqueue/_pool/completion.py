@@ -124,7 +124,7 @@ def _find_work(result: object) -> list[object]:
             in_dicts.extend([*value.keys(), *value.values()])
         elif kind in _DICT_VIEWS:
             in_dicts.extend(value)
-        elif issubclass(kind, list | tuple | set | frozenset):
+        elif issubclass(kind, list | tuple | set | frozenset | deque):
             values.extend(value)
         elif kind in _CONTAINER_ITERATORS:
             values.extend(copy.copy(value))

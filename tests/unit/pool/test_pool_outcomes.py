@@ -9,6 +9,7 @@ import re
 import signal
 import subprocess
 import time
+from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -397,11 +398,28 @@ def test_futures_in_dict_keys_and_views_must_succeed(rig: Rig) -> None:
         future = ThreadPoolExecutor().submit(divmod, 1, 0)
         return {
             "dict": {future: "url"},
+            "deque": deque([future]),
             "keys": {future: "url"}.keys(),
             "values": {"url": future}.values(),
             "report": {KeyError(): {"url": KeyError()}.values()},
         }[value[2]]
 
-    rig.put("dict", "keys", "values", "report")
+    rig.put("dict", "deque", "keys", "values", "report")
     rig.run(handle, processes=1, start_method="fork", max_attempts=1)
-    assert sorted(rig.dead()) == [0, 1, 2]
+    assert sorted(rig.dead()) == [0, 1, 2, 3]
+
+
+def test_a_retry_subclass_with_its_own_constructor_uses_no_attempt(
+    rig: Rig, tmp_path: Path
+) -> None:
+    @dataclass
+    class Throttled(mpqueue.Retry):
+        status: int
+
+    def handle(value: object) -> None:
+        if not (ran := tmp_path / "ran").exists():
+            ran.touch()
+            raise Throttled(429)
+
+    rig.put("job")
+    assert rig.run(handle, processes=1, start_method="fork", max_attempts=1).done == 1
