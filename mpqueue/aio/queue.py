@@ -129,6 +129,7 @@ class AsyncQueue(Generic[T]):
         # Do not overtake puts that are already waiting.
         claimed = None if coordinator.turns else try_now()
         if claimed is None:
+            self._check_keys([key])
             # Copy a mutable body. If the put is canceled, the caller may reuse its buffer while the
             # thread is still reading it.
             body = _native.body_of(body)
@@ -246,12 +247,23 @@ class AsyncQueue(Generic[T]):
         # If `keys` is a single str or bytes, pass it on so that the put rejects it. list() would
         # split it into characters.
         named = keys if keys is None or isinstance(keys, str | bytes) else list(keys)
+        if isinstance(named, list):
+            self._check_keys(named)
 
         def put(left: float) -> range | list[int]:
             return self.queue._put_encoded(bodies, timeout=left, keys=named, delay=delay)
 
         turn = Turn(deadline, len(bodies), sum(map(len, bodies)), keys is not None)
         return await self._claim_in_order(turn, put)
+
+    def _check_keys(self, keys: list[bytes | str | None]) -> None:
+        """Refuse a retry with `key=item.key` before the put waits or moves to another thread.
+
+        The check recognizes only the key that the current thread read last.
+        """
+        for key in keys:
+            if key is not None:
+                self.queue._check_key(key)
 
     async def _claim_in_order(
         self,

@@ -302,7 +302,24 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         return Batch(self, timeout)  # type: ignore[arg-type]
 
     def _check_key(self, key: object) -> None:
-        self._dedup.hashes([checked(key)], self.path)
+        self._prepare_keys([checked(key)])
+
+    def _prepare_keys(
+        self, keys: Sequence[bytes | None]
+    ) -> tuple[Sequence[bytes | None], list[bytes | None]]:
+        """Return the keys to store and their hashes. Refuse a retry with `key=item.key`."""
+        cipher = self._cipher
+        stored = keys if cipher is None else [key and cipher.encrypt_key(key) for key in keys]
+        hashes = self._dedup.hashes(stored, self.path)
+        delivered, uuid = retries.this_thread.key
+        if delivered and any(
+            key is delivered and self._dedup.seq_of(hashes[at]) for at, key in enumerate(keys)
+        ):
+            if uuid == self.uuid:
+                raise retries.same_key(self.path)
+            if retries.this_thread.attempts == 1:
+                retries.warn_same_key(self.path)
+        return stored, hashes
 
     def _is_retry(self, seqs: list[int]) -> bool:
         """Return whether one of `seqs` is the item that the caller is processing."""
@@ -333,17 +350,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         timeout: float | None,
     ) -> list[int]:
         """Put the items that are not duplicates, and return a sequence number for every item."""
-        cipher = self._cipher
-        stored = keys if cipher is None else [key and cipher.encrypt_key(key) for key in keys]
-        hashes = self._dedup.hashes(stored, self.path)
-        delivered, uuid = retries.this_thread.key
-        if delivered and any(
-            key is delivered and self._dedup.seq_of(hashes[at]) for at, key in enumerate(keys)
-        ):
-            if uuid == self.uuid:
-                raise retries.same_key(self.path)
-            if retries.this_thread.attempts == 1:
-                retries.warn_same_key(self.path)
+        stored, hashes = self._prepare_keys(keys)
         keyed = [
             (body, ext if key is None else ext + extension.pack({layout.EXT_KEY: key}))
             for (body, ext), key in zip(bodies, stored, strict=True)

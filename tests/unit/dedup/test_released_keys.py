@@ -290,3 +290,31 @@ def test_a_repeated_import_restores_only_the_lost_item(boot: Boot, requeued: boo
     q = boot()
     run_cli("import", q.path, stdin=exported)
     assert len(q) == 1
+
+
+@pytest.mark.parametrize("how", ["put_many", "waiting put", "append", "append to a store"])
+def test_a_retry_is_refused_before_its_put_is_deferred(open_queue: Any, how: str) -> None:
+    async def retry(first: mpqueue.Item, second: mpqueue.Item) -> None:
+        if how == "put_many":
+            await aq.put_many([b"job"], keys=[first.key])
+        elif how.startswith("append"):
+            with q.batch() as batch:
+                batch.append(b"job", key=first.key)
+                assert second.key
+        else:
+            earlier = asyncio.create_task(aq.put_many([b"other"]))
+            await asyncio.sleep(0)
+            asyncio.get_running_loop().call_soon(lambda: second.key)
+            try:
+                await aq.put(b"job", key=first.key)
+            finally:
+                await earlier
+
+    aq = AsyncQueue(q := open_queue(key_window=10))
+    if how == "append to a store":
+        q = StoreQueue(MemoryStore(), key_window=10)
+    q.put_many([b"job", b"job"], keys=["first", "second"])
+    with q, q.consumer() as consumer:
+        items = consumer.reserve_many(2)
+        with pytest.raises(ValueError, match="nack"):
+            asyncio.run(retry(*items))

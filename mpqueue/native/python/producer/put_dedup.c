@@ -109,9 +109,11 @@ mpq_status dedup_claim(struct queue_object *self, const struct mpq_item_in *in, 
 PyObject *queue_check_key(PyObject *object, PyObject *key)
 {
     struct queue_object *self = (struct queue_object *)object;
-    const char *bytes;
-    size_t length;
-    if (!handle_if_open(self) || key_bytes(key, &bytes, &length) < 0)
+    PyObject *stored = handle_if_open(self) ? key_stored(self->handle, key) : NULL;
+    if (!stored)
+        return NULL;
+    Py_DECREF(stored);
+    if (!handle_if_open(self)) /* key_stored() can run Python code that closes the handle. */
         return NULL;
     const struct mpq_item_in none = {0};
     struct mpq_dedup_batch keyed;
