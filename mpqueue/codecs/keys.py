@@ -170,6 +170,13 @@ class KeyRing(_Unpicklable):
         from hmac import compare_digest
 
         uuid, _, recorded, _ = key_state
+        is_recorded = any(id == self.current for id, _ in recorded)
+        # The newest key may have been added to the key file since the file was read. Load it only
+        # if `current` is recorded, so that a retired key does not become the queue's newest.
+        if is_recorded and (newest := recorded[-1][0]) not in self._keys:
+            ring = self.reloaded()
+            if newest in ring._keys and compare_digest(ring.check(newest, uuid), recorded[-1][1]):
+                self._keys[newest] = ring._keys[newest]
         for id, check in recorded:
             if id in self._keys and not compare_digest(self.check(id, uuid), check):
                 raise KeyMismatch(
@@ -183,7 +190,7 @@ class KeyRing(_Unpicklable):
                 f"{recorded[-1][0]}. To retire it, open the queue once with that key and a new "
                 "current key that has an unused id"
             )
-        return any(id == self.current for id, _ in recorded)
+        return is_recorded
 
 
 class ProducerKey:

@@ -167,3 +167,18 @@ def test_the_remedy_for_an_idle_queue_completes_the_rotation(spool: Path, tmp_pa
     assert run_cli("put", spool, "--key-file", tmp_path / "keys", stdin=b"").returncode == 0
     with mpqueue.Queue(spool, codec=Aes(keys={2: NEW})) as q:
         assert len(q) == 0
+
+
+def test_an_existing_codec_opens_a_queue_after_a_rotation(spool: Path, tmp_path: Path) -> None:
+    keys = tmp_path / "keys"
+    keys.write_text(f"1 {OLD.hex()}\n")
+    codec = Aes(key_file=keys)
+    mpqueue.Queue(spool, codec=codec).close()
+    _put_with_new_key(spool)
+    for added in ("missing", "partial", "wrong"):
+        keys.write_text(f"1 {OLD.hex()}\n{ADDED[added]}\n")
+        with pytest.raises(mpqueue.KeyMismatch):
+            mpqueue.Queue(spool, codec=codec)
+    keys.write_text(f"1 {OLD.hex()}\n{ADDED['correct']}\n")
+    with mpqueue.Queue(spool, codec=codec) as q, q.consumer() as consumer:
+        assert consumer.take().value == b"new"
