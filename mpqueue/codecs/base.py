@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any, Protocol, TypeVar
+from functools import partial
+from typing import Any, Protocol, Self, TypeVar
 
 from typing_extensions import Buffer
 
@@ -51,12 +52,19 @@ class Base:
     """The name of the stored format, which the queue records."""
 
     _arguments: tuple[Any, ...] = ()
+    # The original constructor call. A subclass may take arguments that `_arguments` lacks.
+    _recreate: partial[Any] | None
+
+    def __new__(cls, /, *args: Any, **kwargs: Any) -> Self:
+        self = super().__new__(cls)
+        self._recreate = partial(cls, *args, **kwargs)
+        return self
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), self._arguments
+        return self._recreate, ()
 
     def __eq__(self, other: object) -> bool:
-        return type(self) is type(other) and self.__reduce__() == other.__reduce__()
+        return type(other) is type(self) and self._arguments == other._arguments
 
     def __hash__(self) -> int:
         return hash((type(self), self.name))

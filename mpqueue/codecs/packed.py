@@ -104,7 +104,9 @@ class Msgspec(Base, Generic[T]):
         self._is_json = format == "json"
         self._to_builtins = partial(msgspec.to_builtins, builtin_types=(bytes, msgspec.Raw))
         self._encode: Callable[[T], bytes] = part.Encoder().encode
-        self.decode: Callable[[bytes], T] = part.Decoder(type).decode
+        self._decode: Callable[[bytes], T] = part.Decoder(type).decode
+        if self.__class__ is Msgspec:  # Save one Python call per item.
+            vars(self)["decode"] = self._decode
         self._decode_untyped: Callable[[bytes], object] = part.Decoder().decode
 
     def encode(self, value: T, /) -> bytes:
@@ -122,7 +124,7 @@ class Msgspec(Base, Generic[T]):
         body = self._encode(value)
         if not self._loose_equality:
             try:
-                if self.decode(body) == value:
+                if self._decode(body) == value:
                     return body
             except Exception:  # The checks below report the cause.
                 pass
@@ -131,7 +133,7 @@ class Msgspec(Base, Generic[T]):
             _check_finite(self._to_builtins(value))
         if self._is_json:
             check_json_keys(body)
-        received = _check_decodable(self.decode, body)
+        received = _check_decodable(self._decode, body)
         # Check that decoding loses nothing, because msgspec silently drops undeclared fields and
         # rounds integers to floats.
         if (kept := self._encode(received)) != body:
@@ -139,8 +141,13 @@ class Msgspec(Base, Generic[T]):
         _check_same(value, received, self._encode)
         return body
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        return _msgspec, self._arguments
+    def decode(self, body: bytes, /) -> T:
+        """Return the value in `body`, after validating it against the codec's type.
+
+        Args:
+            body: The stored bytes of one item.
+        """
+        return self._decode(body)
 
     def __repr__(self) -> str:
         type, format, schema = self._arguments
@@ -328,9 +335,3 @@ def _check_finite(value: object) -> None:
     if isinstance(value, (dict, list, tuple)):
         for element in value.values() if isinstance(value, dict) else value:
             _check_finite(element)
-
-
-def _msgspec(
-    type: type[Any], format: Literal["json", "msgpack"], schema: str | bool | None
-) -> Msgspec[Any]:
-    return Msgspec(type, format, schema=schema)

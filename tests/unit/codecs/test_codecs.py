@@ -394,3 +394,28 @@ def test_a_custom_comparison_does_not_hide_a_changed_value() -> None:
     reading = msgspec.defstruct("Reading", fields, namespace={"__eq__": lambda *_: True})
     with pytest.raises(ValueError, match="JSON"):
         codecs.Msgspec(reading).encode(reading(float("nan")))
+
+
+class Prefixed(codecs.Json):
+    def __init__(self, prefix: bytes = b"") -> None:
+        super().__init__()
+        self.prefix = prefix
+
+
+class Reversed(codecs.Msgspec[int]):
+    def encode(self, value: int, /) -> bytes:
+        return super().encode(value)[::-1]
+
+    def decode(self, body: bytes, /) -> int:
+        return super().decode(body[::-1])
+
+
+def test_pickling_keeps_the_arguments_of_a_subclass() -> None:
+    for codec in (Prefixed(b"v2"), Prefixed(prefix=b"v2")):
+        assert pickle.loads(pickle.dumps(codec)).prefix == b"v2"
+
+
+def test_a_subclass_of_msgspec_can_override_decode() -> None:
+    codec = Reversed(int)
+    for reader in (codec, pickle.loads(pickle.dumps(codec))):
+        assert reader.decode(codec.encode(12)) == 12
