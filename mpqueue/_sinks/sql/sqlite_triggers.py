@@ -10,6 +10,8 @@ from mpqueue._sinks.sql.database import Database
 
 # Matches one token of SQLite's SQL. Group 1 is the token, or is empty if the match is a comment.
 _SQL_TOKEN = re.compile(r"""--[^\n]*|/\*.*?\*/|('.*?'|".*?"|`.*?`|\[.*?]|\w+|.)""", re.DOTALL)
+# Matches the sort order of an index term. ASC and DESC are column names unless they follow a value.
+_SORT_ORDER = re.compile(r"""(?<=[\w)'"`\]])\s*\b(ASC|DESC)\s*$""", re.IGNORECASE)
 
 
 def column_definitions(database: Database, table: str, columns: list[str]) -> str:
@@ -58,9 +60,10 @@ def conflicts(
                 break
             if depth == 1 and token == ",":
                 terms.append("")
-            elif depth and not (terms[-1].strip() and token.upper() in ("ASC", "DESC")):
+            elif depth:
                 terms[-1] += token
             depth += (token == "(") - (token == ")")
+        terms = [_SORT_ORDER.sub("", term) for term in terms]
         where = "".join(token for token in tokens if token.upper() != "WHERE").strip() or "1"
         # For a partial index, test the WHERE clause first, because the indexed expression may raise
         # an error for rows that the index excludes. Test a copy of NEW that is stored in a table.

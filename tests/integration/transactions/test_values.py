@@ -124,3 +124,17 @@ def test_a_row_with_deeply_nested_headers_does_not_stop_the_relay(
     connection.commit()
     with Relay(connection, q) as relay:
         assert (relay.step(), relay.refused, len(q)) == (2, 1, 1)
+
+
+@pytest.mark.parametrize(
+    "terms",
+    ["lower(desc)", "asc || desc", "desc DESC", "lower(desc)ASC ", "desc COLLATE NOCASE DESC"],
+)
+def test_an_indexed_column_can_be_named_desc(tmp_path: Path, terms: str) -> None:
+    with contextlib.closing(sqlite3.connect(tmp_path / "database")) as connection:
+        connection.executescript("PRAGMA journal_mode=WAL; CREATE TABLE t (asc, desc)")
+        connection.execute(f"CREATE UNIQUE INDEX i ON t ({terms})")
+        Outbox(connection).watch("t")
+        connection.executemany("REPLACE INTO t VALUES (?, ?)", [("a", "b")] * 2)
+        rows = connection.execute("SELECT body FROM mpqueue_outbox ORDER BY id")
+        assert [json.loads(body)["op"] for (body,) in rows] == ["insert", "delete", "insert"]
