@@ -13,6 +13,7 @@ import pytest
 import forked
 import mpqueue
 from conftest import RunPython
+from forked_cli import run_cli
 from mpqueue.cli import main
 from mpqueue.cli.support import exit_codes, output
 
@@ -236,3 +237,12 @@ def test_get_does_not_append_to_a_partial_item(
             assert (main(command), len(queue), os.path.getsize(file.name)) == (2, 1, size)
         file.truncate(complete)
         assert (main(command), len(queue)) == (0, 0)
+
+
+def test_an_empty_log_with_a_similar_name_does_not_postpone_rotation(tmp_path: Path) -> None:
+    for name, items in (("app-2", 0), ("app", 3)):
+        with mpqueue.Queue(tmp_path / name) as queue:
+            queue.put_many([b"x" * 600] * items)
+        options = "--raw", "--until-empty", "--max-bytes", "1K"
+        run_cli("logd", queue.path, "--file", tmp_path / f"{name}.log", *options).check_returncode()
+    assert (tmp_path / "app.log").stat().st_size == 601

@@ -187,7 +187,9 @@ def may_be_truncated(path: str, fd: int, due_us: int) -> bool:
         return True
     # Check the two newest rotated files. logrotate's copy can have the same modification time as
     # the file that was rotated before it, so either one may be listed first.
-    return any(read(name, is_incomplete_copy) for name in names_of(path, dated=False)[1:3])
+    # A file with its own checkpoint, such as app-2.log beside app.log, belongs to another writer.
+    names = [name for name in names_of(path, dated=False)[1:] if not os.path.exists(f"{name}.mark")]
+    return any(read(name, is_incomplete_copy) for name in names[:2])
 
 
 def has_corrupt_successor(path: str) -> bool:
