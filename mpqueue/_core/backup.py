@@ -394,6 +394,8 @@ class _Snapshot:
         previous = previous[-layout.MAX_PREVIOUS_UUIDS :]
         last, offset = layout.position_parts(self._end)
         values["generation_high_water"] = max(1, last + (offset >= layout.SEGMENT_FIRST))
+        # Ignore a seal that followed the snapshot, because the copy may lack the last items.
+        values["sealed"] &= self._meta.sealed
         values["own_uuid"] = self._uuid
         values["intent"] = b""  # An unfinished recovery concerns only the original's files.
         values["previous_uuid_count"] = len(previous)

@@ -74,3 +74,21 @@ def test_an_error_after_the_rename_keeps_its_errno(
     with pytest.raises(OSError, match="may not survive a power cut") as raised:
         mpqueue.backup(spool, target)
     assert (raised.value.errno, raised.value.filename) == (errno.EIO, str(target))
+
+
+def test_a_seal_after_the_snapshot_is_not_copied(
+    spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A consumer of the copy would otherwise assume that it has received every item."""
+    with mpqueue.Queue(spool) as queue:
+        queue.put(b"first")
+
+        def fsync(descriptor: int) -> None:
+            if not queue.stats().sealed:
+                queue.put(b"last")
+                queue.seal()
+
+        monkeypatch.setattr(os, "fsync", fsync)
+        for name, expected in (("during", (1, False)), ("after", (2, True))):
+            with mpqueue.Queue(mpqueue.backup(spool, tmp_path / name).path) as copy:
+                assert (len(copy), copy.stats().sealed) == expected
