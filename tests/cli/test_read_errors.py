@@ -2,6 +2,7 @@
 
 import errno
 import os
+import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -13,6 +14,7 @@ import pytest
 import mpqueue
 from mpqueue._sinks.files import rotated_names
 from mpqueue.cli import main
+from mpqueue.cli.support import stdin_pipe
 from mpqueue.logging import files
 
 
@@ -57,3 +59,10 @@ def test_a_failed_rollover_keeps_a_backup_whose_status_is_unreadable(tmp_path: P
     with failing(os, "lstat", backup), pytest.raises(OSError, match="Errno 5"):
         files.rotate(mock.Mock(side_effect=OSError(errno.EIO, "")), str(log), str(backup))
     assert backup.read_text() == "older lines"
+
+
+def test_an_empty_nonblocking_socket_is_not_an_error() -> None:
+    writer, reader = socket.socketpair()
+    reader.setblocking(False)
+    with writer, reader, mock.patch("select.select", side_effect=lambda *_: writer.send(b"late\n")):
+        assert next(stdin_pipe.chunks(reader.fileno(), "lines")) == b"late\n"

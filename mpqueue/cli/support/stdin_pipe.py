@@ -148,10 +148,14 @@ class _Socket:
         self._has_messages = self._connection.type != socket.SOCK_STREAM
 
     def peek(self, size: int) -> bytes:
-        # recv() returns no data both for an empty message and at the end of the input.
-        while not (data := self._connection.recv(size, self._flags)) and not self._ended():
-            self.take(1)
-        return data
+        while True:
+            try:
+                # recv() returns no data both for an empty message and at the end of the input.
+                if (data := self._connection.recv(size, self._flags)) or self._ended():
+                    return data
+                self.take(1)
+            except BlockingIOError:
+                select.select([self._connection], [], [])
 
     def _ended(self) -> bool:
         if not self._has_messages:
