@@ -17,6 +17,7 @@ import pytest
 import forked
 import mpqueue
 from conftest import OpenQueue
+from forked_cli import run_cli
 from mpqueue._model.options import FIXED
 from mpqueue._util.linux import filesystem
 from mpqueue._util.plural import count
@@ -285,3 +286,14 @@ def test_none_on_the_command_line_overrides_the_environment(
 def test_the_filesystem_of_a_relative_path_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir("/proc")
     assert filesystem(Path(".")) == "proc"
+
+
+@pytest.mark.parametrize("command", ["put", "import"])
+@pytest.mark.parametrize("invalid", [b"x\n", b'{"body": "x"}\n'])
+@pytest.mark.parametrize("valid", [0, 1])
+def test_invalid_input_mentions_earlier_items_only_if_there_are_any(
+    spool: Path, command: str, invalid: bytes, valid: int
+) -> None:
+    mpqueue.Queue(spool, codec="json").close()
+    done = run_cli(command, spool, "--jsonl", stdin=b'{"body": "1"}\n' * valid + invalid)
+    assert (done.returncode, b"before it were put" in done.stderr) == (2, bool(valid))

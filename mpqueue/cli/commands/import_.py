@@ -316,7 +316,8 @@ class _Importer:
                 raise
             except ValueError as error:
                 raise exit_codes.InvalidInput(
-                    f"item {self.done + 1} cannot be put: {error}; earlier items were put"
+                    f"item {self.done + 1} cannot be put: {error}"
+                    + framing.put_before(self.done + 1)
                 ) from None
             self.done += 1
             self._warn_of_repeats(entry, key)
@@ -659,8 +660,8 @@ def _encode_foreign(item: other_queues.ForeignItem, codec: str, number: int) -> 
         return value.encode()
     if name == "bytes" and not isinstance(value, bytes):
         raise exit_codes.UsageError(
-            f"item {number} is a {type(value).__name__}, but the queue stores bytes; earlier items "
-            "were put. Import into a queue created with "
+            f"item {number} is a {type(value).__name__}, but the queue stores bytes"
+            f"{framing.put_before(number)}. Import into a queue created with "
             f"`mpqueue init --codec json --key-window {export_format.KEY_WINDOW}`"
         )
     try:
@@ -682,5 +683,5 @@ def _encode_foreign(item: other_queues.ForeignItem, codec: str, number: int) -> 
         return body
     except Exception as error:  # A plugin codec can raise any type of exception.
         raise exit_codes.UsageError(
-            f"item {number} cannot be stored as {name}: {error}; the items before it were put"
+            f"item {number} cannot be stored as {name}: {error}{framing.put_before(number)}"
         ) from None

@@ -220,10 +220,13 @@ def parse_batches(
                     entries.append(entry)
             except InvalidEntry as error:
                 yield entries  # The valid entries before the error are still put.
-                raise InvalidInput(
-                    f"{unit} {number} {error}; the {unit}s before it were put"
-                ) from None
+                raise InvalidInput(f"{unit} {number} {error}{put_before(number, unit)}") from None
         yield entries
+
+
+def put_before(number: int, unit: str = "item") -> str:
+    """Return the end of an error message about item `number`, which is empty for the first item."""
+    return f"; the {unit}s before it were put" if number > 1 else ""
 
 
 def _read_split(
@@ -301,7 +304,7 @@ def read_frames(descriptor: int, form: str, max_size: int) -> Iterator[list[byte
         if frames:
             yield frames
     if pending:
-        raise UsageError("the input ends inside a frame; the items before it were put")
+        raise UsageError("the input ends inside a frame; only complete frames were put")
 
 
 def _prefix(part: bytes, separator: str) -> bytes:
@@ -441,8 +444,8 @@ def decodable(
             except Exception as error:
                 yield entries[:index]
                 raise InvalidInput(
-                    f"item {number} is not valid for the queue's codec {name!r}: {error}; the "
-                    "items before it were put"
+                    f"item {number} is not valid for the queue's codec {name!r}: {error}"
+                    + put_before(number)
                 ) from None
         yield entries
 
