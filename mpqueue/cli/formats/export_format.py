@@ -67,7 +67,7 @@ def _full_frame(locate: framing.Locator, codec: str, record: QueueRecord, body: 
     entries = {
         layout.EXT_ORIGIN: extension.pack_origin(record.id),
         layout.EXT_CONTENT_TYPE: codec.encode(),
-        layout.EXT_ENQUEUED: extension.pack_time(_ns(record.enqueued_at)),
+        layout.EXT_ENQUEUED: extension.pack_time(_ns(framing.put_time(record))),
         framing.EXT_CHECKSUM: checksum(body, record.headers).encode(),
     }
     if location := locate(record):

@@ -575,13 +575,24 @@ def _json_encoder(locate: Locator, fields: Mapping[str, str]) -> Encoder:
             field, text = "body_base64", f'"{base64.b64encode(body).decode()}"'
         if location := locate(item):
             after = f', "location": "{location}"'
+        put_at = put_time(item) if location else item.enqueued_at
         return (
-            f'{{"seq": {item.seq}, "id": "{item.id}", "enqueued_at": {item.enqueued_at!r}, '
+            f'{{"seq": {item.seq}, "id": "{item.id}", "enqueued_at": {put_at!r}, '
             f'"attempts": {item.attempts}, "headers": {{{_members(headers) if headers else ""}}}'
             f'{before}, "{field}": {text}, "checksum": "{checksum(body, headers)}"{after}{end}'
         ).encode("utf-8", "surrogatepass")
 
     return encode
+
+
+def put_time(item: Any) -> float:
+    """Return the Unix time of the original put of an Item or a QueueRecord.
+
+    In a dead-letter queue, `enqueued_at` is the time of dead-lettering. An inbox would treat an
+    item that was imported with that later time as new, and would repeat its effect.
+    """
+    entries = item.extension if hasattr(item, "extension") else extension.unpack(item._extension)
+    return extension.integer(entries, layout.EXT_ENQUEUED) / 1e9 or float(item.enqueued_at)
 
 
 def _members(values: Mapping[str, str]) -> str:

@@ -18,6 +18,7 @@ import pytest
 import mpqueue
 from conftest import OpenQueue
 from databases import Backend, Server
+from forked_cli import run_cli
 from mpqueue.cli import main
 from mpqueue.cli.support import exit_codes
 from mpqueue.inbox import Inbox
@@ -138,3 +139,23 @@ def test_an_indexed_column_can_be_named_desc(tmp_path: Path, terms: str) -> None
         connection.executemany("REPLACE INTO t VALUES (?, ?)", [("a", "b")] * 2)
         rows = connection.execute("SELECT body FROM mpqueue_outbox ORDER BY id")
         assert [json.loads(body)["op"] for (body,) in rows] == ["insert", "delete", "insert"]
+
+
+@pytest.mark.parametrize("command", ["export --jsonl", "export --frame full", "get --jsonl"])
+def test_an_imported_dead_letter_repeats_no_effect(
+    tmp_path: Path, open_queue: OpenQueue, command: str
+) -> None:
+    name, *options = command.split()
+    q = open_queue()
+    q.put(b"payment")
+    with contextlib.closing(sqlite3.connect(tmp_path / "db")) as connection, q.consumer() as c:
+        connection.execute("PRAGMA journal_mode=WAL")
+        inbox = Inbox(connection, c)
+        with c.reserve() as item:
+            with inbox.once(item) as fresh:
+                assert fresh
+            item.dead_letter("a later step failed")
+        exported = run_cli(name, q.dead.path, *options).stdout
+        run_cli("import", q.path, *options, stdin=exported).check_returncode()
+        with inbox.once(c.reserve(timeout=0)) as fresh:
+            assert not fresh
