@@ -327,8 +327,6 @@ class Retry(MpqueueError):
         ValueError: `delay` is not a number from 0 to 1e9.
     """
 
-    delay: float | None = None  # A subclass may not call __init__().
-
     def __init__(self, message: str = "", *, delay: float | None = None) -> None:
         if not isinstance(message, str):
             raise TypeError(f"message must be a str, not {message!r}; use Retry(delay=seconds)")

@@ -177,7 +177,8 @@ class Batch(Generic[T]):
         try:
             if kind is None:
                 # The batch also looks empty during another thread's commit, which can still fail.
-                self._commit(even_if_empty=False)
+                if self._entries or self._pid == os.getpid():
+                    self._commit(even_if_empty=False)
                 discard = False  # Another thread may have appended during the commit.
             elif kind is GeneratorExit or (isinstance(error, SystemExit) and not error.code):
                 # Warn about the discarded items, because these exceptions produce neither a

@@ -169,7 +169,7 @@ class StdlibMixin(Generic[T]):
         if not (tasks := self._tasks.get(getpid())):
             self._refuse_blocked_loop()
             self._refuse_deadlock()
-        elif self._auto_ack or not tasks.unfinished:
+        elif (self._auto_ack or not tasks.unfinished) and not _expects_signal():
             self._refuse_deadlock()
         else:
             tasks.put_blocked(self)

@@ -241,7 +241,7 @@ class Tasks(FastTasks):
         """
         self._leave_fast_path()
         workers = self._workers.copy().keys()
-        return bool(workers) and not self._handed_off and workers.isdisjoint(sys._current_frames())
+        return bool(workers) and not self._handed_off and workers.isdisjoint(threads.running_ids())
 
     def get(self, queue: StdlibMixin[Any], timeout: float | None) -> Any:
         """Return the next item's value. With `auto_ack`, ack the item; otherwise, track it."""

@@ -387,7 +387,7 @@ def unwrap_request(error: BaseException) -> BaseException:
         members = [unwrap_request(each) for each in error.exceptions]
         retries = [each for each in members if isinstance(each, Retry)]
         if len(retries) == len(members):
-            return max(retries, key=lambda retry: retry.delay or 0)
+            return max(retries, key=lambda retry: getattr(retry, "delay", None) or 0)
         if all(isinstance(each, Reject) for each in members):
             return members[0]
     return error

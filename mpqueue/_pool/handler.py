@@ -214,7 +214,9 @@ def _report(position: int, error: BaseException) -> Report:
     error = completion.unwrap_request(error)
     cause = _summarize(error)
     if isinstance(error, Retry):
-        return Report("retry", position, cause if any(error.args) else "", delay=error.delay)
+        return Report(
+            "retry", position, cause if any(error.args) else "", delay=getattr(error, "delay", None)
+        )
     if isinstance(error, Reject):
         return Report("rejected", position, cause, cause.removeprefix("Reject: "))
     if isinstance(error, SystemExit) and error.code in (0, None):

@@ -1,14 +1,28 @@
 """Find the threads of this process, including those that libraries such as Qt have started."""
 
+import gc
 import sys
 import threading
 
 
+def running_ids() -> set[int]:
+    """Return the identifiers of the threads that are inside a Python function."""
+    # Early releases of Python 3.11 can deadlock if garbage is collected during _current_frames().
+    pause = sys.version_info < (3, 12) and gc.isenabled()
+    try:
+        if pause:
+            gc.disable()
+        return set(sys._current_frames())
+    finally:
+        if pause:
+            gc.enable()
+
+
 def live_ids() -> set[int | None]:
     """Return the identifiers of the threads that `threading` knows or that run Python code."""
-    return {*sys._current_frames(), *(thread.ident for thread in threading.enumerate())}
+    return {*running_ids(), *(thread.ident for thread in threading.enumerate())}
 
 
 def is_only_thread() -> bool:
     """Return whether `threading` knows no other thread, and no other thread runs Python code."""
-    return threading.active_count() == 1 and len(sys._current_frames()) == 1
+    return threading.active_count() == 1 and len(running_ids()) == 1

@@ -10,7 +10,6 @@ import argparse
 import contextlib
 import logging
 import os
-import re
 import signal
 import sys
 import time
@@ -21,6 +20,7 @@ from mpqueue._util.paths import absolute
 from mpqueue.cli.support import arguments, exit_codes, key_file, output, queues
 from mpqueue.cli.support.sd_notify import Notifier
 from mpqueue.cli.support.signals import Interrupts
+from mpqueue.codecs import registry
 from mpqueue.forward import SinkRefused
 from mpqueue.forward.log_writer import LogFile, LogWriter
 from mpqueue.logging import record as records
@@ -126,7 +126,10 @@ def _finalize_status() -> None:
 
 def _open(path: str, keys: str | None) -> mpqueue.Queue:
     """Open the queue so that its items are decrypted, and also decoded unless they are text."""
-    is_text = re.fullmatch(r"(bytes|json(:[^+]*)?)(\+aes)?", key_file.stored_codec(path))
+    codec = key_file.stored_codec(path).removesuffix("+aes")
+    # A custom codec is never loaded. Under encryption, assume that it stores text.
+    custom = not (registry.is_safe(codec) or codec.endswith(("+zstd", "unsafe-pickle")))
+    is_text = codec in ("bytes", "json") or (custom and keys is not None)
     return key_file.open_queue(path, keys, decoded=not is_text)
 
 

@@ -532,10 +532,12 @@ static void run_writer(struct mpq_consumer *consumer)
     mpq_io *io = consumer->queue->io;
     if (consumer->writer_started) {
         wake_writer(consumer);
-    } else if (consumer->writer_retry_ns == 0) {
+    } else {
         const int failed = io->spawn(io, &consumer->writer_thread, writer_main, consumer);
         consumer->writer_started = failed == 0;
-        if (failed != 0 && failed != MPQ_SPAWN_SIMULATED)
+        if (failed == 0 || failed == MPQ_SPAWN_SIMULATED)
+            consumer->writer_retry_ns = 0;
+        else if (consumer->writer_retry_ns == 0)
             consumer->writer_retry_ns = mpq_now(consumer) + RETRY_NS;
     }
 }

@@ -224,9 +224,9 @@ static inline bool must_compact(const struct mpq_consumer *consumer, uint64_t wa
 }
 
 /* Finds the next item to deliver. Returns MPQ_AGAIN if items must be dead-lettered or compacted
- * first, which the caller does by calling mpq_reserve_wait(). For the first item of a batch,
- * `wanted` is the size of the batch. For later items it is 0, which prevents compaction from
- * cutting the batch short. */
+ * first, or if the cursor writer thread must be started. The caller does that by calling
+ * mpq_reserve_wait(). For the first item of a batch, `wanted` is the size of the batch. For later
+ * items it is 0, which prevents compaction from cutting the batch short. */
 static inline mpq_status next_ready(struct mpq_consumer *consumer, struct mpq_range *range,
                                     uint32_t wanted, struct mpq_scan_result *out,
                                     struct mpq_error *error)
@@ -238,6 +238,9 @@ static inline mpq_status next_ready(struct mpq_consumer *consumer, struct mpq_ra
         (MPQ_UNLIKELY(consumer->dead_letters != NULL) && mpq_reserve_take_overdue(consumer)) ||
         (moves_due && wanted == 0 && !consumer->ordered);
     if (!defer_moves && (moves_due || must_compact(consumer, wanted)))
+        return MPQ_AGAIN;
+    if (MPQ_UNLIKELY(consumer->writer_retry_ns != 0) && wanted != 0 && !defer_moves &&
+        mpq_cursor_writer_retry_due(consumer))
         return MPQ_AGAIN;
     if (MPQ_LIKELY(mpq_attempts_limit(consumer) == 0 && consumer->isolation.until_ns == 0))
         return next_candidate(consumer, range, out, error);

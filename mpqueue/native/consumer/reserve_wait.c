@@ -137,9 +137,10 @@ bool mpq_head_orphaned(struct mpq_consumer *consumer, bool map)
     const enum head head = read_head(consumer, map, &segment, &offset, &info);
     if (head != HEAD_VALID)
         return head == HEAD_UNREADABLE;
-    /* A put that failed can leave a gap or padding, which its producer will never flush. */
-    if (info.code == MPQ_GAP || info.code == MPQ_PAD ||
-        mpq_member_is_dead(queue, MPQ_STATE_INC(info.header.state)))
+    /* Padding with no item after it was left by a failed put, which will never flush it. */
+    if (info.code == MPQ_PAD && mpq_tail_read(queue->control).next_seq == consumer->read_seq)
+        return true;
+    if (info.code == MPQ_GAP || mpq_member_is_dead(queue, MPQ_STATE_INC(info.header.state)))
         return true;
     if (info.code == MPQ_CLAIMED)
         mpq_note_unfinished_put(consumer, MPQ_STATE_INC(info.header.state));

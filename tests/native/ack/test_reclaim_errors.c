@@ -70,9 +70,12 @@ static void test_a_consumer_that_cannot_start_a_thread_frees_segments(void)
     for (int round = 0; round < 3; round++) {
         const uint32_t count = fill();
         CHECK(count != 0);
-        consume(count);
+        const uint32_t left = round == 1 ? 20 : 0; /* A busy consumer must free segments too. */
+        consume(count - left);
         monotonic += SECOND;
-        CHECK_EMPTY();
+        consume(left);
+        if (left == 0)
+            CHECK_EMPTY();
     }
     end();
 }

@@ -52,6 +52,8 @@ def test_a_put_raises_if_only_its_own_thread_could_call_get(
 ) -> None:
     monkeypatch.setattr("mpqueue._core.stdlib_compat.STALL_WARN_SECONDS", 0)
     monkeypatch.setattr("mpqueue._util.threads.is_only_thread", lambda: True)
+    # Hide the alarm that the test runner has set for its timeout.
+    monkeypatch.setattr("mpqueue._core.stdlib_compat._expects_signal", lambda: False)
     monkeypatch.delitem(sys.modules, "greenlet", raising=False)
     q = open_queue(capacity=1, auto_ack=auto_ack)
     q.put(b"page")
@@ -61,6 +63,25 @@ def test_a_put_raises_if_only_its_own_thread_could_call_get(
     q.put(b"first link")
     with pytest.raises(mpqueue.Full, match="also the consumer"):
         q.put(b"second link")
+
+
+COLLECTED_LOCAL = """
+import gc, threading
+from mpqueue._util import threads
+for threshold in range(1, 30):
+    gc.set_threshold(1000)
+    gc.collect(0)
+    cycle = [threading.local()]
+    cycle.append(cycle)
+    del cycle
+    gc.set_threshold(threshold)
+    threads.running_ids()
+assert gc.isenabled()
+"""
+
+
+def test_listing_the_threads_does_not_deadlock_with_the_garbage_collector() -> None:
+    assert forked.run([sys.executable, "-c", COLLECTED_LOCAL]).returncode == 0
 
 
 INHERITED_CONSUMER = """
