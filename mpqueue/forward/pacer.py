@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from itertools import accumulate
 from time import monotonic
 
+from mpqueue._model.offset import Offset
 from mpqueue._util.plural import count
 from mpqueue.forward.record import Record
 from mpqueue.forward.sink import Sink, SinkUnavailable
@@ -42,6 +43,7 @@ class Pacer:
         self._target_s = 0.0  # Writes grow quickly until they take this long.
         self._extended_s = 0.0  # The timeout for a single large record.
         self._failing = False  # Whether the previous write failed.
+        self._failed_alone: tuple[Offset, float] | None = None  # Its only record and its timeout.
 
     @property
     def is_limiting(self) -> bool:
@@ -70,6 +72,7 @@ class Pacer:
                 seq, size = records[0].offset[1], len(records[0].body)
                 error.args = (f"{error} (next to send: item {seq}, {count(size, 'byte')})",)
             self._failing = True
+            self._failed_alone = (records[0].offset, timeout_s) if len(records) == 1 else None
             if took >= timeout_s:
                 remedy = "increase --timeout"
                 if len(records) == 1:
@@ -82,7 +85,10 @@ class Pacer:
             raise
         finally:
             self._set_timeout(self._timeout_s)
-        self._failing = False
+        if self._failed_alone == (records[0].offset, timeout_s):
+            # The same write has now succeeded, so the cause was an outage and not its size.
+            self._remove_limit()
+        self._failing, self._failed_alone = False, None
         if self.is_limiting:
             self._grow(sum(map(_size, records[:accepted])), monotonic() - began)
         return accepted
@@ -100,7 +106,10 @@ class Pacer:
         factor = self._target_s / max(took, self._target_s / 2)  # The size at most doubles.
         self._limit = max(self._limit * _MIN_GROWTH, size * factor)
         if self._limit >= self._failed_size:
-            self._limit, self._failed_size, self._extended_s = math.inf, 0, 0.0
+            self._remove_limit()
+
+    def _remove_limit(self) -> None:
+        self._limit, self._failed_size, self._extended_s = math.inf, 0, 0.0
 
 
 def _size(record: Record) -> int:

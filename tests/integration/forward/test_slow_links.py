@@ -117,3 +117,18 @@ def test_large_item_reaches_a_slow_command(
     open_queue().put(b"x" * 100_000)
     url = f"exec:sleep 0.1; cat >{tmp_path}/out"
     assert "1 sent" in forward_once(url, "--timeout=50ms", "--retry-timeout=60s")
+
+
+def test_full_batches_resume_after_an_outage_of_a_slow_sink(
+    open_queue: OpenQueue, sink: SlowSink
+) -> None:
+    def write(batch: Sequence[Record]) -> int:
+        sink.now += 2
+        sizes.append(len(batch))
+        return MemorySink.write(sink, batch)
+
+    q, sizes = open_queue(), []
+    q.put_many([b"x"] * 64)
+    sink.write, sink.errors = write, [SinkUnavailable("down") for _ in range(4)]
+    run(q, sink)
+    assert sizes == [64, 16, 4, 1, 1, 63]
