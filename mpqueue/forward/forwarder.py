@@ -229,7 +229,8 @@ class Forwarder:
         Args:
             once: Return as soon as no item is ready.
             heartbeat: A function that is called between batches, between retries and while idle.
-            interval: The maximum number of seconds between heartbeats while idle.
+            interval: The maximum number of seconds between heartbeats while idle or waiting to
+                retry.
 
         Raises:
             ConsumerBusy: The queue already has a consumer.
@@ -477,7 +478,7 @@ class Forwarder:
                 self._sink.close()
                 if impatient and getattr(self._sink, "_never_works", False):
                     raise
-                self._pause(error)
+                self._pause(error, interval)
                 self._heartbeat()
         # If the final connection resent records, check that the sink has kept them. A failure is
         # not retried, because the sink may lose the records every time.
@@ -521,7 +522,7 @@ class Forwarder:
             reconciler.sync()
             wait = timeout
 
-    def _pause(self, error: SinkUnavailable) -> None:
+    def _pause(self, error: SinkUnavailable, interval: float) -> None:
         now = time.monotonic()
         progress = getattr(self._sink, "_check_progress", 0)
         if self._failing_since is None or progress != self._check_progress:
@@ -533,7 +534,13 @@ class Forwarder:
         if str(error) != self._last_error:
             self._last_error = str(error)
             self._warn(f"{self._sink.name}: {str(error).removesuffix('.')}; retrying")
-        time.sleep(min(self._backoff.next(), remaining))
+        # Use only half of the interval, to leave time for the connection attempts.
+        delay, step = min(self._backoff.next(), remaining), interval / 2
+        while 0 < step < delay:
+            time.sleep(step)
+            self._heartbeat()
+            delay -= step
+        time.sleep(delay)
 
     def _note_success(self) -> None:
         self._writes_failing = False

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from unittest import mock
 
 import pytest
@@ -25,3 +26,18 @@ def test_each_run_retries_until_its_own_deadline(open_queue: OpenQueue, backoff:
             with pytest.raises(SinkUnavailable):
                 forwarder.run(once=True)
             assert sum(pauses) == elapsed
+
+
+def test_heartbeats_continue_during_a_backoff(open_queue: OpenQueue) -> None:
+    pauses, beats = [], [0]
+    clock = mock.Mock(monotonic=lambda: sum(pauses), sleep=pauses.append)
+    forwarder = Forwarder(open_queue(), Offsets(), retry_timeout=30, on_warning=lambda text: None)
+    with (
+        mock.patch("mpqueue.forward.forwarder.time", clock),
+        mock.patch("mpqueue._util.backoff.Backoff.next", return_value=29),
+        mock.patch.object(Offsets, "open", side_effect=SinkUnavailable("down")),
+        pytest.raises(SinkUnavailable),
+    ):
+        forwarder.run(heartbeat=lambda: beats.append(sum(pauses)), interval=10)
+    assert beats[-1] == 30
+    assert all(later - earlier <= 10 for earlier, later in pairwise(beats))
