@@ -108,6 +108,14 @@ class Parser(argparse.ArgumentParser):
         parsed.command = words[at + 1 :]
         return parsed, rest
 
+    def _match_arguments_partial(self, actions: Any, arg_strings_pattern: str) -> list[int]:
+        # In `forward PATH --once URL`, Python 3.11 would treat URL as omitted when it reaches the
+        # option ("O"). Leave optional arguments unmatched until later, as Python 3.13 does.
+        counts = super()._match_arguments_partial(actions, arg_strings_pattern)
+        while counts and not counts[-1] and arg_strings_pattern.startswith("O", sum(counts)):
+            counts.pop()
+        return counts
+
     def error(self, message: str) -> NoReturn:
         """Exit with a usage error. A URL and all text after it are hidden, to protect secrets."""
         super().error(re.sub(r"(?s)(://?|:(?=\S*@)|\bexec:|password=).+", r"\1...", message))

@@ -70,7 +70,7 @@ def servers(url: str) -> list[SplitResult]:
             "the URL contains a space; remove any command-line options from it, write "
             "credentials as SCHEME://USER:PASSWORD@HOST, and write a space in a name as %20"
         )
-    found = [_split(before + host + after) for host in hosts.split(",")]
+    found = [_split(before + host.strip() + after) for host in hosts.split(",")]
     for parts in found:
         if len(found) > 1 and not parts.hostname:
             raise ValueError("the URL's list of hosts has an empty entry; remove the extra comma")

@@ -11,6 +11,7 @@ from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once
 from mpqueue.cli import main
 from mpqueue.forward import open_sink
+from mpqueue.forward.url import servers
 
 __all__ = ["forward_once"]  # a fixture
 
@@ -157,3 +158,14 @@ def test_a_rediss_url_with_a_plaintext_port_names_the_scheme(
             server.shutdown()
     assert "rediss for a TLS port and redis for any other" in text
     assert len(q) == 1
+
+
+def test_an_option_may_precede_the_url(open_queue: OpenQueue) -> None:
+    (q := open_queue()).put(b"1")
+    assert main(["forward", q.path, "--once", "exec:cat"]) == 0
+    assert len(q) == 0
+
+
+def test_spaces_around_a_comma_are_not_part_of_a_host() -> None:
+    listed = servers("redis+sentinel://a , b:1/main")
+    assert [(each.hostname, each.port) for each in listed] == [("a", None), ("b", 1)]
