@@ -163,7 +163,7 @@ def check_tables(session: Any, allow_weak: bool) -> None:
     """Raise SinkRefused if a column has the wrong type or a table's setup can lose rows."""
     check_types(session, allow_weak)
     if not allow_weak and (found := session.execute(_UNSAFE).fetchone()):
-        table, unmet = found
+        table, unmet = as_text(found[0]), found[1]
         problem = list(_REQUIREMENTS.values())[unmet].format(table)
         raise SinkRefused(f"{table} {problem}, or pass --allow-weak")
 

@@ -638,10 +638,14 @@ class PostgresTables:
         Such rows can exist after mpq_source was edited. Raise SinkRefused if a row has the offset
         of a record in the batch, but a different body or enqueue time.
         """
+        bounds = [self._queue, *batch[0].offset, *batch[-1].offset]
         with self._watchdog.limit(self.write_timeout):
+            # Read the payloads only if necessary, because the user may lack that privilege.
+            if not self._session.execute(f"SELECT {_IN_RANGE}", bounds).rowcount:
+                return set()
             rows = self._session.execute(
                 f"SELECT epoch, seq, payload, extract(epoch FROM enqueued_at)::float8 {_IN_RANGE}",
-                [self._queue, *batch[0].offset, *batch[-1].offset],
+                bounds,
             )
         found = {(epoch, seq): (payload, when) for epoch, seq, payload, when in rows}
         for offset, body, _, enqueued_at in batch:

@@ -560,3 +560,25 @@ def test_create_is_not_suggested_for_a_table_that_a_trigger_needs(
     q.put_many([b"1", b"2"])
     text = forward_once(url, "--create", code=7)
     assert ('"absent"' in text, "--create" in text, len(q)) == (True, False, 2)
+
+
+def test_a_duplicate_is_dead_lettered_without_the_privilege_to_read_payloads(
+    schema: Schema, forward_once: ForwardOnce
+) -> None:
+    q, url, client = schema
+    client.execute(
+        f"CREATE ROLE inserter LOGIN; GRANT USAGE ON SCHEMA of_{q.uuid} TO inserter; "
+        "GRANT ALL ON mpq_source TO inserter; CREATE UNIQUE INDEX ON mpq_message (payload); "
+        "GRANT INSERT, SELECT (queue, epoch, seq) ON mpq_message TO inserter"
+    )
+    q.put_many([b"1", b"1", b"2"])
+    assert "2 sent" in forward_once(url.replace("tester", "inserter"), code=9)
+
+
+def test_a_refusal_names_the_table_if_the_encoding_is_sql_ascii(
+    schema: Schema, forward_once: ForwardOnce
+) -> None:
+    _, url, client = schema
+    client.execute("ALTER TABLE mpq_message SET UNLOGGED")
+    text = forward_once(f"{url}&client_encoding=SQL_ASCII", code=7)
+    assert "ALTER TABLE mpq_message SET LOGGED" in text
