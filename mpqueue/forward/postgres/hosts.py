@@ -25,6 +25,11 @@ from mpqueue.forward.watchdog import Watchdog
 # A login costs more than a batch, so checks reuse their session to a standby. The session expires
 # after this time, because the host name may have come to refer to another server.
 _KEEP_SESSION_S = 4.0
+# The connected standbys, without the clients of logical replication.
+_STANDBYS = (
+    "pg_stat_replication WHERE NOT EXISTS "
+    "(SELECT FROM pg_replication_slots WHERE active_pid = pid AND slot_type = 'logical')"
+)
 
 
 class Server(NamedTuple):
@@ -42,8 +47,8 @@ def find_rollback_risk(session: Any, several_hosts: bool) -> str:
         found = session.execute(
             "SELECT 1 WHERE (current_setting('synchronous_standby_names') = '' "
             "OR current_setting('synchronous_commit') IN ('local', 'off')) "
-            "AND (EXISTS (SELECT FROM pg_stat_replication) "
-            "OR EXISTS (SELECT FROM pg_replication_slots) OR %s)",
+            f"AND (EXISTS (SELECT FROM {_STANDBYS}) "
+            "OR EXISTS (SELECT FROM pg_replication_slots WHERE slot_type = 'physical') OR %s)",
             [several_hosts],
         )
     except (psycopg.ProgrammingError, psycopg.NotSupportedError):
@@ -61,8 +66,7 @@ def await_standbys(session: Any, seconds: float, listed: int) -> str:
     while True:
         connected, visible, current = session.execute(
             "SELECT count(*), count(state), count(*) FILTER (WHERE flush_lsn - '0/0' >= %s) "
-            "FROM pg_stat_replication WHERE NOT EXISTS "
-            "(SELECT FROM pg_replication_slots WHERE active_pid = pid AND slot_type = 'logical')",
+            f"FROM {_STANDBYS}",
             [target],
         ).fetchone()
         if not connected:

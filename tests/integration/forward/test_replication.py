@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from typing import Any
 from unittest import mock
 
@@ -238,3 +238,15 @@ def test_nothing_is_sent_during_a_planned_sentinel_failover(
         poll(lambda run=run: run("SENTINEL", "FAILOVER", "main"), Exception)
         assert "are replacing the primary" in forward_once(group.url, code=74)
     assert len(q) == 1
+
+
+def test_a_logical_slot_is_not_a_standby(open_queue: OpenQueue, forward_once: ForwardOnce) -> None:
+    with contextmanager(run_server)("postgres") as server:
+        with server.client() as client:
+            client.execute("ALTER SYSTEM SET wal_level = logical")
+        server.kill()
+        server.start()
+        with server.client() as client:
+            client.execute("SELECT pg_create_logical_replication_slot('changes', 'pgoutput')")
+        open_queue().put(b"1")
+        assert WARNING not in forward_once(server.url, "--create")
