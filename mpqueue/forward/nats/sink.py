@@ -186,6 +186,12 @@ class NatsSubject:
                     self._heartbeat()
             return future.result()
         except CancelledError:
+            # The client knows only the server's limit, and not a lower one for the account or user.
+            if "maximum payload" in str(self._client.last_error).lower():
+                raise SinkUnavailable(
+                    "a message exceeds the max_payload of the NATS account or user; raise that "
+                    "limit, or set the stream's max_msg_size to it to dead-letter larger items"
+                ) from None
             raise sink_error(OSError("the connection was closed"), self._failures) from None
         except (errors.Error, OSError) as error:
             raise sink_error(error, self._failures) from error

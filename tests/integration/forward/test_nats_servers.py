@@ -199,3 +199,22 @@ def test_an_unanswered_request_fails_when_its_server_is_gone(
         sink._rollout.wait = lambda check: check()
         with pytest.raises(SinkUnavailable, match=text):
             sink.last_offset() if operation == "check" else sink.write([])
+
+
+class Limited(Nats):
+    credentials = "u:p"
+    settings = "accounts {A {jetstream: on, users [{user: u, pass: p}], limits {max_payload: 999}}}"
+
+
+@pytest.fixture
+def limited() -> Iterator[Nats]:
+    yield from run_server("nats", Limited)
+
+
+def test_the_payload_limit_of_an_account_is_named(
+    limited: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    (q := open_queue()).put(bytes(1000))
+    url = limited.url.replace("//", "//u:p@")
+    assert "max_payload" in forward_once(url, "--create", "--retry-timeout=0s", code=74)
+    assert len(q) == 1
