@@ -279,7 +279,9 @@ class LogWriter(Forwarder):
 
     def _pump(self, feed: Feed, reconciler: Reconciler, once: bool, interval: float) -> None:
         super()._pump(feed, reconciler, once, interval)
-        if self._file.stale:  # A routine check tolerates a missing directory, which may return.
+        # Routine checks do not fail while the log's directory is missing, because it may reappear.
+        # The run must not end in that state, so force the log to be reopened.
+        if self._file.stale:
             raise SinkChanged("another program has replaced or deleted the .mark file")
 
     def _allow_expiry(self, reconciler: Reconciler, checked_ns: int) -> None:

@@ -139,7 +139,10 @@ class Probe(NamedTuple):
 
 
 class Prober:
-    """The part of a `Reconciler` that opens the sink. It never changes the state file."""
+    """The part of a `Reconciler` that opens the sink.
+
+    It changes the state file only if the sink calls `Source.annotate` to save a finding.
+    """
 
     _heartbeat: Callable[[], object]
     _strict: bool
@@ -195,7 +198,7 @@ class Prober:
         return address_of(self._sink), name
 
     def probe(self) -> Probe:
-        """Open the sink and validate its offset, without changing the ledger or the state file.
+        """Open the sink and validate its offset, without changing the ledger.
 
         Raises:
             SinkRefused: The sink has records that this queue did not send, or it is not known

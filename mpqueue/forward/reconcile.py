@@ -236,7 +236,7 @@ class Reconciler(Prober):
     def connect(self) -> None:
         """Open the sink, and durably record the offset of its last record.
 
-        If the sink is unavailable or refused, the saved state is unchanged. The sink may have lost
+        If the sink is unavailable or refused, the saved offset is unchanged. The sink may have lost
         records that were sent under the queue's former name or UUID. Those that cannot be resent
         are counted as lost, or SinkLost is raised if `strict` is set.
         """

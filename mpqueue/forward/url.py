@@ -49,7 +49,8 @@ def check(url: str) -> None:
     if place.count("[") != place.count("]"):
         raise ValueError("invalid host in the URL; enclose an IPv6 address in [ and ]")
     for host in place.split(","):
-        # The text before the @ is probably a secret, unless the host is a PostgreSQL socket.
+        # In TOKEN%40HOST, the token would be shown as part of the host. The path or name of a
+        # PostgreSQL socket, which starts with / or @, may contain %40.
         if "%40" in host and not host.upper().startswith(("%2F", "%40")):
             raise ValueError("the URL's host contains %40; write the @ before the host literally")
         try:

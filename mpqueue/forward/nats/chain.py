@@ -4,7 +4,7 @@ Each message carries the offset of its predecessor in the `Mpq-After` header, wh
 messages into a chain. A message whose predecessor is missing reveals a gap. The sink offset is that
 of the last message before the first gap. The messages after a gap are resent, and the server drops
 those that it already has, within its `duplicate_window`. A nearly full stream can reject one
-message and accept a later one, so the sink sends such a stream one message at a time.
+message and accept a later one, so batches shrink to a single message as the stream fills up.
 
 Retention limits and readers also break the chain when they remove messages, although nothing is
 lost. To keep such breaks from being mistaken for gaps, the first and last messages of a batch carry

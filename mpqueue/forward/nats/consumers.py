@@ -415,7 +415,7 @@ def _may_have_been_reset(old: Progress, new: Progress) -> bool:
 
 def _count_missed(before: Baseline, old: Progress | None, new: Progress, stream: Snapshot) -> int:
     if not old:
-        checked = before.last_seq or before.oldest  # A check of a new stream saves only a time.
+        checked = before.last_seq or before.oldest  # `last_seq` is 0 if the stream was new.
         if checked and not before.consumers and new.from_start:
             skipped = 0 if new.filtered else new.own_ahead + new.skipped - before.removed
             return max(skipped, stream.own_removed - new.deliveries)

@@ -86,7 +86,9 @@ class Evidence:
     # Whether messages have disappeared since the last check, other than through a size or age limit
     # that the operator accepted with --allow-weak.
     removed: bool = False
-    elected: bool = False  # Whether the leader has changed since the previous check.
+    # Whether the leader has changed and messages have disappeared since the previous check. It is
+    # not set if a loss is already suspected, or if the stream's settings explain the removals.
+    elected: bool = False
     consumers: Sequence[Finding] = ()
     skipped: range = range(0)  # Consumers have newly skipped stored messages in this range.
     # Whether messages that were sent but not confirmed may have been removed before a consumer

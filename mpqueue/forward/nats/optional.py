@@ -17,7 +17,9 @@ from mpqueue.forward.nats.errors import FORBIDDEN
 from mpqueue.forward.sink import SinkRefused, SinkUnavailable
 
 _ACCOUNT, _CONSUMERS, _CREATE = "$JS.API.INFO", "CONSUMER.LIST", "CONSUMER.DURABLE.CREATE"
-_CONSUMER_WAIT_S = 2.0  # The server waits longer than this for a consumer that is offline.
+# How long a routine check waits for the list of consumers. If a consumer is offline, the server
+# delays its response for longer than this.
+_CONSUMER_WAIT_S = 2.0
 # The oldest version that was tested to rewind its consumers when their stream is rolled back.
 _REWINDS_CONSUMERS = (2, 15)
 

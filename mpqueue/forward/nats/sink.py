@@ -94,7 +94,7 @@ class NatsSubject:
         self._furthest: dict[tuple[str, str, bool], int] = {}  # The best progress of each check.
         self._stream = ""
         self._created = 0  # A hash of the stream's creation time at the last check.
-        self._leader = ""  # The id of the stream's leader on this connection.
+        self._leader = ""  # The name and election time of the stream's leader on this connection.
         self._running: Servers
         self._limits: dict[str, int] = {}
         self._removed = 0  # The stream's total of removed messages, modulo REMOVED_MODULUS.

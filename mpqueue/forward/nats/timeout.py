@@ -1,7 +1,8 @@
 """Decide how long to wait for a NATS operation.
 
 The sink reads messages back to verify them, which can take longer than the timeout on a slow link.
-A server that shuts down drops its requests without an error, so waiting for them is pointless.
+`unless_stalled()` therefore keeps waiting as long as data arrives. A server that shuts down drops
+its requests without an error, so `unless_server_gone()` ends the wait early in that case.
 """
 
 from __future__ import annotations

@@ -38,7 +38,8 @@ def check_types(session: Any, allow_weak: bool) -> None:
     result = session.execute(f"WITH tables AS ({_EXIST}) {_DESCRIBE}").pgresult
     for number, (table, column, wanted) in enumerate(_TYPES):
         accepted = [types[wanted].oid]
-        # Headers are ASCII, but a text column can reject a payload or change its encoding.
+        # A text column is safe for headers, which are ASCII. For payloads, it requires allow_weak,
+        # because it can reject binary data or change its encoding.
         if column == "headers" or (column == "payload" and allow_weak):
             accepted.append(types["text"].oid)
         if result.ftype(number) not in accepted or result.fmod(number) not in _FULL_PRECISION:

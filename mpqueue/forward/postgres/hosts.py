@@ -33,7 +33,7 @@ _STANDBYS = (
 
 
 class Server(NamedTuple):
-    """The identity of a running server, which does not depend on the address that leads to it."""
+    """A running server. `cluster` and `started` identify it, whichever address leads to it."""
 
     address: str
     cluster: str  # The system identifier, or "" if this user cannot read it.

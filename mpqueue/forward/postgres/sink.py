@@ -1,6 +1,6 @@
 """The PostgreSQL sink, for libpq URLs such as `postgresql://USER@HOST/DATABASE`.
 
-If the URL lists several hosts, libpq connects to the first one that accepts writes. That may be a
+If the URL lists several hosts, the sink uses the first one that accepts writes. That may be a
 former primary, so `last_offset()` checks that no other listed server of the cluster accepts writes.
 
 The table `mpq_message` holds the records of all queues, and `mpq_source` holds each queue's offset.
@@ -395,7 +395,7 @@ class PostgresTables:
         return _LOCATION % (_PLAIN_FILE if self._plain else _ALL_FILES)
 
     def _must_resend(self, replaced: bool, last: Offset) -> bool:
-        self._resends_everything = True  # --acked resend at once resets the offset in mpq_source.
+        self._resends_everything = True  # With --acked resend, the offset is reset immediately.
         self._problem = _ROWS_IN_DOUBT
         if (choice := self._acked()) is None:
             problem = (
