@@ -34,7 +34,7 @@ from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT
 from mpqueue.forward.nats.consumers import Baseline
 from mpqueue.forward.nats.create import create_stream
 from mpqueue.forward.nats.deliveries import DeliveryCheck, Stream
-from mpqueue.forward.nats.errors import FORBIDDEN, RESTART, check_leader, sink_error
+from mpqueue.forward.nats.errors import FORBIDDEN, RESTART, check_leader, closed_error, sink_error
 from mpqueue.forward.nats.evidence import Evidence, Verdict, classify, describe_gap
 from mpqueue.forward.nats.gaps import AT_START, Anchor, Gap, GapSearch
 from mpqueue.forward.nats.messages import NO_OFFSET, Messages
@@ -186,13 +186,7 @@ class NatsSubject:
                     self._heartbeat()
             return future.result()
         except CancelledError:
-            # The client knows only the server's limit, and not a lower one for the account or user.
-            if "maximum payload" in str(self._client.last_error).lower():
-                raise SinkUnavailable(
-                    "a message exceeds the max_payload of the NATS account or user; raise that "
-                    "limit, or set the stream's max_msg_size to it to dead-letter larger items"
-                ) from None
-            raise sink_error(OSError("the connection was closed"), self._failures) from None
+            raise closed_error(self._client.last_error, self._failures) from None
         except (errors.Error, OSError) as error:
             raise sink_error(error, self._failures) from error
         finally:
