@@ -85,12 +85,14 @@ class Pacer:
             raise
         finally:
             self._set_timeout(self._timeout_s)
+        took = monotonic() - began
         if self._failed_alone == (records[0].offset, timeout_s):
-            # The same write has now succeeded, so the cause was an outage and not its size.
-            self._remove_limit()
+            # The same write has now succeeded, so the duration of its failure was not a timeout.
+            # Keep the size limit, because a large write may have caused the outage.
+            self._target_s = max(self._target_s, min(2 * took, self._timeout_s))
         self._failing, self._failed_alone = False, None
         if self.is_limiting:
-            self._grow(sum(map(_size, records[:accepted])), monotonic() - began)
+            self._grow(sum(map(_size, records[:accepted])), took)
         return accepted
 
     def _set_timeout(self, seconds: float) -> None:
@@ -106,10 +108,7 @@ class Pacer:
         factor = self._target_s / max(took, self._target_s / 2)  # The size at most doubles.
         self._limit = max(self._limit * _MIN_GROWTH, size * factor)
         if self._limit >= self._failed_size:
-            self._remove_limit()
-
-    def _remove_limit(self) -> None:
-        self._limit, self._failed_size, self._extended_s = math.inf, 0, 0.0
+            self._limit, self._failed_size, self._extended_s = math.inf, 0, 0.0
 
 
 def _size(record: Record) -> int:

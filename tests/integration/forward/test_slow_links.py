@@ -131,4 +131,19 @@ def test_full_batches_resume_after_an_outage_of_a_slow_sink(
     q.put_many([b"x"] * 64)
     sink.write, sink.errors = write, [SinkUnavailable("down") for _ in range(4)]
     run(q, sink)
-    assert sizes == [64, 16, 4, 1, 1, 63]
+    assert sizes == [64, 16, 4, 1, 1, 2, 4, 8, 16, 32, 1]
+
+
+def test_a_batch_that_caused_an_outage_is_not_repeated_at_once(
+    open_queue: OpenQueue, sink: SlowSink
+) -> None:
+    def write(batch: Sequence[Record]) -> int:
+        sink.now += 2
+        if len(batch) > 40:
+            sink.timeouts += 1
+            sink.errors = [SinkUnavailable("overloaded") for _ in range(4)]
+        return MemorySink.write(sink, batch)
+
+    (q := open_queue()).put_many([b"x"] * 64)
+    sink.write = write
+    assert (run(q, sink).sent, sink.timeouts) == (64, 1)
