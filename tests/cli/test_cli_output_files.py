@@ -14,6 +14,7 @@ import forked
 import mpqueue
 from conftest import RunPython
 from forked_cli import run_cli
+from mpqueue import codecs
 from mpqueue.cli import main
 from mpqueue.cli.support import exit_codes, output
 
@@ -246,3 +247,19 @@ def test_an_empty_log_with_a_similar_name_does_not_postpone_rotation(tmp_path: P
         options = "--raw", "--until-empty", "--max-bytes", "1K"
         run_cli("logd", queue.path, "--file", tmp_path / f"{name}.log", *options).check_returncode()
     assert (tmp_path / "app.log").stat().st_size == 601
+
+
+@pytest.mark.parametrize(
+    ("form", "encrypted"), [("json", False), ("json", True), ("msgpack", True)]
+)
+def test_logd_writes_items_with_a_schema_only_if_they_are_text(
+    spool: Path, tmp_path: Path, form: str, encrypted: bool
+) -> None:
+    (keys := tmp_path / "keys").write_text(f"1 {os.urandom(32).hex()}\n")
+    codec, options = codecs.Msgspec(int, form, schema="v1"), ["--raw", "--until-empty"]
+    if encrypted:
+        codec, options = codecs.Aes(codec, key_file=keys), [*options, "--key-file", keys]
+    with mpqueue.Queue(spool, codec=codec) as queue:
+        queue.put(1000)
+        done = run_cli("logd", spool, "--file", tmp_path / "log", *options)
+        assert (done.returncode, len(queue)) == ((0, 0) if form == "json" else (7, 1))

@@ -127,9 +127,10 @@ def _finalize_status() -> None:
 def _open(path: str, keys: str | None) -> mpqueue.Queue:
     """Open the queue so that its items are decrypted, and also decoded unless they are text."""
     codec = key_file.stored_codec(path).removesuffix("+aes")
+    base = codec.partition(":")[0]  # A schema or dtype does not change the format.
     # A custom codec is never loaded. Under encryption, assume that it stores text.
-    custom = not (registry.is_safe(codec) or codec.endswith(("+zstd", "unsafe-pickle")))
-    is_text = codec in ("bytes", "json") or (custom and keys is not None)
+    custom = keys is not None and not registry.is_safe(base) and base != "unsafe-pickle"
+    is_text = (base in ("bytes", "json") or custom) and not codec.endswith("+zstd")
     return key_file.open_queue(path, keys, decoded=not is_text)
 
 
