@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from functools import partial
+from collections.abc import Mapping
 from typing import Any, Protocol, Self, TypeVar
 
 from typing_extensions import Buffer
@@ -52,22 +52,34 @@ class Base:
     """The name of the stored format, which the queue records."""
 
     _arguments: tuple[Any, ...] = ()
-    # The original constructor call. A subclass may take arguments that `_arguments` lacks.
-    _recreate: partial[Any] | None
+    _init_keywords: Mapping[str, Any] = {}
+    # The positional and keyword arguments of a subclass that has its own __init__().
+    _init_call: tuple[tuple[Any, ...], dict[str, Any]] | None = None
 
     def __new__(cls, /, *args: Any, **kwargs: Any) -> Self:
         self = super().__new__(cls)
-        self._recreate = partial(cls, *args, **kwargs)
+        if cls.__new__ is Base.__new__:  # An override may not pass its arguments on.
+            if cls.__init__ is object.__init__ and (args or kwargs):
+                raise TypeError(f"{cls.__name__}() takes no arguments")
+            if not getattr(cls.__init__, "__module__", "").startswith("mpqueue."):
+                vars(self)["_init_call"] = args, kwargs  # The subclass may be a frozen dataclass.
         return self
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return self._recreate, ()
+        return _construct, (
+            type(self),
+            *(self._init_call or (self._arguments, self._init_keywords)),
+        )
 
     def __eq__(self, other: object) -> bool:
-        return type(other) is type(self) and self._arguments == other._arguments
+        return type(self) is type(other) and self.__reduce__() == other.__reduce__()
 
     def __hash__(self) -> int:
         return hash((type(self), self.name))
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({', '.join(map(repr, self._arguments))})"
+
+
+def _construct(cls: type[T], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> T:
+    return cls(*args, **kwargs)

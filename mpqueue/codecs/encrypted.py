@@ -113,7 +113,7 @@ class Aes(Base, Generic[T]):
                 "Aes requires either keys= (optionally with current=) or key_file=, but not both"
             )
         self.name = f"{inner.name}{SUFFIX}"
-        self._recreate = None  # The constructor's arguments can include the keys.
+        self._init_call = None  # The constructor's arguments can include the keys.
         self.inner = inner
         self.key_file = None if key_file is None else absolute(key_file)
         self.ring = KeyRing(keys, current) if keys is not None else read_keys(self.key_file or "")

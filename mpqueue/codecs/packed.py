@@ -99,7 +99,7 @@ class Msgspec(Base, Generic[T]):
         part = getattr(msgspec, format)
         label = fingerprint(type) if schema is True else schema
         self.name = format if label is None or label is False else f"{format}:{label}"
-        self._arguments = type, format, schema
+        self._arguments, self._init_keywords = (type, format), {"schema": schema}
         self._loose_equality = has_loose_equality(type)
         self._is_json = format == "json"
         self._to_builtins = partial(msgspec.to_builtins, builtin_types=(bytes, msgspec.Raw))
@@ -150,7 +150,7 @@ class Msgspec(Base, Generic[T]):
         return self._decode(body)
 
     def __repr__(self) -> str:
-        type, format, schema = self._arguments
+        (type, format), schema = self._arguments, self._init_keywords["schema"]
         label = "" if schema is None else f", schema={schema!r}"
         return f"Msgspec({type!r}, {format!r}{label})"
 

@@ -20,9 +20,6 @@ class Bytes(Base):
 
     name = "bytes"
 
-    def __init__(self) -> None:
-        pass  # Reject arguments, which Base.__new__() accepts.
-
     def encode(self, value: Buffer, /) -> Buffer:
         """Return the bytes of `value`.
 

@@ -7,6 +7,7 @@ with read-only memoryviews, because a consumer can deliver either.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import io
 import os
 import pickle
@@ -419,3 +420,35 @@ def test_a_subclass_of_msgspec_can_override_decode() -> None:
     codec = Reversed(int)
     for reader in (codec, pickle.loads(pickle.dumps(codec))):
         assert reader.decode(codec.encode(12)) == 12
+
+
+@dataclasses.dataclass(frozen=True)
+class Frozen(codecs.Bytes):
+    version: int
+
+
+class Allocated(codecs.Zstd[object]):
+    def __new__(cls, *args: object) -> Allocated:
+        return super().__new__(cls)
+
+
+def test_a_subclass_can_be_frozen_or_define_new() -> None:
+    for codec in (Allocated("json"), Frozen(2)):
+        assert pickle.loads(pickle.dumps(codec)) == codec
+
+
+def test_bytes_accepts_only_the_arguments_of_a_mixin() -> None:
+    mixin = dataclasses.make_dataclass("Mixin", ["version"])
+    assert type("Mixed", (codecs.Bytes, mixin), {})(2).version == 2
+    with pytest.raises(TypeError):
+        codecs.Bytes(2)
+
+
+def test_equality_includes_the_arguments_of_a_subclass() -> None:
+    assert Prefixed(b"v1") == Prefixed(b"v1") != Prefixed(b"v2")
+
+
+def test_pickling_ignores_later_changes_to_a_list_of_fields() -> None:
+    codec = codecs.Numpy(fields := [("a", "i4")])
+    fields.append(("b", "i4"))
+    assert pickle.loads(pickle.dumps(codec)) == codec
