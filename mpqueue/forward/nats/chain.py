@@ -24,6 +24,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
+from mpqueue._model.ledger import Kind, Sent, offset_of
 from mpqueue._model.offset import Offset
 
 GAP_SEARCH_LIMIT = 8192
@@ -41,6 +42,18 @@ class Link(NamedTuple):
     contiguous: bool = False  # Whether a header states that all earlier messages were stored.
     after_seq: int = 0  # A lower bound for the predecessor's stream sequence number.
     time: str = ""  # When the server stored the message. A republished copy has another time.
+
+    def corrected(self, sent: Sent) -> Link:
+        """Return the link with the predecessor that the ledger lists, if that one is later.
+
+        For example, after item 5 is counted as lost, item 6 names item 4. If the queue's disk is
+        then rolled back, the queue forgets the loss, and only the ledger reveals it again.
+        """
+        if self.after[1] + 1 == self.offset[1]:
+            return self
+        spans = sent(self.after[1], self.offset[1] - 1)
+        skipped = (offset_of(span.last) for span in spans if span.kind == Kind.SENT)
+        return self._replace(after=max(skipped, default=self.after))
 
 
 NextLink = Callable[[int], Awaitable[Link | None]]

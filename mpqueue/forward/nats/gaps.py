@@ -90,7 +90,7 @@ class GapSearch:
         before = await last_between(self.messages.next_link, 0, start + 1)
         links, next_link = [], self.messages.scan(self.seen.read)
         while link := await next_link(seq + 1):
-            links.append(link)
+            links.append(link.corrected(self.source.sent))
             seq = link.seq
         first, deleted = await list_deleted()
         if deleted is None:

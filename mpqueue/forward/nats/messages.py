@@ -23,7 +23,7 @@ from typing import Any
 from nats.js import errors as js_errors
 
 from mpqueue import _native
-from mpqueue._model.ledger import Kind, Sent, offset_of
+from mpqueue._model.ledger import Sent
 from mpqueue._model.offset import Offset
 from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, Link, NextLink, find_break, last_between
 from mpqueue.forward.nats.errors import WRONG_LAST_SEQUENCE, describe_rejection
@@ -210,19 +210,12 @@ class Messages:
             reordered: Whether the first messages may have been resent, and must therefore be
                 searched for later in the stream too.
             until: If `deleted` is None, the offset that the messages must reach.
-            sent: `Source.sent`. An item that it lists counts as missing even if no message names
-                the item as its predecessor. For example, after item 5 is counted as lost, item 6
-                names item 4. If the queue's disk is then rolled back, the queue forgets the loss,
-                and only `sent` reveals it again.
+            sent: `Source.sent`. See `Link.corrected()`.
         """
 
         async def read(next_link: NextLink, seq: int) -> Link | None:
             link = await next_link(seq)
-            if not link or link.after[1] + 1 == link.offset[1]:
-                return link
-            spans = sent(link.after[1], link.offset[1] - 1)
-            skipped = (offset_of(span.last) for span in spans if span.kind == Kind.SENT)
-            return link._replace(after=max(skipped, default=link.after))
+            return link.corrected(sent) if link else None
 
         holes = None if deleted is None else sorted(n for n in deleted if n - 1 not in deleted)
         while True:

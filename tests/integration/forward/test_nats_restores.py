@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
@@ -16,7 +17,7 @@ from brokers import Nats
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, forward_once, run_server, snapshot_before_an_ack
 from mpqueue.cli import main
-from mpqueue.forward import Forwarder, SinkRefused, open_sink
+from mpqueue.forward import Forwarder, SinkRefused, history, open_sink
 from test_nats_removals import create_stream, nats, server
 
 __all__ = ["forward_once", "nats", "server"]  # fixtures
@@ -100,6 +101,27 @@ def test_a_purge_and_a_rollback_of_the_queue_do_not_hide_a_loss(
     forward_once(nats.url, path=snapshot)
     mpqueue.destroy(snapshot)
     assert sorted(bodies(nats, q)) == [b"1", b"2", b"3", b"4"]
+
+
+def test_an_unfinished_resend_and_a_rollback_of_the_queue_do_not_hide_a_loss(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    def only_item_3(*arguments: Any) -> Any:
+        return (each for each in missing_records(*arguments) if each.body == b"3")
+
+    q, missing_records = open_queue(retain=3600), history.missing_records
+    q.put(b"1")
+    forward_once(nats.url, "--create")
+    nats.snapshot()
+    q.put_many([b"2", b"3", b"4"])
+    forward_once(nats.url)
+    snapshot = shutil.copytree(q.path, f"{q.path}-snapshot")
+    nats.roll_back()
+    with mock.patch.object(history, "missing_records", only_item_3):
+        assert "2 lost" in forward_once(nats.url, code=5)
+    forward_once(nats.url, path=snapshot)
+    mpqueue.destroy(snapshot)
+    assert sorted(each.body for each in nats.stored(q.uuid)) == [b"1", b"2", b"3", b"4"]
 
 
 def test_a_restore_that_loses_nothing_needs_no_choice(
