@@ -27,7 +27,7 @@ Invariants:
         saved after a purge, only `State` can show which items the sink confirmed. `State` is then
         synced after each confirmation, before the confirmed items are acked.
 
-If the disk has no space for the file, the state is kept in memory until forwarding has freed some.
+If there is no space to extend the file, changes are kept in memory until forwarding has freed some.
 After a crash in that period, the next forwarder may refuse to continue with the sink, but it never
 skips an item.
 """
@@ -263,8 +263,8 @@ class StateFile:
     def save(self, state: State) -> None:
         """Write `state` to the file, with any unsaved changes to the list of sent items.
 
-        The file is synced if the last sync is at least SYNC_S seconds old. A full disk is not an
-        error: the changes stay in memory, and a later call tries to write them.
+        The file is synced if the last sync is at least SYNC_S seconds old. If the file cannot be
+        extended, the changes stay in memory, and a later call tries to write them.
         """
         entries = b"".join(self._pending)
         if entries and not self._unsaved:
@@ -327,13 +327,16 @@ class StateFile:
     def _write(self, data: bytes, offset: int) -> bool:
         """Write to the file, and return whether all of `data` was written.
 
-        A full disk or an exceeded quota returns False. Other errors raise OSError.
+        A full disk or an exceeded quota returns False, unless the write replaces a saved `State`.
+        The next run would trust that outdated state, and not notice if the sink lost later records.
+        That failure, which is possible on a copy-on-write filesystem, and all others raise OSError.
         """
         self._changed = True
         try:
             return os.pwrite(self._fileno(), data, offset) == len(data)
         except OSError as error:
-            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            outdated = not offset and os.fstat(self._fileno()).st_size >= sector_record.SIZE
+            if outdated or error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise OSError(error.errno, error.strerror, self._paths[0]) from None
             return False
 

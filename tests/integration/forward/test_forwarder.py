@@ -677,6 +677,19 @@ def test_forwarding_starts_on_a_full_disk(
         assert (sink.bodies(), file.state.offset) == ([b"x"], sink.last_offset())
 
 
+def test_nothing_is_acked_while_an_outdated_state_cannot_be_replaced(open_queue: OpenQueue) -> None:
+    q, sink = open_queue(), MemorySink()
+    q.put(b"1")
+    run(q, sink)
+    q.put(b"2")
+    full = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+    with mock.patch("os.pwrite", side_effect=full), contextlib.suppress(OSError):
+        run(q, sink)
+    del sink.records[1:]
+    run(q, sink)
+    assert sink.bodies() == [b"1", b"2"]
+
+
 def test_an_item_that_cannot_be_dead_lettered_is_sent_in_order(open_queue: OpenQueue) -> None:
     """If later items overtook it, the item would be skipped once max_attempts is raised."""
     q, sink = open_queue(max_attempts=1), MemorySink()
