@@ -351,6 +351,8 @@ def test_logd_survives_external_rotation_with_sighup(
             while not file.exists() or file.read_text() != f"{number}\n":
                 assert process.poll() is None
                 time.sleep(0.001)
+            with mpqueue.Queue(spool) as queue:
+                queue.join()  # A rotation during the batch would make logd write it again.
             file.rename(tmp_path / f"moved-{number}")
             process.send_signal(signal.SIGHUP)
     finally:
