@@ -1,20 +1,24 @@
 """Find the threads of this process, including those that libraries such as Qt have started."""
 
 import gc
+import operator
 import sys
 import threading
+from typing import Any
 
 
 def running_ids() -> set[int]:
     """Return the identifiers of the threads that are inside a Python function."""
-    # Early releases of Python 3.11 can deadlock if garbage is collected during _current_frames().
-    pause = sys.version_info < (3, 12) and gc.isenabled()
-    try:
-        if pause:
-            gc.disable()
+    if sys.version_info >= (3, 12):
         return set(sys._current_frames())
+    # Early releases of Python 3.11 can deadlock if garbage is collected during _current_frames().
+    # map() and extend() run in C, so no other thread can enable the collector between these calls.
+    results: list[Any] = []
+    try:
+        results.extend(map(operator.call, [gc.isenabled, gc.disable, sys._current_frames]))
+        return set(results.pop())
     finally:
-        if pause:
+        if results and results[0]:
             gc.enable()
 
 

@@ -553,20 +553,20 @@ bool mpq_cursor_writer_retry(struct mpq_consumer *consumer)
 {
     mpq_mutex_lock(&consumer->mutex);
     const bool due = mpq_cursor_writer_retry_due(consumer);
-    if (due) {
-        consumer->writer_retry_ns = 0;
+    if (due)
         run_writer(consumer);
+    if (due && !consumer->writer_started) {
+        consumer->writer_retry_ns = UINT64_MAX; /* Keep other threads from repeating this work. */
+        if (consumer->writer_sync_requested || consumer->writer_reclaim_requested)
+            (void)serve_requests(consumer);
+        if (has_unreclaimed(consumer)) {
+            mpq_mutex_unlock(&consumer->mutex);
+            mpq_reclaim(consumer);
+            mpq_mutex_lock(&consumer->mutex);
+        }
+        consumer->writer_retry_ns = consumer->writer_started ? 0 : mpq_now(consumer) + RETRY_NS;
     }
-    const bool failed = due && !consumer->writer_started;
-    if (failed && (consumer->writer_sync_requested || consumer->writer_reclaim_requested)) {
-        (void)serve_requests(consumer);
-        consumer->writer_retry_ns =
-            mpq_now(consumer) + RETRY_NS; /* The write may have been slow. */
-    }
-    const bool unreclaimed = failed && has_unreclaimed(consumer);
     mpq_mutex_unlock(&consumer->mutex);
-    if (unreclaimed)
-        mpq_reclaim(consumer);
     return due;
 }
 
