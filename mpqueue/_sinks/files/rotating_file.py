@@ -643,8 +643,8 @@ class RotatingFile:
     def _move_back_to_last_entry(self, fd: int, size: int, is_copy: bool) -> bool:
         """Move the resume point back to the last item in a file. Return whether it has any item.
 
-        `is_copy` is true if the file starts with the same line as the data file did. If such a copy
-        has no complete item, all of its items were lost, so writing resumes at the first of them.
+        `is_copy` is true if the file is a copy of the data file, judging by its first line. If the
+        copy contains no complete item, writing resumes at the first item of the original file.
         """
         if self._position_of is None or self.position is None:
             return False

@@ -9,7 +9,9 @@
 enum mpq_file_lock_kind {
     MPQ_LOCKED_OPEN = 1,
     MPQ_LOCKED_META = 2,
-    MPQ_LOCKED_EXCLUSIVE = 4, /* locks every member's byte of meta, so no other handle is open */
+    /* Each member locks one byte of the meta file. The exclusive lock covers all of those bytes, so
+     * it can be acquired only when no other handle is attached to the queue. */
+    MPQ_LOCKED_EXCLUSIVE = 4,
 };
 
 struct mpq_file_lock { /* The lock is held for as long as `map` or `file` exists. */

@@ -155,7 +155,9 @@ struct settling {
     uint32_t count;
     uint64_t seqs[CHUNK], tokens[CHUNK];
     size_t indexes[CHUNK]; /* indexes of the items within the batch */
-    uint64_t lost_seq; /* an item whose delivery had ended through lease expiry, or 0 */
+    /* This is the sequence number of the last item that could not be settled because its lease had
+     * expired. It is 0 if there is no such item. */
+    uint64_t lost_seq;
 };
 
 static bool is_lost(const struct reserved_object *self, size_t index)
