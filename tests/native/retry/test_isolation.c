@@ -65,7 +65,8 @@ static void a_suspect_withholds_other_items_for_a_limited_time(void)
     end();
 }
 
-static void a_suspect_waits_a_limited_time_for_items_in_flight(void)
+/* Leaves the suspects 1 and 2 between the items 0 and 3, which were never delivered. */
+static void prepare_suspects_between_items(void)
 {
     start(4, 1);
     PUT(0, 8, SECOND);
@@ -73,6 +74,11 @@ static void a_suspect_waits_a_limited_time_for_items_in_flight(void)
         PUT(id, 8, 0);
     crash_with(1, 3);
     monotonic += SECOND;
+}
+
+static void a_suspect_waits_a_limited_time_for_items_in_flight(void)
+{
+    prepare_suspects_between_items();
     (void)take(0);
     CHECK_EMPTY();
     monotonic += LIMIT - 1;
@@ -86,12 +92,7 @@ static void a_suspect_waits_a_limited_time_for_items_in_flight(void)
 static void the_wait_ends_when_the_suspect_is_resolved(void)
 {
     uint64_t discarded;
-    start(4, 1);
-    PUT(0, 8, SECOND);
-    for (uint32_t id = 1; id < 4; id++)
-        PUT(id, 8, 0);
-    crash_with(1, 3);
-    monotonic += SECOND;
+    prepare_suspects_between_items();
     const uint64_t first = take(0).seq;
     CHECK_EMPTY();
     CHECK_STATUS(mpq_discard_until(consumer, first + 3, &discarded, &error), MPQ_OK, error);
