@@ -251,6 +251,9 @@ static mpq_status release_key(struct mpq_consumer *consumer, uint64_t seq,
     const uint8_t *key = mpq_extension_key(item->ext, item->ext_length, &length);
     if (key == NULL || consumer->queue->dedup == NULL)
         return MPQ_OK;
+    /* The key of a requeued item is listed under the item's original seq. A later entry for the
+     * same key belongs to another item. */
+    seq = mpq_original_seq(consumer->queue, item->ext, item->ext_length, seq);
     pthread_mutex_lock(&consumer->cursor_mutex); /* Reclamation also writes the `keys` file. */
     const mpq_status status = mpq_dedup_release(consumer->queue, key, length, seq, error);
     pthread_mutex_unlock(&consumer->cursor_mutex);

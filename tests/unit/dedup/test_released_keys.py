@@ -318,3 +318,17 @@ def test_a_retry_is_refused_before_its_put_is_deferred(open_queue: Any, how: str
         items = consumer.reserve_many(2)
         with pytest.raises(ValueError, match="nack"):
             asyncio.run(retry(*items))
+
+
+@files_only
+def test_a_requeued_item_does_not_release_the_key_of_a_newer_item(boot: Boot) -> None:
+    q = boot()
+    q.put(b"old", key="k")
+    q.put_many([b"other"] * 10, keys=[str(n) for n in range(10)])  # "k" leaves the window.
+    newer = q.put(b"new", key="k")
+    with q.consumer() as consumer:
+        old, *rest = consumer.reserve_many(12)
+        consumer.ack_many(rest)
+        consumer.requeue(old)
+        consumer.reserve().dead_letter()
+    assert (q.put(b"new", key="k"), len(q)) == (newer, 0)
