@@ -4,9 +4,15 @@
  *
  * I1. Peeking does not count as a delivery attempt.
  * I2. A peek omits the items that have no attempts left, and schedules them to be dead-lettered.
- *     Otherwise a following skip would discard an item that the caller has not seen. */
+ *     Otherwise a following skip would discard an item that the caller has not seen.
+ * I3. A peek stops the scan when it is the turn of a retry that was moved back (see
+ *     ack/fairness.c), because any item that it added to the heap would overtake that retry. It
+ *     also stops the scan at corruption, so that a reserve reports the loss. In both cases, it
+ *     reads the remaining items without changing their state. */
 #include "base/error.h"
 #include "shm/handle.h"
+#include "log/frame.h"
+#include "log/mark.h"
 #include "ack/ack.h"
 #include "ack/attempts.h"
 #include "ack/corruption.h"
@@ -38,8 +44,15 @@ static bool awaits_dead_letter(const struct mpq_consumer *consumer, const struct
     return entry->attributed && mpq_attempts_exhausted(consumer, entry->attempts);
 }
 
+/* Returns the rank of the first ready item that was moved back, or UINT64_MAX if there is none. */
+static uint64_t first_retry_rank(struct mpq_consumer *consumer)
+{
+    const struct mpq_entry *retry = mpq_ready_from(consumer, MPQ_RANK_INHERITED);
+    return retry != NULL ? mpq_heap_rank(&consumer->ready, retry) : UINT64_MAX;
+}
+
 /* Advances the scan until the next `count` items to be delivered are in the ready heap. Returns
- * MPQ_EMPTY if the scan runs out of items first. */
+ * MPQ_EMPTY if the scan runs out of items first, and MPQ_AGAIN if it stops for a retry (I3). */
 static mpq_status scan_until_known(struct mpq_consumer *consumer, uint32_t count,
                                    struct mpq_error *error)
 {
@@ -50,9 +63,18 @@ static mpq_status scan_until_known(struct mpq_consumer *consumer, uint32_t count
          !mpq_scan_goes_first(consumer, mpq_heap_rank(&consumer->ready, entry));
          entry = ready_after(consumer, entry))
         known += !awaits_dead_letter(consumer, entry);
-    while (status == MPQ_OK && known < count &&
-           (status = mpq_scan_ahead(consumer, error)) == MPQ_OK)
+    /* Searching the heap is slow, so search it again only if the scan has found another retry. */
+    uint64_t retry = known < count ? first_retry_rank(consumer) : UINT64_MAX;
+    while (status == MPQ_OK && known < count) {
+        if (!mpq_scan_goes_first(consumer, retry))
+            return MPQ_AGAIN;
+        const uint32_t before = consumer->ready.count;
+        if ((status = mpq_scan_ahead(consumer, error)) != MPQ_OK)
+            break;
         known += !awaits_dead_letter(consumer, mpq_entry_of(consumer, consumer->read_seq - 1));
+        if (consumer->ready.count > before + 1 && retry >= MPQ_RANK_DEFERRED)
+            retry = first_retry_rank(consumer);
+    }
     return status;
 }
 
@@ -70,6 +92,51 @@ static mpq_status read_ready(struct mpq_consumer *consumer, struct mpq_item *ite
     return MPQ_OK;
 }
 
+/* Returns true if the scan would deliver this published frame now. Fills in its attempt count. */
+static bool is_deliverable(struct mpq_consumer *consumer, struct mpq_scan_result *out)
+{
+    struct mpq_queue *queue = consumer->queue;
+    const struct mpq_frame *header = &out->frame.header;
+    if (mpq_is_acked(queue, header->seq) ||
+        !mpq_body_is_valid(queue, out->segment, out->offset, header))
+        return false;
+    out->marked = mpq_mark_code(header->state) != 0;
+    mpq_attempts_read(queue, out);
+    return !(out->attributed && mpq_attempts_exhausted(consumer, out->attempts)) &&
+           mpq_delay_deadline(consumer, out->segment, out->offset, header) == 0;
+}
+
+/* Appends the ready items that the scan has not reached, up to the first unfinished put (I3). */
+static mpq_status read_unscanned(struct mpq_consumer *consumer, struct mpq_item *items,
+                                 uint32_t count, uint32_t *found, struct mpq_error *error)
+{
+    struct mpq_queue *queue = consumer->queue;
+    const uint64_t start = mpq_max64(consumer->read_position,
+                                     MPQ_POSITION(mpq_load(queue->control->oldest_generation), 0));
+    const uint64_t end = mpq_min64(mpq_visible_limit(queue), start + MPQ_POSITION(MPQ_RING, 0));
+    for (uint64_t at = start; at < end && *found < count;
+         at = MPQ_POSITION(MPQ_POSITION_GEN(at) + 1, 0)) {
+        struct mpq_segment *segment = mpq_consumer_segment(consumer, MPQ_POSITION_GEN(at), error);
+        if (segment == NULL && error->status != MPQ_CORRUPT)
+            return error->status;
+        if (segment == NULL)
+            continue;
+        struct mpq_frame_iter iter = mpq_frames_below(segment, end);
+        iter.next = MPQ_POSITION_OFF(at);
+        while (*found < count && mpq_frame_next(queue, &iter)) {
+            struct mpq_scan_result out = {
+                .segment = segment, .offset = iter.offset, .frame = iter.frame};
+            if (iter.frame.code == MPQ_CLAIMED)
+                return MPQ_OK;
+            if (iter.frame.code == MPQ_READY && is_deliverable(consumer, &out)) {
+                items[*found] = (struct mpq_item){0};
+                mpq_item_from_frame(consumer, &out, NULL, &items[(*found)++]);
+            }
+        }
+    }
+    return MPQ_OK;
+}
+
 static mpq_status peek_many_guarded(struct mpq_consumer *consumer, struct mpq_item *items,
                                     uint32_t count, uint32_t *found, struct mpq_error *error)
 {
@@ -80,8 +147,11 @@ static mpq_status peek_many_guarded(struct mpq_consumer *consumer, struct mpq_it
     if (status == MPQ_OK)
         status = scan_until_known(consumer, count, error);
     consumer->peeking = false;
-    if (status == MPQ_OK || status == MPQ_EMPTY || status == MPQ_CORRUPT)
+    const bool stopped = status == MPQ_AGAIN || status == MPQ_CORRUPT;
+    if (status == MPQ_OK || status == MPQ_EMPTY || stopped)
         status = read_ready(consumer, items, count, found, error);
+    if (status == MPQ_OK && stopped)
+        status = read_unscanned(consumer, items, count, found, error);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
 }

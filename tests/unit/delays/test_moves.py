@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 import mpqueue
@@ -161,3 +163,48 @@ def test_maximum_size_headers_survive_requeue_retry_and_redrive(open_queue: Open
         assert q.dead.redrive() == 1
         item = c.reserve()
         assert (item.id, item.attempts, item.headers) == (first.id, 1, headers)
+
+
+@pytest.mark.parametrize("ahead", [2, 1500])
+def test_peek_many_does_not_change_the_delivery_order(open_queue: OpenQueue, ahead: int) -> None:
+    q = open_queue(segment_size=1 << 16)
+    q.put_many([bytes(100)] * 1100, atomic=False)
+    q.put(b"delayed", delay=3600)
+    last = q.put(bytes(1 << 17))
+    with q.consumer() as c:
+        c.reserve().nack(0)
+        c.reserve().nack(0)
+        order = [*range(2, 1002), 1, *range(1002, 1101), last]  # 1,000 items overtake the retry.
+        for position, seq in enumerate(order):
+            assert [each.seq for each in c.peek_many(ahead)] == order[position : position + ahead]
+            with c.reserve() as item:
+                assert item.seq == seq
+
+
+@pytest.mark.parametrize("offset", [0, -24], ids=["body", "header"])
+def test_peek_many_continues_after_a_corrupt_item(open_queue: OpenQueue, offset: int) -> None:
+    q = open_queue()
+    q.put_many([b"a", b"victim", b"acked", b"b"])
+    with q.consumer() as c:
+        items = c.reserve_many(3)
+        items[2].ack()
+    with min(Path(q.path).glob("segment*")).open("r+b") as file:
+        file.seek(file.read().index(b"victim") + offset)
+        file.write(b"damage")
+    losses: list[mpqueue.Corrupt] = []
+    with q.consumer(on_loss=losses.append) as c:
+        assert [item.body for item in c.peek_many(9)] == [b"a", b"b"]
+        assert q.stats().lost_items == 0
+        assert drain_bodies(c) == [b"a", b"b"]
+    assert [loss.lost_items for loss in losses] == [1]
+
+
+def test_a_batch_has_no_duplicates_if_on_loss_rewinds(open_queue: OpenQueue) -> None:
+    q = open_queue()
+    q.put_many([b"a", b"victim", b"b"])
+    with min(Path(q.path).glob("segment*")).open("r+b") as file:
+        file.seek(file.read().index(b"victim"))
+        file.write(b"damage")
+    with q.consumer(on_loss=lambda _: c.rewind()) as c:
+        items = c.reserve_many(9)
+        assert len({item.seq for item in items}) == len(items)

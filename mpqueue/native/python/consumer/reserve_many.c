@@ -90,6 +90,30 @@ static bool collector_complete(struct consumer_object *self, const struct collec
            at_end;
 }
 
+/* Sets or clears the `prefetched` flag of the collected items, which means that the application has
+ * not received them yet. While the flag is set, an item's lease cannot expire, and ack_up_to() in
+ * another thread cannot ack it.
+ *
+ * Returns false if a flag cannot be changed because the item is no longer in flight. */
+static bool collector_set_prefetched(struct role *role, struct collector *collector,
+                                     bool prefetched)
+{
+    const uint64_t end = prefetched ? collector->got : collector->prefetched;
+    bool in_flight = true;
+    for (uint64_t i = prefetched ? collector->prefetched : 0;
+         i < end && role_check(role, NULL) == MPQ_OK; i++) {
+        if (collector->batch) {
+            const struct reserved_entry *entry = &collector->batch->entries[i];
+            in_flight &= mpq_set_prefetched(role->consumer, entry->seq, entry->token, prefetched);
+        } else {
+            const struct item_object *item = (void *)PyList_GetItem(collector->list, (Py_ssize_t)i);
+            in_flight &= mpq_set_prefetched(role->consumer, item->seq, item->token, prefetched);
+        }
+    }
+    collector->prefetched = prefetched ? end : 0;
+    return in_flight;
+}
+
 enum step { STEP_ERROR, STEP_STOP, STEP_CONTINUE, STEP_WORK, STEP_WAIT };
 
 /* Reserves up to CHUNK items, adds them to the collector, and returns what the caller should do
@@ -117,7 +141,10 @@ static enum step collector_step(struct consumer_object *self, struct collector *
     case MPQ_CORRUPT:
         if (loss_report(self, &error, collector->got > 0) < 0)
             return STEP_ERROR;
-        return self->pending ? STEP_STOP : STEP_CONTINUE;
+        /* on_loss may have called rewind(), which would make the collected items ready again. */
+        return self->pending || !collector_set_prefetched(self->role, collector, true)
+                   ? STEP_STOP
+                   : STEP_CONTINUE;
     case MPQ_EMPTY:
         return ready_only || collector_complete(self, collector) ? STEP_STOP : STEP_WAIT;
     case MPQ_AGAIN: return STEP_WORK;
@@ -130,30 +157,6 @@ static enum step collector_step(struct consumer_object *self, struct collector *
         error_raise(self->state, status, &error);
         return STEP_ERROR;
     }
-}
-
-/* Sets or clears the `prefetched` flag of the collected items, which means that the application has
- * not received them yet. While the flag is set, an item's lease cannot expire, and ack_up_to() in
- * another thread cannot ack it.
- *
- * Returns false if a flag cannot be changed because the item is no longer in flight. */
-static bool collector_set_prefetched(struct role *role, struct collector *collector,
-                                     bool prefetched)
-{
-    const uint64_t end = prefetched ? collector->got : collector->prefetched;
-    bool in_flight = true;
-    for (uint64_t i = prefetched ? collector->prefetched : 0;
-         i < end && role_check(role, NULL) == MPQ_OK; i++) {
-        if (collector->batch) {
-            const struct reserved_entry *entry = &collector->batch->entries[i];
-            in_flight &= mpq_set_prefetched(role->consumer, entry->seq, entry->token, prefetched);
-        } else {
-            const struct item_object *item = (void *)PyList_GetItem(collector->list, (Py_ssize_t)i);
-            in_flight &= mpq_set_prefetched(role->consumer, item->seq, item->token, prefetched);
-        }
-    }
-    collector->prefetched = prefetched ? end : 0;
-    return in_flight;
 }
 
 static int collector_run(struct consumer_object *self, struct collector *collector, uint64_t linger,
