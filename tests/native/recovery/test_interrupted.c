@@ -236,6 +236,36 @@ static void test_a_repaired_truncation_is_not_counted_again(void)
     check_outcome(0, 2, true);
 }
 
+/* Losing the cursor file resets the lifetime totals. The count that a killed recovery has saved is
+ * then too high, because it includes the items that were acked long ago. */
+static void test_losing_the_cursor_after_a_killed_recovery_invents_no_losses(void)
+{
+    static const char body[40000]; /* A segment has room for only one such item. */
+    for (int call = 1, killed = 1; killed; call++) {
+        fixture_make(&fixture);
+        struct mpq_queue *queue = open_with(MPQ_DURABILITY_NONE);
+        struct mpq_consumer *consumer = open_consumer(queue);
+        for (int i = 0; i < 8; i++) {
+            struct mpq_item item;
+            put_ok(queue, body, sizeof body);
+            CHECK_STATUS(reserve(consumer, &item, &error), MPQ_OK, error);
+            ack_ok(consumer, &item);
+        }
+        close_consumer(consumer);
+        close_queue(queue);
+        CHECK(is_killed(put_and_die, 0));
+        boot++;
+        killed = is_killed(recover, call);
+        remove_file("cursor");
+        remove_file("control");
+        struct mpq_repair_report report;
+        CHECK_STATUS(mpq_repair_queue(fixture.path, &table, false, &FOREVER, &report, &error),
+                     MPQ_OK, error);
+        CHECK(report.lost_items <= 1);
+        fixture_remove(&fixture);
+    }
+}
+
 /* Dies with a batch whose first item is unpublished and whose second item is corrupt. */
 static void put_batch_and_die(void)
 {
@@ -296,6 +326,7 @@ int main(void)
     RUN(test_a_killed_repair_counts_its_lost_items);
     RUN(test_a_killed_recovery_counts_the_items_of_a_missing_segment);
     RUN(test_a_repaired_truncation_is_not_counted_again);
+    RUN(test_losing_the_cursor_after_a_killed_recovery_invents_no_losses);
     RUN(test_a_repair_reports_the_torn_items_that_its_dry_run_does);
     RUN(test_a_rebuild_that_is_repeated_on_a_full_disk_logs_its_torn_items_once);
     return 0;
