@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import inspect
 import os
+import threading
 import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Literal, Self, TypedDict, Unpack, overload
 
 from typing_extensions import TypeVar
@@ -341,13 +342,36 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             on_loss = self._on_loss
         return self._register(Consumer(self, wait=wait, views=views, on_loss=on_loss))
 
-    def _new_tasks(self) -> Tasks:
+    def _init_tasks(self, auto_ack: bool) -> None:
+        super()._init_tasks(auto_ack)
+        # These are keyed by pid. See _temporary_consumer().
+        self._temporary = weakref.WeakValueDictionary[int, Any]()
+        self._temporary_locks: dict[int, threading.RLock] = {}
+
+    @contextmanager
+    def _temporary_consumer(self) -> Iterator[Consumer[T]]:
+        """Open a consumer for one operation. If get() takes it over meanwhile, it stays open."""
+        pid = os.getpid()
+        with self._temporary_locks.setdefault(pid, threading.RLock()):
+            with self._role_lock():
+                consumer = self._temporary[pid] = self._internal_consumer()
+            try:
+                yield consumer
+            finally:
+                with self._role_lock():
+                    if self._temporary.pop(pid, None):
+                        consumer.close()
+
+    def _internal_consumer(self) -> Consumer[T]:
         # This queue owns the consumer that get() uses, and a consumer refers to its queue. To avoid
         # a reference cycle, give the consumer a second Queue object that shares the native handle.
         alias: Queue[T] = Queue.__new__(Queue)
         alias._share(self)
         alias._has_semaphore = self._has_semaphore
-        consumer = self._register(Consumer(alias, on_loss=self._on_loss))
+        return self._register(Consumer(alias, on_loss=self._on_loss))
+
+    def _new_tasks(self) -> Tasks:
+        consumer = self._temporary.pop(os.getpid(), None) or self._internal_consumer()
         tasks = Tasks(consumer, self.options, StdlibMixin.get_nowait.__code__)
         self._set_tasks(tasks)
         return tasks
@@ -458,7 +482,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         """
         if (consumer := self._own_consumer()) is not None:
             return purge(consumer)
-        with self._role_lock(), self.consumer() as temporary:
+        with self._temporary_consumer() as temporary:
             return purge(temporary)
 
     def checkpoint(self) -> None:
@@ -489,7 +513,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             if consumer is not None:
                 consumer.checkpoint()
             else:
-                with self._role_lock(), self.consumer() as temporary:
+                with self._temporary_consumer() as temporary:
                     temporary.checkpoint()
         except ConsumerBusy:
             if self._consumer_is_other() or not may_retry:

@@ -9,17 +9,12 @@ from typing import Any
 
 def running_ids() -> set[int]:
     """Return the identifiers of the threads that are inside a Python function."""
-    if sys.version_info >= (3, 12):
+    if sys.version_info >= (3, 12) or not gc.isenabled():
         return set(sys._current_frames())
     # Early releases of Python 3.11 can deadlock if garbage is collected during _current_frames().
-    # map() and extend() run in C, so no other thread can enable the collector between these calls.
-    results: list[Any] = []
-    try:
-        results.extend(map(operator.call, [gc.isenabled, gc.disable, sys._current_frames]))
-        return set(results.pop())
-    finally:
-        if results and results[0]:
-            gc.enable()
+    # map() makes all three calls in C, so no other thread can run or fork between them.
+    calls: list[Any] = [gc.disable, sys._current_frames, gc.enable]
+    return set(list(map(operator.call, calls))[1])
 
 
 def live_ids() -> set[int | None]:

@@ -1,8 +1,9 @@
 """Calls on one handle wait for other threads, and report a deadlock only if there are none."""
 
+import gc
 import sys
 import threading
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ import pytest
 import forked
 import mpqueue
 from conftest import OpenQueue
+from mpqueue._util import threads
 
 # The thread frees space only after the waiting call has checked for a deadlock.
 FOREIGN_THREAD = """
@@ -84,6 +86,17 @@ def test_listing_the_threads_does_not_deadlock_with_the_garbage_collector() -> N
     assert forked.run([sys.executable, "-c", COLLECTED_LOCAL]).returncode == 0
 
 
+def test_no_bytecode_runs_while_listing_the_threads_disables_the_collector() -> None:
+    """Another thread could fork at such a point, and its child would never collect garbage."""
+    states = set()
+    sys.setprofile(lambda *_: states.add(gc.isenabled()))
+    try:
+        threads.running_ids()
+    finally:
+        sys.setprofile(None)
+    assert states == {True}
+
+
 INHERITED_CONSUMER = """
 import os, sys, mpqueue
 q = mpqueue.Queue(sys.argv[1])
@@ -104,21 +117,21 @@ def test_closing_an_inherited_consumer_does_not_release_the_items_of_another(spo
     assert forked.run([sys.executable, "-c", INHERITED_CONSUMER, str(spool)]).returncode == 0
 
 
-def test_the_first_get_waits_for_a_checkpoint(
-    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("method", ["checkpoint", "purge"])
+def test_the_first_get_does_not_wait_for_maintenance(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
-    q, gets = open_queue(), []
-    q.put(b"job")
+    q = open_queue()
     with ThreadPoolExecutor(1) as other:
 
         def checkpoint(_: object) -> None:
-            gets.append(other.submit(q.get))
-            assert not wait(gets, timeout=0.1).done
+            q.put(b"job")
+            assert other.submit(q.get_nowait).result() == b"job"
 
         monkeypatch.setattr(mpqueue.Consumer, "checkpoint", checkpoint)
-        q.checkpoint()
-    assert gets[0].result() == b"job"
+        getattr(q, method)()
     q.task_done()
+    assert len(q) == 0
 
 
 def test_a_block_does_not_succeed_while_another_thread_commits_its_items(
