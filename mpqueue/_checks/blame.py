@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import sys
 from typing import Any
+from weakref import WeakSet
 
 from mpqueue._checks import task_groups
 from mpqueue._checks.call_stack import running_loop
@@ -18,6 +19,9 @@ from mpqueue._util import log
 
 RELEASE_LOOP = 1000  # Releasing one item this many times in a row causes a warning.
 _EXIT_STACKS = ("ExitStack.__exit__", "AsyncExitStack.__aexit__")
+# The event loops that are canceling several tasks in their current iteration. Listing all tasks for
+# each canceled one would take quadratic time.
+_canceling_loops: WeakSet[Any] = WeakSet()
 
 
 def is_shutdown_since(error: object, signals: int) -> bool:
@@ -60,7 +64,12 @@ def is_shared(error: object, depth: int = 0) -> bool:
     this = asyncio.current_task(loop)
     if task_groups.is_aborting(this):  # The other tasks may have ended already.
         return True
-    return any(task.cancelling() for task in asyncio.all_tasks(loop) if task is not this)
+    if loop not in _canceling_loops:
+        if not any(task.cancelling() for task in asyncio.all_tasks(loop) if task is not this):
+            return False
+        _canceling_loops.add(loop)
+        loop.call_soon(_canceling_loops.discard, loop)
+    return True
 
 
 def report_exit(path: object, error: object) -> None:

@@ -12,12 +12,15 @@ too, as if the coroutine had been awaited directly.
 
 from __future__ import annotations
 
+import functools
 import gc
 import sys
 import threading
 import time
 import weakref
+from collections.abc import Iterable
 from contextlib import suppress
+from contextvars import Context
 from dataclasses import dataclass
 from traceback import walk_stack
 from types import AsyncGeneratorType, CodeType, CoroutineType, FrameType
@@ -30,6 +33,8 @@ _RUNNERS = sys.stdlib_module_names | {"mpqueue", "anyio", "trio", "outcome", "uv
 # How long an executor's thread waits for the task that submitted its call to reach the `await`.
 _SUSPEND_SECONDS = 1.0
 _last_call = threading.local()  # The last executor call in this thread, and its awaiting task.
+# This becomes False if other code submits calls that look like those of asyncio.to_thread().
+_recognizes_to_thread = True
 
 
 @dataclass(slots=True)
@@ -59,26 +64,42 @@ def capture(depth: int) -> Stack:
     while frame is not None:
         frames.append(frame)
         frame = frame.f_back
-    # In an executor's thread, the fifth frame from the outermost one is _WorkItem.run(), which
-    # calls the submitted function.
-    if len(frames) >= 5 and frames[-5].f_code.co_qualname == "_WorkItem.run":
-        future = frames[-5].f_locals["self"].future
+    if loop := running_loop():
+        task = sys.modules["asyncio"].current_task(loop)
+        return Stack(frames, None, task and _inherited_error(task))
+    if (work := _work_item(reversed(frames))) is not None:
+        future = work.future
     elif (task := _trio_task(frames)) is not None:
         awaiting, error = _suspended_stack(task.coro)
         return Stack(frames + awaiting, task, error)
     elif (future := _anyio_future(frames)) is None:
-        loop = running_loop()
-        task = loop and sys.modules["asyncio"].current_task(loop)
-        return Stack(frames, None, task and _inherited_error(task))
-    task = _awaiting_task(future, 0 if hasattr(future, "_mpqueue_error") else _SUSPEND_SECONDS)
-    if task is not None:
-        _last_call.references = weakref.ref(future), weakref.ref(task)
+        return Stack(frames, None, None)
+    task = _awaiting_task(future, work)
     awaiting, error = _suspended_stack(task.get_coro()) if task else ([], None)
     inherited = task and _inherited_error(task)
     # Always report the exception that the awaiting task was handling at the first capture() of this
     # executor call. A later failure of the task does not affect the work in this thread.
     future._mpqueue_error = error = getattr(future, "_mpqueue_error", error or inherited)
     return Stack(frames + awaiting, task, error)
+
+
+def _work_item(frames: Iterable[FrameType]) -> Any:
+    """Return the ThreadPoolExecutor's record of the call that this thread is running, or None."""
+    for frame in frames:
+        if frame.f_code.co_qualname == "_WorkItem.run" and _package(frame) == "concurrent":
+            return frame.f_locals["self"]
+    return None
+
+
+def _is_from_asyncio(work: Any) -> bool:
+    """Return whether asyncio appears to have submitted the call that this thread is running."""
+    if threading.current_thread().name.startswith("asyncio_"):
+        return True
+    # The threads have other names under uvloop or after set_default_executor(). In that case, look
+    # for the `partial(context.run, function)` that to_thread() submits.
+    call = work.task[0] if sys.version_info >= (3, 14) else work.fn
+    context = type(call) is functools.partial and getattr(call.func, "__self__", None)
+    return type(context) is Context and _recognizes_to_thread and "asyncio" in sys.modules
 
 
 def discards_result(depth: int) -> bool:
@@ -196,13 +217,19 @@ def calling_task() -> Any:
     """Return the asyncio task that runs in this thread or awaits it in to_thread(), or None."""
     if loop := running_loop():
         return sys.modules["asyncio"].current_task(loop)
-    if not threading.current_thread().name.startswith("asyncio_"):
+    target = getattr(threading.current_thread(), "_target", None)
+    if getattr(target, "__module__", None) != "concurrent.futures.thread":
         return None
-    # capture() is slow, so reuse its result for as long as the executor runs the same call.
+    # Reuse the result until the executor's call ends. capture() is slow, and a result that changed
+    # during the call would hide the call's earlier puts.
     last = getattr(_last_call, "references", None)
     if last and (future := last[0]()) and not future.done():
-        return last[1]()
-    return capture(0).task
+        return last[1] and last[1]()
+    if (work := _work_item(frame for frame, _ in walk_stack(sys._getframe()))) is None:
+        return None
+    task = capture(0).task if _is_from_asyncio(work) else None
+    _last_call.references = weakref.ref(work.future), task and weakref.ref(task)
+    return task
 
 
 def task_cancellations() -> int:
@@ -214,16 +241,18 @@ def task_cancellations() -> int:
 def _worker_variables(frames: list[FrameType], library: str) -> list[Any]:
     """Return the values of the local variables in a library's worker thread loop.
 
-    The result is empty unless `frames` is the stack of a thread that `library` started. Callers
+    The result is empty in the main thread, or if none of `frames` belongs to `library`. Callers
     search the values by type, because a library's private names change between releases.
     """
     values: list[Any] = []
-    for frame in reversed(frames) if library in sys.modules else ():
-        package = _package(frame)
-        if package == library:
-            values += frame.f_locals.values()
-        elif package not in ("threading", "outcome"):  # Trio calls its functions through outcome.
-            break
+    if library in sys.modules and frames and _package(frames[-1]) == "threading":
+        # The library's frames need not come first, because tools such as Sentry wrap Thread.run().
+        for frame in reversed(frames):
+            package = _package(frame)
+            if package == library:
+                values += frame.f_locals.values()
+            elif values and package != "outcome":  # Trio calls its functions through outcome.
+                break
     return values
 
 
@@ -253,18 +282,20 @@ def _trio_task(frames: list[FrameType]) -> Any:
     return None
 
 
-def _awaiting_task(future: Any, timeout: float) -> Any:
+def _awaiting_task(future: Any, work: Any) -> Any:
     """Return the asyncio task that awaits an executor's future, or None.
 
-    The executor can start the call before the task awaits the future, so this function waits up to
-    `timeout` seconds for the task. However, it returns None immediately if asyncio has not wrapped
-    the future and the current thread does not belong to asyncio's default executor.
+    The executor can start a call before the task awaits its future. If asyncio has submitted the
+    call, the first search for each future therefore waits up to _SUSPEND_SECONDS for the task.
+    `work` is the result of _work_item().
     """
-    deadline = time.monotonic() + timeout
+    global _recognizes_to_thread
+    deadline = 0 if hasattr(future, "_mpqueue_error") else time.monotonic() + _SUSPEND_SECONDS
     while (wrapper := _wrapper(future)) is None:
-        # Wait only in a thread of asyncio's own executor. For any other executor, asyncio may never
-        # wrap the future.
-        if not (threading.current_thread().name.startswith("asyncio_") and _pause(deadline)):
+        if not _is_from_asyncio(work):
+            return None
+        if not _pause(deadline):
+            _recognizes_to_thread = False
             return None
     asyncio: Any = sys.modules["asyncio"]
     loop = wrapper.get_loop()

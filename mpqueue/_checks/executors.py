@@ -24,7 +24,7 @@ from mpqueue._native import count_put
 from mpqueue._util import log
 
 OWN_THREAD_PREFIX = "mpqueue-aio"
-"""Identifies the executor of AsyncQueue, which runs rejected calls by other means."""
+"""Identifies the executor of AsyncQueue. A call that it rejects still runs, so no work is lost."""
 
 _PAUSE_S = 1.0
 _this_thread = threading.local()
@@ -82,8 +82,8 @@ def has_rejected() -> bool:
 def refuse_rejected(before: int) -> None:
     """Raise SystemExit if an executor has rejected this thread's work since it got its item.
 
-    A worker could catch an ordinary exception and continue. It would then fail every item until
-    that became a dead letter, or keep the process alive forever.
+    An ordinary exception would not stop a worker that catches its errors. That worker would fail
+    each item until the item became a dead letter, and could keep the process alive forever.
 
     `before` is the value that `puts_started()` returned when the item was received. The caller must
     hold no lock.

@@ -51,8 +51,7 @@ class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
 
     prune_at = _PRUNE_MIN
     block: object = None  # Identifies the job or `with item:` block that the task entered last.
-    # The key of a put that was unfinished when the caller acked an item. See
-    # record_unchecked_ack().
+    # The key of the unfinished put that record_unchecked_ack() found, or 0.
     unfinished_at_ack: object = 0
 
     def is_unfinished(self, key: object) -> bool:

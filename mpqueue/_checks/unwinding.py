@@ -22,6 +22,7 @@ from mpqueue._native import is_shutdown
 
 F = TypeVar("F", bound=Callable[..., Any])
 _CLOSERS = {"ExitStack.close", "AsyncExitStack.aclose"}
+_GENERATOR_EXITS = {"_GeneratorContextManager.__exit__", "_AsyncGeneratorContextManager.__aexit__"}
 _CALLBACK_RUNNERS = {"Future._invoke_callbacks", "Future.add_done_callback"}
 
 
@@ -113,11 +114,25 @@ def _unhandled(innermost: BaseException, stack: Stack | None) -> BaseException |
         propagates = None
         if frame and _is_caller(frame, error, stack):
             propagates = _propagates(frame.f_code, frame.f_lasti, list(seen.values()).count(frame))
+            # A `contextmanager` generator has caught the exception. The `with` statement keeps the
+            # exception active until the generator ends, and then suppresses it.
+            if propagates is None and error is innermost and _is_context_manager(frame):
+                propagates = False
+        elif error is sys.exception():
+            # Other code has raised the same object again, which changed its traceback. The active
+            # exception always belongs to the innermost clause that is running in this thread.
+            for frame, _ in walk_stack(sys._getframe()):
+                if (propagates := _propagates(frame.f_code, frame.f_lasti, 0)) is not None:
+                    break
         active = error is innermost or propagates is not None
         if active and not (propagates is False and isinstance(error, Exception)):
             return error
         seen[id(error)], error = frame, error.__context__
     return None
+
+
+def _is_context_manager(frame: FrameType) -> bool:
+    return frame.f_back is not None and frame.f_back.f_code.co_qualname in _GENERATOR_EXITS
 
 
 def _is_caller(frame: FrameType, error: BaseException, stack: Stack | None) -> bool:
@@ -157,14 +172,18 @@ def done_callback(stack: Stack) -> tuple[bool, Unwinding | None]:
             if isinstance(source, greenlet) and source.ready():
                 killed = isinstance(source.value, sys.modules["gevent"].GreenletExit)
                 return True, interruption() if killed else _failure(source.exception)
+    # A callback can overwrite its argument, so also get the future from the callback's caller.
     for frame in stack.frames:
         if frame.f_code.co_qualname in _CALLBACK_RUNNERS:
+            passed: Any = [frame.f_locals.get("self")]
             break
     else:  # An event loop runs callbacks outside any task.
         loop = running_loop()
         if loop is None or sys.modules["asyncio"].current_task(loop) is not None:
             return _exit_stack_frame(stack) is not None, None
-    for future in _arguments(takewhile(is_application, stack.frames)):
+        runners = (each for each in stack.frames if each.f_code.co_qualname == "Handle._run")
+        passed = next((each.f_locals["self"]._args for each in runners), None) or []
+    for future in (*passed, *_arguments(takewhile(is_application, stack.frames))):
         if hasattr(type(future), "add_done_callback") and future.done():
             if future.cancelled():
                 return True, interruption()
@@ -190,7 +209,7 @@ def _failure(error: BaseException | None) -> Unwinding | None:
         return None
     if not isinstance(error, Exception) or isinstance(error, BrokenExecutor):
         return interruption()
-    return Unwinding(type(error), get_ident(), {})
+    return Unwinding(type(error), get_ident(), {"returncode": vars(error).get("returncode")})
 
 
 def job_canceled() -> bool:
@@ -216,10 +235,9 @@ def _cancellation() -> Unwinding | None:
     callback is not part of a task, so CancelledError is never raised in it.
     """
     if (loop := running_loop()) is None:
-        # This thread has no event loop, so report the cancellation of the task that started it with
-        # to_thread(), if any. A cancellation is forgotten when its task next suspends (see below),
-        # but it can still be recorded here. From Python 3.14 on, `await to_thread(q.get)` does not
-        # suspend the task if get() returns quickly.
+        # In to_thread(), report the cancellation of the calling task. The task has normally
+        # suspended itself, which clears the record (see below). From Python 3.14 on, however, it
+        # keeps running if the thread finishes quickly.
         task = (reference := _canceled_task.get()) and reference()
         return None if task is None else _cancellations[task][1]
     asyncio: Any = sys.modules["asyncio"]
@@ -253,8 +271,11 @@ def _propagates(code: CodeType, offset: int, level: int) -> bool | None:
     flow = ControlFlow(code)
     exits, starts = flow.named("POP_EXCEPT"), {flow.at(offset)}
     # Count the `except` and `finally` blocks that contain `offset`. The compiler gives each one a
-    # cleanup handler whose second instruction, two bytes in, is POP_EXCEPT.
-    if level >= sum(target + 2 in exits for target in flow.handlers_of(offset)):
+    # cleanup handler whose second instruction, two bytes in, is POP_EXCEPT. The list also has the
+    # blocks that an exception at `offset` would enter. Those start with PUSH_EXC_INFO.
+    handlers = flow.handlers_of(offset)
+    not_entered = len(flow.named("PUSH_EXC_INFO").intersection(handlers))
+    if level >= sum(target + 2 in exits for target in handlers) - not_entered:
         return None
     for _ in range(level + 1):
         reached = flow.reachable(starts, exits)

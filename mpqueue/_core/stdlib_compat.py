@@ -136,7 +136,7 @@ class StdlibMixin(Generic[T]):
         self._role_locks: dict[int, threading.RLock] = {}
 
     def _role_lock(self) -> threading.RLock:
-        """Return the lock that makes get() wait while another method borrows the consumer role."""
+        """Return the lock that is held while the consumer of get() is being opened."""
         return self._role_locks.setdefault(getpid(), threading.RLock())
 
     def _take_role(self) -> Tasks:
@@ -354,7 +354,7 @@ class StdlibMixin(Generic[T]):
             UnsettledItem: The caller is a generator or iterator that can yield between get() and
                 this call, so the item may not have been processed yet. Also raised if a `Batch`
                 that the caller appended to since get() is not committed. Nothing was acked.
-            Closed: The queue is closed.
+            Closed: The queue is closed, so the finished item cannot be acked.
         """
         if tasks := self._tasks.get(getpid()):
             if self._auto_ack:
@@ -362,7 +362,10 @@ class StdlibMixin(Generic[T]):
             else:
                 tasks.done(value)
         elif self.closed:
-            raise Closed(f"{self.path}: the queue is closed; call task_done() before close()")
+            # Do not replace a propagating exception, such as the SystemExit of a signal handler
+            # that has closed the queue. The item would not have been acked anyway.
+            if unwinding.current() is None:
+                raise Closed(f"{self.path}: the queue is closed; call task_done() before close()")
         elif not self._auto_ack:
             raise ValueError(TOO_MANY)
 

@@ -26,6 +26,7 @@ import os
 import sys
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from threading import get_ident
@@ -148,9 +149,9 @@ class Tasks(FastTasks):
         # For each thread, how many puts the process had started at the thread's last get().
         self._puts_started: dict[int, int] = {}
         # For each asyncio task, the items that it received through `await to_thread(q.get)`. Each
-        # item maps to the number of puts that the process had started at the time of that get(), so
-        # that task_done() can check that the later puts have finished.
-        self._task_items: WeakKeyDictionary[Any, dict[Any, int]] = WeakKeyDictionary()
+        # is paired with the number of puts that the process had started at that get(), so that
+        # task_done() can check that the later puts have finished.
+        self._task_items: WeakKeyDictionary[Any, deque[tuple[Any, int]]] = WeakKeyDictionary()
         self._handed_off = False  # Whether a thread without an item has ever called task_done().
         self._flow = TaskFlow()
         self._deferred_at = 0.0
@@ -271,14 +272,27 @@ class Tasks(FastTasks):
         self._flow.record_get(stack.frames)
         self._last_caller = stack.caller
         if stack.task:
-            items = self._unsettled_items(stack.task)
-            self._task_items[stack.task] = items | {item: uncommitted.puts_started()}
+            items = self._task_items.setdefault(stack.task, deque())
+            items.append((item, uncommitted.puts_started()))
+            self._only_item(stack.task)  # Forget some settled items.
         self._track(item)
         return value
 
-    def _unsettled_items(self, task: Any) -> dict[Any, int]:
-        items = self._task_items.get(task, {}) if task else {}
-        return {item: puts for item, puts in items.items() if not item.settled}
+    def _only_item(self, task: Any) -> tuple[Any, int] | None:
+        """Return the task's entry in `_task_items` if exactly one of its items is unsettled.
+
+        A task can have thousands of items, so the search stops at the second unsettled one. It
+        removes the settled items that it passes, and the next search continues from there.
+        """
+        if not (items := task and self._task_items.get(task)):
+            return None
+        found: list[tuple[Any, int]] = []
+        with self._lock:
+            while items and len(found) < 2:
+                if not (entry := items.popleft())[0].settled:
+                    found.append(entry)
+            items.extend(found)
+        return found[0] if len(found) == 1 else None
 
     def _track(self, item: Any) -> None:
         """Record that get() is returning an item to this thread. fast_tasks.c also calls this.
@@ -454,10 +468,9 @@ class Tasks(FastTasks):
         if caught_ctrl_c or verdict is Verdict.INTERRUPTED or is_exiting_after_ctrl_c():
             found = unwinding.interruption()
         if self._task_items and found is None:
-            items_of_task = self._unsettled_items(stack.task or call_stack.calling_task())
-            for item, puts in items_of_task.items() if len(items_of_task) == 1 else ():
-                if value is ... or value is item.value:
-                    uncommitted.refuse_uncommitted(puts)
+            item, puts = self._only_item(stack.task or call_stack.calling_task()) or (None, 0)
+            if item is not None and (value is ... or value is item.value):
+                uncommitted.refuse_uncommitted(puts)
         # An executor that rejects work shows that Python is exiting, and refuse_rejected() below
         # can then raise SystemExit. In a future's done callback, that exception would end the
         # executor's thread, and the remaining futures would never complete. In such a callback,
