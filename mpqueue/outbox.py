@@ -171,7 +171,7 @@ class Outbox:
 
         Raises:
             TransactionError: The connection is in a transaction.
-            ValueError: The name is invalid, or the SQLite table does not exist.
+            ValueError: The name is invalid, or the SQLite table is missing or cannot be watched.
         """
         watched = self._database.table(table, max_length=63)  # PostgreSQL truncates longer names.
         with self._database.transaction():
@@ -265,6 +265,11 @@ class Outbox:
         ]
         if not columns:
             raise ValueError(f"there is no table {table} to watch; create it first")
+        if table.upper() in ("NEW", "OLD"):
+            raise ValueError(
+                f"cannot watch {table}, because triggers use that name for the changed row; "
+                "rename the table"
+            )
         # Bodies must be UTF-8, but a cast to BLOB uses the database's encoding. If that is not
         # UTF-8, store the body as TEXT instead, and let the relay encode it as UTF-8.
         encoding = _database.text(self._database.read("PRAGMA encoding")[0][0])
@@ -279,13 +284,12 @@ class Outbox:
 
         # By default, REPLACE fires no delete triggers. A BEFORE trigger therefore saves the rows
         # that conflict with a write, and an AFTER trigger reports those that the write deleted or
-        # overwrote. A WITHOUT ROWID table identifies its rows by the primary key.
-        primary = self._database.read(f'PRAGMA main.index_info("{table}")')
-        key = [_database.identifier(_database.text(row[2])) for row in primary] or ["_rowid_"]
-        saved = f'"{prefix}_conflicts"'
-        old, new, live, copy = (
-            ", ".join(f"{row}.{name}" for name in key)
-            for row in ("OLD", "NEW", f'"{table}"', saved)
+        # overwrote.
+        key = sqlite_triggers.row_key(self._database, table, columns)
+        saved, saved_key = f'"{prefix}_conflicts"', [f"key{n}" for n in range(len(key))]
+        copy = ", ".join(f"{saved}.{name}" for name in saved_key)
+        old, new, live = (
+            ", ".join(f"{row}.{name}" for name in key) for row in ("OLD", "NEW", f'"{table}"')
         )
         exists = f'EXISTS (SELECT 1 FROM "{table}" WHERE ({live}) = ({copy}))'
         deleted = body("delete", row=f'"{table}"')
@@ -343,7 +347,7 @@ class Outbox:
             )
             for name in names
         ]
-        statements.append(f"CREATE TABLE main.{saved} ({', '.join(key)}, mpqueue_body)")
+        statements.append(f"CREATE TABLE main.{saved} ({', '.join(saved_key)}, mpqueue_body)")
         before = {"insert": save, "update": f"{save} AND ({live}) != ({old})"}
         if uses_candidate:
             definitions = sqlite_triggers.column_definitions(self._database, table, columns)

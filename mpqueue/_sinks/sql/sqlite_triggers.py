@@ -4,14 +4,29 @@ from __future__ import annotations
 
 import json
 import re
+import sqlite3
 
 from mpqueue._sinks.sql import database as _database
 from mpqueue._sinks.sql.database import Database
 
 # Matches one token of SQLite's SQL. Group 1 is the token, or is empty if the match is a comment.
-_SQL_TOKEN = re.compile(r"""--[^\n]*|/\*.*?\*/|('.*?'|".*?"|`.*?`|\[.*?]|\w+|.)""", re.DOTALL)
-# Matches the sort order of an index term. ASC and DESC are column names unless they follow a value.
-_SORT_ORDER = re.compile(r"""(?<=[\w)'"`\]])\s*\b(ASC|DESC)\s*$""", re.IGNORECASE)
+_SQL_TOKEN = re.compile(
+    r"""--[^\n]*|/\*.*?(?:\*/|\Z)|('.*?'|".*?"|`.*?`|\[.*?]|[\w$\x80-\U0010ffff]+|.)""", re.DOTALL
+)
+_SORT_ORDER = re.compile(r"\b(ASC|DESC)\s*$", re.IGNORECASE)
+
+
+def row_key(database: Database, table: str, columns: list[str]) -> list[str]:
+    """Return the SQL names of the columns that identify a row: the rowid or the primary key."""
+    if primary := database.read(f'PRAGMA main.index_info("{table}")'):  # WITHOUT ROWID
+        return [_database.identifier(_database.text(row[2])) for row in primary]
+    for alias in ("_rowid_", "rowid", "oid"):
+        if alias not in map(str.lower, columns):
+            return [alias]
+    raise ValueError(
+        f"cannot watch {table}, because its columns _rowid_, rowid and oid hide the rowid; "
+        "rename one of them"
+    )
 
 
 def column_definitions(database: Database, table: str, columns: list[str]) -> str:
@@ -19,13 +34,15 @@ def column_definitions(database: Database, table: str, columns: list[str]) -> st
     # Create a temporary index, because SQLite reports collations only for indexed columns.
     names = ", ".join(map(_database.identifier, columns))
     database.run(f'CREATE INDEX main.mpqueue_collations ON "{table}" ({names}) WHERE 0')
+    # CREATE TABLE AS replaces each declared type, which can be any text, with its affinity.
+    database.run(f'CREATE TABLE main.mpqueue_affinities AS SELECT * FROM main."{table}" WHERE 0')
     rows = database.read(
-        """SELECT printf('"%w" %s COLLATE "%w"', name, nullif(type, 'ANY'), coll) """
-        "FROM pragma_table_xinfo(?, 'main') "
-        "JOIN pragma_index_xinfo('mpqueue_collations', 'main') USING (cid, name) "
-        "WHERE key ORDER BY cid",
-        [table],
+        """SELECT printf('"%w" %s COLLATE "%w"', part.name, type, coll) """
+        "FROM pragma_table_xinfo('mpqueue_affinities', 'main') "
+        "JOIN pragma_index_xinfo('mpqueue_collations', 'main') AS part USING (cid) "
+        "WHERE key ORDER BY cid"
     )
+    database.run("DROP TABLE main.mpqueue_affinities")
     database.run("DROP INDEX main.mpqueue_collations")
     return ", ".join(_database.text(row[0]) for row in rows)
 
@@ -43,7 +60,8 @@ def conflicts(
         "SELECT name, sql, partial AND -2 IN "  # -2 denotes an expression.
         "(SELECT cid FROM pragma_index_xinfo(list.name, 'main')) "
         "FROM pragma_index_list(?, 'main') AS list "
-        'LEFT JOIN main.sqlite_master USING (name) WHERE "unique"'
+        'LEFT JOIN main.sqlite_master USING (name) WHERE "unique" '
+        "AND type IS NOT 'trigger'"  # A trigger can have the same name as an index.
     )
     constraint = (
         """SELECT '(' || group_concat(printf('"%w" COLLATE "%w"', name, coll)) || ')' """
@@ -63,7 +81,7 @@ def conflicts(
             elif depth:
                 terms[-1] += token
             depth += (token == "(") - (token == ")")
-        terms = [_SORT_ORDER.sub("", term) for term in terms]
+        terms = [_without_sort_order(database, table, term) for term in terms]
         where = "".join(token for token in tokens if token.upper() != "WHERE").strip() or "1"
         # For a partial index, test the WHERE clause first, because the indexed expression may raise
         # an error for rows that the index excludes. Test a copy of NEW that is stored in a table.
@@ -72,6 +90,16 @@ def conflicts(
         equal = [f"({term}) = (SELECT {term} FROM {row})" for term in terms]
         conditions.append(" AND ".join([f"({where})", *equal]))
     return conditions, any(guarded for _, _, guarded in found)
+
+
+def _without_sort_order(database: Database, table: str, term: str) -> str:
+    """Remove a final ASC or DESC from an index term, unless SQLite parses it as a column name."""
+    if order := _SORT_ORDER.search(term):
+        try:
+            database.read(f'SELECT ({term}) FROM main."{table}" WHERE 0')
+        except sqlite3.OperationalError:
+            return term[: order.start()]
+    return term
 
 
 def json_members(row: str, columns: list[str]) -> str:

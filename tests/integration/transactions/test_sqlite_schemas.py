@@ -1,0 +1,60 @@
+"""`Outbox.watch()` reports the changes of SQLite tables with unusual definitions."""
+
+import contextlib
+import json
+import sqlite3
+from pathlib import Path
+
+import pytest
+
+from mpqueue.outbox import Outbox
+
+INDEX = "; CREATE UNIQUE INDEX i ON t "
+PARTIAL = INDEX + "(a + 0) WHERE "
+SCHEMAS = [
+    "t (a, desc)" + INDEX + "(a * 2, a AND desc)",
+    "t (a, asc)" + INDEX + "(a, a IS NOT asc, NOT asc ASC, a LIKE asc DESC)",
+    "t (a, like)" + INDEX + "(a, 0 * like ASC)",
+    "t (a, b$desc)" + INDEX + "(a, 0 * b$desc)",
+    "t (a, b)" + INDEX + "(a + 1. DESC)",
+    "t (a, b)" + INDEX + "('a' COLLATE NOCASE DESC)",
+    "t (a, b)" + INDEX + "(a) /* unterminated",
+    "t (a, b)" + INDEX + "(a + 0); CREATE TRIGGER i AFTER DELETE ON t BEGIN SELECT 1; END",
+    "t (a, b$where)" + PARTIAL + "b$where",
+    "t (a, b\u20acwhere)" + PARTIAL + "b\u20acwhere",
+    "t (a, desc)" + PARTIAL + "a AND desc",
+    "t (a, b)" + PARTIAL + "main.t.b AND t.a",
+    "t (a 'my-type', b [select])" + PARTIAL + "b",
+    't (a "x""y", b "text, c")' + PARTIAL + "b > '0'",
+    "t (a, b ANY)" + PARTIAL + "b > '0'",
+    "t (a UNIQUE, _rowid_)",
+    "t (a UNIQUE, [?'\"%s])",
+    "t (mpqueue_body PRIMARY KEY, b) WITHOUT ROWID",
+    "t (a, b, PRIMARY KEY (a, a COLLATE NOCASE)) WITHOUT ROWID",
+    "t (a PRIMARY KEY, b) WITHOUT ROWID" + PARTIAL + "b",
+    "live (a UNIQUE, b)",
+    "t (a INT, b ANY) STRICT" + PARTIAL + "b < '0'",
+]
+
+
+@pytest.mark.parametrize("schema", SCHEMAS)
+def test_replaced_rows_are_reported(tmp_path: Path, schema: str) -> None:
+    table = schema.split()[0]
+    with contextlib.closing(sqlite3.connect(tmp_path / "database")) as connection:
+        connection.executescript(f"PRAGMA journal_mode=WAL; CREATE TABLE {schema}")
+        Outbox(connection).watch(table)
+        connection.executemany(f"REPLACE INTO {table} VALUES (?, 7)", [(1,), (2,), (1,)])
+        column = connection.execute(f"SELECT * FROM {table}").description[0][0]
+        connection.execute(f"UPDATE OR REPLACE {table} SET {column} = 2 WHERE {column} = 1")
+        rows = connection.execute("SELECT body FROM mpqueue_outbox ORDER BY id")
+        changes = [json.loads(body) for (body,) in rows]
+    found = ", ".join(f"{each['op']} {each['row'][column]}" for each in changes)
+    assert found == "insert 1, insert 2, delete 1, insert 1, delete 2, update 2"
+
+
+@pytest.mark.parametrize("schema", ["new (a)", "OLD (a)", "t (rowid, _rowid_, OID)"])
+def test_names_that_hide_a_changed_row_are_refused(tmp_path: Path, schema: str) -> None:
+    with contextlib.closing(sqlite3.connect(tmp_path / "database")) as connection:
+        connection.executescript(f"PRAGMA journal_mode=WAL; CREATE TABLE {schema}")
+        with pytest.raises(ValueError, match="rename"):
+            Outbox(connection).watch(schema.split()[0])
