@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -289,3 +290,32 @@ def test_get_ends_at_a_seal_although_it_keeps_an_item(run: Run, path: str, key_p
         queue.seal()
         done = run("get", path, "--follow", "--undecodable", "keep", "--key-file", key_path, code=8)
         assert (done.stdout, len(queue)) == (b"valid\n", 1)
+
+
+@pytest.mark.parametrize(
+    ("source", "code"),
+    [("<(cat {})", 0), ("/dev/fd/9 9<{}", 0), ("<(cat {}) --start-method spawn", 2)],
+)
+def test_work_reads_keys_from_a_descriptor(
+    run: Run, path: str, key_path: str, source: str, code: int
+) -> None:
+    run("put", path, "--key-file", key_path, stdin=b"a\nb\n")
+    script = (
+        f"{sys.executable} -P -m mpqueue work {path} builtins:print -j 1 --until-empty "
+        f"--max-tasks-per-worker 1 --key-file {source.format(key_path)}"
+    )
+    done = subprocess.run(["bash", "-c", script], capture_output=True, text=True)
+    assert (done.returncode, done.stdout) == (code, "" if code else "b'a'\nb'b'\n")
+    assert ("omit --start-method" in done.stderr) == bool(code)
+
+
+@pytest.mark.parametrize("binary", [b"\x80\n", b"\n\0"])
+def test_logd_writes_only_the_text_of_a_custom_codec(
+    run: Run, path: str, key_path: str, tmp_path: Path, binary: bytes
+) -> None:
+    (inner := codecs.Bytes()).name = "custom"
+    with mpqueue.Queue(path, codec=codecs.Aes(inner, key_file=key_path)) as queue:
+        queue.put_many([binary, b"text"])
+        run("logd", path, "--raw", "--file", "log", "--until-empty", "--key-file", key_path, code=8)
+        assert list(map(queue.dead.value, queue.dead)) == [binary]
+    assert (tmp_path / "log").read_bytes() == b"text\n"

@@ -20,7 +20,7 @@ from mpqueue._util.paths import absolute
 from mpqueue.cli.support import arguments, exit_codes, key_file, output, queues
 from mpqueue.cli.support.sd_notify import Notifier
 from mpqueue.cli.support.signals import Interrupts
-from mpqueue.codecs import registry
+from mpqueue.codecs import Bytes, registry
 from mpqueue.forward import SinkRefused
 from mpqueue.forward.log_writer import LogFile, LogWriter
 from mpqueue.logging import record as records
@@ -124,14 +124,26 @@ def _finalize_status() -> None:
         Interrupts.finalize_status()
 
 
+class _Text(Bytes):
+    """Replaces a custom codec, which is never loaded. It accepts only bodies that are text."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    def decode(self, body: bytes | memoryview, /) -> bytes:
+        if "\0" in str(body, "utf-8"):
+            raise ValueError("the body is not text, because it contains a null byte")
+        return bytes(body)
+
+
 def _open(path: str, keys: str | None) -> mpqueue.Queue:
     """Open the queue so that its items are decrypted, and also decoded unless they are text."""
     codec = key_file.stored_codec(path).removesuffix("+aes")
     base = codec.partition(":")[0]  # A schema or dtype does not change the format.
-    # A custom codec is never loaded. Under encryption, assume that it stores text.
-    custom = keys is not None and not registry.is_safe(base) and base != "unsafe-pickle"
-    is_text = (base in ("bytes", "json") or custom) and not codec.endswith("+zstd")
-    return key_file.open_queue(path, keys, decoded=not is_text)
+    if codec.endswith("+zstd") or base not in ("bytes", "json"):
+        custom = not (registry.is_safe(base) or base == "unsafe-pickle" or codec.endswith("+zstd"))
+        return key_file.open_queue(path, keys, decoded=True, inner=_Text(codec) if custom else None)
+    return key_file.open_queue(path, keys)
 
 
 @contextlib.contextmanager

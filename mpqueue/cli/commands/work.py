@@ -88,7 +88,22 @@ def run(args: argparse.Namespace) -> int:
     sys.path.insert(0, os.getcwd())
     supervision.break_unwritable_stdout()
     with key_file.protect_jobs(args), _open(args) as queue:
+        if args.key_file and not _can_reopen(args.key_file):
+            if args.start_method not in (None, "fork"):
+                raise exit_codes.UsageError(
+                    f"with --start-method {args.start_method}, each worker reads the key file, but "
+                    f"{args.key_file} is a pipe or a descriptor; omit --start-method, or pass the "
+                    "path of a regular file"
+                )
+            # Forked workers inherit the keys. Forking is safe, because this process has not
+            # imported the handler.
+            args.start_method = "fork"
         return run_pool(queue, args.handler, args.initializer, args)
+
+
+def _can_reopen(path: str) -> bool:
+    """Return whether another process can read the same data from `path`."""
+    return os.path.isfile(path) and not path.startswith(("/dev/fd/", "/proc/self/"))
 
 
 def run_pool(

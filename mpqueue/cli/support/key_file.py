@@ -126,10 +126,13 @@ def _parent_queue(path: str) -> str | None:
     return parent if name == "dead" and os.path.isfile(f"{parent}/meta") else None
 
 
-def open_queue(path: str, key_file: str | None, *, decoded: bool = False) -> mpqueue.Queue[Any]:
+def open_queue(
+    path: str, key_file: str | None, *, decoded: bool = False, inner: Codec[Any] | None = None
+) -> mpqueue.Queue[Any]:
     """Open an existing queue whose items are read and written as plaintext bytes.
 
     If `decoded` is true, the items are instead the values that the queue's codec produces.
+    In an encrypted queue, `inner` replaces the codec that decodes the plaintext.
 
     Raises KeyMismatch as `check` does, and UsageError for an encrypted dead-letter queue.
     """
@@ -142,7 +145,8 @@ def open_queue(path: str, key_file: str | None, *, decoded: bool = False) -> mpq
             f"{path}: encrypted dead letters cannot be consumed directly; read them with "
             f"`mpqueue export`, or move them back with `mpqueue dead retry {parent}`"
         )
-    inner = registry.recorded(name.removesuffix(_AES), path) if decoded else None
+    if decoded and inner is None:
+        inner = registry.recorded(name.removesuffix(_AES), path)
     return mpqueue.Queue(path, create=False, codec=codec(name, key_file, inner))
 
 
