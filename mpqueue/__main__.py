@@ -7,7 +7,6 @@ import it. The handlers exit without a traceback if a signal arrives during star
 from __future__ import annotations
 
 import _signal  # The `signal` wrapper imports `enum`, which would delay installing the handlers.
-import io
 import os
 import sys
 
@@ -24,18 +23,10 @@ for _number in (_signal.SIGINT, _signal.SIGTERM):
 def main() -> int:
     """Run the command line and return its exit code."""
     _open_missing()
-    if isinstance(getattr(sys.stdout, "buffer", None), io.RawIOBase):
-        # PYTHONUNBUFFERED is in effect. Add a buffer, because an unbuffered stream does not retry a
-        # partial write and would silently truncate an item.
-        sys.stdout = open(1, "w", buffering=1, encoding=sys.stdout.encoding, closefd=False)
-    # Remove stderr's binary buffer. A thread that blocks while writing holds the buffer's lock, and
-    # a signal cannot interrupt another thread that waits for that lock.
-    raw = io.FileIO(2, "w", closefd=False)
-    sys.stderr = io.TextIOWrapper(raw, sys.stderr.encoding, "backslashreplace", line_buffering=True)
-    if hasattr(sys.stdout, "reconfigure"):
-        sys.stdout.reconfigure(errors="backslashreplace")  # Paths and bodies can contain any byte.
     from mpqueue import cli
+    from mpqueue.cli.support import streams
 
+    streams.install()
     return cli.main(exiting=True)
 
 

@@ -105,10 +105,32 @@ def test_one_signal_stops_a_blocked_subcommand(
 @pytest.mark.parametrize("unbuffered", ["", "1"])
 def test_a_short_write_is_not_acked(tmp_path: Path, full_pipe: int, unbuffered: str) -> None:
     os.set_blocking(full_pipe, False)
-    done = forked.run(
+    with forked.Popen(
         [*MPQUEUE, "get", tmp_path / "q", "-n", "all"],
         env={**os.environ, "PYTHONUNBUFFERED": unbuffered},
         stdout=full_pipe,
-    )
+    ) as process:
+        _wait_until_asleep(process)
+        process.terminate()
     with mpqueue.Queue(tmp_path / "q") as queue:
-        assert (done.returncode, len(queue)) == (74, ITEMS)
+        assert (process.returncode, len(queue)) == (143, ITEMS)
+
+
+@pytest.mark.parametrize("command", ["get q", "export q", "peek q --json", "get missing", "--help"])
+def test_a_full_nonblocking_pipe_receives_all_output(tmp_path: Path, command: str) -> None:
+    argv, body = [*MPQUEUE, *command.split()], os.urandom(1 << 20).hex().encode()
+    with mpqueue.Queue(tmp_path / "q") as queue:
+        queue.put_many([body, body])
+    expected = forked.run(argv, cwd=tmp_path, capture_output=True)
+    reading, writing = os.pipe()
+    os.set_blocking(writing, False)
+    filled = os.write(writing, bytes(1 << 20))
+    with (
+        forked.Popen(argv, cwd=tmp_path, stdout=writing, stderr=writing) as process,
+        open(reading, "rb") as pipe,
+    ):
+        with open(writing, "wb"):
+            _wait_until_asleep(process)
+            assert not os.get_blocking(writing)  # Other processes share this flag.
+        assert pipe.read()[filled:] == expected.stdout + expected.stderr
+    assert process.returncode == expected.returncode

@@ -14,6 +14,7 @@ import pytest
 import mpqueue
 from mpqueue._sinks.files import rotated_names
 from mpqueue.cli import main
+from mpqueue.cli.commands.exec.stderr_relay import StderrRelay
 from mpqueue.cli.support import stdin_pipe
 from mpqueue.logging import files
 
@@ -66,3 +67,29 @@ def test_an_empty_nonblocking_socket_is_not_an_error() -> None:
     reader.setblocking(False)
     with writer, reader, mock.patch("select.select", side_effect=lambda *_: writer.send(b"late\n")):
         assert next(stdin_pipe.chunks(reader.fileno(), "lines")) == b"late\n"
+
+
+def test_an_idle_nonblocking_terminal_is_not_an_error() -> None:
+    keyboard, terminal = os.openpty()
+    os.set_blocking(terminal, False)
+    typing = mock.patch("select.select", side_effect=lambda *_: os.write(keyboard, b"late\n"))
+    with open(keyboard), open(terminal), typing:
+        assert next(stdin_pipe.chunks(terminal, "lines")) == b"late\n"
+
+
+def test_exec_keeps_its_messages_while_a_nonblocking_stderr_is_full() -> None:
+    (relay := StderrRelay()).report("summary")
+    ((_, _, flush),) = relay.poll_targets()
+    with mock.patch("os.write", side_effect=BlockingIOError):
+        flush()
+    assert relay.pending
+
+
+def test_a_backup_does_not_omit_a_file_whose_status_is_unreadable(
+    spool: Path, tmp_path: Path
+) -> None:
+    mpqueue.Queue(spool).close()
+    (spool / "logd").touch()
+    with failing(os, "lstat", spool / "logd"):
+        assert main(["backup", str(spool), str(tmp_path / "backup")]) == 74
+    assert not (tmp_path / "backup").exists()

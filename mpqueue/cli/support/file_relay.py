@@ -26,12 +26,14 @@ _CHUNK = 1 << 20
 
 # This program copies stdin to stdout. It forks, so that the supervisor need not reap it later.
 _COPY = """
-import os
+import contextlib, os, select
 if not os.fork():
     os.set_blocking(0, True)
     while data := os.read(0, 1 << 16):
         while data:
-            data = data[os.write(1, data) :]
+            select.select([], [1], [])
+            with contextlib.suppress(BlockingIOError):
+                data = data[os.write(1, data) :]
 """
 
 

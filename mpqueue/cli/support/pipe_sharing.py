@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import select
 import stat
 from collections.abc import Callable
 
@@ -57,6 +58,7 @@ class WriteLock:
             if separator is None or pipe_format.reader_format(self._descriptor):
                 raise UsageError(f"{problem}; the unread items stay queued. Run the pipeline again")
             self._report(f"warning: {problem}; the reader receives a truncated copy of that item")
+            select.select([], [self._descriptor], [])  # The pipe may be non-blocking.
             os.write(self._descriptor, separator)
             self._incomplete = True
             self.set_incomplete(False)

@@ -68,7 +68,7 @@ def chunks(
         elif stat.S_ISSOCK(mode):
             stream = _Socket(descriptor, stack)
         else:
-            while chunk := os.read(descriptor, CHUNK):
+            while chunk := _read(descriptor):
                 yield chunk
                 if stat.S_ISREG(mode) and (size := os.fstat(descriptor).st_size):
                     progress.report("Reading input", os.lseek(descriptor, 0, os.SEEK_CUR), size)
@@ -133,6 +133,14 @@ def chunks(
                 "the input ends inside an item, because `mpqueue get`, `exec` or `work` stopped "
                 "while writing it; the incomplete item was not put. Run the pipeline again"
             )
+
+
+def _read(descriptor: int) -> bytes:
+    while True:
+        try:
+            return os.read(descriptor, CHUNK)
+        except BlockingIOError:
+            select.select([descriptor], [], [])
 
 
 class _Socket:

@@ -150,6 +150,8 @@ class StdoutRelay(OutputRelay):
                 self._pending_bytes -= output.size
                 self._offset = 0
                 self._sent.append((self._written, items))
+        except BlockingIOError:  # Another process has filled a non-blocking pipe.
+            self._blocked = True
         except (OSError, UsageError) as error:
             self._fail(error)
 

@@ -107,6 +107,8 @@ class StderrRelay:
     def _flush_chunk(self) -> None:
         try:  # A writable pipe accepts PIPE_BUF bytes without blocking.
             del self._pending[: os.write(STDERR, self._pending[:PIPE_BUF])]
+        except BlockingIOError:  # Another process has filled a non-blocking stderr.
+            pass
         except OSError:
             self._broken = True
             self._pending.clear()

@@ -1,0 +1,65 @@
+"""Versions of stdout and stderr that write all their data, even to a non-blocking descriptor.
+
+Programs such as ssh and Node.js set O_NONBLOCK on their standard streams. All processes that share
+a stream also share that flag, so it can appear at any time, and clearing it could block its owner.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import select
+import sys
+from typing import Any
+
+
+class _Buffered(io.BufferedWriter):
+    # Waiting in the raw file would be simpler. However, a signal could then raise an exception
+    # before a raw write has returned its count, and the buffer would write the same data again.
+
+    def write(self, data: Any, /) -> int:
+        rest = whole = memoryview(data).cast("B")
+        while True:
+            try:
+                super().write(rest)
+                return len(whole)
+            except BlockingIOError as error:
+                rest = rest[error.characters_written :]
+                select.select([], [self], [])
+
+    def flush(self) -> None:
+        while True:
+            try:
+                return super().flush()
+            except BlockingIOError:
+                select.select([], [self], [])
+
+
+class _Unbuffered(io.FileIO):
+    def write(self, data: Any, /) -> int:
+        rest = whole = memoryview(data).cast("B")
+        while rest := rest[super().write(rest) or 0 :]:
+            select.select([], [self], [])
+        return len(whole)
+
+
+def install() -> None:
+    """Replace `sys.stdout` and `sys.stderr` in this process."""
+    out, err = sys.stdout, sys.stderr
+    errors = "backslashreplace"  # Paths and bodies can contain any byte.
+    by_line = bool(out.line_buffering) or isinstance(out.buffer, io.RawIOBase)  # PYTHONUNBUFFERED
+    buffered = _Buffered(io.FileIO(1, "w", closefd=False))
+    sys.stdout = io.TextIOWrapper(buffered, out.encoding, errors, line_buffering=by_line)
+    # Give stderr no binary buffer. A thread that blocks while writing holds the buffer's lock, and
+    # a signal cannot interrupt another thread that waits for that lock.
+    raw = _Unbuffered(2, "w", closefd=False)
+    sys.stderr = io.TextIOWrapper(raw, err.encoding, errors, line_buffering=True)
+
+    # A forked worker needs the original streams, because it monitors them for write errors.
+    pid = os.getpid()
+
+    def restore() -> None:
+        if os.getppid() == pid:
+            sys.stdout, sys.stderr = out, err
+
+    os.register_at_fork(after_in_child=restore)
