@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
+from mpqueue._core.salvage import intact_meta_slots, pack_meta_slot
 
 
 def _contents(path: Path) -> object:
@@ -92,3 +93,14 @@ def test_a_seal_after_the_snapshot_is_not_copied(
         for name, expected in (("during", (1, False)), ("after", (2, True))):
             with mpqueue.Queue(mpqueue.backup(spool, tmp_path / name).path) as copy:
                 assert (len(copy), copy.stats().sealed) == expected
+
+
+def test_a_backup_omits_the_intent_record(spool: Path, tmp_path: Path) -> None:
+    with mpqueue.Queue(spool) as queue:
+        queue.put(b"item")
+        original = (meta := spool / "meta").read_bytes()
+        slots = [slot | {"intent": b"\1" * 48} for slot in intact_meta_slots(spool)]
+        meta.write_bytes(b"".join(map(pack_meta_slot, slots)))
+        mpqueue.backup(spool, tmp_path / "backup")
+        meta.write_bytes(original)
+    assert [any(slot["intent"]) for slot in intact_meta_slots(tmp_path / "backup")] == [False] * 2

@@ -285,3 +285,14 @@ def test_only_the_newest_delivery_commits_an_inbox_block(
         if newer:
             apply(newer)
         assert (db.execute("SELECT * FROM effects").fetchall(), len(q)) == ([("newer",)], 0)
+
+
+def test_reserve_array_reports_an_expired_lease(
+    open_queue: OpenQueue, caplog: pytest.LogCaptureFixture
+) -> None:
+    pytest.importorskip("numpy")
+    (q := open_queue(lease_timeout=3600)).put(b"a")
+    with q.consumer() as c:
+        (item := c.reserve()).extend_lease(1e-9)
+        with c.reserve_array(1, "u1"):
+            assert f"the lease of item {item.seq} expired" in caplog.text
