@@ -107,6 +107,11 @@ def descriptor_link(fd: int) -> str:
     return f"/proc/self/fd/{fd}"
 
 
+def can_reopen(path: str) -> bool:
+    """Return whether another process can read the same data from `path`."""
+    return os.path.isfile(path) and not path.startswith(("/dev/fd/", "/proc/self/"))
+
+
 def descriptor_path(descriptor: int) -> str:
     """Return the path of an open file."""
     return os.readlink(descriptor_link(descriptor))

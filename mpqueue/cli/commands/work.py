@@ -14,6 +14,7 @@ from typing import Any
 import mpqueue
 from mpqueue._pool.pool import GRACE_SECONDS, WorkerPool
 from mpqueue._pool.summary import Summary
+from mpqueue._util import linux
 from mpqueue.cli.support import arguments, exit_codes, key_file, output, progress_bar, supervision
 from mpqueue.codecs import Aes, registry
 
@@ -88,7 +89,7 @@ def run(args: argparse.Namespace) -> int:
     sys.path.insert(0, os.getcwd())
     supervision.break_unwritable_stdout()
     with key_file.protect_jobs(args), _open(args) as queue:
-        if args.key_file and not _can_reopen(args.key_file):
+        if args.key_file and not linux.can_reopen(args.key_file):
             if args.start_method not in (None, "fork"):
                 raise exit_codes.UsageError(
                     f"with --start-method {args.start_method}, each worker reads the key file, but "
@@ -99,11 +100,6 @@ def run(args: argparse.Namespace) -> int:
             # imported the handler.
             args.start_method = "fork"
         return run_pool(queue, args.handler, args.initializer, args)
-
-
-def _can_reopen(path: str) -> bool:
-    """Return whether another process can read the same data from `path`."""
-    return os.path.isfile(path) and not path.startswith(("/dev/fd/", "/proc/self/"))
 
 
 def run_pool(

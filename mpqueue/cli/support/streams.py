@@ -56,6 +56,8 @@ def install() -> None:
     sys.stderr = io.TextIOWrapper(raw, err.encoding, errors, line_buffering=True)
 
     # A forked worker needs the original streams, because it monitors them for write errors.
+    if isinstance(out, io.TextIOWrapper):
+        out.reconfigure(errors=errors)
     pid = os.getpid()
 
     def restore() -> None:
