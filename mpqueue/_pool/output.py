@@ -83,6 +83,10 @@ def _is_regular(file: Any) -> bool:
     return _is_plain(file) and stat.S_ISREG(os.fstat(file.fileno()).st_mode)
 
 
+def _is_nonblocking(file: Any) -> bool:
+    return _is_plain(file) and not os.get_blocking(file.fileno())
+
+
 def _is_output(file: Any) -> bool:
     """Return whether `file` writes to a regular file or to stdout.
 
@@ -167,8 +171,10 @@ class OpenFiles:
             with contextlib.suppress(OSError, ValueError):  # The stream was closed or detached.
                 # Intercept write errors if the stream is a regular file or is unbuffered. A
                 # buffered pipe or device does not need this: the unwritten data stays in the
-                # buffer, so the next flush raises the error again.
-                if _is_regular(stream) or type(getattr(stream, "buffer", None)) is io.FileIO:
+                # buffer, so the next flush raises the error again. Also intercept the writes to a
+                # non-blocking stream, in order to wait while it is full.
+                unbuffered = type(getattr(stream, "buffer", None)) is io.FileIO
+                if _is_regular(stream) or unbuffered or _is_nonblocking(stream):
                     raw = _layers(stream)[-1]
                     raw.write = functools.partial(_write_standard_stream, raw)
         original, recording = builtins.open, _RecordingOpen(self._record)
@@ -319,7 +325,13 @@ def _write_standard_stream(raw: io.FileIO, data: Any) -> int:
     buffer and so leaves nothing to flush.
     """
     try:
-        return io.FileIO.write(raw, data)
+        if os.get_blocking(raw.fileno()):
+            return io.FileIO.write(raw, data)
+        # A non-blocking stream can accept part of the data, and print() would discard the rest.
+        rest = whole = memoryview(data).cast("B")
+        while rest := rest[io.FileIO.write(raw, rest) or 0 :]:
+            select.select([], [raw], [])
+        return len(whole)
     except OSError as error:
         if error.errno:  # A signal handler can raise TimeoutError, which has no error number.
             error.filename, vars(error)["_mpqueue_from_stream"] = raw.name, True

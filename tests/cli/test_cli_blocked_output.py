@@ -10,6 +10,7 @@ import contextlib
 import fcntl
 import os
 import signal
+import socket
 import sqlite3
 import subprocess
 import sys
@@ -134,3 +135,18 @@ def test_a_full_nonblocking_pipe_receives_all_output(tmp_path: Path, command: st
             assert not os.get_blocking(writing)  # Other processes share this flag.
         assert pipe.read()[filled:] == expected.stdout + expected.stderr
     assert process.returncode == expected.returncode
+
+
+@pytest.mark.parametrize("unbuffered", ["", "1"])
+def test_a_job_writes_all_output_to_a_nonblocking_socket(spool: Path, unbuffered: str) -> None:
+    with mpqueue.Queue(spool, codec="json") as queue:
+        queue.put("x" * 2_000_000)
+    argv = [*MPQUEUE, "work", spool, "builtins:print", "-j1", "--until-empty"]
+    writer, reader = socket.socketpair()
+    writer.setblocking(False)
+    writer.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
+    env = {**os.environ, "PYTHONUNBUFFERED": unbuffered}
+    with forked.Popen(argv, stdout=writer.fileno(), env=env) as process, reader:
+        writer.close()
+        size = sum(map(len, iter(lambda: reader.recv(1 << 16), b"")))
+    assert (process.returncode, size) == (0, 2_000_001)
