@@ -43,7 +43,9 @@ class Pacer:
         self._target_s = 0.0  # Writes grow quickly until they take this long.
         self._extended_s = 0.0  # The timeout for a single large record.
         self._failing = False  # Whether the previous write failed.
-        self._failed_alone: tuple[Offset, float] | None = None  # Its only record and its timeout.
+        # If the previous write failed and had only one record, this is the record's offset and the
+        # write's timeout. It is used to recognize an identical retry.
+        self._failed_alone: tuple[Offset, float] | None = None
 
     @property
     def is_limiting(self) -> bool:
@@ -87,8 +89,9 @@ class Pacer:
             self._set_timeout(self._timeout_s)
         took = monotonic() - began
         if self._failed_alone == (records[0].offset, timeout_s):
-            # The same write has now succeeded, so the duration of its failure was not a timeout.
-            # Keep the size limit, because a large write may have caused the outage.
+            # The record failed and then succeeded with the same timeout, so the cause was an outage
+            # and not a slow write. Raise the target duration, so that writes grow quickly again.
+            # Do not remove the size limit at once, because a large write can cause an outage.
             self._target_s = max(self._target_s, min(2 * took, self._timeout_s))
         self._failing, self._failed_alone = False, None
         if self.is_limiting:
