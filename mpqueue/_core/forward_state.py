@@ -292,11 +292,13 @@ class StateFile:
             self.save(self.state)
         self.sync()
 
+    def _pack(self, state: State) -> bytes:
+        unsaved_as = PURGED if self.purged else UNSAVED
+        return (state._replace(running=unsaved_as) if self._unsaved else state).pack()
+
     def _commit(self, state: State) -> None:
         self.purged &= self._unsaved
-        unsaved_as = PURGED if self.purged else UNSAVED
-        stored = state._replace(running=unsaved_as) if self._unsaved else state
-        header = stored.pack()
+        header = self._pack(state)
         self._unsaved |= not self._write(header, 0)
         self._saved = state
         if self.purged:
@@ -327,9 +329,11 @@ class StateFile:
     def _write(self, data: bytes, offset: int) -> bool:
         """Write to the file, and return whether all of `data` was written.
 
-        A full disk or an exceeded quota returns False, unless the write replaces a saved `State`.
-        The next run would trust that outdated state, and not notice if the sink lost later records.
-        That failure, which is possible on a copy-on-write filesystem, and all others raise OSError.
+        If the disk is full or the quota is exceeded, return False. For other errors, raise OSError.
+
+        On a copy-on-write filesystem, even overwriting the header can fail for lack of space. Raise
+        OSError in that case too. If forwarding continued, the old header would not cover the newly
+        sent records, and the next run could not detect their loss.
         """
         self._changed = True
         try:
@@ -387,6 +391,21 @@ class StateFile:
             self._name_synced = True
         self._synced = time.monotonic()
 
+    def _clear_losses(self, state: State) -> None:
+        """Record that the losses in `state` have been reported.
+
+        If the process is killed between this call and its exit, no exit status reports the losses.
+        The header is therefore written last, and is not flushed. At worst, a power cut makes the
+        next run report the same losses again.
+        """
+        cleared = state._replace(unreported=0)
+        with contextlib.suppress(MpqueueError):
+            cleared = cleared._replace(events=self._queue.stats().loss_events)
+        if cleared != state:
+            if self.name == NAME:
+                self._write_progress(self._pack(cleared))
+            self._write(self._pack(cleared), 0)
+
     def close(self, *, reported: bool = False) -> None:
         """Sync the file, ignoring errors, and close it. Changes that were not saved are dropped.
 
@@ -398,13 +417,10 @@ class StateFile:
             if self._unsaved and not self._pending:
                 self._rewrite()
             if self._saved is not None:
-                state = self._saved._replace(running=0)
-                if reported:
-                    state = state._replace(unreported=0)
-                    with contextlib.suppress(MpqueueError):
-                        state = state._replace(events=self._queue.stats().loss_events)
-                self._commit(state)
+                self._commit(self._saved._replace(running=0))
                 self.sync()
+                if reported:
+                    self._clear_losses(self._saved)
         self._file.close()
         if self._progress is not None:
             self._progress.close()

@@ -108,6 +108,36 @@ def resolved_in_place(queue: Queue[Any], first_seq: int, until: Position) -> set
     return set(seqs.values())
 
 
+def _confirmed_spans(
+    queue: Queue[Any], after: Position, until: Position, state: State
+) -> list[Span]:
+    """Return the ledger entries for (after, until], given that the sink has confirmed `until`.
+
+    Items are sent and acked in order. A queued item in this range was therefore sent, unless it was
+    delayed or rejected, or a power cut has returned it to the queue. A delayed item was not sent if
+    it was copied to the end of the queue, or if it is still queued although a later item is acked.
+    """
+    ledger, first_seq, epoch = Ledger(), offset_of(after)[1] + 1, queue.stats().epoch
+    ledger.spans = possibly_sent(queue, after, until)
+    in_place, delayed, acked = resolved_in_place(queue, first_seq, until), [], 0
+    with reader.inspect(queue.path) as view:
+        for found in view.items(first_seq, unacked_only=False):
+            if (position := position_of((found.epoch, found.seq))) > until:
+                break
+            if found.state == "resolved":
+                acked = position
+            if layout.EXT_NOT_BEFORE in found.extension:
+                if found.seq not in in_place:
+                    delayed.append(position)
+            elif found.state != "resolved" and found.epoch == epoch and found.seq > state.rejected:
+                sent = Span(position, position, 1, Kind.PRESUMED)
+                ledger.apply(Change(position - 1, position, [sent]))
+    for position in delayed:
+        if position <= acked and position < until:
+            ledger.apply(Change(position - 1, position))
+    return ledger.spans
+
+
 def reconstruct(queue: Queue[Any], ledger: Ledger, state: State) -> tuple[Change, Position]:
     """Reconstruct the end of a ledger that was cut short by a power cut or a full disk.
 
@@ -129,7 +159,7 @@ def reconstruct(queue: Queue[Any], ledger: Ledger, state: State) -> tuple[Change
     unconfirmed = ledger.between(ledger.confirmed, recorded)
     spans = [span._replace(kind=Kind.PRESUMED) for span in unconfirmed]
     if state.seq > max(state.since, offset_of(recorded)[1]):
-        spans += possibly_sent(queue, max(recorded, state.since), ledger.confirmed)
+        spans += _confirmed_spans(queue, max(recorded, state.since), ledger.confirmed, state)
 
     epoch, last_seq = state.offered
     limit = position_of(state.offered)

@@ -1,0 +1,71 @@
+"""An incomplete write of the state file must not hide a loss, invent one or repeat items."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+from unittest import mock
+
+import pytest
+
+import mpqueue
+from conftest import OpenQueue
+from mpqueue._core.forward_state import StateFile
+from mpqueue._model import forward_file
+from mpqueue.forward import history
+from test_forwarder import MemorySink, run
+
+
+def full_disk() -> Any:
+    """Return a patch that lets the state file save its header, but no ledger entries."""
+    write = StateFile._write
+    return mock.patch.multiple(
+        StateFile,
+        _write=lambda file, data, offset: not offset and write(file, data, offset),
+        _rewrite=lambda file: None,
+    )
+
+
+def test_a_confirmed_batch_is_not_repeated_after_a_full_disk(open_queue: OpenQueue) -> None:
+    q, sink = open_queue(), MemorySink()
+    q.put_many([b"1", b"2"])
+    crash = mock.patch.object(mpqueue.Consumer, "ack_many", side_effect=KeyboardInterrupt)
+    with full_disk(), crash, pytest.raises(KeyboardInterrupt):
+        run(q, sink)
+    assert (run(q, sink).skipped, sink.bodies()) == (2, [b"1", b"2"])
+
+
+@pytest.mark.parametrize("delay", [1e-6, 3600])
+def test_a_delayed_item_is_not_counted_as_lost_after_a_full_disk(
+    open_queue: OpenQueue, delay: float
+) -> None:
+    q, sink = open_queue(), MemorySink()
+    q.put(b"1")
+    q.put(b"2", delay=delay)
+    q.put(b"3")
+    with full_disk():
+        sent = run(q, sink).sent
+    sink.records.clear()
+    found = run(q, sink)
+    assert (found.resent, found.lost) == (sent, 0)
+
+
+def test_a_loss_stays_unreported_until_the_last_write(open_queue: OpenQueue) -> None:
+    def observed(call: Any) -> Any:
+        def wrapper(*arguments: Any) -> Any:
+            saved.append(forward_file.read(q.path, q.uuid).unreported)
+            return call(*arguments)
+
+        return wrapper
+
+    q, sink, saved = open_queue(), MemorySink(), list[int]()
+    q.put(b"1")
+    run(q, sink)
+    sink.records.clear()
+    with (
+        mock.patch.object(history, "missing_records", return_value=()),
+        mock.patch.multiple(os, pwrite=observed(os.pwrite), fdatasync=observed(os.fdatasync)),
+    ):
+        assert run(q, sink).lost == 1
+    assert all(saved[saved.index(1) :])
+    assert run(q, sink).lost == 0
