@@ -223,6 +223,8 @@ class Command:
             stdin=source,
             env={
                 **os.environb,
+                # This variable makes `mpqueue put` and `mpqueue import` require a key.
+                **({b"MPQUEUE_DECRYPTED": b"1"} if self._decrypted_from else {}),
                 RUN_ID_VARIABLE: reaper.run_id,
                 _VARIABLE: os.fsencode(self._command),
             },

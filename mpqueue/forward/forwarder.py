@@ -29,6 +29,7 @@ import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
+from itertools import takewhile
 from typing import Any, Literal
 
 from mpqueue._core.consumer import Item
@@ -45,7 +46,7 @@ from mpqueue.exceptions import Corrupt, MpqueueError, Sealed
 from mpqueue.forward.feed import Batch, Feed
 from mpqueue.forward.pacer import Pacer
 from mpqueue.forward.reconcile import Reconciler
-from mpqueue.forward.record import Record, Records
+from mpqueue.forward.record import DecryptedRecords, Record, Records, Undecryptable
 from mpqueue.forward.sink import (
     LoginFailed,
     RecordRefused,
@@ -152,6 +153,8 @@ class Forwarder:
     # Given a time.monotonic() deadline, returns a context manager that raises SinkUnavailable at
     # that time. It limits the last check of the sink during a shutdown.
     _interrupt_at: Callable[[float], AbstractContextManager[object]] = nullcontext
+    # Returns a context manager that surrounds each connection attempt, except during a shutdown.
+    _connecting: _Limit = nullcontext
     _reported_lost = 0  # The number of lost items that earlier calls of run() have reported.
     _removed = 0  # The part of `lost` that was removed from the sink without being read.
     _reported_events = 0  # The number of corruption events that earlier calls have reported.
@@ -205,6 +208,8 @@ class Forwarder:
         self._warn = on_warning or (lambda text: log.warn("%s", text))
         self._offsets = Offsets(queue)
         self._records = Records(self._offsets)
+        if queue._encode is not None:
+            self._records = DecryptedRecords(self._offsets, queue)
         self._backoff = Backoff()
         self._reached = False
         self._connected = False  # Whether the current run has connected at least once.
@@ -272,6 +277,7 @@ class Forwarder:
                 try:
                     with closing(self._sink):
                         reconciler: Reconciler = self._reconciler(file)
+                        reconciler.limit = self._connecting
                         self._forward(feed, reconciler, file, once, interval)
                         self._report_replication_lag()
                     self._verified = True
@@ -577,7 +583,7 @@ class Forwarder:
     def _write(self, reconciler: Reconciler, records: Sequence[Record]) -> int:
         """Write records to the sink, and return the number that it accepted.
 
-        The result is 0 if the sink rejected the first record permanently.
+        The result is 0 if the first record is undecryptable, or the sink rejected it permanently.
         """
         # Send a heartbeat before each part of a divided batch, because all parts together can take
         # much longer than the timeout of one write.
@@ -585,7 +591,11 @@ class Forwarder:
             self._heartbeat()
         offered = reconciler.ledger.end
         try:
+            if isinstance(self._records, DecryptedRecords) and Undecryptable in map(type, records):
+                records = list(takewhile(lambda each: type(each) is Record, records)) or records[:1]
             reconciler.offer(records)
+            if isinstance(records[0], Undecryptable):
+                raise RecordRefused("the body cannot be decrypted")
             accepted = self._pacer.write(records)
             if accepted < 1:
                 raise SinkUnavailable("the sink accepted no items")

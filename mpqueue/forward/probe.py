@@ -186,7 +186,7 @@ class Prober:
         # current and former UUIDs and names.
         self._omitted: set[tuple[Position, Position]] = set()
         self.limit: Callable[[], AbstractContextManager[object]] = nullcontext
-        """Returns a context that limits the time to open the sink and read its offset."""
+        """Returns the context, such as a time limit, in which the sink is opened and first read."""
         self.unverified: dict[str, None] = {}
         """Phrases that describe what the sink could not verify. The dict is an ordered set."""
         self.ledger = file.ledger
@@ -553,6 +553,7 @@ class Prober:
             count_presumed=self._count_presumed,
             read_body=self._read_body,
             inherited=0 < share[1] < NO_END,
+            new_epoch=0 < state.epoch < queue.stats().epoch,
         )
         if queue._encode is not None:
             source = source._replace(decrypted_from=queue.options.codec)

@@ -13,9 +13,13 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from mpqueue._core.consumer import Item
+from mpqueue._core.queue import Queue
 from mpqueue._model import ledger
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.offsets import Offsets
+from mpqueue.codecs.encrypted import HEAD
+from mpqueue.codecs.registry import require_key
+from mpqueue.exceptions import CodecError, KeyMismatch
 from mpqueue.pipeline import _sink_headers
 
 _SEQ, _VALUE, _WHEN = map(attrgetter, ("seq", "value", "enqueued_at"))
@@ -104,6 +108,9 @@ class Source(NamedTuple):
     sent_until: int = 1 << 64
     """For the built-in sinks only. No item with a higher sequence number was sent before this
     connection, to any destination."""
+    new_epoch: bool = False
+    """For the built-in sinks only. Whether the queue's epoch is later than that of `confirmed`, as
+    it is after a reboot or a rollback of the queue's disk."""
 
     def count_possible(self, after: int, until: int) -> int:
         """Return an upper bound on the records that were sent. For the built-in sinks only.
@@ -117,6 +124,10 @@ class Source(NamedTuple):
         """
         unlisted = until - max(after, self.confirmed[1]) if self.inherited and self.confirmed else 0
         return ledger.count_possible(self.sent(after, until)) + max(0, unlisted)
+
+
+class Undecryptable(Record):
+    """The placeholder for an item that is not valid ciphertext. It is never written to a sink."""
 
 
 class Records:
@@ -143,3 +154,25 @@ class Records:
 
     def _headers_of(self, item: Item[Any]) -> Mapping[str, str]:
         return _sink_headers(item.id, item.body, item.headers, not self._offsets.is_own(item))
+
+
+class DecryptedRecords(Records):
+    """Convert the items of an encrypted queue. An invalid item becomes an `Undecryptable`."""
+
+    def __init__(self, offsets: Offsets, queue: Queue[Any]) -> None:
+        super().__init__(offsets)
+        self._queue = queue
+
+    def of(self, items: Sequence[Item[Any]]) -> list[Record]:
+        """Return the records. Raise if an item needs a key that is missing or wrong."""
+        try:
+            return super().of(items)
+        except CodecError as error:
+            if len(items) == 1:
+                item, keys = items[0], dict(self._queue._keys()[2])
+                lacks_key = isinstance(error.__cause__, KeyMismatch)
+                if lacks_key and HEAD.unpack_from(item.body)[1] in keys:
+                    raise
+                require_key(self._queue, item.body)
+                return [Undecryptable(self._offsets.of(item), b"", {}, item.enqueued_at)]
+        return [self.of([item])[0] for item in items]

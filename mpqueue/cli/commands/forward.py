@@ -6,9 +6,11 @@ See `mpqueue.forward.forwarder` for the delivery guarantees.
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import re
 import shlex
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -195,6 +197,9 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
     forwarder._reported_after = (exit_codes.Terminated,)
     forwarder._before_reporting = Interrupts.finalize_status
     forwarder._interrupt_at = _interrupt_at
+    # If a sink has no timeout of its own, only the watchdog can end a stalled connection attempt.
+    if notifier.interval < math.inf and hasattr(forwarder._sink, "write_timeout"):
+        forwarder._connecting = lambda: _notifying(notifier)
     try:
         forwarder.run(
             once=once,
@@ -228,6 +233,23 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
         )
         return exit_codes.IO_ERROR
     return exit_codes.DEAD_LETTERS if forwarder.dead and not stopped else exit_codes.OK
+
+
+@contextmanager
+def _notifying(notifier: Notifier) -> Iterator[None]:
+    """Notify systemd's watchdog from a thread, because connecting can take one timeout per host."""
+    done = threading.Event()
+
+    def notify() -> None:
+        while not done.is_set():
+            notifier.notify("WATCHDOG=1")
+            done.wait(notifier.interval)
+
+    try:
+        threading.Thread(target=notify, daemon=True).start()
+        yield
+    finally:
+        done.set()
 
 
 @contextmanager

@@ -75,7 +75,8 @@ def require_key_in_job(args: argparse.Namespace) -> None:
     if args.key_file is None and os.environ.get(_DECRYPTED):
         raise exit_codes.UsageError(
             f"{args.path}: data from a job of an encrypted queue would be stored as plaintext; use "
-            "an encrypted queue and --key-file, or pass --allow-plaintext to `exec` or `work`"
+            "an encrypted queue and --key-file, or pass --allow-plaintext to `exec` or `work`. In "
+            f"an exec: sink of `forward`, unset {_DECRYPTED} to allow plaintext"
         )
 
 

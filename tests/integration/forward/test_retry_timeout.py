@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import socket
 from itertools import pairwise
 from unittest import mock
 
 import pytest
 
 from conftest import OpenQueue
+from mpqueue.cli import main
 from mpqueue.forward import Forwarder, SinkUnavailable
 from test_copied_queues import Offsets
 
@@ -41,3 +43,22 @@ def test_heartbeats_continue_during_a_backoff(open_queue: OpenQueue) -> None:
         forwarder.run(heartbeat=lambda: beats.append(sum(pauses)), interval=10)
     assert beats[-1] == 30
     assert all(later - earlier <= 10 for earlier, later in pairwise(beats))
+
+
+def test_the_watchdog_is_notified_during_a_connection_attempt(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def connect(*_: object) -> None:
+        received.extend(systemd.recv(100) for _ in range(3))
+        systemd.close()
+        raise SinkUnavailable("down")
+
+    q, received = open_queue(), list[bytes]()
+    monkeypatch.setenv("NOTIFY_SOCKET", f"@{q.uuid}")
+    monkeypatch.setenv("WATCHDOG_USEC", "40000")
+    monkeypatch.setattr("mpqueue.forward.exec.Command.open", connect)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(f"\0{q.uuid}")
+        systemd.settimeout(30)
+        assert main(["forward", str(q.path), "exec:cat"]) == 74
+    assert received == [b"WATCHDOG=1"] * 3
