@@ -60,17 +60,6 @@ def count_accepted(responses: Sequence[Any]) -> int:
     return len(responses)
 
 
-def closed_error(last_error: Exception | None, reported: Sequence[Exception]) -> SinkError:
-    """Return the sink error for a connection that was closed during a write."""
-    # The client knows only the server's limit, and not a lower one for the account or user.
-    if "maximum payload" in str(last_error).lower():
-        return SinkUnavailable(
-            "a message exceeds the max_payload of the NATS account or user; raise that "
-            "limit, or set the stream's max_msg_size to it to dead-letter larger items"
-        )
-    return sink_error(OSError("the connection was closed"), reported)
-
-
 def sink_error(error: Exception, reported: Sequence[Exception] = ()) -> SinkError:
     """Translate an exception of the client into a sink error that names the cause.
 

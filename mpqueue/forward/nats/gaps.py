@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from mpqueue._model.ledger import NO_EVIDENCE
 from mpqueue._model.offset import Offset
-from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, find_break, last_between
+from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, Link, find_break, last_between
 from mpqueue.forward.nats.evidence import Evidence
 from mpqueue.forward.nats.messages import NO_OFFSET, Messages
 from mpqueue.forward.nats.receipt import Receipt
@@ -37,6 +37,14 @@ class Anchor(NamedTuple):
     seq: int
     time: str
     item: int  # The queue's sequence number up to which the check has already handled all gaps.
+
+
+class _Run(NamedTuple):
+    """Consecutive messages, each of which is the predecessor of the next."""
+
+    first: Link
+    end: Gap  # The offset and sequence number of the last message.
+    passed_over: bool  # Whether the header of `first` skips an item that the ledger lists.
 
 
 @dataclass(frozen=True)
@@ -69,6 +77,7 @@ class GapSearch:
         list_deleted: Callable[[], Awaitable[tuple[int, set[int] | None]]],
         saved_anchor: Sequence[Any],
         rolled_back: bool,
+        readers_remove: bool,
     ) -> Gap | None:
         """After a known or possible rollback, return the first gap that no removal explains.
 
@@ -77,8 +86,16 @@ class GapSearch:
         also receives the original's sequence number, it hides the rollback itself. After every
         restart, this method therefore reads the messages that follow `saved_anchor`, the newest
         message of the last check. If that message was replaced, it reads the whole subject.
+
+        The ledger can also list an item that the chain passes over (see `Link.corrected()`). Such
+        a gap can be anywhere, so the whole subject is read if the queue may have been rolled back.
         """
-        if rolled_back:
+        only_ledger = rolled_back and readers_remove  # Acks leave harmless breaks in the chain.
+        if rolled_back and self.source.new_epoch:
+            start, checked = 0, 0
+        elif only_ledger:
+            return None
+        elif rolled_back:
             start, checked = max(0, self.last.seq - GAP_SEARCH_LIMIT), 0
         elif saved_anchor and self.seen.suspect and not self.seen.displaced:
             anchor = Anchor(*saved_anchor)
@@ -86,23 +103,31 @@ class GapSearch:
             start, checked = (anchor.seq, anchor.item) if intact else (0, 0)
         else:
             return None
-        seq = start
         before = await last_between(self.messages.next_link, 0, start + 1)
-        links, next_link = [], self.messages.scan(self.seen.read)
-        while link := await next_link(seq + 1):
-            links.append(link.corrected(self.source.sent))
-            seq = link.seq
+        runs = await self._read_runs(start)
         first, deleted = await list_deleted()
-        if deleted is None:
-            return None
-        tip, removed = (before.offset, before.seq) if before else AT_START, sorted(deleted)
-        for link in sorted(links):
+        listed = deleted is not None and not only_ledger
+        tip, removed = (before.offset, before.seq) if before else AT_START, sorted(deleted or ())
+        for link, end, passed_over in sorted(runs):
             low = max(link.after_seq, 1)  # The predecessor was stored at or after this number.
             untouched = low >= first and bisect(removed, low - 1) >= bisect(removed, link.seq)
-            if link.after > tip[0] and link.after[1] > checked and untouched:
+            unexplained = passed_over or (listed and untouched)
+            if link.after > tip[0] and link.after[1] > checked and unexplained:
                 return tip
-            tip = max(tip, (link.offset, link.seq))
+            tip = max(tip, end)
         return None
+
+    async def _read_runs(self, seq: int) -> list[_Run]:
+        """Read the messages after `seq`, and group them to save memory."""
+        runs: list[_Run] = []
+        next_link = self.messages.scan(self.seen.read)
+        while stored := await next_link(seq + 1):
+            link, seq = stored.corrected(self.source.sent), stored.seq
+            if runs and runs[-1].end[0] == link.after:
+                runs[-1] = runs[-1]._replace(end=(link.offset, seq))
+            else:
+                runs.append(_Run(link, (link.offset, seq), link != stored))
+        return runs
 
     async def among_all(
         self,

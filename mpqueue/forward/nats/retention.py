@@ -261,7 +261,7 @@ def find_shortages(
 def size_limit(config: api.StreamConfig, max_payload: int) -> tuple[int, str]:
     """Return the size of the largest message that an empty stream accepts, and the limit's name."""
     limits = (
-        (max_payload, "the server's max_payload"),
+        (max_payload, "the server's or account's max_payload"),
         # The limit is 32 MiB including overhead. NATS 2.9 confirms a larger message and loses it.
         (31 << 20, "the limit of the JetStream file store"),
         (config.max_msg_size or 0, "the stream's max_msg_size"),

@@ -13,6 +13,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from nats import errors
+from nats.aio.client import Client as BaseClient
 
 from mpqueue.forward.nats.errors import FORBIDDEN, NO_GREETING, sink_error
 from mpqueue.forward.sink import SinkError, SinkRefused, SinkUnavailable
@@ -23,6 +24,25 @@ _PING_INTERVAL_S = 1.0
 _CONTACT_NS = 10**9  # A replica answers a heartbeat at this interval.
 _LATE_REPLY_S = 0.25
 _GREETING_S = 1.0  # A server that is down must not delay a failover for long.
+
+
+class Client(BaseClient):
+    """A client that also knows the payload limit of its account or user.
+
+    The server sends that limit in an INFO message after the login, but the base class ignores it.
+    """
+
+    _announced_limit = 0
+
+    @property
+    def publish_limit(self) -> int:
+        """The size of the largest message that this connection can publish, in bytes."""
+        limit = self._announced_limit
+        return limit if 0 < limit < self.max_payload else self.max_payload
+
+    def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> Any:
+        self._announced_limit = info.get("max_payload", self._announced_limit)
+        return super()._process_info(info, initial_connection)
 
 
 def parse_url(url: str) -> tuple[str, list[str], Any]:

@@ -23,7 +23,6 @@ from time import monotonic
 from typing import Any, TypeVar
 
 from nats import errors
-from nats.aio.client import Client
 from nats.js import api
 from nats.js import errors as js_errors
 
@@ -34,7 +33,7 @@ from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT
 from mpqueue.forward.nats.consumers import Baseline
 from mpqueue.forward.nats.create import create_stream
 from mpqueue.forward.nats.deliveries import DeliveryCheck, Stream
-from mpqueue.forward.nats.errors import FORBIDDEN, RESTART, check_leader, closed_error, sink_error
+from mpqueue.forward.nats.errors import FORBIDDEN, RESTART, check_leader, sink_error
 from mpqueue.forward.nats.evidence import Evidence, Verdict, classify, describe_gap
 from mpqueue.forward.nats.gaps import AT_START, Anchor, Gap, GapSearch
 from mpqueue.forward.nats.messages import NO_OFFSET, Messages
@@ -53,7 +52,7 @@ from mpqueue.forward.nats.receipt import (
     without_survivor,
 )
 from mpqueue.forward.nats.rollout import Rollout
-from mpqueue.forward.nats.servers import Servers, connect, disconnect, parse_url
+from mpqueue.forward.nats.servers import Client, Servers, connect, disconnect, parse_url
 from mpqueue.forward.nats.timeout import unless_server_gone, unless_stalled
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (
@@ -186,7 +185,7 @@ class NatsSubject:
                     self._heartbeat()
             return future.result()
         except CancelledError:
-            raise closed_error(self._client.last_error, self._failures) from None
+            raise sink_error(OSError("the connection was closed"), self._failures) from None
         except (errors.Error, OSError) as error:
             raise sink_error(error, self._failures) from error
         finally:
@@ -284,7 +283,7 @@ class NatsSubject:
                 f"cannot fail over; run nats stream edit {self._stream} --replicas 3"
             )
         self._readers_remove = config.retention != api.RetentionPolicy.LIMITS
-        self._size_max = retention.size_limit(config, self._client.max_payload)
+        self._size_max = retention.size_limit(config, self._client.publish_limit)
         if obstacle := retention.find_obstacle(settings, self._subject, self._size_max):
             raise self._refusal(obstacle)
         if not self._options.allow_weak:
@@ -668,10 +667,12 @@ class NatsSubject:
             changed=self._removed != saved.removed,
         )
         rolled_back = found < seen.confirmed or self.receipt < 0
-        searchable = self.receipt != NO_EVIDENCE and not (rolled_back and self._readers_remove)
-        if searchable and not (gap or due):
+        if self.receipt != NO_EVIDENCE and not (gap or due):
+            self._scanning |= rolled_back
             anchor = self._baselines[self._subject].anchor
-            hidden = await search.before_copies(list_deleted, anchor, rolled_back)
+            hidden = await search.before_copies(
+                list_deleted, anchor, rolled_back, self._readers_remove
+            )
             due = hidden if hidden and hidden[0] < found else None
 
         # Record the rollback only after the search, because it can change `seen.suspect`.

@@ -18,7 +18,7 @@ from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, forward_once, run_server, snapshot_before_an_ack
 from mpqueue.cli import main
 from mpqueue.forward import Forwarder, SinkRefused, history, open_sink
-from test_nats_removals import create_stream, nats, server
+from test_nats_removals import create_stream, nats, server, stored_bodies
 
 __all__ = ["forward_once", "nats", "server"]  # fixtures
 
@@ -122,6 +122,35 @@ def test_an_unfinished_resend_and_a_rollback_of_the_queue_do_not_hide_a_loss(
     forward_once(nats.url, path=snapshot)
     mpqueue.destroy(snapshot)
     assert sorted(each.body for each in nats.stored(q.uuid)) == [b"1", b"2", b"3", b"4"]
+
+
+@pytest.mark.parametrize("retention", ["limits", "workqueue"])
+@pytest.mark.parametrize("purged", [0, 1])
+def test_a_rollback_of_the_queue_does_not_hide_an_old_gap(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, purged: int, retention: str
+) -> None:
+    def resendable(*arguments: Any) -> Any:
+        return (each for each in missing_records(*arguments) if each.body not in b"39")
+
+    q, missing_records = open_queue(retain=3600), history.missing_records
+    items = [b"%d" % number for number in range(1, 10)]
+    create_stream(nats, retention=retention, subjects=[f"mpq.spool.{q.uuid}"])
+    q.put_many(items[:2])
+    forward_once(nats.url)
+    if purged:
+        nats.call(lambda js: js.purge_stream("mpq", seq=2))
+        forward_once(nats.url)
+    nats.snapshot()
+    q.put_many(items[2:])
+    forward_once(nats.url)
+    snapshot = shutil.copytree(q.path, f"{q.path}-snapshot")
+    nats.roll_back()
+    with mock.patch.object(history, "missing_records", resendable):
+        assert "2 lost" in forward_once(nats.url, code=5)
+    with mock.patch("mpqueue.forward.nats.gaps.GAP_SEARCH_LIMIT", 2):
+        forward_once(nats.url, path=snapshot)
+    mpqueue.destroy(snapshot)
+    assert sorted(stored_bodies(nats)) == items[purged:]
 
 
 def test_a_restore_that_loses_nothing_needs_no_choice(

@@ -211,10 +211,10 @@ def limited() -> Iterator[Nats]:
     yield from run_server("nats", Limited)
 
 
-def test_the_payload_limit_of_an_account_is_named(
+def test_an_item_above_the_payload_limit_of_an_account_is_dead_lettered(
     limited: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:
-    (q := open_queue()).put(bytes(1000))
+    (q := open_queue()).put_many([b"1", bytes(1000), b"3"])
     url = limited.url.replace("//", "//u:p@")
-    assert "max_payload" in forward_once(url, "--create", "--retry-timeout=0s", code=74)
-    assert len(q) == 1
+    assert "max_payload, 999" in forward_once(url, "--create", "--retry-timeout=0s", code=9)
+    assert (bodies(limited, q), len(q), len(q.dead)) == ([b"1", b"3"], 0, 1)
