@@ -51,25 +51,32 @@ class Base:
     name: str
     """The name of the stored format, which the queue records."""
 
+    # The __init__() of a built-in codec saves its normalized arguments in these two attributes.
     _arguments: tuple[Any, ...] = ()
     _init_keywords: Mapping[str, Any] = {}
-    # The positional and keyword arguments of a subclass that has its own __init__().
+    # An application's __init__() may take other arguments, so __new__() saves those here.
     _init_call: tuple[tuple[Any, ...], dict[str, Any]] | None = None
 
     def __new__(cls, /, *args: Any, **kwargs: Any) -> Self:
+        """Create a codec, and save its arguments if the application defines its __init__()."""
         self = super().__new__(cls)
-        if cls.__new__ is Base.__new__:  # An override may not pass its arguments on.
-            if cls.__init__ is object.__init__ and (args or kwargs):
-                raise TypeError(f"{cls.__name__}() takes no arguments")
-            if not getattr(cls.__init__, "__module__", "").startswith("mpqueue."):
-                vars(self)["_init_call"] = args, kwargs  # The subclass may be a frozen dataclass.
+        if cls.__new__ is not Base.__new__:
+            # A subclass's __new__() made this call, and may not have passed on its arguments.
+            return self
+
+        # object.__init__() ignores excess arguments in a class that defines __new__().
+        if cls.__init__ is object.__init__ and (args or kwargs):
+            raise TypeError(f"{cls.__name__}() takes no arguments")
+
+        has_builtin_init = getattr(cls.__init__, "__module__", "").startswith("mpqueue.")
+        if not has_builtin_init:
+            # An ordinary assignment would fail if the subclass is a frozen dataclass.
+            object.__setattr__(self, "_init_call", (args, kwargs))
         return self
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _construct, (
-            type(self),
-            *(self._init_call or (self._arguments, self._init_keywords)),
-        )
+        args, kwargs = self._init_call or (self._arguments, self._init_keywords)
+        return _construct, (type(self), args, kwargs)
 
     def __eq__(self, other: object) -> bool:
         return type(self) is type(other) and self.__reduce__() == other.__reduce__()
