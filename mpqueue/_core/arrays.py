@@ -14,7 +14,7 @@ from mpqueue import _native
 from mpqueue._core.reserved import ReservedArray
 from mpqueue._core.stdlib_compat import check_timeout
 from mpqueue._util.numpy_types import require_array
-from mpqueue.codecs.arrays import Numpy
+from mpqueue.codecs.arrays import Numpy, element_bytes
 
 _ROWS_MAX = 2**32 - 1
 _NPY = Numpy()
@@ -39,8 +39,7 @@ def put(
     size = array.nbytes // len(array)
     if not size:
         raise ValueError(f"rows of shape {array.shape[1:]} and dtype {array.dtype} have no bytes")
-    plain = numpy.ascontiguousarray(array).reshape(-1).view(numpy.uint8)
-    return queue._put_rows(plain.data, size, atomic, timeout, delay)
+    return queue._put_rows(element_bytes(array), size, atomic, timeout, delay)
 
 
 def reserve(

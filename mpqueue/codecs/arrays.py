@@ -60,16 +60,14 @@ class Numpy(Base):
             ValueError: The dtype differs from the codec's, or its field names are not Latin-1 or
                 exceed 10,000 bytes in total.
         """
-        numpy = self._np
         require_array(value, "the codec")
         if self._dtype is not None and value.dtype != self._dtype:
             raise ValueError(
                 f"the array has dtype {value.dtype}, but this queue has {self._dtype}; use astype()"
             )
         fortran = value.flags.f_contiguous and not value.flags.c_contiguous
-        plain = numpy.asarray(value.T if fortran else value, order="C")
         header = self._header(value.dtype, value.shape, fortran)
-        return b"".join((header, plain.reshape(-1).view(numpy.uint8).data))
+        return b"".join((header, element_bytes(value.T if fortran else value)))
 
     def decode(self, body: bytes, /) -> Array:
         """Return a read-only view of the array in `body`, without copying the data.
@@ -120,6 +118,34 @@ class Numpy(Base):
         if not dtype.itemsize or any(type(length) is not int or length < 0 for length in shape):
             raise ValueError(f"the .npy header has an invalid shape {shape} or dtype {dtype}")
         return dtype, shape, "F" if fortran else "C", prod(shape) * dtype.itemsize
+
+
+def element_bytes(array: Array) -> memoryview:
+    """Return the elements of an array in C order, with zeros in place of any padding.
+
+    In a view such as ``array[["a", "c"]]``, the padding contains the omitted fields.
+    """
+    import numpy
+
+    data = numpy.ascontiguousarray(array).reshape(-1).view(numpy.uint8)
+    if array.dtype.names is not None and (mask := _field_mask(array.dtype)) is not None:
+        data = (data.reshape(-1, len(mask)) & mask).reshape(-1)
+    return data.data
+
+
+@lru_cache(_CACHE_SIZE)
+def _field_mask(dtype: np.dtype[Any]) -> Array | None:
+    """Return 0 for each padding byte of an element and 255 for the others, or None if unpadded."""
+    import numpy
+
+    record = dtype.base  # This differs from `dtype` if the element is a subarray.
+    if record.fields is None or record.kind != "V":
+        return None
+    mask = numpy.zeros(record.itemsize, numpy.uint8)
+    for field, offset, *_ in record.fields.values():
+        nested = _field_mask(field)
+        mask[offset : offset + field.itemsize] |= 255 if nested is None else nested
+    return None if mask.all() else numpy.tile(mask, prod(dtype.shape))
 
 
 def _label(dtype: np.dtype[Any]) -> str:

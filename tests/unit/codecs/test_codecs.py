@@ -25,6 +25,7 @@ from hypothesis import HealthCheck, example, given, reject, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 
+from conftest import OpenQueue
 from instruments import exhaustive
 from mpqueue import codecs
 
@@ -452,3 +453,18 @@ def test_pickling_ignores_later_changes_to_a_list_of_fields() -> None:
     codec = codecs.Numpy(fields := [("a", "i4")])
     fields.append(("b", "i4"))
     assert pickle.loads(pickle.dumps(codec)) == codec
+
+
+@pytest.mark.parametrize("layout", ["C", "Fortran", "strided", "nested"])
+def test_the_omitted_fields_of_a_view_are_not_stored(open_queue: OpenQueue, layout: str) -> None:
+    table = numpy.array([[(1, b"secret", 2, b"secret")] * 2] * 4, "i4,S6,i2,S6")
+    view = table[["f0", "f2"]]
+    nested = view.view([("pair", view.dtype, 2)])
+    value = {"C": view, "Fortran": view.T, "strided": view[::2], "nested": nested}[layout]
+    body = codecs.Numpy().encode(value)
+    assert b"secret" not in body
+    assert numpy.array_equal(codecs.Numpy().decode(body), value)
+    with open_queue() as q, q.consumer() as consumer:
+        q.put_array(value)
+        assert consumer.take(0).body.startswith(b"\1" + bytes(9) + b"\2" + bytes(7))
+    assert (table["f1"] == b"secret").all()
