@@ -12,7 +12,9 @@ its loop closed cannot block the puts of a later loop.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import copy
+import sys
 from collections import OrderedDict
 from dataclasses import dataclass, field
 from itertools import islice
@@ -121,6 +123,17 @@ class PutCoordinator:
             # leave() itself and wake the put after it.
             if self.turns and not self.first.ready.done():
                 self.first.ready.set_result(None)
+
+    async def wait_for_writes(self) -> None:
+        """Wait until the puts that are now in line have written, or one of them is blocked."""
+        # Join the line like a put that has a timeout of 0 and is too large to overtake another.
+        turn = Turn(self.loop.time(), items=sys.maxsize, size=sys.maxsize, keyed=False, caller=0)
+        self.join(turn)
+        try:
+            with contextlib.suppress(Full, LockTimeout):
+                await turn.ready
+        finally:
+            self.leave(turn)
 
     def report_blocked(self, turn: Turn, error: Full | LockTimeout) -> None:
         """Record that a put could not write. It must await `turn.ready` before it tries again."""

@@ -262,7 +262,7 @@ class AsyncQueue(Generic[T]):
         The check recognizes only the key that the current thread read last.
         """
         for key in keys:
-            if key is not None:
+            if isinstance(key, bytes):  # `Item.key` is never a str, and the check may encrypt.
                 self.queue._check_key(key)
 
     async def _claim_in_order(
@@ -333,21 +333,33 @@ class AsyncQueue(Generic[T]):
             coordinator = self._coordinator = PutCoordinator(self.queue, self._threads)
         return coordinator
 
+    async def _wait_for_earlier_puts(self) -> None:
+        """Let the puts that were started earlier write their items, unless they are blocked."""
+        self._threads.check_process()
+        await asyncio.sleep(0)  # A put that was just passed to create_task() has not run yet.
+        if self._coordinator is not None and self._coordinator.turns:
+            await self._get_coordinator().wait_for_writes()
+
     async def flush(self) -> None:
-        """Wait until all earlier puts and acks are on disk.
+        """Wait until all earlier puts and acks are on disk, except puts that wait for space.
 
         Raises:
             FlushFailed: Writing to disk failed, so it is unknown which items are durable.
             Poisoned: An earlier flush failed.
         """
+        await self._wait_for_earlier_puts()
         await self._threads.start(self.queue.flush)
 
     async def seal(self) -> None:
         """Reject further puts from all processes. ``async for`` ends once the queue is drained.
 
+        Puts that were started earlier add their items first. As with `Queue.seal`, those that have
+        to wait for space raise `Sealed`.
+
         Raises:
             Closed: This handle is closed.
         """
+        await self._wait_for_earlier_puts()
         await self._threads.start(self.queue.seal)
 
     async def unseal(self) -> None:
@@ -356,6 +368,7 @@ class AsyncQueue(Generic[T]):
         Raises:
             Closed: This handle is closed.
         """
+        await self._wait_for_earlier_puts()
         await self._threads.start(self.queue.unseal)
 
     # ---- consuming
@@ -388,7 +401,7 @@ class AsyncQueue(Generic[T]):
     async def close(self) -> None:
         """Close the consumer, then flush and close the queue. This method is idempotent.
 
-        Puts that are only waiting for a flush complete normally. Other waiting tasks get `Closed`.
+        Earlier puts complete unless they have to wait for space. Other waiting tasks get `Closed`.
         The queue closes even if this call fails or is canceled, and calling it again waits for
         that to finish. In a forked child, this method does nothing.
 
@@ -403,6 +416,7 @@ class AsyncQueue(Generic[T]):
             # of them takes the role when the active consumer closes.
             for consumer in sorted(self._consumers, key=lambda each: not each.closed):
                 await consumer.close()
+            await self._wait_for_earlier_puts()
         finally:
             try:
                 await self._close_job.wait()

@@ -261,3 +261,19 @@ def test_close_reaches_the_consumer_after_a_second_one_was_refused(open_queue: O
                 await waiting
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("method", ["seal", "flush", "close"])
+@pytest.mark.parametrize("capacity", [None, 5])
+def test_earlier_puts_go_first_unless_they_wait_for_space(
+    open_queue: OpenQueue, method: str, capacity: int | None
+) -> None:
+    async def main() -> None:
+        async with AsyncQueue(open_queue(capacity=capacity)) as q:
+            calls = [q.put(b"x") if number % 2 else q.put_many([b"x"]) for number in range(20)]
+            puts = asyncio.gather(*calls, return_exceptions=True)
+            await getattr(q, method)()
+            assert len(open_queue()) == (capacity or 20)
+        assert not any(isinstance(result, Exception) for result in (await puts)[:capacity])
+
+    asyncio.run(main())

@@ -19,6 +19,7 @@ import pytest
 import mpqueue
 from conftest import OpenQueue
 from mpqueue.aio import AsyncQueue, executor
+from mpqueue.codecs import Aes
 
 
 class BlockedFlushQueue(mpqueue.Queue):
@@ -452,3 +453,10 @@ def test_puts_do_not_hang_if_their_flush_cannot_start(
             await second
 
     asyncio.run(main())
+
+
+def test_put_many_encrypts_a_str_key_once(open_queue: OpenQueue) -> None:
+    q = open_queue(codec=Aes(keys={1: os.urandom(32)}), key_window=10)
+    encrypt = q._cipher.encrypt_key = Mock(wraps=q._cipher.encrypt_key)
+    asyncio.run(AsyncQueue(q).put_many([b"job"], keys=["key"]))
+    encrypt.assert_called_once()
