@@ -116,14 +116,10 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         with self._lock:
             while True:
                 self._check()
-                drained = queue._depth == (len(self._in_flight) if lingering else 0)
-                if queue._immediate_shutdown or (queue._is_shutdown and drained):
-                    raise Sealed(f"{queue.path}: this handle was shut down")
+                self._check_sealed(ignored=len(self._in_flight) if lingering else 0)
                 isolating = self._isolation.blocks()
                 if not isolating and (self._has_deliverable() or self._read_seq < queue._written):
                     return True
-                if queue._sealed and drained:
-                    raise Sealed(f"{queue.path}: the queue is sealed and drained")
                 now = time.monotonic()
                 if deadline <= now:
                     return False
@@ -135,6 +131,15 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                     break
         queue._reserve_blocked()  # This can log, so the lock must not be held.
         return True
+
+    def _check_sealed(self, ignored: int = 0) -> None:
+        """Raise Sealed if delivery has ended, apart from `ignored` items. The lock is held."""
+        queue = self.queue
+        drained = queue._depth == ignored
+        if queue._immediate_shutdown or (queue._is_shutdown and drained):
+            raise Sealed(f"{queue.path}: this handle was shut down")
+        if queue._sealed and drained:
+            raise Sealed(f"{queue.path}: the queue is sealed and drained")
 
     def _has_deliverable(self) -> bool:
         """Return whether one of the ready items in `_returned` can be delivered now.
@@ -191,7 +196,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             while True:
                 with self._lock:
                     self._check()
-                    if self.queue._immediate_shutdown or (deliver and not self._isolation.resume()):
+                    if deliver and (self.queue._immediate_shutdown or not self._isolation.resume()):
                         return None
                     unread = self._read_seq
                     if (seq := self._pop_ready(seqs)) is None:
@@ -272,6 +277,8 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
     def _is_moved_back(self, seq: int, count: int, due_ns: int) -> bool:
         """Return whether other items must go before a retry inherited from an earlier consumer."""
         queue = self.queue
+        if seq not in queue._counts:  # A requeued item has attempts, but is already at the back.
+            return False
         postponed = count == 0 and seq in queue._postponements
         if not (count >= 2 or postponed) or not attempts.may_reorder(queue):
             return False
@@ -430,21 +437,25 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         """Find out when the next item can be delivered.
 
         Returns:
-            The seconds until a delayed item is due, 0 if an item is ready, or None if no item is
-            ready or delayed.
+            The seconds until a delayed item is due or a lease expires, 0 if an item is ready, or
+            None if no item is ready, delayed or in flight with a lease.
 
         Raises:
+            Sealed: See `reserve`.
             Closed: The consumer or the queue is closed.
         """
         if self.peek() is not None:
             return 0.0
         with self._lock:
-            if self._has_deliverable():  # An item has become due since the peek.
+            paused = self._isolation.blocks()
+            if self._has_deliverable() and not paused:  # An item has become due since the peek.
                 return 0.0
-            delay = max(0.0, self.queue._delays.next_due() - time.monotonic())
-            if self._returned:  # These items are waiting for the suspect in flight.
+            leases = (delivery.due for delivery in self._in_flight.values() if delivery.due)
+            delay = max(0.0, min([self.queue._delays.next_due(), *leases]) - time.monotonic())
+            if self._returned or (paused and self._read_seq < self.queue._written):
+                # These items are waiting for the suspect in flight.
                 return min(delay, _ISOLATION_POLL_S)
-            return delay if self.queue._delays else None
+            return delay if delay < math.inf else None
 
     def _skip_gap(self, seq: int) -> None:
         """Drop the reservation of a `seq` that is not in the store, and skip to the next item.
@@ -553,6 +564,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             ack_on_read(cast("Any", item))
         return item
 
+    @defer_signals()
     def peek(self) -> StoreItem[T] | None:
         """Read the next ready item without reserving it or counting a delivery.
 
@@ -562,9 +574,14 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             The item, which needs no ack, or None if no item is ready.
 
         Raises:
+            Sealed: See `reserve`.
             Closed: The consumer or the queue is closed.
         """
-        return next(iter(self.peek_many(1)), None)
+        items = [] if self._isolation.blocks() else self.peek_many(1)
+        with self._lock:
+            self._check()
+            self._check_sealed()
+        return items[0] if items else None
 
     @defer_signals()
     def peek_many(self, n: int, /) -> list[StoreItem[T]]:
@@ -650,11 +667,15 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             The item's sequence number, or None if no item is ready.
 
         Raises:
+            Sealed: See `reserve`.
             FlushFailed: The commit failed, and its outcome is unknown.
             Closed: The consumer or the queue is closed.
         """
         with self._reserve_lock:
             self._guard.check()
+            with self._lock:
+                self._check()
+                self._check_sealed()
             if (item := self._next(deliver=False, retire=False)) is None:
                 return None
             # Forget any expired delivery of the item, so that a late ack or nack cannot settle the
@@ -674,7 +695,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             Whether an item is ready.
         """
         deadline = _deadline(timeout)
-        while self._isolation.blocks() or self.peek() is None:
+        while self.peek() is None:
             if not self._wait_for_more(deadline):
                 return False
         return True

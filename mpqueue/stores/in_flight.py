@@ -22,7 +22,7 @@ from typing_extensions import TypeVar
 
 from mpqueue import stores
 from mpqueue._checks.interrupts import defer_signals
-from mpqueue.exceptions import Closed, StaleItem
+from mpqueue.exceptions import Closed, ConsumerGone, StaleItem
 from mpqueue.stores import attempts
 from mpqueue.stores.isolation import Isolation
 from mpqueue.stores.item import Delivery, StoreItem
@@ -95,16 +95,16 @@ class InFlight(Generic[T]):
             self._guard.refuse()
         return self._state_lock
 
-    def _check(self) -> None:
-        """Raise Closed if the consumer is unusable, and otherwise bring its state up to date.
+    def _check(self, error: type[Closed] = Closed) -> None:
+        """Raise `error` if the consumer is unusable, and otherwise bring its state up to date.
 
         This schedules the redelivery of items that the application abandoned, whose delay has ended
         or whose lease has expired. The caller holds the lock.
         """
         if self.closed:
-            raise Closed(f"{self.queue.path}: this consumer was closed")
+            raise error(f"{self.queue.path}: this consumer was closed")
         if self._pid != os.getpid():
-            raise Closed(f"{self.queue.path}: this consumer belongs to the parent process")
+            raise error(f"{self.queue.path}: this consumer belongs to the parent process")
         self.queue._check()
         while self._dropped:
             seq, delivery = self._dropped.popleft()
@@ -176,7 +176,7 @@ class InFlight(Generic[T]):
                 del self._expired[seq]
                 return False
             self.queue._items.wait(BUSY_POLL_S)
-            self._check()
+            self._check(ConsumerGone)
         if delivery is not None and self._expired.get(seq) is delivery:
             self._returned.remove([seq])
             self._returned.clear_rank(seq)
@@ -317,7 +317,7 @@ class InFlight(Generic[T]):
 
         If its lease has expired but the item was not redelivered, put it back in flight.
         """
-        self._check()
+        self._check(ConsumerGone)
         if not self._resume(item.seq, item._delivery):
             self._raise_stale(item)
 
@@ -327,7 +327,8 @@ class InFlight(Generic[T]):
             cause = "belongs to another consumer"
         elif item._acked:
             cause = "was already acked"
-        raise StaleItem(f"{self.queue.path}: item {item.seq} {cause}; this item was not changed")
+        error = ConsumerGone if item._consumer.closed else StaleItem
+        raise error(f"{self.queue.path}: item {item.seq} {cause}; this item was not changed")
 
     def _lease(self, seq: int, delivery: Delivery, seconds: float) -> None:
         delivery.due = time.monotonic() + seconds
@@ -343,7 +344,7 @@ class InFlight(Generic[T]):
         if not seconds >= 0:
             raise ValueError(f"extend_lease() requires a number of seconds >= 0, got {seconds}")
         with self._lock:
-            self._check()
+            self._check(ConsumerGone)
             # Skip _require() for an item in flight, because it would wait if another thread is
             # committing the item's ack or nack. Extending the lease does not need that wait.
             if not self._has(item):

@@ -18,7 +18,7 @@ from mpqueue._checks.call_stack import task_cancellations
 from mpqueue._core import retries
 from mpqueue._model import extension, layout
 from mpqueue._native import interrupts, signals_handled
-from mpqueue.exceptions import Closed, StaleItem, UnsettledItem
+from mpqueue.exceptions import Closed, ConsumerGone, StaleItem, UnsettledItem
 from mpqueue.stores.entry import Entry
 
 T = TypeVar("T", default=bytes)
@@ -159,8 +159,10 @@ class StoreItem(Generic[T]):
     def settled(self) -> bool:
         """Whether this delivery has ended, for example by an ack, a nack or a redelivery.
 
-        It is always true for an item that `peek` returned.
+        It is always true for an item that `peek` returned. Closing the consumer does not change it.
         """
+        if self._consumer.closed:
+            return self._settled or not self._consumer._is_valid(self)
         return self._settled or not self._consumer._holds(self)
 
     @property
@@ -286,7 +288,7 @@ class StoreItem(Generic[T]):
         if not self._consumer._holds(self):
             self._report_reentry()
             with self._consumer._lock:
-                self._consumer._check()
+                self._consumer._check(ConsumerGone)
             # If an item of a batch was redelivered after its lease expired, do not raise, because
             # that would end the loop over the batch. See item_enter() in native/python/item/item.c.
             if self._single or not self._lost:

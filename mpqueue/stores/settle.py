@@ -17,7 +17,7 @@ from mpqueue._core.dead_letters import PARKED, Select, parked
 from mpqueue._core.stdlib_compat import check_delay
 from mpqueue._model import extension, layout
 from mpqueue._util.log import warn
-from mpqueue.exceptions import NoSpace, OutOfRange, StaleItem
+from mpqueue.exceptions import ConsumerGone, NoSpace, OutOfRange, StaleItem
 from mpqueue.stores import attempts
 from mpqueue.stores import entry as entries
 from mpqueue.stores.base import Op
@@ -64,7 +64,7 @@ class SettleMixin(InFlight[T], Generic[T]):
     @defer_signals()
     def _ack_list(self, items: list[StoreItem[T]], durable: bool) -> None:
         with self._lock:
-            self._check()
+            self._check(ConsumerGone)
             while True:
                 for item in items:
                     self._resume(item.seq, item._delivery)
@@ -226,7 +226,7 @@ class SettleMixin(InFlight[T], Generic[T]):
             delayed = entries.with_due(item._entry, time.time_ns() + int(delay * 1e9))
             ops.append((key_of(queue._prefix, item.seq), entries.pack(delayed)))
         with self._lock:
-            self._check()
+            self._check(ConsumerGone)
             if not self._resume(item.seq, item._delivery):
                 item._settled |= self._owns(item)
                 self._raise_stale(item)
