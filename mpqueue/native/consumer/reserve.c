@@ -577,6 +577,8 @@ static mpq_status skip_guarded(struct mpq_consumer *consumer, uint64_t *seq,
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     if (check_pending(consumer, error))
         status = error->status;
+    else if (mpq_load(consumer->queue->shutdown) == MPQ_SHUTDOWN_IMMEDIATE)
+        status = empty_or_sealed(consumer, NULL, error);
     else if (must_compact(consumer, 1))
         status = MPQ_AGAIN;
     else if (scan_is_next(consumer))

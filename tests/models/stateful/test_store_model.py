@@ -109,7 +109,7 @@ CALLS: dict[str, Callable[[Side], object]] = {
     # Queue returns 0 while an item has yet to be dead-lettered, so let peek_many() do that first.
     "next_delay": lambda s: (not s.c.peek_many(1000), (delay := s.c.next_delay()) and delay > 60),
     "wait": lambda s: s.c.wait(0),
-    "skip": lambda s: s.q.is_shutdown or s.c.skip() is None,
+    "skip": lambda s: s.c.skip() is None,
     "take": lambda s: s.c.take(0),
     "rewind": lambda s: s.c.rewind()[0],
     "ack_many": lambda s: s.c.ack_many(list(filter(s.c._owns, s.items[-2:]))),
@@ -224,7 +224,7 @@ test_store_queue_matches_the_file_queue = StoreMachine.TestCase
     ("options", "steps"),
     [
         ({}, "seal peek next_delay skip peek_many"),
-        ({}, "put shutdown_now peek next_delay wait peek_many"),
+        ({}, "put shutdown_now peek next_delay skip wait peek_many"),
         ({}, "put reserve replace_consumer ack nack extend dead_letter block park"),
         ({}, "put reserve requeue reserve requeue put reserve"),
         ({"lease_timeout": HOUR}, "put reserve next_delay"),
