@@ -85,9 +85,7 @@ class Deliveries:
         self.release(self._output.abandon())
         with contextlib.suppress(MpqueueError):
             if self._summary.dead_lettered > self._moved():
-                # next_delay() is called for its side effect: it makes the queue dead-letter the
-                # items that have no attempts left and have not been moved yet.
-                self.consumer.next_delay()
+                self.consumer.checkpoint()  # This retries failed moves to the dead-letter queue.
         with contextlib.suppress(MpqueueError):
             # Replace the supervisor's count of dead letters with the queue's. The queue's count
             # includes the items that the queue dead-lettered on its own, and omits those that could
