@@ -335,7 +335,9 @@ class LiteQueue(System):
         yield
         for _ in range(count):
             q.put(text)
-            q.done(q.pop().message_id)
+            message = q.pop()
+            claim = {"claim_id": message.claim_id} if hasattr(message, "claim_id") else {}
+            q.done(message.message_id, **claim)
         yield
         q.close()
 

@@ -334,13 +334,18 @@ def test_from_litequeue(run: Run, tmp_path: Path) -> None:
     old, new = tmp_path / "old.db", tmp_path / "new"
     queue = LiteQueue(old)
     put = [queue.put(text).in_time / 1e9 for text in ("done", "locked", "ready")]
-    queue.done(queue.pop().message_id)
+    done = queue.pop()
+    queue.done(done.message_id, **{"claim_id": done.claim_id} if hasattr(done, "claim_id") else {})
     queue.pop()
-    other = LiteQueue(old, queue_name="Other")
+    # Only old versions of litequeue can create a second queue in a file.
+    queue.conn.execute("CREATE TABLE Other AS SELECT * FROM Queue WHERE 0")
     assert run("import", new, "--from", old)[0] == 0, "an empty table must be ignored"
     assert [fields[0][1] for fields in item_fields(new)] == put[1:]
     assert run("import", new, "--from", old)[2].endswith("0 items were put, 2 already imported\n")
-    other.put("of another")
+    queue.conn.execute(
+        "INSERT INTO Other (data, message_id, status, in_time) VALUES ('of another', 'id', 0, 1)"
+    )
+    queue.close()
     code, _, stderr = run("import", new, "--from", old)
     assert (code, "--table Queue or Other" in stderr) == (2, True)
     assert run("import", new, "--from", old, "--table", "Other")[0] == 0

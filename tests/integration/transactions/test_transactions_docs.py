@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import re
 import sys
@@ -31,6 +32,8 @@ def namespace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[
             value.close()
             mpqueue.destroy(value.path)
     found["connection"].close()
+    found.clear()
+    gc.collect()  # A connection that an example left open must not warn during a later test.
 
 
 def _run(found: dict[str, Any], with_postgres: bool = False) -> None:
