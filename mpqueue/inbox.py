@@ -109,6 +109,19 @@ class _WatchedList(list[T]):
             yield element
 
 
+def _require_unsettled(batch: list[Item[Any]]) -> None:
+    if ended := [item for item in batch if item.settled]:
+        _require_in_flight(item for item in ended if item._lost)
+        raise TransactionError(
+            "an item is already settled; pass only reserved items. To use several inboxes "
+            "for one item, put their blocks inside `with item:`"
+            if ended[0]._acked
+            else f"item {ended[0].seq} is already settled. If its once() block failed, "
+            "that block has already nacked the item, which will be redelivered if it has "
+            "attempts left; process the next delivery instead of retrying this one"
+        )
+
+
 def _require_in_flight(items: Iterable[Item[Any]]) -> None:
     """Raise TransactionError if one of the items is no longer in flight.
 
@@ -288,7 +301,7 @@ class Inbox:
             UnsettledItem: The block left a loop over the items early, or left a put unfinished.
                 Nothing was committed.
         """
-        batch, queue = list(items), self._consumer.queue
+        batch = list(items)
         for item in batch:
             if not item.settled and not self._consumer._owns(item):
                 raise ValueError(
@@ -297,37 +310,11 @@ class Inbox:
         fresh: dict[str, Item[T]] = {}
         try:
             refuse_yield(1)
-            if ended := [item for item in batch if item.settled]:
-                _require_in_flight(item for item in ended if item._lost)
-                raise TransactionError(
-                    "an item is already settled; pass only reserved items. To use several inboxes "
-                    "for one item, put their blocks inside `with item:`"
-                    if ended[0]._acked
-                    else f"item {ended[0].seq} is already settled. If its once() block failed, "
-                    "that block has already nacked the item, which will be redelivered if it has "
-                    "attempts left; process the next delivery instead of retrying this one"
-                )
+            _require_unsettled(batch)
             self._collect_enclosed()
-            if len(self._acked) >= _PRUNE_EVERY or any(one.seq % _PRUNE_SEQ == 0 for one in batch):
-                # After a failed flush, acks cannot be made durable. Acked items may then be
-                # redelivered, so their rows must stay in the inbox table.
-                with contextlib.suppress(Poisoned):
-                    self.prune()
+            self._prune_if_due(batch)
             with self._transaction(batch, fresh):
-                for item in list(batch):
-                    if (first := fresh.get(identity(item))) is not None:
-                        _report_changed_body(item, queue, _seq_column(first, queue))
-                        continue
-                    if self._insert_row(item):
-                        fresh[identity(item)] = item
-                    elif (applied := self._read_row(item)) == _INCOMPLETE:
-                        self._dead_letter(item)
-                        batch.remove(item)
-                        continue
-                    else:
-                        _report_changed_body(item, queue, applied)
-                    if item._blocks:
-                        self._refuse_second_block(item)
+                self._insert_rows(batch, fresh)
                 _require_in_flight(batch)  # A lease may have expired while an insert was blocked.
                 for item in batch:
                     item._blocks += 1
@@ -375,6 +362,31 @@ class Inbox:
             elif not item._rejected:
                 self._ack(item)
 
+    def _prune_if_due(self, batch: list[Item[T]]) -> None:
+        if len(self._acked) >= _PRUNE_EVERY or any(one.seq % _PRUNE_SEQ == 0 for one in batch):
+            # After a failed flush, acks cannot be made durable. Acked items may then be
+            # redelivered, so their rows must stay in the inbox table.
+            with contextlib.suppress(Poisoned):
+                self.prune()
+
+    def _insert_rows(self, batch: list[Item[T]], fresh: dict[str, Item[T]]) -> None:
+        """Record the new items in the table and in `fresh`. Remove dead letters from `batch`."""
+        queue = self._consumer.queue
+        for item in list(batch):
+            if (first := fresh.get(identity(item))) is not None:
+                _report_changed_body(item, queue, _seq_column(first, queue))
+                continue
+            if self._insert_row(item):
+                fresh[identity(item)] = item
+            elif (applied := self._read_row(item)) == _INCOMPLETE:
+                self._dead_letter(item)
+                batch.remove(item)
+                continue
+            else:
+                _report_changed_body(item, queue, applied)
+            if item._blocks:
+                self._refuse_second_block(item)
+
     @contextlib.contextmanager
     def _transaction(self, batch: list[Item[T]], fresh: dict[str, Item[T]]) -> Iterator[None]:
         """Run a transaction, and make any ack of its items before the commit raise an error."""
@@ -387,11 +399,10 @@ class Inbox:
         with contextlib.ExitStack() as undo, transaction:
             undo.callback(_in_block.discard, self._connection_id)
             _in_block.add(self._connection_id)
-            for item in batch:
-                # If the flag is already set, the block of an outer inbox set it and will clear it.
-                if not item._ack_refused:
-                    undo.callback(setattr, item, "_ack_refused", False)
-                    item._ack_refused = True
+            # If the flag is already set, the block of an outer inbox set it and will clear it.
+            for item in (each for each in batch if not each._ack_refused):
+                undo.callback(setattr, item, "_ack_refused", False)
+                item._ack_refused = True
             yield
 
     @contextlib.contextmanager

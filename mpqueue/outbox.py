@@ -623,8 +623,8 @@ class Relay:
             unlocked = self._lock_rows(ids)
             self._locked_rows = len(ids - unlocked)
             changed = unlocked or ids  # Wait for locked rows only if there is no other work.
-            done = [row for row in done if row[0] in changed]
-            refused = [row for row in refused if row[1] in changed]
+            done = list(filter(lambda row: row[0] in changed, done))
+            refused = list(filter(lambda row: row[1] in changed, refused))
             if numbers := ", ".join(f"{number:d}" for number, _ in done):
                 deleted = self._database.run(f"DELETE FROM {self._table} WHERE id IN ({numbers})")
                 if deleted > len(done):

@@ -148,7 +148,7 @@ class Batch(Generic[T]):
                     self._queue._put_encoded,
                     [body for body, _, _ in entries],
                     timeout=timeout,
-                    keys=keys if any(key is not None for key in keys) else None,
+                    keys=keys if keys.count(None) < count else None,
                     delay=delays if any(delays) else None,
                 )
                 # A signal handler could raise between the put and an assignment of its result, so

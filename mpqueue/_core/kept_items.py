@@ -91,9 +91,9 @@ class KeptItems:
                         item.dead_letter(reason)
                 except (MpqueueError, OSError, ReferenceError):
                     return
-                self.failed.pop(item, None)
                 if self.by_seq.get(seq := item.seq) is item:
                     del self.by_seq[seq]
+                self.failed.pop(item, None)
 
     def nack_all(self) -> None:
         """Return the kept items to the queue, so that they are delivered again."""

@@ -29,6 +29,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import islice
 from threading import get_ident
 from types import CodeType
 from typing import TYPE_CHECKING, Any
@@ -286,11 +287,9 @@ class Tasks(FastTasks):
         """
         if not (items := task and self._task_items.get(task)):
             return None
-        found: list[tuple[Any, int]] = []
         with self._lock:
-            while items and len(found) < 2:
-                if not (entry := items.popleft())[0].settled:
-                    found.append(entry)
+            entries = (items.popleft() for _ in range(len(items)))
+            found = list(islice((entry for entry in entries if not entry[0].settled), 2))
             items.extend(found)
         return found[0] if len(found) == 1 else None
 
@@ -619,12 +618,14 @@ class Tasks(FastTasks):
                 if self._handed_off or self._others_working():
                     self._pause_until += min(PAUSE_SECONDS * scale, PAUSE_MAX_SECONDS)
             until = self._pause_until
-            while self._pause_until == until and (now := time.monotonic()) < until:
+            while True:
+                if self._pause_until != until:
+                    return
+                if (now := time.monotonic()) >= until:
+                    break
                 if now >= deadline or queue._immediate_shutdown or queue.closed:
                     return
                 self._balanced.wait(min(until - now, deadline - now, POLL_SECONDS))
-            if self._pause_until != until:
-                return
             self._pause_until = 0.0
             self._pause_scale *= 2
             self._failed_pause = self.delivered, until

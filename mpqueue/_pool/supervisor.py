@@ -143,15 +143,21 @@ class Supervisor(ABC):
             with contextlib.ExitStack() as cleanup:
                 cleanup.callback(self._release_role)
                 try:
-                    while self._step():
-                        pass
+                    self._run_steps()
                 finally:
                     self.close()
-                # Children may have written more output while they were exiting.
-                while self.has_role and self._awaits_output(time.monotonic()):
-                    self.sleep(time.monotonic() + _DEFERRED_POLL_S)
+                self._wait_for_last_output()
             self.finish()
         self.summary.signal = self.shutdown.signal
+
+    def _run_steps(self) -> None:
+        while self._step():
+            pass
+
+    def _wait_for_last_output(self) -> None:
+        # Children may have written more output while they were exiting.
+        while self.has_role and self._awaits_output(time.monotonic()):
+            self.sleep(time.monotonic() + _DEFERRED_POLL_S)
 
     def _release_role(self) -> None:
         if self.has_role:

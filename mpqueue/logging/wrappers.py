@@ -147,9 +147,9 @@ def _adopt(register: Callable[[logging.Handler], None], handler: logging.Handler
     """
     with lock:
         register(handler)
-        for watch in listeners.copy().values():
-            if watch.output and id(handler) not in watch.adopted:
-                watch.adopted[id(handler)] = wrap(handler)
+        watches = listeners.copy().values()
+        for watch in (each for each in watches if each.output and id(handler) not in each.adopted):
+            watch.adopted[id(handler)] = wrap(handler)
 
 
 def _reduce(handler: logging.Handler, protocol: int) -> Any:

@@ -38,20 +38,24 @@ def retry(
         if write_lock:
             _writers[ticket] = write_lock
         cursor.execute("PRAGMA busy_timeout = 0").fetchall()
-        while time.monotonic() < deadline:
-            waiting = [each for each, path in _writers.copy().items() if path == write_lock]
-            ahead = waiting.index(ticket) if ticket in waiting else 0
-            try:
-                if not ahead:
-                    return call()
-            except sqlite3.OperationalError as error:
-                # SQLITE_BUSY_SNAPSHOT is not retried, because waiting cannot resolve it.
-                code = getattr(error, "sqlite_errorcode", 0)
-                if code not in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_BUSY_RECOVERY):
-                    raise
-            # Calls far back in line poll less often, so that they do not slow down the writer.
-            time.sleep(_POLL_S * max(1, ahead))
-        return call()
+        return _poll(call, deadline, ticket, write_lock)
     finally:
         _writers.pop(ticket, None)
         cursor.execute(f"PRAGMA busy_timeout = {timeout_ms}").fetchall()
+
+
+def _poll(call: Callable[[], T], deadline: float, ticket: object, write_lock: str) -> T:
+    while time.monotonic() < deadline:
+        waiting = [each for each, path in _writers.copy().items() if path == write_lock]
+        ahead = waiting.index(ticket) if ticket in waiting else 0
+        try:
+            if not ahead:
+                return call()
+        except sqlite3.OperationalError as error:
+            # SQLITE_BUSY_SNAPSHOT is not retried, because waiting cannot resolve it.
+            code = getattr(error, "sqlite_errorcode", 0)
+            if code not in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_BUSY_RECOVERY):
+                raise
+        # Calls far back in line poll less often, so that they do not slow down the writer.
+        time.sleep(_POLL_S * max(1, ahead))
+    return call()

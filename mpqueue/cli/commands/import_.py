@@ -136,16 +136,16 @@ def run(args: argparse.Namespace) -> int:
                 if piped and args.key_file is None and not args.allow_plaintext:
                     pipe_format.refuse_decrypted(sys.stdin.fileno())
                 importer.put(entries)
+                # Report the progress in items. For a regular input file, the code that reads it
+                # reports the progress instead.
+                if piped or foreign is not None:
+                    progress.report("Importing", importer.done)
                 # The next read removes these entries from the pipe, and `get` then acks them.
                 # They must be durable first.
                 if piped:
                     importer.flush()
                 else:
                     importer.start_flush(background)
-                # Report the progress in items. For a regular input file, the code that reads it
-                # reports the progress instead.
-                if piped or foreign is not None:
-                    progress.report("Importing", importer.done)
             importer.finish()
         except TooLarge:
             first_step = (

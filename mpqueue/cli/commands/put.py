@@ -239,7 +239,7 @@ def run(args: argparse.Namespace) -> int:
                 )
             stdin = sys.stdin.fileno() if args.file is None else None
             for entries in framing.decodable(batches, queue.options.codec, stdin):
-                if any(pipe_format.comes_from(sys.stdin.fileno(), uuid) for uuid in own):
+                if _stdin_comes_from(own):
                     raise exit_codes.UsageError(f"the next item {pipe_format.OWN_ITEM}")
                 if stdin is not None and args.key_file is None:
                     pipe_format.refuse_decrypted(stdin)
@@ -321,3 +321,7 @@ def _keys(args: argparse.Namespace) -> tuple[str | None, bytes | None]:
     if args.key_from is not None and args.format != "jsonl":
         return args.key_from.replace("\\t", "\t"), key
     return args.key_from, key
+
+
+def _stdin_comes_from(uuids: Sequence[str]) -> bool:
+    return any(pipe_format.comes_from(sys.stdin.fileno(), uuid) for uuid in uuids)

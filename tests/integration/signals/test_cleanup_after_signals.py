@@ -1,0 +1,58 @@
+"""A signal must not skip the code that releases a lock, ends a transaction or restores items.
+
+In Python 3.13 and 3.14, a conditional jump to the start of a loop is missing from the exception
+table. If a signal handler raises at that jump, the function's `with`, `except` and `finally` blocks
+do not run. See https://github.com/python/cpython/issues/130279.
+
+Such a jump comes from `while condition:`, from an `if` at the end of a loop, from the `if` of a
+comprehension, and from any() or all() with a generator expression. To fix a failure of this test,
+rewrite the loop or move it to a function of its own.
+"""
+
+from __future__ import annotations
+
+import dis
+import inspect
+import pkgutil
+import sys
+
+import pytest
+
+# The stores are not listed, because they postpone signal handlers.
+FUNCTIONS = [
+    "_core.batch:Batch._commit",
+    "_core.kept_items:KeptItems.retry_dead_letters",
+    "_core.tasks:Tasks._only_item",
+    "_core.tasks:Tasks._pause_to_balance",
+    "_pool.supervisor:Supervisor.run",
+    "_sinks.sql.sqlite_locks:retry",
+    "cli.commands.import_:run",
+    "cli.commands.put:run",
+    "inbox:Inbox._transaction",
+    "inbox:Inbox.once_many",
+    "logging.wrappers:_adopt",
+    "outbox:Relay._update_table",
+]
+
+
+@pytest.mark.parametrize("name", FUNCTIONS)
+def test_no_loop_escapes_its_exception_handler(name: str) -> None:
+    bytecode = dis.Bytecode(inspect.unwrap(pkgutil.resolve_name(f"mpqueue.{name}")))
+
+    def handlers(offset: int) -> int:
+        for entry in bytecode.exception_entries:
+            if entry.start <= offset < entry.end:
+                return 1 + handlers(entry.target)
+        return 0
+
+    # A generator and a comprehension each have one handler of their own, which is harmless to skip.
+    # A `with` or `try` statement has at least two.
+    own = 1 + bool(bytecode.codeobj.co_flags & inspect.CO_GENERATOR)
+    lines = [
+        each.positions.lineno
+        for each in bytecode
+        if each.opname == "JUMP_BACKWARD"
+        and handlers(each.offset) == 0
+        and handlers(each.argval) > own
+    ]
+    assert not lines or sys.version_info < (3, 13)
