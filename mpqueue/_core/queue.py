@@ -350,16 +350,18 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
     @contextmanager
     def _temporary_consumer(self) -> Iterator[Consumer[T]]:
-        """Open a consumer for one operation. If get() takes it over meanwhile, it stays open."""
+        """Yield this handle's consumer, or a temporary one that get() may take over and keep."""
         pid = os.getpid()
         with self._temporary_locks.setdefault(pid, threading.RLock()):
             with self._role_lock():
-                consumer = self._temporary[pid] = self._internal_consumer()
+                own = consumer = self._own_consumer()
+                if consumer is None:
+                    consumer = self._temporary[pid] = self._internal_consumer()
             try:
                 yield consumer
             finally:
                 with self._role_lock():
-                    if self._temporary.pop(pid, None):
+                    if own is None and self._temporary.pop(pid, None):
                         consumer.close()
 
     def _internal_consumer(self) -> Consumer[T]:
@@ -480,10 +482,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             FlushFailed: The flush failed, so the items may return after a power cut.
             Poisoned: An earlier flush failed.
         """
-        if (consumer := self._own_consumer()) is not None:
+        with self._temporary_consumer() as consumer:
             return purge(consumer)
-        with self._temporary_consumer() as temporary:
-            return purge(temporary)
 
     def checkpoint(self) -> None:
         """Make all puts and acks durable, and reclaim the disk space of acked items.

@@ -134,6 +134,23 @@ def test_the_first_get_does_not_wait_for_maintenance(
     assert len(q) == 0
 
 
+def test_purge_uses_the_consumer_that_get_has_just_opened(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def get_first(_: object) -> Any:
+        patch.undo()
+        q.get()
+        return q._role_lock()
+
+    q = open_queue()
+    q.put_many([b"received", b"purged"])
+    with monkeypatch.context() as patch:
+        patch.setattr(mpqueue.Queue, "_role_lock", get_first)
+        assert q.purge() == 1
+    q.task_done()
+    assert len(q) == 0
+
+
 def test_a_block_does_not_succeed_while_another_thread_commits_its_items(
     open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
