@@ -26,15 +26,16 @@ from traceback import walk_stack
 from types import AsyncGeneratorType, CodeType, CoroutineType, FrameType
 from typing import Any
 
+from mpqueue._util import threads
+
 _OWN_PACKAGES = ("mpqueue._core", "mpqueue._checks")
 # The packages whose frames do not count as application code. Their event loops and executors run
 # unrelated calls, one after another, in the same thread.
 _RUNNERS = sys.stdlib_module_names | {"mpqueue", "anyio", "trio", "outcome", "uvloop"}
 # How long an executor's thread waits for the task that submitted its call to reach the `await`.
 _SUSPEND_SECONDS = 1.0
+has_gil = getattr(sys, "_is_gil_enabled", lambda: True)
 _last_call = threading.local()  # The last executor call in this thread, and its awaiting task.
-# This becomes False if other code submits calls that look like those of asyncio.to_thread().
-_recognizes_to_thread = True
 
 
 @dataclass(slots=True)
@@ -66,7 +67,8 @@ def capture(depth: int) -> Stack:
         frame = frame.f_back
     if loop := running_loop():
         task = sys.modules["asyncio"].current_task(loop)
-        return Stack(frames, None, task and _inherited_error(task))
+        if task and (error := _inherited_error(task)) is not None:
+            return Stack(frames, None, error)
     if (work := _work_item(reversed(frames))) is not None:
         future = work.future
     elif (task := _trio_task(frames)) is not None:
@@ -91,15 +93,27 @@ def _work_item(frames: Iterable[FrameType]) -> Any:
     return None
 
 
-def _is_from_asyncio(work: Any) -> bool:
-    """Return whether asyncio appears to have submitted the call that this thread is running."""
-    if threading.current_thread().name.startswith("asyncio_"):
-        return True
-    # The threads have other names under uvloop or after set_default_executor(). In that case, look
-    # for the `partial(context.run, function)` that to_thread() submits.
+def _in_asyncio_executor() -> bool:
+    """Return whether asyncio has created this thread's executor. That is not so under uvloop."""
+    return threading.current_thread().name.startswith("asyncio_")
+
+
+def _resembles_to_thread(work: Any) -> bool:
+    """Return whether an executor's call is a `partial(context.run, ...)`, as in to_thread()."""
     call = work.task[0] if sys.version_info >= (3, 14) else work.fn
     context = type(call) is functools.partial and getattr(call.func, "__self__", None)
-    return type(context) is Context and _recognizes_to_thread and "asyncio" in sys.modules
+    return type(context) is Context
+
+
+def _to_thread_is_submitting() -> bool:
+    """Return whether some thread has entered asyncio.to_thread() and not yet suspended it."""
+    if not has_gil():  # Reading the frames of a running thread could crash the interpreter.
+        return False
+    return any(
+        frame.f_code.co_name == "to_thread" and _package(frame) == "asyncio"
+        for innermost in threads.current_frames().values()
+        for frame, _ in walk_stack(innermost)
+    )
 
 
 def discards_result(depth: int) -> bool:
@@ -217,18 +231,19 @@ def calling_task() -> Any:
     """Return the asyncio task that runs in this thread or awaits it in to_thread(), or None."""
     if loop := running_loop():
         return sys.modules["asyncio"].current_task(loop)
+    is_default = _in_asyncio_executor()
     target = getattr(threading.current_thread(), "_target", None)
-    if getattr(target, "__module__", None) != "concurrent.futures.thread":
+    if not is_default and getattr(target, "__module__", None) != "concurrent.futures.thread":
         return None
-    # Reuse the result until the executor's call ends. capture() is slow, and a result that changed
-    # during the call would hide the call's earlier puts.
+    # capture() is slow, so reuse its result for as long as the executor runs the same call.
     last = getattr(_last_call, "references", None)
     if last and (future := last[0]()) and not future.done():
         return last[1] and last[1]()
     if (work := _work_item(frame for frame, _ in walk_stack(sys._getframe()))) is None:
         return None
-    task = capture(0).task if _is_from_asyncio(work) else None
-    _last_call.references = weakref.ref(work.future), task and weakref.ref(task)
+    task = capture(0).task if is_default or _resembles_to_thread(work) else None
+    if task or not is_default:  # A task may await the result of run_in_executor(None, ...) later.
+        _last_call.references = weakref.ref(work.future), task and weakref.ref(task)
     return task
 
 
@@ -260,7 +275,7 @@ def _anyio_future(frames: list[FrameType]) -> Any:
     """Return the asyncio future of the call that an AnyIO worker thread is running, or None."""
     for value in _worker_variables(frames, "anyio"):
         if hasattr(type(value), "get_loop") and hasattr(type(value), "add_done_callback"):
-            return value
+            return None if value.get_loop() is running_loop() else value
     return None
 
 
@@ -289,14 +304,13 @@ def _awaiting_task(future: Any, work: Any) -> Any:
     call, the first search for each future therefore waits up to _SUSPEND_SECONDS for the task.
     `work` is the result of _work_item().
     """
-    global _recognizes_to_thread
     deadline = 0 if hasattr(future, "_mpqueue_error") else time.monotonic() + _SUSPEND_SECONDS
-    while (wrapper := _wrapper(future)) is None:
-        if not _is_from_asyncio(work):
-            return None
-        if not _pause(deadline):
-            _recognizes_to_thread = False
-            return None
+    while _wrapper(future) is None:
+        wait = _in_asyncio_executor() or (_resembles_to_thread(work) and _to_thread_is_submitting())
+        if not (wait and _pause(deadline)):
+            break
+    if (wrapper := _wrapper(future)) is None:
+        return None
     asyncio: Any = sys.modules["asyncio"]
     loop = wrapper.get_loop()
     running = asyncio.current_task(loop)

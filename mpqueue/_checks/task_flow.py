@@ -124,12 +124,8 @@ def _judge(code: CodeType, known_gets: frozenset[int], offset: int) -> Verdict:
     # The compiler duplicates a `finally` clause for each way of entering it, so one task_done()
     # call in the source can appear at several offsets.
     copies = flow.copies(done)
-    for resume in yields & flow.reachable(gets, gets | copies):
-        # Accept a loop that gets a batch, calls task_done() for each value and then yields. Without
-        # the extra stops, the search would find a path that skips the next batch's get() calls.
-        stops = gets.union(range(min(gets))) if max(gets) < done < resume else gets
-        if done in flow.reachable([resume], stops):
-            return Verdict.YIELDS
+    if done in flow.reachable(yields & flow.reachable(gets, gets | copies), gets):
+        return Verdict.YIELDS
     caught = flow.except_clauses(_INTERRUPTS) if len(copies) > 1 else set()
     interrupted = flow.reachable(caught, gets | copies)
     if done in interrupted and done not in flow.reachable({0, *flow.handlers}, caught):

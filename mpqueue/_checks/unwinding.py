@@ -113,17 +113,21 @@ def _unhandled(innermost: BaseException, stack: Stack | None) -> BaseException |
         frame = error.__traceback__.tb_frame if error.__traceback__ else None
         propagates = None
         if frame and _is_caller(frame, error, stack):
-            propagates = _propagates(frame.f_code, frame.f_lasti, list(seen.values()).count(frame))
+            level = list(seen.values()).count(frame)
+            # `seen` includes exceptions whose clauses have ended. They must not hide an exit.
+            if isinstance(error, SystemExit | KeyboardInterrupt | GeneratorExit):
+                level = min(level, 1)
+            propagates = _propagates(frame.f_code, frame.f_lasti, level)
             # A `contextmanager` generator has caught the exception. The `with` statement keeps the
             # exception active until the generator ends, and then suppresses it.
             if propagates is None and error is innermost and _is_context_manager(frame):
                 propagates = False
         elif error is sys.exception():
-            # Other code has raised the same object again, which changed its traceback. The active
-            # exception always belongs to the innermost clause that is running in this thread.
-            for frame, _ in walk_stack(sys._getframe()):
-                if (propagates := _propagates(frame.f_code, frame.f_lasti, 0)) is not None:
-                    break
+            # Other code has raised the same object again, which replaced its traceback and context.
+            # Any outer exception is now unknown, so require that no other clause is running.
+            callers = (each for each, _ in walk_stack(sys._getframe()))
+            clauses = [_propagates(f.f_code, f.f_lasti, n) for f in callers for n in (0, 1)]
+            propagates = any(clauses) or clauses.count(False) != 1
         active = error is innermost or propagates is not None
         if active and not (propagates is False and isinstance(error, Exception)):
             return error

@@ -4,17 +4,23 @@ import gc
 import operator
 import sys
 import threading
+from types import FrameType
 from typing import Any
+
+
+def current_frames() -> dict[int, FrameType]:
+    """Return the innermost frame of each thread that is inside a Python function."""
+    if sys.version_info >= (3, 12) or not gc.isenabled():
+        return sys._current_frames()
+    # Early releases of Python 3.11 can deadlock if garbage is collected during _current_frames().
+    # map() makes all three calls in C, so no other thread can run or fork between them.
+    calls: list[Any] = [gc.disable, sys._current_frames, gc.enable]
+    return dict(list(map(operator.call, calls))[1])
 
 
 def running_ids() -> set[int]:
     """Return the identifiers of the threads that are inside a Python function."""
-    if sys.version_info >= (3, 12) or not gc.isenabled():
-        return set(sys._current_frames())
-    # Early releases of Python 3.11 can deadlock if garbage is collected during _current_frames().
-    # map() makes all three calls in C, so no other thread can run or fork between them.
-    calls: list[Any] = [gc.disable, sys._current_frames, gc.enable]
-    return set(list(map(operator.call, calls))[1])
+    return set(current_frames())
 
 
 def live_ids() -> set[int | None]:

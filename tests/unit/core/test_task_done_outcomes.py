@@ -54,6 +54,7 @@ def test_a_failure_is_seen_in_an_instrumented_thread(
     assert left(q) == (2, 1)
 
 
+@pytest.mark.skipif(not call_stack.has_gil(), reason="reads the frames of another thread")
 def test_a_failure_is_seen_in_a_custom_default_executor(
     q: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -75,6 +76,7 @@ def test_a_failure_is_seen_in_a_custom_default_executor(
     assert left(q) == (2, 1)
 
 
+@pytest.mark.skipif(not call_stack.has_gil(), reason="reads the frames of another thread")
 def test_a_put_is_seen_in_a_custom_default_executor(q: Any) -> None:
     async def main() -> None:
         asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor())
@@ -85,16 +87,15 @@ def test_a_put_is_seen_in_a_custom_default_executor(q: Any) -> None:
         asyncio.run(main())
 
 
-def test_calls_that_only_resemble_to_thread_wait_once(
+def test_calls_that_only_resemble_to_thread_do_not_wait(
     q: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(call_stack, "_recognizes_to_thread", True)
     monkeypatch.setattr(call_stack, "_pause", pause := mock.Mock(return_value=False))
     with ThreadPoolExecutor() as executor:
         for _ in range(3):
             q.get()
             executor.submit(partial(contextvars.copy_context().run, finish, q)).result()
-    assert (left(q), pause.call_count) == ((0, 0), 1)
+    assert (left(q), pause.call_count) == ((0, 0), 0)
 
 
 def test_a_failure_is_seen_by_an_event_loop_inside_an_executor(q: Any) -> None:
@@ -195,17 +196,91 @@ def test_an_exit_stack_acks_after_a_shared_error_is_handled(q: Any) -> None:
     assert left(q) == (2, 0)
 
 
-def test_a_generator_may_yield_after_finishing_a_batch(q: Any) -> None:
-    def sizes() -> Iterator[int]:
-        while not q.empty():
-            size = 0
-            for _ in range(3):
-                size += len(q.get())
-            for _ in range(3):
-                q.task_done()
-            yield size
+def test_a_shared_error_during_cleanup_does_not_hide_the_failure(q: Any) -> None:
+    async def work(cleanup: Any) -> None:
+        job = q.get()
+        try:
+            raise KeyError
+        finally:
+            try:
+                await cleanup
+            except OSError:
+                await asyncio.sleep(0)
+                q.task_done(job)
 
-    assert (list(sizes()), left(q)) == ([3], (0, 0))
+    async def main() -> None:
+        cleanup: asyncio.Future[None] = asyncio.Future()
+        jobs = asyncio.gather(work(cleanup), work(cleanup), return_exceptions=True)
+        await asyncio.sleep(0)
+        cleanup.set_exception(OSError())
+        await jobs
+
+    asyncio.run(main())
+    assert left(q) == (1, 2)
+
+
+def test_a_translated_error_during_cleanup_does_not_hide_an_exit(q: Any) -> None:
+    try:
+        sys.exit(q.get())
+    except SystemExit:
+        try:
+            try:
+                raise OSError
+            except OSError as error:
+                raise KeyError from error
+        except KeyError:
+            q.task_done()
+    assert left(q) == (3, 0)
+    with pytest.warns(RuntimeWarning, match="1 unacked item"):
+        q.close()
+
+
+@pytest.mark.parametrize("run", [asyncio.to_thread, anyio.to_thread.run_sync])
+def test_a_failure_is_seen_through_a_second_event_loop(q: Any, run: Any) -> None:
+    async def call(function: Any, argument: Any) -> None:
+        function(argument)
+
+    asyncio.run(fail(q, lambda *args: run(asyncio.run, call(*args))))
+    assert left(q) == (2, 1)
+
+
+def test_a_put_is_seen_if_the_task_awaits_the_thread_late(q: Any) -> None:
+    started, awaited = asyncio.Event(), threading.Event()
+
+    def work(loop: Any, batch: Any) -> None:
+        batch.append(b"first")
+        loop.call_soon_threadsafe(started.set)
+        awaited.wait()
+        batch.append(b"second")
+
+    async def main() -> None:
+        loop = asyncio.get_running_loop()
+        with q.batch() as batch, q.consumer() as consumer, consumer.reserve():
+            future = loop.run_in_executor(None, work, loop, batch)
+            await started.wait()
+            loop.call_soon(awaited.set)
+            await future
+
+    with pytest.raises(mpqueue.UnsettledItem, match="not committed"):
+        asyncio.run(main())
+
+
+def test_a_generator_may_not_finish_the_batch_that_it_last_yielded(q: Any) -> None:
+    def batches() -> Iterator[list[bytes]]:
+        previous: list[bytes] = []
+        while len(q):
+            batch = []
+            while not q.empty():
+                batch.append(q.get())
+            for job in previous:
+                q.task_done(job)
+            yield batch
+            previous = batch
+
+    with pytest.raises(mpqueue.UnsettledItem, match="can yield"):
+        list(batches())
+    with pytest.warns(RuntimeWarning, match="3 unacked items"):
+        q.close()
 
 
 def test_a_block_may_yield_a_small_integer(q: Any) -> None:
