@@ -100,9 +100,6 @@ class _WatchedList(list[T]):
     def __iter__(self) -> Iterator[T]:
         return BatchLoop(self, self._visit())
 
-    def __reversed__(self) -> Iterator[T]:
-        return BatchLoop(self, super().__reversed__())
-
     def _visit(self) -> Iterator[T]:
         for number, element in enumerate(super().__iter__(), 1):
             self.reached = max(self.reached, number)

@@ -53,11 +53,6 @@ def break_through_a_generator(batch: Any) -> None:
             break
 
 
-def break_in_reverse(batch: Any) -> None:
-    for _ in reversed(batch):
-        break
-
-
 def break_in_the_second_loop(batch: Any) -> None:
     list(batch)
     for _ in batch:
@@ -66,13 +61,7 @@ def break_in_the_second_loop(batch: Any) -> None:
 
 @pytest.mark.parametrize(
     "leave",
-    [
-        break_at_the_last_item,
-        return_from_zip,
-        break_through_a_generator,
-        break_in_reverse,
-        break_in_the_second_loop,
-    ],
+    [break_at_the_last_item, return_from_zip, break_through_a_generator, break_in_the_second_loop],
 )
 def test_leaving_a_loop_acks_nothing(c: mpqueue.Consumer, block: Any, leave: Any) -> None:
     with pytest.raises(mpqueue.UnsettledItem, match="the loop over"), block as batch:
@@ -145,14 +134,4 @@ def test_only_the_outermost_block_acks_a_batch(c: mpqueue.Consumer) -> None:
         with batch:
             pass
         assert len(c.queue) == 2
-    assert len(c.queue) == 0
-
-
-def test_a_reversed_loop_acks_only_the_items_that_it_reached(c: mpqueue.Consumer) -> None:
-    with c.reserve_buffer(2) as batch:
-        for _ in reversed(batch):
-            batch.nack(0)
-            break
-    with c.reserve_buffer(2) as batch:
-        assert list(reversed(batch)) == [b"a"]
     assert len(c.queue) == 0

@@ -472,7 +472,7 @@ static bool has_unread_item(const struct reserved_object *self)
     if (self->left_at)
         first = self->left_at - (self->left_at == self->count && !self->rest_is_empty);
     for (size_t i = first; i < self->count; i++)
-        if (!self->done || !self->done[self->left_at && self->reversed ? self->count - 1 - i : i])
+        if (!self->done || !self->done[i])
             return true;
     return false;
 }
@@ -485,11 +485,10 @@ static void raise_unread(const struct reserved_object *self)
         PyErr_Format(kind,
                      "%s: the loop over a batch ended after %zu of its %zu items, so the `with` "
                      "block returned the unsettled items to the queue instead of acking them. "
-                     "Before leaving the loop, call batch.nack(slice(%s)) for the "
+                     "Before leaving the loop, call batch.nack(slice(position, None)) for the "
                      "unprocessed items, or batch.ack() if all are finished",
                      mpq_path(self->role->handle->queue),
-                     self->left_at ? self->left_at - 1 : self->reached, self->count,
-                     self->reversed ? "position + 1" : "position, None");
+                     self->left_at ? self->left_at - 1 : self->reached, self->count);
     Py_XDECREF(module);
     Py_XDECREF(kind);
 }
@@ -556,24 +555,8 @@ static PyObject *reserved_iter(PyObject *object)
 {
     struct reserved_object *self = (struct reserved_object *)object;
     self->iterated = 1;
-    self->reversed = 0;
     return PyObject_CallFunction((PyObject *)self->role->state->batch_loop_type, "ON", object,
                                  PySeqIter_New(object));
-}
-
-static PyObject *reserved_reversed(PyObject *object, PyObject *Py_UNUSED(ignored))
-{
-    struct reserved_object *self = (struct reserved_object *)object;
-    self->reversed = 1;
-    /* Build map(self.__getitem__, range(count - 1, -1, -1)). */
-    PyObject *getitem = PyObject_GetAttrString(object, "__getitem__");
-    if (!getitem)
-        return NULL;
-    PyObject *positions = PyObject_CallFunction((PyObject *)&PyRange_Type, "nii",
-                                                (Py_ssize_t)self->count - 1, -1, -1);
-    PyObject *bodies = PyObject_CallFunction((PyObject *)&PyMap_Type, "NN", getitem, positions);
-    return PyObject_CallFunction((PyObject *)self->role->state->batch_loop_type, "ON", object,
-                                 bodies);
 }
 
 static PyObject *reserved_item(PyObject *object, Py_ssize_t index)
@@ -672,7 +655,6 @@ static PyMethodDef reserved_methods[] = {
      "    StaleItem: A reservation has ended. The other items are still nacked."},
     {"__enter__", reserved_enter, METH_NOARGS, NULL},
     {"__exit__", reserved_exit, METH_VARARGS, NULL},
-    {"__reversed__", reserved_reversed, METH_NOARGS, NULL},
     {"__reduce__", reserved_reduce, METH_NOARGS, NULL},
     {NULL, NULL, 0, NULL},
 };

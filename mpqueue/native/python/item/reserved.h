@@ -30,7 +30,6 @@ struct reserved_object {
     struct block_events entered; /* the event counters when the `with` block was entered */
     unsigned blocks; /* the number of `with` blocks that are running for the batch */
     unsigned signals; /* the value of `signals_handled` at the delivery */
-    char reversed; /* The latest loop is over reversed(batch). */
     char iterated; /* The application has started a loop over the batch. */
     /* The application nacked an empty slice or range, which shows that a loop left no item
      * unprocessed. See has_unread_item(). */
