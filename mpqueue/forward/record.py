@@ -17,7 +17,7 @@ from mpqueue._core.queue import Queue
 from mpqueue._model import ledger
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.offsets import Offsets
-from mpqueue.codecs.encrypted import HEAD
+from mpqueue.codecs.encrypted import FORMAT_VERSION, HEAD
 from mpqueue.codecs.registry import require_key
 from mpqueue.exceptions import CodecError, KeyMismatch
 from mpqueue.pipeline import _sink_headers
@@ -169,10 +169,19 @@ class DecryptedRecords(Records):
             return super().of(items)
         except CodecError as error:
             if len(items) == 1:
-                item, keys = items[0], dict(self._queue._keys()[2])
-                lacks_key = isinstance(error.__cause__, KeyMismatch)
-                if lacks_key and HEAD.unpack_from(item.body)[1] in keys:
+                if self._may_be_valid(item := items[0], error):
                     raise
                 require_key(self._queue, item.body)
                 return [Undecryptable(self._offsets.of(item), b"", {}, item.enqueued_at)]
         return [self.of([item])[0] for item in items]
+
+    def _may_be_valid(self, item: Item[Any], error: CodecError) -> bool:
+        """Return whether another key or another queue might be able to decrypt the item."""
+        if len(item.body) < HEAD.size:
+            return False
+        version, key, *_ = HEAD.unpack_from(item.body)
+        return version == FORMAT_VERSION and (
+            isinstance(error.__cause__, KeyMismatch)
+            or key not in dict(self._queue._keys()[2])  # A queue can verify only its newest keys.
+            or not item.id.startswith((self._queue.uuid, *dict(self._offsets.ancestors)))
+        )

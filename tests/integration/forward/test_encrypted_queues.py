@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import sys
 from pathlib import Path
 from typing import Any
@@ -39,6 +40,31 @@ def test_a_missing_key_stops_the_forwarder(open_queue: OpenQueue, kept: int) -> 
     with pytest.raises(mpqueue.CodecError):
         run(q, MemorySink())
     assert (len(q), len(q.dead)) == (2, 0)
+
+
+@pytest.mark.parametrize("old", [{}, {1: bytes(32)}], ids=["missing", "wrong"])
+def test_a_key_that_is_too_old_to_verify_stops_the_forwarder(
+    open_queue: OpenQueue, old: dict[int, bytes]
+) -> None:
+    open_queue(codec=aes(1)).put(b"1")
+    for newest in range(2, 18):
+        open_queue(codec=aes(newest - 1, newest)).close()
+    q = open_queue(codec=Aes(Bytes(), keys={**old, 17: bytes([17]) * 32}, current=17))
+    with pytest.raises(mpqueue.CodecError):
+        run(q, MemorySink())
+    assert (len(q), len(q.dead)) == (1, 0)
+
+
+def test_a_copied_dead_letter_queue_stops_the_forwarder(
+    open_queue: OpenQueue, tmp_path: Path
+) -> None:
+    (q := open_queue(codec=aes(1))).put(b"1")
+    with q.consumer() as consumer:
+        consumer.reserve().dead_letter()
+    with mpqueue.Queue(shutil.copytree(q.dead.path, tmp_path / "copy"), codec=aes(1)) as copy:
+        with pytest.raises(mpqueue.CodecError, match="original queue"):
+            run(copy, MemorySink())
+        assert (len(copy), len(copy.dead)) == (1, 0)
 
 
 def test_a_command_cannot_put_decrypted_items_by_accident(
