@@ -27,7 +27,7 @@ def check_block(depth: int = 0) -> bool:
 
 
 def _needs_check(code: CodeType) -> bool:
-    # A function that calls __enter__ by name, such as ExitStack.enter_context(), may be acting for
-    # a generator.
-    may_yield = code.co_flags & _GENERATOR_FLAGS or "__enter__" in code.co_names
-    return bool(may_yield or candidate_blocks(code))
+    # A function that calls __enter__ explicitly may be acting for a generator. From Python 3.15 on,
+    # ExitStack.enter_context() looks the method up indirectly.
+    enters = "__enter__" in code.co_names or code.co_name == "enter_context"
+    return bool(code.co_flags & _GENERATOR_FLAGS or enters or candidate_blocks(code))

@@ -81,7 +81,7 @@ class ControlFlow:
         before = (self.instructions[each] for each in reversed(self._offsets) if each < resume)
         for each in before:
             if each.opname not in ("YIELD_VALUE", "ASYNC_GEN_WRAP", "CALL_INTRINSIC_1"):
-                return each.opname in ("LOAD_CONST", "LOAD_SMALL_INT")
+                return each.opname in ("LOAD_CONST", "LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT")
             if each.is_jump_target:  # The yielded value comes from a conditional expression.
                 break
         return False

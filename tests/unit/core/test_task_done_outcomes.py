@@ -283,12 +283,13 @@ def test_a_generator_may_not_finish_the_batch_that_it_last_yielded(q: Any) -> No
         q.close()
 
 
-def test_a_block_may_yield_a_small_integer(q: Any) -> None:
-    def progress() -> Iterator[int]:
+def test_a_block_may_yield_any_kind_of_constant(q: Any) -> None:
+    def progress() -> Iterator[object]:
         with q.consumer() as consumer, consumer.reserve():
             yield 1
+            yield None
 
-    assert (sum(progress()), left(q)) == (1, (2, 0))
+    assert (list(progress()), left(q)) == ([1, None], (2, 0))
 
 
 def test_a_closed_queue_does_not_replace_an_exit(q: Any, open_queue: OpenQueue) -> None:
