@@ -176,7 +176,7 @@ class OpenFiles:
                 unbuffered = type(getattr(stream, "buffer", None)) is io.FileIO
                 if _is_regular(stream) or unbuffered or _is_nonblocking(stream):
                     raw = _layers(stream)[-1]
-                    raw.write = functools.partial(_write_standard_stream, raw)
+                    raw.write = functools.partial(_write_standard_stream, raw, unbuffered)
         original, recording = builtins.open, _RecordingOpen(self._record)
         # Some modules, such as tarfile, keep their own reference to open().
         for name, module in list(sys.modules.items()):
@@ -318,16 +318,16 @@ class OpenFiles:
         return changed
 
 
-def _write_standard_stream(raw: io.FileIO, data: Any) -> int:
+def _write_standard_stream(raw: io.FileIO, unbuffered: bool, data: Any) -> int:
     """Write to the file behind stdout or stderr, and let is_stream_error() recognize a failure.
 
     A later flush cannot detect the failure, because an unbuffered or large write bypasses the
     buffer and so leaves nothing to flush.
     """
     try:
-        if os.get_blocking(raw.fileno()):
-            return io.FileIO.write(raw, data)
-        # A non-blocking stream can accept part of the data, and print() would discard the rest.
+        if not unbuffered and os.get_blocking(raw.fileno()):
+            return io.FileIO.write(raw, data)  # The buffer completes a partial write.
+        # A signal or a full stream can cause a partial write, and print() would discard the rest.
         rest = whole = memoryview(data).cast("B")
         while rest := rest[io.FileIO.write(raw, rest) or 0 :]:
             select.select([], [raw], [])

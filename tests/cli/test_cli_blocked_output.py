@@ -150,3 +150,23 @@ def test_a_job_writes_all_output_to_a_nonblocking_socket(spool: Path, unbuffered
         writer.close()
         size = sum(map(len, iter(lambda: reader.recv(1 << 16), b"")))
     assert (process.returncode, size) == (0, 2_000_001)
+
+
+@pytest.mark.parametrize("method", ["fork", "spawn"])
+def test_a_signal_does_not_truncate_unbuffered_job_output(
+    spool: Path, tmp_path: Path, method: str
+) -> None:
+    (tmp_path / "app.py").write_text(
+        "import signal\n"
+        "def handle(size):\n"
+        "    signal.signal(signal.SIGALRM, lambda *_: None)\n"
+        "    signal.setitimer(signal.ITIMER_REAL, 0.0005, 0.0005)\n"
+        "    print('x' * size)\n"
+        "    signal.setitimer(signal.ITIMER_REAL, 0)\n"
+    )
+    with mpqueue.Queue(spool, codec="json") as queue:
+        queue.put(10_000_000)
+    argv = [*MPQUEUE, "work", spool, "app:handle", "-j1", "--until-empty", "--start-method", method]
+    env = {**os.environ, "PYTHONUNBUFFERED": "1"}
+    result = subprocess.run(argv, cwd=tmp_path, env=env, capture_output=True, check=True)
+    assert len(result.stdout) == 10_000_001
