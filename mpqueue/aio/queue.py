@@ -337,8 +337,9 @@ class AsyncQueue(Generic[T]):
         """Let the puts that were started earlier write their items, unless they are blocked."""
         self._threads.check_process()
         await asyncio.sleep(0)  # A put that was just passed to create_task() has not run yet.
-        if self._coordinator is not None and self._coordinator.turns:
-            await self._get_coordinator().wait_for_writes()
+        coordinator = self._coordinator
+        if coordinator and coordinator.turns and coordinator.loop is asyncio.get_running_loop():
+            await coordinator.wait_for_writes()
 
     async def flush(self) -> None:
         """Wait until all earlier puts and acks are on disk, except puts that wait for space.

@@ -277,3 +277,16 @@ def test_earlier_puts_go_first_unless_they_wait_for_space(
         assert not any(isinstance(result, Exception) for result in (await puts)[:capacity])
 
     asyncio.run(main())
+
+
+def test_a_flush_in_another_loop_does_not_reorder_puts(open_queue: OpenQueue) -> None:
+    async def main() -> None:
+        async with AsyncQueue(open_queue()) as q:
+            puts = asyncio.gather(*(q.put_many([b"x"]) for _ in range(5)))
+            await asyncio.sleep(0)
+            thread = threading.Thread(target=asyncio.run, args=[q.flush()])
+            thread.start()
+            thread.join()
+            assert await q.put(b"last") > (await puts)[-1][0]
+
+    asyncio.run(main())
