@@ -118,7 +118,7 @@ class Parser(argparse.ArgumentParser):
         # ordinary parsing cannot match the words after the "--".
         if "--" in words:
             parsed, rest = super().parse_known_args(words, copy.copy(namespace))
-            if "--" not in rest:
+            if rest.count("--") < words.count("--"):
                 return parsed, rest
             self.given.clear()
         self._parsing = True  # Some Python versions call parse_known_args() again.

@@ -46,3 +46,8 @@ def test_options_can_separate_positional_arguments(line: str, path: str) -> None
 
 def test_a_word_after_two_hyphens_is_not_an_option() -> None:
     assert build_parser(["get"]).parse_known_args(["get", "--", "q", "--follow"])[1] == ["--follow"]
+
+
+def test_a_second_pair_of_hyphens_does_not_enable_options() -> None:
+    args, rest = build_parser(["get"]).parse_known_args(["get", "--", "q", "--follow", "--"])
+    assert (args.follow, rest) == (False, ["--follow", "--"])
