@@ -49,6 +49,7 @@ from mpqueue._sinks.sql.database import (
 from mpqueue._util import log
 from mpqueue.codecs.encrypted import _Bound
 from mpqueue.exceptions import (
+    ConsumerGone,
     MpqueueError,
     NotAQueue,
     Poisoned,
@@ -264,6 +265,7 @@ class Inbox:
             duplicate has already committed the effect, or a part of it. The block runs either way.
 
         Raises:
+            ConsumerGone: The consumer is closed. The transaction was rolled back.
             DatabaseRolledBack: The database has lost earlier commits. The block did not run, and
                 the item stays queued without using up an attempt. Later calls wait for one second
                 before they raise this error again.
@@ -293,6 +295,7 @@ class Inbox:
             duplicates within `items` are omitted.
 
         Raises:
+            ConsumerGone: See `once()`.
             DatabaseRolledBack: See `once()`.
             TransactionError: See `once()`.
             UnsettledItem: The block left a loop over the items early, or left a put unfinished.
@@ -312,7 +315,7 @@ class Inbox:
             self._prune_if_due(batch)
             with self._transaction(batch, fresh):
                 self._insert_rows(batch, fresh)
-                _require_in_flight(batch)  # A lease may have expired while an insert was blocked.
+                self._require_reserved(batch)  # A lease may have expired during an insert.
                 for item in batch:
                     item._blocks += 1
                 before, interrupted = uncommitted.puts_started(), interrupts()
@@ -497,11 +500,20 @@ class Inbox:
                 "transaction was rolled back; raise an exception to retry an item, or dead-letter "
                 "it before entering the block"
             )
-        _require_in_flight(batch)
+        self._require_reserved(batch)
         sql = f"UPDATE {self._table} SET seq = ? WHERE queue = ? AND id = ?"
         queue = self._consumer.queue
         rows = [(_seq_column(item, queue), *self._key(item)) for item in fresh.values()]
         self._database.run_many(sql, rows)
+
+    def _require_reserved(self, batch: list[Item[T]]) -> None:
+        """Raise an error if another delivery may have processed one of the items."""
+        _require_in_flight(batch)
+        if batch and self._consumer.closed:  # Closing the consumer does not set `Item.settled`.
+            raise ConsumerGone(
+                f"the consumer of item {batch[0].seq} is closed, so the transaction was rolled "
+                "back; finish the block before closing the consumer"
+            )
 
     def _ack(self, item: Item[Any]) -> None:
         with contextlib.suppress(StaleItem):

@@ -90,8 +90,8 @@ class SettleMixin(InFlight[T], Generic[T]):
         """Turn StaleItem into a logged warning if the delivery ended because its lease expired."""
         try:
             yield
-        except StaleItem:
-            if not (self._owns(item) and item._lost):
+        except StaleItem as error:
+            if isinstance(error, ConsumerGone) or not (self._owns(item) and item._lost):
                 raise
             item._settled = True
             blame.report_lost_lease(self.queue.path, item.seq)
