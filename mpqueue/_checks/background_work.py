@@ -108,7 +108,8 @@ def _only_starters(block: ast.With) -> list[str]:
     def is_bookkeeping(node: ast.AST) -> bool:
         match node:
             case ast.Call(func=ast.Name("print")):
-                # With `file` or `flush`, printing the item may be the real work.
+                # A plain print() is assumed to be a log message. If it prints the item and has a
+                # keyword argument such as `file`, it may be how the block processes the item.
                 return not (node.keywords and uses_item(node))
             case ast.Call(func=ast.Attribute(owner, "get")):
                 may_be_result = isinstance(owner, ast.Subscript) or uses_result(owner)

@@ -36,7 +36,8 @@ class Unwinding(NamedTuple):
     @property
     def is_failure(self) -> bool:
         """Whether the work has failed, as opposed to being interrupted."""
-        # Another thread sees Ctrl-C only as a CalledProcessError from its subprocess.
+        # Ctrl-C raises KeyboardInterrupt only in the main thread, but it also kills subprocesses.
+        # A CalledProcessError that reports SIGINT therefore counts as an interruption too.
         return issubclass(self.kind, Exception) and self.notes.get("returncode") != -SIGINT
 
     def count(self, step: int) -> bool:

@@ -452,7 +452,10 @@ class Forwarder:
             for problem, reported in self._problems.items():
                 if (choice := self._acked) and not reported:
                     self._problems[problem] = True
-                    self._warn(f"{self._sink.name}: --acked {choice} applies because {problem}")
+                    self._warn(
+                        f"{self._sink.name}: the sink may lack items that were already acked; "
+                        f"the option --acked {choice} applies because {problem}"
+                    )
 
     def _forward(
         self, feed: Feed, reconciler: Reconciler, file: StateFile, once: bool, interval: float

@@ -80,7 +80,8 @@ class Command(Child):
         """Start the process, or raise OSError.
 
         `data` is the input for a single item, or a list with the input for each item of a batch.
-        If `watch_input` is true, an extra descriptor stays open so that `ignored_input` can be set.
+        If `watch_input` is true, `finish` checks whether the process left a single item unread, and
+        stores the result in `ignored_input`. That check keeps an extra file descriptor open.
         If `secret` is true, the output is never buffered on disk.
         """
         self.items = items
