@@ -105,8 +105,8 @@ def _connection(args: argparse.Namespace) -> Iterator[Any]:
                 # Cancel the running query on SIGTERM, as psycopg itself does on Ctrl-C. A session
                 # that is waiting for a lock does not notice a disconnection, so it would keep the
                 # relay lock and exclude the next relay.
-                with contextlib.suppress(psycopg.Error, AttributeError):
-                    session.cancel_safe(timeout=1)  # This method is new in psycopg 3.2.
+                with contextlib.suppress(psycopg.Error):
+                    session.cancel_safe(timeout=1)
                 raise
     except (psycopg.Error, UnicodeEncodeError) as error:
         raise OSError(f"PostgreSQL: {' '.join(str(error).split())}") from error
