@@ -156,7 +156,8 @@ class Outbox:
         `row`. `row` is the new row, or the old row for a delete. An update also has `old`, the
         previous row. In SQLite, blobs are hexadecimal. In PostgreSQL, TRUNCATE adds one item whose
         `op` is "truncate" and whose `row` is null. Partitions and inheritance children are watched
-        too, and their changes name the partition or the child.
+        too, and their changes name the partition or the child. PostgreSQL's virtual generated
+        columns are omitted.
 
         Call this method again after changing the schema. In SQLite, writes to the table fail after
         ALTER TABLE or CREATE UNIQUE INDEX until you do. The relay fails if you omit the call after

@@ -18,7 +18,10 @@ EXCUSED = (
     "3.12 on",  # the newest interpreter runs these
     "the format cannot hold it",
     "basedpyright is not installed",  # mypy checks the same file
-    "NATS before 2.15",  # Debian packages an older server.
+    # Debian packages older servers.
+    "NATS before 2.15",
+    "require PostgreSQL 18",
+    "requires Redis 8.4",
     # These depend on the host rather than on a package, and no guarantee relies on them.
     "no IPv6 here",
     "systemd does not boot in a container here",

@@ -13,15 +13,31 @@ BODY = (
 #   comes from the caller of watch(), because it also determines the scale of `money`.
 # - Earlier versions installed only this trigger, and passed it no argument. If there is no
 #   argument, it therefore inserts the outbox row itself.
-FORMAT_CHANGE = """() RETURNS trigger LANGUAGE plpgsql
+# - It omits virtual generated columns, which are always null in a trigger. Evaluating them could
+#   fail the application's write. json_each() rejects some escapes that a json column accepts, such
+#   as \u0000, so each \u is temporarily extended to the valid escape \u0001.
+FORMAT_CHANGE = r"""() RETURNS trigger LANGUAGE plpgsql
 SET extra_float_digits = 3 SET bytea_output = hex SET DateStyle = ISO
 SET IntervalStyle = postgres SET lc_monetary FROM CURRENT AS $$
-DECLARE change text := CASE TG_OP
-  WHEN 'UPDATE' THEN json_build_object(
-    'op', 'update', 'table', TG_TABLE_NAME, 'row', to_json(NEW), 'old', to_json(OLD))
-  ELSE json_build_object('op', lower(TG_OP), 'table', TG_TABLE_NAME,
-    'row', CASE TG_OP WHEN 'DELETE' THEN to_json(OLD) ELSE to_json(NEW) END) END;
+DECLARE change text; omitted text[];
+  images json[] := CASE TG_OP WHEN 'DELETE' THEN ARRAY[to_json(OLD)]
+    ELSE ARRAY[to_json(NEW), to_json(OLD)] END;
 BEGIN
+  IF TG_LEVEL = 'ROW' AND current_setting('server_version_num')::int >= 180000 THEN
+    omitted := ARRAY(SELECT attname::text FROM pg_catalog.pg_attribute
+      WHERE attrelid = TG_RELID AND attnum > 0 AND attgenerated = 'v');
+  END IF;
+  IF cardinality(omitted) > 0 THEN
+    FOR i IN 1..2 LOOP
+      SELECT replace(json_object_agg(key, value)::text, E'\\u0001', E'\\u') INTO change
+        FROM json_each(replace(images[i]::text, E'\\u', E'\\u0001')::json)
+        WHERE key != ALL (omitted);
+      images[i] := change::json;
+    END LOOP;
+  END IF;
+  change := CASE TG_OP WHEN 'UPDATE' THEN json_build_object(
+      'op', 'update', 'table', TG_TABLE_NAME, 'row', images[1], 'old', images[2])
+    ELSE json_build_object('op', lower(TG_OP), 'table', TG_TABLE_NAME, 'row', images[1]) END;
   IF TG_NARGS = 0 THEN
     INSERT INTO {outbox} (body) VALUES ({body});
     RETURN NULL;

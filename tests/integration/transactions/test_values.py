@@ -159,3 +159,23 @@ def test_an_imported_dead_letter_repeats_no_effect(
         run_cli("import", q.path, *options, stdin=exported).check_returncode()
         with inbox.once(c.reserve(timeout=0)) as fresh:
             assert not fresh
+
+
+def test_virtual_columns_are_not_reported_as_null(postgres: Backend) -> None:
+    connection = postgres.connect(autocommit=True)
+    if connection.info.server_version < 180000:
+        pytest.skip("virtual generated columns require PostgreSQL 18")
+    connection.execute("CREATE TABLE t (n int, j json, s int GENERATED ALWAYS AS (n + 1) STORED)")
+    Outbox(connection).watch("t")
+    connection.execute("ALTER TABLE t ADD v int GENERATED ALWAYS AS (1 / n) VIRTUAL")
+    document = {"v": None, "text": "\0\1\ud800\\u0001\u20ac"}
+    connection.execute("INSERT INTO t VALUES (1, %s)", [json.dumps(document)])
+    connection.execute("UPDATE t SET n = 0, j = NULL; DELETE FROM t; TRUNCATE t")
+    old, new = {"n": 1, "j": document, "s": 2}, {"n": 0, "j": None, "s": 1}
+    rows = connection.execute("SELECT body FROM mpqueue_outbox ORDER BY id")
+    assert [json.loads(body) for (body,) in rows] == [
+        {"op": "insert", "table": "t", "row": old},
+        {"op": "update", "table": "t", "row": new, "old": old},
+        {"op": "delete", "table": "t", "row": new},
+        {"op": "truncate", "table": "t", "row": None},
+    ]
