@@ -17,14 +17,15 @@ def count(client: Any, info: dict[str, Any]) -> int:
     """Return the number of connected replicas, or 1 if there may only be disconnected ones.
 
     A replication backlog without a connected replica suggests that a replica has disconnected.
-    However, a backup with `redis-cli --rdb` also leaves a backlog. The command statistics tell the
-    two apart, because the backup uses SYNC and replicas use PSYNC.
+    However, a backup with `redis-cli --rdb` or an atomic slot migration also leaves a backlog. The
+    command statistics tell these apart, because only replicas use PSYNC.
     """
     found: int = info.get("connected_slaves") or info.get("repl_backlog_active", 0)
     promoted = info.get("second_repl_offset") != -1  # The former primary is then a missing replica.
     if found and not promoted and not any(link["offset"] for link in links(info)):
         with suppress(ResponseError):
             commands = client.info("commandstats")
-            if "cmdstat_sync" in commands and "cmdstat_psync" not in commands:
+            copied = "cmdstat_sync" in commands or "cmdstat_cluster|syncslots" in commands
+            if copied and "cmdstat_psync" not in commands:
                 return 0
     return found

@@ -264,6 +264,27 @@ def test_redis_stream_is_followed_to_another_shard(
 
 
 @pytest.mark.exhaustive
+def test_atomic_slot_migration_is_not_mistaken_for_a_replica(
+    open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    q = open_queue()
+    for cluster in run_server("redis", partial(RedisCluster, failover=False)):
+        if b"MIGRATION" not in b"".join(cluster.nodes[0].run("CLUSTER", "HELP")):
+            pytest.skip("atomic slot migration requires Redis 8.4")
+        cluster.leader()
+        q.put(b"x")
+        forward_once(cluster.url)
+        slot = cluster.slot(q.uuid)
+        _, other, owner = sorted(cluster.nodes, key=lambda node: node.run("DBSIZE"))
+        for source, target in (owner, other), (other, owner):
+            target.run("CLUSTER", "MIGRATION", "IMPORT", slot, slot)
+            poll(lambda source=source: not source.run("KEYS", "*"))
+            q.put(b"x")
+            assert "did not confirm" not in forward_once(cluster.url, *RETRY)
+        assert bodies(owner, q) == [b"x"] * 3
+
+
+@pytest.mark.exhaustive
 def test_nats_cluster_gets_three_replicas_and_any_live_server_is_used(
     q: mpqueue.Queue, forward_once: ForwardOnce, monkeypatch: pytest.MonkeyPatch
 ) -> None:
