@@ -383,6 +383,11 @@ class RedisStream:
                 "whether removed entries were read and acknowledged, because no consumer group "
                 "shows that they were"
             )
+        elif deleted and history.acked:
+            self.unverified.append(
+                "whether all removed entries were read, because XDEL records only the highest ID "
+                "that it has deleted"
+            )
 
     def _check_inherited(self, stream: dict[str, Any], known: Receipt) -> None:
         """Raise SinkRefused if the stream of a former UUID or name may be an incomplete copy.

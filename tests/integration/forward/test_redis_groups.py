@@ -377,3 +377,13 @@ def test_a_skip_that_the_server_would_hide_is_unknown(server: Any, version: str)
             deployment = Deployment(server, client)
             assert deployment.run("create A 0, process A 2, check, process A 10, trim 5") == 0
         assert deployment.unknown == version.startswith("8")
+
+
+def test_a_deletion_that_a_group_has_passed_is_unknown(server: Any) -> None:
+    with server.client() as client:
+        deployment = Deployment(server, client)
+        deployment.run("create A 0, process A 2")
+        client.xdel(KEY, entry_id(5))
+        [(_, entries)] = client.xreadgroup("A", "reader", {KEY: ">"})
+        client.xack(KEY, "A", *dict(entries))
+        assert (deployment.run_sink(None), deployment.unknown) == ("", True)
