@@ -45,6 +45,17 @@ def _fail_unexcused_skip(report: Report) -> Report:
     return report
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call() -> Generator[None, None, None]:
+    """Skip a test of RocksdbStore if rocksdict, which lags behind Python's releases, is missing."""
+    try:
+        return (yield)
+    except ImportError as error:
+        if "rocksdict" in str(error):
+            pytest.importorskip("rocksdict")
+        raise
+
+
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
     return _fail_unexcused_skip((yield))

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import gc
 import io
 import json
 import os
@@ -16,7 +17,7 @@ import struct
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
@@ -246,8 +247,18 @@ def test_export_decrypts_and_import_encrypts(run: Run, tmp_path: Path) -> None:
 
 # ---- from other packages ------------------------------------------------------------------------
 
-leaky = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-"""These libraries rely on garbage collection to close their files."""
+
+@pytest.fixture
+def _collect_garbage() -> Iterator[None]:
+    yield
+    gc.collect()
+
+
+def leaky(test: Callable[..., None]) -> Callable[..., None]:
+    """Mark a test of a library that relies on garbage collection to close its files."""
+    ignore = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+    return ignore(pytest.mark.usefixtures("_collect_garbage")(test))
+
 
 OBJECTS = [b"bytes", "text \u00e4", {"n": [1, None, 2.5]}]
 

@@ -60,7 +60,8 @@ def test_changing_options_leaves_nothing_unsynced(spool: Path, before: Any, chan
 def test_a_forked_child_starts_its_own_timer(spool: Path, run_python: RunPython) -> None:
     run_python(
         f"""
-        import os, time, mpqueue
+        import os, time, warnings, mpqueue
+        warnings.filterwarnings("ignore", ".*fork")  # The queue has a timer thread.
         queue = mpqueue.Queue({str(spool)!r}, durability="interval", interval=3600)
         queue.put(b"parent")
         if os.fork() == 0:
@@ -138,7 +139,8 @@ def test_another_process_flushes_for_a_dead_producer(
 def test_an_idle_consumer_flushes_for_a_killed_producer(spool: Path, run_python: RunPython) -> None:
     run_python(
         f"""
-        import os, signal, time, mpqueue
+        import os, signal, time, warnings, mpqueue
+        warnings.filterwarnings("ignore", ".*fork")  # The queue has a timer thread.
         queue = mpqueue.Queue({str(spool)!r}, durability="interval", interval=3600)
         consumer = queue.consumer()
         if os.fork() == 0:

@@ -328,7 +328,6 @@ def test_immediate_shutdown_counts_only_delivered_items(opener: Open) -> None:
         assert (q.unfinished_tasks, len(q)) == (0, 2)
 
 
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_auto_ack_survives_pickling_and_fork(open_queue: OpenQueue) -> None:
     q = open_queue(auto_ack=True)
     q.put_many(jobs(3))

@@ -245,7 +245,6 @@ def test_an_item_delivered_during_decoding_is_tracked(
     assert len(q) == 0
 
 
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_forked_child_does_not_use_the_fast_path(open_queue: OpenQueue) -> None:
     q = open_queue()
     q.put_many([b"job"] * 3)

@@ -16,7 +16,6 @@ import mpqueue
 from pool_rig import Rig
 from pool_rig import rig as rig
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 kept: list[Any] = []
 
 

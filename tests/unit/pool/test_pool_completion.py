@@ -18,10 +18,7 @@ import mpqueue
 from pool_rig import Rig
 from pool_rig import rig as rig
 
-pytestmark = [
-    pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning"),
-    pytest.mark.extended,
-]
+pytestmark = pytest.mark.extended
 started: list[asyncio.Task[Any]] = []
 
 

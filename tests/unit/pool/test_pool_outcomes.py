@@ -339,7 +339,6 @@ def test_retries_of_dead_lettering_are_limited_in_rate(
         assert consumer.next_delay() > 60
 
 
-@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 @pytest.mark.parametrize("crash", [False, True])
 def test_the_supervisor_reaps_the_orphans_that_it_inherits(
     rig: Rig, monkeypatch: pytest.MonkeyPatch, crash: bool

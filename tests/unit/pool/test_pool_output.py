@@ -104,7 +104,6 @@ def test_a_crash_does_not_discard_the_output_of_earlier_jobs(tmp_path: Path) -> 
 
 
 kept: list[Any] = []
-FORK = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 
 
 class Batcher:
@@ -118,7 +117,6 @@ def work(q: mpqueue.Queue, handler: Any, jobs: int = 1, **options: Any) -> mpque
     return mpqueue.WorkerPool(q, handler, **options).run(until_empty=True)
 
 
-@FORK
 @pytest.mark.parametrize("max_tasks", [None, 1])
 def test_exit_functions_and_subprocesses_get_the_grace_period(
     open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, max_tasks: int | None
@@ -145,7 +143,6 @@ def fail_at_exit() -> None:
 
 
 @pytest.mark.exhaustive
-@FORK
 @pytest.mark.parametrize(
     ("handler", "grace", "message"),
     [
@@ -173,7 +170,6 @@ def test_an_unclean_exit_is_not_a_success(
     assert message in caplog.text
 
 
-@FORK
 @pytest.mark.parametrize(("number", "grace"), [(signal.SIGKILL, None), (signal.SIGSTOP, 0.5)])
 def test_a_worker_that_dies_or_hangs_after_its_last_report_is_unclean(
     open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, number: int, grace: float | None
@@ -188,7 +184,6 @@ def test_a_worker_that_dies_or_hangs_after_its_last_report_is_unclean(
     assert (summary.done, summary.unclean_exits, summary.exit_code) == (1, 1, 74)
 
 
-@FORK
 @pytest.mark.parametrize("opener", [gzip.open, zipfile.ZipFile])
 def test_a_crash_with_an_open_compressed_file_is_reported(
     open_queue: OpenQueue, tmp_path: Path, caplog: pytest.LogCaptureFixture, opener: Any
@@ -202,13 +197,11 @@ def test_a_crash_with_an_open_compressed_file_is_reported(
     assert "out.gz" in caplog.text
 
 
-@FORK
 def test_a_returned_future_decides_the_outcome(open_queue: OpenQueue) -> None:
     summary = work(open_queue(), lambda job: ThreadPoolExecutor().submit(divmod, 1, int(job)), 2)
     assert (summary.done, summary.dead_lettered) == (1, 1)
 
 
-@FORK
 def test_a_class_with_callable_instances_is_not_a_handler(open_queue: OpenQueue) -> None:
     class Handler:
         def __init__(self, options: object = None) -> None: ...
@@ -218,7 +211,6 @@ def test_a_class_with_callable_instances_is_not_a_handler(open_queue: OpenQueue)
         work(open_queue(), Handler)
 
 
-@FORK
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.parametrize("mode", ["w", "wb", "w+b"])
@@ -249,7 +241,6 @@ def test_a_job_fails_if_a_file_that_it_did_not_close_cannot_be_written(
     assert "did not close" in failures[b"0"]
 
 
-@FORK
 def test_a_crash_with_a_compressed_file_from_a_later_job_is_unclean(
     open_queue: OpenQueue, tmp_path: Path
 ) -> None:
@@ -262,7 +253,6 @@ def test_a_crash_with_a_compressed_file_from_a_later_job_is_unclean(
     assert work(open_queue(), handle, 3).unclean_exits == 1
 
 
-@FORK
 def test_a_worker_finalizes_only_its_own_objects(open_queue: OpenQueue, tmp_path: Path) -> None:
     class Marker:
         def __del__(self) -> None:
@@ -279,7 +269,6 @@ def test_a_worker_finalizes_only_its_own_objects(open_queue: OpenQueue, tmp_path
         assert shelf["jobs"] == [b"0"]
 
 
-@FORK
 def test_only_jobs_that_write_to_an_inherited_archive_fail(
     open_queue: OpenQueue, tmp_path: Path
 ) -> None:
@@ -303,7 +292,6 @@ def test_only_jobs_that_write_to_an_inherited_archive_fail(
     assert gzip.decompress((tmp_path / "log.gz").read_bytes()) == b"supervisor"
 
 
-@FORK
 def test_a_job_that_puts_its_own_key_with_a_delay_fails(open_queue: OpenQueue) -> None:
     q = open_queue(key_window=10)
     q.put_many([b"b", b"a"], keys=["b", "a"])
@@ -311,7 +299,6 @@ def test_a_job_that_puts_its_own_key_with_a_delay_fails(open_queue: OpenQueue) -
     assert (summary.done, [letter.body for letter in q.dead]) == (1, [b"a"])
 
 
-@FORK
 def test_a_finalizer_can_write_to_a_global_file(open_queue: OpenQueue, tmp_path: Path) -> None:
     def handle(value: bytes) -> None:
         kept.extend([Batcher(), gzip.open(tmp_path / "out.gz", "wb")])
@@ -320,7 +307,6 @@ def test_a_finalizer_can_write_to_a_global_file(open_queue: OpenQueue, tmp_path:
     assert gzip.decompress((tmp_path / "out.gz").read_bytes()) == b"rows"
 
 
-@FORK
 def test_harmless_finalizers_do_not_make_an_exit_unclean(open_queue: OpenQueue) -> None:
     def handle(value: bytes) -> None:
         def ticks() -> Any:
@@ -336,7 +322,6 @@ def test_harmless_finalizers_do_not_make_an_exit_unclean(open_queue: OpenQueue) 
     assert work(open_queue(), handle).exit_code == 0
 
 
-@FORK
 @pytest.mark.parametrize("text", [False, True])
 def test_a_job_can_write_to_an_inherited_pipe(open_queue: OpenQueue, text: bool) -> None:
     reading, writing = os.pipe()
@@ -347,7 +332,6 @@ def test_a_job_can_write_to_an_inherited_pipe(open_queue: OpenQueue, text: bool)
         assert (summary.exit_code, received.read()) == (0, b"header01")
 
 
-@FORK
 def test_a_job_cannot_write_to_a_buffer_of_an_inherited_compressor(
     open_queue: OpenQueue, tmp_path: Path
 ) -> None:
@@ -441,7 +425,6 @@ UNCLOSED: dict[str, Any] = {
 
 
 @pytest.mark.exhaustive
-@FORK
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
 @pytest.mark.parametrize("kind", UNCLOSED)
 def test_a_job_fails_if_a_finalizer_cannot_write(
@@ -491,7 +474,6 @@ def test_frozen_files_are_written(tmp_path: Path, method: str) -> None:
     assert gzip.decompress((tmp_path / "packed").read_bytes()) == b"x"
 
 
-@FORK
 def test_a_file_that_several_workers_truncate_is_reported_once(
     open_queue: OpenQueue, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -514,7 +496,6 @@ UNFLUSHABLE: dict[str, Any] = {
 }
 
 
-@FORK
 @pytest.mark.parametrize("kind", UNFLUSHABLE)
 def test_only_a_job_whose_output_cannot_be_flushed_is_rejected(
     open_queue: OpenQueue, tmp_path: Path, kind: str
@@ -531,7 +512,6 @@ def test_only_a_job_whose_output_cannot_be_flushed_is_rejected(
     assert "close it" in letter.reason
 
 
-@FORK
 def test_archives_that_hold_no_output_of_a_job_are_allowed(
     open_queue: OpenQueue, tmp_path: Path
 ) -> None:
@@ -548,7 +528,6 @@ def test_archives_that_hold_no_output_of_a_job_are_allowed(
     assert zipfile.is_zipfile(tmp_path / "garbage")
 
 
-@FORK
 @pytest.mark.parametrize("thread_ends", [True, False])
 def test_a_compressed_file_is_exempt_only_while_its_thread_runs(
     open_queue: OpenQueue, tmp_path: Path, thread_ends: bool
@@ -585,7 +564,6 @@ def test_a_full_stderr_does_not_fail_jobs(tmp_path: Path) -> None:
         assert (code, len(q), len(q.dead), q.stats().items_nacked) == (74, 0, 0, 0)
 
 
-@FORK
 @pytest.mark.parametrize("kind", ["file", "stdout", "stderr", "unbuffered", "device"])
 def test_a_full_log_stops_the_pool_without_using_up_attempts(
     open_queue: OpenQueue, tmp_path: Path, kind: str
@@ -617,7 +595,6 @@ def test_a_signal_does_not_hide_an_unclean_exit() -> None:
     assert mpqueue.Summary(signal=15, unclean_exits=1).exit_code == 74
 
 
-@FORK
 @pytest.mark.parametrize("leave", [sys.exit, os._exit])
 def test_the_first_exit_with_status_0_states_the_remedy(
     open_queue: OpenQueue, caplog: pytest.LogCaptureFixture, leave: Any
@@ -626,7 +603,6 @@ def test_the_first_exit_with_status_0_states_the_remedy(
     assert "return instead of" in next(each for each in caplog.messages if "attempt 1" in each)
 
 
-@FORK
 def test_a_kept_exception_does_not_make_the_file_of_one_job_stop_the_pool(
     open_queue: OpenQueue, tmp_path: Path
 ) -> None:
@@ -646,7 +622,6 @@ def test_a_kept_exception_does_not_make_the_file_of_one_job_stop_the_pool(
     assert (len(q), [letter.body for letter in q.dead]) == (0, [b"1"])
 
 
-@FORK
 @pytest.mark.parametrize("buffering", [-1, 0])
 @pytest.mark.parametrize("opened_by", ["initializer", "job", "failing job"])
 def test_output_to_a_deleted_file_is_not_acked(
@@ -668,7 +643,6 @@ def test_output_to_a_deleted_file_is_not_acked(
     assert (len(q), len(q.dead)) == (3, 0)
 
 
-@FORK
 def test_a_deleted_scratch_file_in_a_reference_cycle_does_not_fail_the_job(
     open_queue: OpenQueue, tmp_path: Path
 ) -> None:
@@ -682,7 +656,6 @@ def test_a_deleted_scratch_file_in_a_reference_cycle_does_not_fail_the_job(
     assert work(open_queue(), handle, 3).done == 3
 
 
-@FORK
 def test_deleting_a_log_or_a_scratch_file_does_not_stop_the_pool(
     open_queue: OpenQueue, tmp_path: Path
 ) -> None:
@@ -701,7 +674,6 @@ def test_deleting_a_log_or_a_scratch_file_does_not_stop_the_pool(
     assert work(open_queue(), handle, 3).done == 3
 
 
-@FORK
 @pytest.mark.parametrize("buffering", [0, -1])
 @pytest.mark.parametrize("opened_in", [b"0", b"2"])
 def test_a_text_wrapper_that_a_job_creates_is_flushed(
@@ -719,7 +691,6 @@ def test_a_text_wrapper_that_a_job_creates_is_flushed(
     assert work(open_queue(), handle, 4).done == 4
 
 
-@FORK
 def test_sigterm_does_not_kill_a_worker_during_interpreter_shutdown(open_queue: OpenQueue) -> None:
     def shut_down(code: int, end: Any = os._exit) -> None:
         if callable(signal.getsignal(signal.SIGTERM)):  # Imitate the exit of a spawned worker.

@@ -12,9 +12,7 @@ from mpqueue._pool import completion
 from pool_rig import Rig
 from pool_rig import rig as rig
 
-pytestmark = pytest.mark.filterwarnings(
-    "ignore:.*use of fork:DeprecationWarning", "ignore::ResourceWarning"
-)
+pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")
 
 
 def test_a_crash_does_not_destroy_the_work_of_an_acked_job(rig: Rig, tmp_path: Path) -> None:

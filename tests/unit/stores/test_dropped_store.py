@@ -4,8 +4,6 @@ import gc
 import multiprocessing
 from pathlib import Path
 
-import pytest
-
 from conftest import RunPython
 from mpqueue.stores import SqliteStore, StoreQueue
 
@@ -31,7 +29,6 @@ def test_the_database_is_closed_before_its_lock(spool: Path, run_python: RunPyth
         gc.enable()
 
 
-@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 def test_an_idle_child_does_not_keep_a_closed_store_locked(spool: Path) -> None:
     store = SqliteStore(spool)
     with multiprocessing.get_context("fork").Pool(1):
