@@ -37,7 +37,7 @@ def check_contents(sdist: Path, wheel: Path) -> None:
     assert len(native) >= 100, f"found only {len(native)} C files"
     wanted = native | {"LICENSE", "README.md", "pyproject.toml", "mpqueue/native/CMakeLists.txt"}
     assert wanted <= names, f"missing from the sdist: {sorted(wanted - names)}"
-    assert "-cp311-abi3-" in wheel.name, wheel.name
+    assert f"-cp3{min(sys.version_info.minor, 13)}-abi3-" in wheel.name, wheel.name
     with zipfile.ZipFile(wheel) as archive:
         inside = set(archive.namelist())
     assert {"mpqueue/py.typed", "mpqueue/_native.pyi", "mpqueue/_native.abi3.so"} <= inside
