@@ -72,6 +72,18 @@ def pytest_runtest_setup() -> None:
     uncommitted._thread_puts.set(None)
 
 
+@pytest.fixture
+def _collect_garbage() -> Iterator[None]:
+    yield
+    gc.collect()
+
+
+def leaky(test: Callable[..., None]) -> Callable[..., None]:
+    """Mark a test of a library that relies on garbage collection to close its files."""
+    ignore = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+    return ignore(pytest.mark.usefixtures("_collect_garbage")(test))
+
+
 def roll_back(copy: Path, queue: Path) -> None:
     """Restore a copy undetectably, as the rollback of a filesystem snapshot does."""
     shutil.copytree(copy, queue, dirs_exist_ok=True)

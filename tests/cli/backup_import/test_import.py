@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import gc
 import io
 import json
 import os
@@ -17,7 +16,7 @@ import struct
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
@@ -26,6 +25,7 @@ from typing import Any
 import pytest
 
 import mpqueue
+from conftest import leaky
 from mpqueue._core import stall
 from mpqueue._model import extension, layout
 from mpqueue.cli import main
@@ -246,18 +246,6 @@ def test_export_decrypts_and_import_encrypts(run: Run, tmp_path: Path) -> None:
 
 
 # ---- from other packages ------------------------------------------------------------------------
-
-
-@pytest.fixture
-def _collect_garbage() -> Iterator[None]:
-    yield
-    gc.collect()
-
-
-def leaky(test: Callable[..., None]) -> Callable[..., None]:
-    """Mark a test of a library that relies on garbage collection to close its files."""
-    ignore = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-    return ignore(pytest.mark.usefixtures("_collect_garbage")(test))
 
 
 OBJECTS = [b"bytes", "text \u00e4", {"n": [1, None, 2.5]}]

@@ -84,6 +84,8 @@ def test_a_disk_that_the_queue_filled(kind: Any, disk: Path, empty: Any) -> None
 @pytest.mark.each_value
 @pytest.mark.parametrize("crash", [False, True])
 def test_a_disk_that_another_program_filled(kind: Any, disk: Path, crash: bool) -> None:
+    if kind is RocksdbStore:
+        pytest.importorskip("rocksdict")
     script = f"""
 import os, random, sys
 from mpqueue import stores

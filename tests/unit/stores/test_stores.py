@@ -72,6 +72,8 @@ def test_one_string_is_not_split_into_keys() -> None:
 
 @pytest.mark.parametrize("kind", ON_DISK)
 def test_killed_process_loses_no_data_and_releases_the_lock(kind: str, tmp_path: Path) -> None:
+    if kind == "rocksdb":
+        pytest.importorskip("rocksdict")
     code = """
         import os, signal, sys
         from mpqueue import stores
