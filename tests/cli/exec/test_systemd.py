@@ -35,8 +35,10 @@ for folder; do # The interpreter may be in a directory that other users cannot e
 done
 cp "$TRIED/mpqueue" usr/local/bin/
 cp "$TRIED/tried.service" etc/systemd/system/
+binds=(--bind-ro="$1")
+[[ $2 != /tmp/* ]] || binds+=(--bind-ro="$2") # The container has its own /tmp.
 exec systemd-nspawn --quiet --register=no --keep-unit --private-network --console=read-only \
-    --bind="$TRIED:/tried" --bind-ro="$1" -D "$where/root" -b -- --unit=tried.service
+    --bind="$TRIED:/tried" "${binds[@]}" -D "$where/root" -b -- --unit=tried.service
 """
 
 UNSHARE = ["unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
