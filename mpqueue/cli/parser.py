@@ -8,7 +8,6 @@ startup fast, only the module of the requested subcommand is imported.
 from __future__ import annotations
 
 import argparse
-import copy
 import importlib
 import re
 import sys
@@ -70,7 +69,7 @@ mpqueue exec jobs -j 4 -- ./handle.sh
 _UNITS = "Write times as 50ms, 10s, 5m, 1h or 7d, and sizes as 64K, 16M or 1G."
 
 
-class _StoreOnce(argparse.Action):
+class _StoreOnce(argparse._StoreAction):
     """Stores an option's value, and refuses a second one, which would silently replace the first.
 
     An option that takes a count, a size, a time or one of a fixed set of choices may be repeated,
@@ -82,7 +81,7 @@ class _StoreOnce(argparse.Action):
         if option and not setting and self in parser.given:
             raise argparse.ArgumentError(self, "given more than once; pass only one value")
         parser.given.add(self)
-        setattr(namespace, self.dest, value)
+        super().__call__(parser, namespace, value, option)
 
 
 class Parser(argparse.ArgumentParser):
@@ -93,39 +92,29 @@ class Parser(argparse.ArgumentParser):
         self.subcommands: dict[str, Parser] = {}
         self.examples = ""
         self.runs_command = False
-        self._parsing = False
         self.given: set[argparse.Action] = set()
         self.register("action", None, _StoreOnce)
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
         """Parse `args`. If `runs_command` is set, the words after "--" become `command`."""
         self.given.clear()
-        if self.subcommands or self._parsing:
+        if not self.runs_command:
             return super().parse_known_args(args, namespace)
         words = list(args)
-        if not self.runs_command:
-            return self._parse_intermixed(words, namespace)
         at = words.index("--") if "--" in words else len(words)
-        parsed, rest = self._parse_intermixed(words[:at], namespace)
+        parsed, rest = super().parse_known_args(words[:at], namespace)
         if parsed.command or not all(word.startswith("-") for word in rest):
             self.error("the command must be preceded by --")
         parsed.command = words[at + 1 :]
         return parsed, rest
 
-    def _parse_intermixed(self, words: list[str], namespace: Any) -> Any:
-        """Parse `words`, allowing options between arguments, as in `forward PATH --once URL`."""
-        # Intermixed parsing discards a "--" that precedes all positional arguments. Use it only if
-        # ordinary parsing cannot match the words after the "--".
-        if "--" in words:
-            parsed, rest = super().parse_known_args(words, copy.copy(namespace))
-            if rest.count("--") < words.count("--"):
-                return parsed, rest
-            self.given.clear()
-        self._parsing = True  # Some Python versions call parse_known_args() again.
-        try:
-            return self.parse_known_intermixed_args(words, namespace)
-        finally:
-            self._parsing = False
+    def _match_arguments_partial(self, actions: Any, arg_strings_pattern: str) -> list[int]:
+        # In `forward PATH --once URL`, Python 3.11 would treat URL as omitted when it reaches the
+        # option ("O"). Leave optional arguments unmatched until later, as Python 3.13 does.
+        counts = super()._match_arguments_partial(actions, arg_strings_pattern)
+        while counts and not counts[-1] and arg_strings_pattern.startswith("O", sum(counts)):
+            counts.pop()
+        return counts
 
     def error(self, message: str) -> NoReturn:
         """Exit with a usage error. A URL and all text after it are hidden, to protect secrets."""
@@ -138,7 +127,7 @@ class Parser(argparse.ArgumentParser):
             has_units = any(action.metavar in ("TIME", "SIZE") for action in self._actions)
             units = [f"{_UNITS}\n"] if has_units else []
             return "\n".join([super().format_help(), *units, examples])
-        options = argparse.HelpFormatter(self.prog)
+        options = self._get_formatter()
         options.start_section("options")
         options.add_arguments(action for action in self._actions if action.option_strings)
         options.end_section()
@@ -153,9 +142,9 @@ class Parser(argparse.ArgumentParser):
         footer = "Run `mpqueue SUBCOMMAND --help` for a subcommand's options and examples.\n"
         return "\n".join([header, *groups, options.format_help(), codes, examples, footer])
 
-    def print_help(self, file: Any = None) -> None:
-        """Print the text for --help. Unlike the base class, do not ignore a write error."""
-        print(self.format_help(), end="", file=file, flush=True)
+    def _print_message(self, message: str, file: Any = None) -> None:
+        # argparse ignores write errors, which would turn a failed --help into exit code 0.
+        print(message, end="", file=file or sys.stderr, flush=True)
 
 
 def _section(title: str, lines: list[str]) -> str:

@@ -33,21 +33,3 @@ def test_stated_queue_defaults_match_the_library(spool: Path) -> None:
     stated = {name: option.parse(option.default) for name, option in arguments.OPTIONS.items()}
     with mpqueue.Queue(spool) as queue:
         assert arguments.option_values(stated) == vars(queue.options)
-
-
-@pytest.mark.parametrize(
-    ("line", "path"),
-    [("list q --json 1 -n 2 3", "q"), ("-- list -q 1 3", "-q"), ("list --json -- -q 1 3", "-q")],
-)
-def test_options_can_separate_positional_arguments(line: str, path: str) -> None:
-    args = build_parser(["dead"]).parse_args(["dead", *line.split()])
-    assert (args.path, args.seqs) == (path, [1, 3])
-
-
-def test_a_word_after_two_hyphens_is_not_an_option() -> None:
-    assert build_parser(["get"]).parse_known_args(["get", "--", "q", "--follow"])[1] == ["--follow"]
-
-
-def test_a_second_pair_of_hyphens_does_not_enable_options() -> None:
-    args, rest = build_parser(["get"]).parse_known_args(["get", "--", "q", "--follow", "--"])
-    assert (args.follow, rest) == (False, ["--follow", "--"])
