@@ -15,7 +15,8 @@ def current_frames() -> dict[int, FrameType]:
     # Early releases of Python 3.11 can deadlock if garbage is collected during _current_frames().
     # map() makes all three calls in C, so no other thread can run or fork between them.
     calls: list[Any] = [gc.disable, sys._current_frames, gc.enable]
-    return dict(list(map(operator.call, calls))[1])
+    frames: dict[int, FrameType] = list(map(operator.call, calls))[1]
+    return frames
 
 
 def running_ids() -> set[int]:
