@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import math
 import signal
 import subprocess
@@ -141,6 +142,7 @@ def test_an_exit_is_reported_only_if_it_leaves_items_unacked(
     interrupted: bool,
 ) -> None:
     """Items that are received during the exit, as in a final flush, are not interrupted by it."""
+    gc.collect()  # An earlier test's queue would warn if it were freed during the exit.
     for counter in ("interrupts", "signals_handled"):  # Ignore the signals of earlier tests.
         monkeypatch.setattr(f"mpqueue._checks.blame.{counter}", int)
     q = open_queue()
@@ -153,4 +155,4 @@ def test_an_exit_is_reported_only_if_it_leaves_items_unacked(
             for _ in batch or [q.get(), q.get()]:
                 q.task_done()
     assert len(q) == 2 * interrupted
-    assert ("the item stays queued" in caplog.text) == interrupted
+    assert (f"{q.path}: sys.exit() was called" in caplog.text) == interrupted
