@@ -32,7 +32,7 @@ add_library(mpqcore STATIC
   producer/body.c producer/claim.c producer/dedup.c producer/dedup_file.c producer/put.c
   producer/starvation.c
   ack/ack.c ack/attempts.c ack/corruption.c ack/cursor.c ack/failure_history.c ack/heap.c ack/held.c
-  ack/held_load.c ack/inflight.c ack/reclaim.c ack/reread.c ack/timer.c ack/view.c
+  ack/held_load.c ack/inflight.c ack/reclaim.c ack/reread.c ack/timer.c ack/tree.c ack/view.c
   ack/fairness.c ack/trim.c ack/window.c
   retry/compaction.c retry/dead_letter.c retry/isolation.c retry/item_copy.c retry/lease.c
   retry/lease_start.c retry/nack.c retry/redrive.c retry/requeue.c

@@ -99,7 +99,7 @@ static void set_window_bit(struct mpq_consumer *consumer, uint64_t seq)
     record->word_value |= 1ULL << (seq & 31);
 }
 
-/* Sets an item's in-memory state to MPQ_ENTRY_RESOLVED, and removes the item from the heaps and
+/* Sets an item's in-memory state to MPQ_ENTRY_RESOLVED, and removes the item from the indexes and
  * counters that track it. Ordinary items do not need this, but retried, delayed and leased items
  * do, for example. The caller updates the queue's totals. */
 static MPQ_NOINLINE void resolve_entry_slow(struct mpq_consumer *consumer, struct mpq_entry *entry)
@@ -111,8 +111,10 @@ static MPQ_NOINLINE void resolve_entry_slow(struct mpq_consumer *consumer, struc
     }
     if (before == MPQ_ENTRY_MOVING)
         mpq_count_moving(consumer, -1);
-    if (entry->heap_index != 0)
-        mpq_heap_remove(mpq_heap_of(consumer, entry), entry);
+    if (entry->node_index != 0 && before == MPQ_ENTRY_READY)
+        mpq_tree_remove(&consumer->ready, entry);
+    else if (entry->node_index != 0)
+        mpq_heap_remove(&consumer->leases, entry);
     entry->state = MPQ_ENTRY_RESOLVED;
     if (entry->held)
         mpq_held_update(consumer, entry, before);
@@ -168,7 +170,7 @@ void mpq_resolve(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
             entry->token = 0;
         if (MPQ_LIKELY(entry->state == MPQ_ENTRY_IN_FLIGHT))
             mpq_count_in_flight(consumer, -1, -(int64_t)entry->extent);
-        if (MPQ_UNLIKELY(entry->marked || entry->heap_index != 0 ||
+        if (MPQ_UNLIKELY(entry->marked || entry->node_index != 0 ||
                          entry->state == MPQ_ENTRY_MOVING))
             resolve_entry_slow(consumer, entry);
         entry->state = MPQ_ENTRY_RESOLVED;
@@ -235,7 +237,7 @@ static uint32_t ack_same_word(struct mpq_consumer *consumer, const uint64_t *seq
     for (; done < count && (uint32_t)(seqs[done] >> 5) == word >> 32; done++) {
         struct mpq_entry *entry = mpq_window_entry(consumer, seqs[done]);
         if (entry->seq != seqs[done] || entry->token != (uint32_t)tokens[done] ||
-            entry->state != MPQ_ENTRY_IN_FLIGHT || entry->heap_index != 0 || entry->marked)
+            entry->state != MPQ_ENTRY_IN_FLIGHT || entry->node_index != 0 || entry->marked)
             break;
         entry->state = MPQ_ENTRY_RESOLVED;
         word |= 1ULL << (seqs[done] & 31);

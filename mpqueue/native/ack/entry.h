@@ -22,7 +22,7 @@ struct mpq_entry {
     uint64_t position;
     uint32_t extent;
     uint32_t token;
-    uint32_t heap_index; /* index in the heap of ready items, leases or delays, or 0 */
+    uint32_t node_index; /* index in the ready tree, the lease heap or the delay heap, or 0 */
     uint16_t attempts; /* includes the attempts made before the item was copied to the tail */
     uint8_t state : 3; /* enum mpq_entry_state */
     /* How often the item's lease has expired, up to MPQ_EXPIRIES_MAX. Each expiry doubles the
@@ -58,7 +58,7 @@ static inline bool mpq_entry_matches(const struct mpq_entry *entry, bool active)
 static inline bool mpq_token_is_valid(const struct mpq_entry *entry, uint64_t seq, uint64_t token)
 {
     return entry->seq == seq && entry->token == (uint32_t)token &&
-           (entry->heap_index == 0 ? entry->state == MPQ_ENTRY_IN_FLIGHT : entry->token != 0);
+           (entry->node_index == 0 ? entry->state == MPQ_ENTRY_IN_FLIGHT : entry->token != 0);
 }
 
 #endif

@@ -127,7 +127,8 @@ void mpq_fairness_begin_pass(struct mpq_consumer *consumer)
         mpq_fairness_restart_wait(consumer);
     fairness->pass_end = MPQ_RANK_RETRY | fairness->retries;
     fairness->pass_turn_seq = fairness->next_pass_turn_seq;
-    if (fairness->next_pass_turn_seq == 0 && mpq_ready_from(consumer, MPQ_RANK_INHERITED) != NULL)
+    if (fairness->next_pass_turn_seq == 0 &&
+        mpq_tree_search(&consumer->ready, MPQ_RANK_INHERITED) != NULL)
         fairness->next_pass_turn_seq = consumer->read_seq + OTHERS_PER_FAILURE;
 }
 
@@ -181,7 +182,7 @@ void mpq_fairness_move_back(struct mpq_consumer *consumer, struct mpq_entry *ent
 {
     const uint64_t rank = entry->state == MPQ_ENTRY_READY ? mpq_fairness_retry(consumer, entry) : 0;
     if (rank != 0)
-        mpq_heap_set(&consumer->ready, entry, rank);
+        mpq_tree_set(&consumer->ready, entry, rank);
 }
 
 bool mpq_fairness_ends_batch(struct mpq_consumer *consumer, const struct mpq_scan_result *next)
@@ -190,7 +191,7 @@ bool mpq_fairness_ends_batch(struct mpq_consumer *consumer, const struct mpq_sca
     const uint64_t seq = next->frame.header.seq;
     if (next->attempts < MPQ_SEPARATE_ATTEMPTS || consumer->supervised ||
         seq >= consumer->read_seq || !is_moved_back(consumer, next->attempts, false) ||
-        mpq_heap_min(&consumer->ready) < MPQ_RANK_INHERITED)
+        mpq_tree_min(&consumer->ready) < MPQ_RANK_INHERITED)
         return false;
     /* Half of the batches that begin with ordinary items take no retries. Among the retries, every
      * position is equally likely to be the end, so a long backlog still fills most batches. */
@@ -246,7 +247,7 @@ uint64_t mpq_fairness_note_release(struct mpq_consumer *consumer, struct mpq_ent
         return 0;
     if (may_reorder(consumer)) {
         let_others_go_first(consumer, consumer->read_seq + OTHERS_PER_FAILURE);
-        mpq_heap_set(&consumer->ready, entry, MPQ_RANK_RETRY | consumer->fairness.retries++);
+        mpq_tree_set(&consumer->ready, entry, MPQ_RANK_RETRY | consumer->fairness.retries++);
     }
     return releases->seq;
 }

@@ -7,7 +7,7 @@
 #include "ack/reread.h"
 #include "ack/timer.h"
 
-/* The heap consumer->ready delivers the item with the lowest rank first. The rank is normally a
+/* The tree consumer->ready delivers the item with the lowest rank first. The rank is normally a
  * seq. An item that has failed or been postponed at least twice usually gets a higher rank in one
  * of three ranges, which start at these values. fairness.c lists the exceptions. The first range
  * also holds the items that isolation no longer defers (see retry/isolation.c). */

@@ -2,8 +2,8 @@
  *
  * Entries with equal ranks are ordered by seq.
  *
- * I1. nodes[entry->heap_index].entry is the entry, for every entry in the heap.
- * I2. entry->heap_index is 0 if the entry is in no heap. */
+ * I1. nodes[entry->node_index].entry is the entry, for every entry in the heap.
+ * I2. entry->node_index is 0 if the entry is in no tree or heap. */
 #include "ack/heap.h"
 
 #include "base/array.h"
@@ -11,7 +11,7 @@
 static void place(struct mpq_heap *heap, uint32_t index, struct mpq_heap_node node)
 {
     heap->nodes[index] = node;
-    node.entry->heap_index = index;
+    node.entry->node_index = index;
 }
 
 static bool precedes(struct mpq_heap_node a, struct mpq_heap_node b)
@@ -48,15 +48,15 @@ bool mpq_heap_reserve(mpq_io *io, struct mpq_heap *heap)
 
 void mpq_heap_set(struct mpq_heap *heap, struct mpq_entry *entry, uint64_t rank)
 {
-    const uint32_t index = entry->heap_index != 0 ? entry->heap_index : ++heap->count;
+    const uint32_t index = entry->node_index != 0 ? entry->node_index : ++heap->count;
     sift(heap, index, (struct mpq_heap_node){rank, entry});
 }
 
 void mpq_heap_remove(struct mpq_heap *heap, struct mpq_entry *entry)
 {
-    const uint32_t index = entry->heap_index;
+    const uint32_t index = entry->node_index;
     const struct mpq_heap_node last = heap->nodes[heap->count--];
-    entry->heap_index = 0;
+    entry->node_index = 0;
     if (index <= heap->count)
         sift(heap, index, last);
 }
@@ -65,22 +65,4 @@ void mpq_heap_free(mpq_io *io, struct mpq_heap *heap)
 {
     io->free(io, heap->nodes);
     *heap = (struct mpq_heap){0};
-}
-
-static const struct mpq_heap_node *search(const struct mpq_heap *heap, uint64_t index,
-                                          uint64_t rank)
-{
-    if (index > heap->count)
-        return NULL;
-    if (heap->nodes[index].rank >= rank)
-        return &heap->nodes[index];
-    const struct mpq_heap_node *left = search(heap, 2 * index, rank);
-    const struct mpq_heap_node *right = search(heap, 2 * index + 1, rank);
-    return left == NULL || (right != NULL && right->rank < left->rank) ? right : left;
-}
-
-struct mpq_entry *mpq_heap_search(const struct mpq_heap *heap, uint64_t rank)
-{
-    const struct mpq_heap_node *node = search(heap, 1, rank);
-    return node != NULL ? node->entry : NULL;
 }

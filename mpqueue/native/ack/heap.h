@@ -1,4 +1,4 @@
-/* heap.h - A min-heap of entries. An entry is in at most one heap. */
+/* heap.h - A min-heap of entries. An entry is in at most one tree or heap. */
 #ifndef MPQ_ACK_HEAP_H
 #define MPQ_ACK_HEAP_H
 
@@ -24,10 +24,6 @@ void mpq_heap_set(struct mpq_heap *heap, struct mpq_entry *entry, uint64_t rank)
 void mpq_heap_remove(struct mpq_heap *heap, struct mpq_entry *entry);
 void mpq_heap_free(mpq_io *io, struct mpq_heap *heap);
 
-/* Returns the lowest-ranked entry among those whose rank is at least `rank`, or NULL. The search
- * takes time proportional to the number of entries with a rank below `rank`. */
-struct mpq_entry *mpq_heap_search(const struct mpq_heap *heap, uint64_t rank);
-
 /* Returns the lowest rank, or UINT64_MAX if the heap is empty. */
 static inline uint64_t mpq_heap_min(const struct mpq_heap *heap)
 {
@@ -49,7 +45,7 @@ static inline struct mpq_entry *mpq_heap_top(const struct mpq_heap *heap)
 
 static inline uint64_t mpq_heap_rank(const struct mpq_heap *heap, const struct mpq_entry *entry)
 {
-    return heap->nodes[entry->heap_index].rank;
+    return heap->nodes[entry->node_index].rank;
 }
 
 #endif

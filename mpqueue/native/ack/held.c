@@ -372,10 +372,16 @@ static void count_active(struct mpq_consumer *consumer, struct mpq_held_segment 
         set_first_active(consumer, next_held(consumer, entry->seq, true));
 }
 
-static void update_heap_node(struct mpq_consumer *consumer, struct mpq_entry *entry)
+static void update_node(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
-    if (entry->heap_index != 0)
-        mpq_heap_of(consumer, entry)->nodes[entry->heap_index].entry = entry;
+    if (entry->node_index == 0)
+        return;
+    if (entry->state == MPQ_ENTRY_READY)
+        consumer->ready.nodes[entry->node_index].entry = entry;
+    else if (entry->state == MPQ_ENTRY_DELAYED)
+        consumer->delays.nodes[entry->node_index].entry = entry;
+    else
+        consumer->leases.nodes[entry->node_index].entry = entry;
 }
 
 struct mpq_entry *mpq_held_add(struct mpq_consumer *consumer, struct mpq_entry *from)
@@ -395,12 +401,12 @@ struct mpq_entry *mpq_held_add(struct mpq_consumer *consumer, struct mpq_entry *
         return NULL;
     segment->entries = entries;
     for (uint32_t i = 0; grows && i < segment->count; i++)
-        update_heap_node(consumer, &entries[i]);
+        update_node(consumer, &entries[i]);
     struct mpq_entry *entry = &entries[segment->count++];
     *entry = *from;
     *from = (struct mpq_entry){.state = MPQ_ENTRY_NONE};
     entry->held = true;
-    update_heap_node(consumer, entry);
+    update_node(consumer, entry);
     segment->first_seq = entries[0].seq;
     segment->items++;
     segment->bytes += entry->extent;
@@ -433,22 +439,6 @@ void mpq_held_update(struct mpq_consumer *consumer, const struct mpq_entry *entr
         const struct mpq_entry *next = next_held(consumer, entry->seq, false);
         consumer->record.first_held = next != NULL ? next->seq : 0;
     }
-}
-
-struct mpq_entry *mpq_ready_from(struct mpq_consumer *consumer, uint64_t rank)
-{
-    const struct mpq_heap *ready = &consumer->ready;
-    if (rank <= mpq_heap_min(ready) || rank <= consumer->copies.last_rank || rank > MPQ_SEQ_MAX)
-        return mpq_heap_search(ready, rank);
-    /* From `rank` up to MPQ_SEQ_MAX, every ready entry's rank equals its seq, so the entries can be
-     * searched by seq. That is faster than searching the heap, which would visit every entry with a
-     * lower rank. */
-    struct mpq_entry *entry = mpq_entry_next(consumer, rank, true);
-    while (entry != NULL &&
-           (entry->state != MPQ_ENTRY_READY || mpq_heap_rank(ready, entry) < rank ||
-            mpq_heap_rank(ready, entry) > MPQ_SEQ_MAX))
-        entry = mpq_entry_next(consumer, entry->seq + 1, true);
-    return entry;
 }
 
 void mpq_held_unmap(struct mpq_consumer *consumer)

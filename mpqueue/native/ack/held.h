@@ -133,11 +133,6 @@ struct mpq_entry *mpq_held_find(struct mpq_consumer *consumer, uint64_t seq);
  * NULL. If `active` is true, delayed items are skipped. */
 struct mpq_entry *mpq_entry_next(struct mpq_consumer *consumer, uint64_t seq, bool active);
 
-/* Returns the lowest-ranked ready entry among those whose rank is at least `rank`, or NULL. Items
- * that have failed repeatedly have ranks above MPQ_SEQ_MAX (see fairness.h). The search may skip
- * them unless `rank` is also above MPQ_SEQ_MAX. */
-struct mpq_entry *mpq_ready_from(struct mpq_consumer *consumer, uint64_t rank);
-
 /* Flushes the items in whose headers the consumer has stored acks, attempt counts or retry times.
  * The caller must not hold consumer->mutex. */
 mpq_status mpq_held_sync(struct mpq_consumer *consumer, struct mpq_error *error);

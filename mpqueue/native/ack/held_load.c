@@ -40,13 +40,13 @@ static mpq_status load_item(struct mpq_consumer *consumer, struct mpq_scan_resul
         deadline = mpq_delay_deadline(consumer, item->segment, item->offset, header);
     }
     struct mpq_entry found = mpq_entry_from_frame(item, position, MPQ_ENTRY_READY);
-    if (!mpq_heap_reserve(queue->io, deadline != 0 ? &consumer->delays : &consumer->ready))
+    if (!mpq_make_room(consumer, deadline != 0))
         return mpq_fail_memory(consumer, error);
     if (deadline != 0) {
         mpq_delay_begin(consumer, &found, deadline);
     } else {
         const uint64_t rank = mpq_fairness_inherit(consumer, item);
-        mpq_heap_set(&consumer->ready, &found, rank != 0 ? rank : mpq_ready_rank(consumer, &found));
+        mpq_tree_set(&consumer->ready, &found, rank != 0 ? rank : mpq_ready_rank(consumer, &found));
     }
     return mpq_held_add(consumer, &found) != NULL ? MPQ_OK : mpq_fail_memory(consumer, error);
 }

@@ -30,6 +30,7 @@
 #include "shm/sigbus.h"
 #include "ack/entry.h"
 #include "ack/heap.h"
+#include "ack/tree.h"
 #include "ack/held.h"
 
 /* State for retrying "suspects" alone. A suspect is an item that reached max_attempts through a
@@ -72,7 +73,6 @@ struct mpq_releases {
 struct mpq_copies {
     uint64_t end; /* All copies are below this position. */
     uint64_t first_due, last_due; /* bounds on the due times of unread copies, in ns since 1970 */
-    uint64_t last_rank; /* the highest original sequence number of any copy that became ready */
 };
 
 struct mpq_fairness { /* see fairness.c */
@@ -117,7 +117,7 @@ struct mpq_consumer {
     struct mpq_entry *entries; /* the entries in the ack window, indexed by seq & entry_mask */
     uint64_t entry_mask;
     struct mpq_held held; /* unresolved items that the bitmap of recent acks has moved past */
-    struct mpq_heap ready; /* the entries in state MPQ_ENTRY_READY; see fairness.h for the ranks */
+    struct mpq_tree ready; /* the entries in state MPQ_ENTRY_READY; see fairness.h for the ranks */
     struct mpq_heap leases; /* the in-flight entries that have a lease, by expiry */
     struct mpq_heap delays; /* the entries in state MPQ_ENTRY_DELAYED, by deadline */
     /* When several leases expire together, this is set to the latest of their deadlines. An item
@@ -261,13 +261,11 @@ static inline void mpq_count_moving(struct mpq_consumer *consumer, int by)
               (uint64_t)consumer->delays.count + consumer->moving);
 }
 
-/* Returns the heap that contains the entry. Its heap_index must not be 0. */
-static inline struct mpq_heap *mpq_heap_of(struct mpq_consumer *consumer,
-                                           const struct mpq_entry *entry)
+/* Makes room for one more delayed or ready item. Returns false if out of memory. */
+static inline bool mpq_make_room(struct mpq_consumer *consumer, bool delayed)
 {
-    if (entry->state == MPQ_ENTRY_READY)
-        return &consumer->ready;
-    return entry->state == MPQ_ENTRY_DELAYED ? &consumer->delays : &consumer->leases;
+    return delayed ? mpq_heap_reserve(consumer->queue->io, &consumer->delays)
+                   : mpq_tree_reserve(consumer->queue->io, &consumer->ready);
 }
 
 /* Adjusts the in-flight item and byte counts and copies them to the control file. */

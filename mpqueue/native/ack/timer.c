@@ -199,9 +199,7 @@ uint64_t mpq_ready_rank(struct mpq_consumer *consumer, const struct mpq_entry *e
 {
     if (MPQ_LIKELY(!entry->copied) || consumer->ordered)
         return entry->seq;
-    const uint64_t rank = mpq_entry_original_seq(consumer, entry);
-    consumer->copies.last_rank = mpq_max64(consumer->copies.last_rank, rank);
-    return rank;
+    return mpq_entry_original_seq(consumer, entry);
 }
 
 mpq_status mpq_delays_expire(struct mpq_consumer *consumer, struct mpq_error *error)
@@ -210,16 +208,16 @@ mpq_status mpq_delays_expire(struct mpq_consumer *consumer, struct mpq_error *er
     follow_wall_clock(consumer);
     const uint64_t now = mpq_now(consumer);
     while (mpq_heap_min(&consumer->delays) <= now) {
-        if (!mpq_heap_reserve(consumer->queue->io, &consumer->ready))
+        if (!mpq_tree_reserve(consumer->queue->io, &consumer->ready))
             return mpq_fail_memory(consumer, error);
         struct mpq_entry *entry = mpq_heap_top(&consumer->delays);
         uint64_t rank = mpq_fairness_retry(consumer, entry);
         if (rank == 0)
-            /* This reads the item's file and can raise SIGBUS, so do it before changing the
-             * heaps. */
+            /* This reads the item's file and can raise SIGBUS, so do it before moving the
+             * entry. */
             rank = mpq_ready_rank(consumer, entry);
         mpq_delay_end(consumer, entry, MPQ_ENTRY_READY);
-        mpq_heap_set(&consumer->ready, entry, rank);
+        mpq_tree_set(&consumer->ready, entry, rank);
     }
     consumer->delays_checked_ns = now;
     return MPQ_OK;
@@ -230,7 +228,7 @@ static void restore_order(struct mpq_consumer *consumer)
     for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, true); entry != NULL;
          entry = mpq_entry_next(consumer, entry->seq + 1, true))
         if (entry->state == MPQ_ENTRY_READY)
-            mpq_heap_set(&consumer->ready, entry, mpq_ready_rank(consumer, entry));
+            mpq_tree_set(&consumer->ready, entry, mpq_ready_rank(consumer, entry));
 }
 
 static void end_retry_delays(struct mpq_consumer *consumer)

@@ -39,7 +39,7 @@ uint64_t mpq_delay_deadline(struct mpq_consumer *consumer, const struct mpq_segm
 uint64_t mpq_delay_due(const struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
 /* Delays an item until the monotonic time `deadline`. The caller has removed the item from any
- * other heap, and has made room in consumer->delays with mpq_heap_reserve(). */
+ * other heap or tree, and has made room in consumer->delays with mpq_heap_reserve(). */
 void mpq_delay_begin(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t deadline);
 
 void mpq_delay_end(struct mpq_consumer *consumer, struct mpq_entry *entry,

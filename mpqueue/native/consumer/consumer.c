@@ -46,7 +46,7 @@ static void free_resources(struct mpq_consumer *consumer)
     release_segments(consumer);
     io->free(io, consumer->entries);
     mpq_held_free(consumer);
-    mpq_heap_free(io, &consumer->ready);
+    mpq_tree_free(io, &consumer->ready);
     mpq_heap_free(io, &consumer->leases);
     mpq_heap_free(io, &consumer->delays);
     mpq_failures_free(consumer);

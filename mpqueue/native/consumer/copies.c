@@ -1,8 +1,8 @@
 /* copies.c - Keep the delivery order of the delayed items that compaction copied to the tail.
  *
  * Suppose that items 5 and 9 have the same due time, and compaction copies item 5 to the tail as
- * item 80. The copy must still be delivered before item 9, so its rank in the ready heap is 5.
- * However, the copy enters the heap only when the scan reaches it, and is "unread" until then.
+ * item 80. The copy must still be delivered before item 9, so its rank in the ready tree is 5.
+ * However, the copy enters the tree only when the scan reaches it, and is "unread" until then.
  * Before it delivers item 9, the consumer therefore scans ahead until it has read all copies.
  *
  * I1. The position and the due time of every unread copy are within the bounds in consumer->copies.
@@ -154,7 +154,7 @@ static bool delay_originals(struct mpq_consumer *consumer, struct delayed_copies
             continue;
         if (!mpq_heap_reserve(consumer->queue->io, &consumer->delays))
             return false;
-        mpq_heap_remove(&consumer->ready, entry);
+        mpq_tree_remove(&consumer->ready, entry);
         mpq_delay_begin(consumer, entry, copy->deadline);
         entry->attempts = (uint16_t)mpq_max64(entry->attempts, copy->attempts);
         entry->attributed = true;

@@ -74,7 +74,7 @@ static enum step resolve_gap(struct mpq_consumer *consumer, struct mpq_scan_resu
 }
 
 /* Handles an item that is due, and normally returns STEP_ITEM. An item that has failed repeatedly
- * is added to the ready heap instead, so that the scan can deliver other items first. */
+ * is added to the ready tree instead, so that the scan can deliver other items first. */
 static enum step step_due(struct mpq_consumer *consumer, struct mpq_scan_result *out,
                           struct mpq_error *error)
 {
@@ -84,7 +84,7 @@ static enum step step_due(struct mpq_consumer *consumer, struct mpq_scan_result 
     struct mpq_entry *entry = mpq_ready_entry(consumer, out);
     if (entry == NULL)
         return stop(out, mpq_fail_memory(consumer, error));
-    mpq_heap_set(&consumer->ready, entry, rank);
+    mpq_tree_set(&consumer->ready, entry, rank);
     return STEP_CONTINUE;
 }
 
@@ -315,15 +315,15 @@ struct mpq_entry *mpq_ready_entry(struct mpq_consumer *consumer, const struct mp
     const uint64_t seq = out->frame.header.seq;
     if (seq < consumer->read_seq)
         return mpq_entry_of(consumer, seq);
-    if (!mpq_heap_reserve(consumer->queue->io, &consumer->ready))
+    if (!mpq_tree_reserve(consumer->queue->io, &consumer->ready))
         return NULL;
     struct mpq_entry *entry = mpq_window_append(consumer, out, MPQ_ENTRY_READY);
-    mpq_heap_set(&consumer->ready, entry, seq);
+    mpq_tree_set(&consumer->ready, entry, seq);
     /* An item that compaction copied is ranked by the seq of its original. Reading that seq from
-     * the frame can raise SIGBUS, which would abort this function. The entry is added to the heap
+     * the frame can raise SIGBUS, which would abort this function. The entry is added to the tree
      * first so that it is not left out in that case. */
     if (entry->copied)
-        mpq_heap_set(&consumer->ready, entry, mpq_ready_rank(consumer, entry));
+        mpq_tree_set(&consumer->ready, entry, mpq_ready_rank(consumer, entry));
     mpq_scan_publish(consumer);
     return entry;
 }

@@ -16,17 +16,17 @@ void mpq_note_unfinished_put(struct mpq_consumer *consumer, uint64_t claimant);
 
 /* Advances the read position to the next deliverable item and describes that item in *out. The read
  * position stays at that item until the caller creates its entry. The scan passes over delayed
- * items and repeated failures, and adds them to the delay heap and the ready heap respectively.
+ * items and repeated failures, and adds them to the delay heap and the ready tree respectively.
  * Returns MPQ_EMPTY if no further item can be read yet, and MPQ_CORRUPT if the scan found
  * corruption. */
 mpq_status mpq_scan_next(struct mpq_consumer *consumer, struct mpq_scan_result *out,
                          struct mpq_error *error);
 
 /* Returns the consumer's in-memory state of a ready item. If the item has just been read for the
- * first time, creates that state and adds it to the ready heap. Returns NULL if out of memory. */
+ * first time, creates that state and adds it to the ready tree. Returns NULL if out of memory. */
 struct mpq_entry *mpq_ready_entry(struct mpq_consumer *consumer, const struct mpq_scan_result *out);
 
-/* Scans the next item and adds it to the ready heap instead of delivering it. */
+/* Scans the next item and adds it to the ready tree instead of delivering it. */
 mpq_status mpq_scan_ahead(struct mpq_consumer *consumer, struct mpq_error *error);
 
 /* Copies the read position and its seq to the control file, for other processes to see. */

@@ -1,12 +1,12 @@
 /* peek.c - Inspect or discard upcoming items without delivering them.
  *
- * These operations advance the scan as a reserve does, but add the items to the ready heap.
+ * These operations advance the scan as a reserve does, but add the items to the ready tree.
  *
  * I1. Peeking does not count as a delivery attempt.
  * I2. A peek omits the items that have no attempts left, and schedules them to be dead-lettered.
  *     Otherwise a following skip would discard an item that the caller has not seen.
  * I3. A peek stops the scan when it is the turn of a retry that was moved back (see
- *     ack/fairness.c), because any item that it added to the heap would overtake that retry. It
+ *     ack/fairness.c), because any item that it added to the tree would overtake that retry. It
  *     also stops the scan at corruption, so that a reserve reports the loss. In both cases, it
  *     reads the remaining items without changing their state. */
 #include "base/error.h"
@@ -33,10 +33,8 @@
  */
 static struct mpq_entry *ready_after(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
-    const uint64_t rank = entry != NULL ? mpq_heap_rank(&consumer->ready, entry) + 1 : 0;
-    struct mpq_entry *next = mpq_ready_from(consumer, rank);
-    return next == NULL && rank < MPQ_RANK_INHERITED ? mpq_ready_from(consumer, MPQ_RANK_INHERITED)
-                                                     : next;
+    const uint64_t rank = entry != NULL ? mpq_tree_rank(&consumer->ready, entry) + 1 : 0;
+    return mpq_tree_search(&consumer->ready, rank);
 }
 
 static bool awaits_dead_letter(const struct mpq_consumer *consumer, const struct mpq_entry *entry)
@@ -47,11 +45,11 @@ static bool awaits_dead_letter(const struct mpq_consumer *consumer, const struct
 /* Returns the rank of the first ready item that was moved back, or UINT64_MAX if there is none. */
 static uint64_t first_retry_rank(struct mpq_consumer *consumer)
 {
-    const struct mpq_entry *retry = mpq_ready_from(consumer, MPQ_RANK_INHERITED);
-    return retry != NULL ? mpq_heap_rank(&consumer->ready, retry) : UINT64_MAX;
+    const struct mpq_entry *retry = mpq_tree_search(&consumer->ready, MPQ_RANK_INHERITED);
+    return retry != NULL ? mpq_tree_rank(&consumer->ready, retry) : UINT64_MAX;
 }
 
-/* Advances the scan until the next `count` items to be delivered are in the ready heap. Returns
+/* Advances the scan until the next `count` items to be delivered are in the ready tree. Returns
  * MPQ_EMPTY if the scan runs out of items first, and MPQ_AGAIN if it stops for a retry (I3). */
 static mpq_status scan_until_known(struct mpq_consumer *consumer, uint32_t count,
                                    struct mpq_error *error)
@@ -60,20 +58,14 @@ static mpq_status scan_until_known(struct mpq_consumer *consumer, uint32_t count
     uint32_t known = 0;
     for (const struct mpq_entry *entry = ready_after(consumer, NULL);
          entry != NULL && known < count &&
-         !mpq_scan_goes_first(consumer, mpq_heap_rank(&consumer->ready, entry));
+         !mpq_scan_goes_first(consumer, mpq_tree_rank(&consumer->ready, entry));
          entry = ready_after(consumer, entry))
         known += !awaits_dead_letter(consumer, entry);
-    /* Searching the heap is slow, so search it again only if the scan has found another retry. */
-    uint64_t retry = known < count ? first_retry_rank(consumer) : UINT64_MAX;
     while (status == MPQ_OK && known < count) {
-        if (!mpq_scan_goes_first(consumer, retry))
+        if (!mpq_scan_goes_first(consumer, first_retry_rank(consumer)))
             return MPQ_AGAIN;
-        const uint32_t before = consumer->ready.count;
-        if ((status = mpq_scan_ahead(consumer, error)) != MPQ_OK)
-            break;
-        known += !awaits_dead_letter(consumer, mpq_entry_of(consumer, consumer->read_seq - 1));
-        if (consumer->ready.count > before + 1 && retry >= MPQ_RANK_DEFERRED)
-            retry = first_retry_rank(consumer);
+        if ((status = mpq_scan_ahead(consumer, error)) == MPQ_OK)
+            known += !awaits_dead_letter(consumer, mpq_entry_of(consumer, consumer->read_seq - 1));
     }
     return status;
 }

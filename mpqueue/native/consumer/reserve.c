@@ -1,6 +1,6 @@
 /* reserve.c - Deliver the next ready item.
  *
- * The item comes from the ready heap or, if that is empty, from the scan. ack/fairness.c describes
+ * The item comes from the ready tree or, if that is empty, from the scan. ack/fairness.c describes
  * the exceptions. A run is a series of equally sized items that are adjacent in one segment.
  *
  * I1. The header and body checksums are verified before an item is delivered.
@@ -66,7 +66,7 @@ static void deliver(struct mpq_consumer *consumer, struct mpq_entry *entry, stru
     consumer->compacted = 0;
 }
 
-/* Reads and verifies an item from the ready heap. If it is corrupt, returns MPQ_CORRUPT and, except
+/* Reads and verifies an item from the ready tree. If it is corrupt, returns MPQ_CORRUPT and, except
  * during a peek, resolves the item as lost. */
 static mpq_status read_ready(struct mpq_consumer *consumer, struct mpq_entry *entry,
                              struct mpq_scan_result *out, struct mpq_error *error)
@@ -96,10 +96,10 @@ static struct mpq_entry *first_retry_in_pass(struct mpq_consumer *consumer)
 {
     struct mpq_entry *entry;
     do
-        entry = mpq_ready_from(consumer, MPQ_RANK_INHERITED);
+        entry = mpq_tree_search(&consumer->ready, MPQ_RANK_INHERITED);
     while (entry != NULL && mpq_separate(consumer, entry));
     mpq_fairness_restart_wait(consumer);
-    if (entry == NULL || mpq_heap_rank(&consumer->ready, entry) >= consumer->fairness.pass_end)
+    if (entry == NULL || mpq_tree_rank(&consumer->ready, entry) >= consumer->fairness.pass_end)
         return NULL;
     return entry;
 }
@@ -115,9 +115,9 @@ static mpq_status next_in_range(struct mpq_consumer *consumer, struct mpq_range 
         return status;
     if (range->first == 0)
         mpq_fairness_begin_pass(consumer);
-    struct mpq_entry *entry = mpq_ready_from(consumer, range->first);
-    if (entry != NULL && mpq_heap_rank(&consumer->ready, entry) < range->end) {
-        range->next = mpq_heap_rank(&consumer->ready, entry) + 1;
+    struct mpq_entry *entry = mpq_tree_search(&consumer->ready, range->first);
+    if (entry != NULL && mpq_tree_rank(&consumer->ready, entry) < range->end) {
+        range->next = mpq_tree_rank(&consumer->ready, entry) + 1;
         return read_ready(consumer, entry, out, error);
     }
     status = mpq_scan_next(consumer, out, error);
@@ -136,7 +136,7 @@ static mpq_status next_in_range(struct mpq_consumer *consumer, struct mpq_range 
     if (is_incomplete(consumer, range))
         return MPQ_EMPTY;
     if ((entry = first_retry_in_pass(consumer)) == NULL)
-        entry = mpq_ready_from(consumer, MPQ_RANK_DEFERRED);
+        entry = mpq_tree_search(&consumer->ready, MPQ_RANK_DEFERRED);
     if (entry == NULL || mpq_isolation_withholds(consumer, entry))
         return MPQ_EMPTY;
     range->next = range->end;
@@ -146,7 +146,7 @@ static mpq_status next_in_range(struct mpq_consumer *consumer, struct mpq_range 
 static inline bool scan_is_next(const struct mpq_consumer *consumer)
 {
     return consumer->ready.count == 0 ||
-           mpq_scan_goes_first(consumer, mpq_heap_min(&consumer->ready));
+           mpq_scan_goes_first(consumer, mpq_tree_min(&consumer->ready));
 }
 
 static inline mpq_status next_known(struct mpq_consumer *consumer, struct mpq_scan_result *out,
@@ -157,13 +157,14 @@ static inline mpq_status next_known(struct mpq_consumer *consumer, struct mpq_sc
         if (MPQ_LIKELY(status != MPQ_EMPTY || consumer->ready.count == 0))
             return status;
     }
-    if (MPQ_UNLIKELY(mpq_heap_min(&consumer->ready) >= MPQ_RANK_INHERITED)) {
-        while (consumer->ready.count != 0 && mpq_separate(consumer, mpq_heap_top(&consumer->ready)))
+    if (MPQ_UNLIKELY(mpq_tree_min(&consumer->ready) >= MPQ_RANK_INHERITED)) {
+        while (consumer->ready.count != 0 &&
+               mpq_separate(consumer, mpq_tree_first(&consumer->ready)))
             ;
         if (!mpq_has_deliverable(consumer))
             return mpq_scan_next(consumer, out, error);
     }
-    return read_ready(consumer, mpq_heap_top(&consumer->ready), out, error);
+    return read_ready(consumer, mpq_tree_first(&consumer->ready), out, error);
 }
 
 static inline mpq_status next_candidate(struct mpq_consumer *consumer, struct mpq_range *range,
@@ -277,7 +278,7 @@ static inline void take(struct mpq_consumer *consumer, const struct mpq_scan_res
     struct mpq_entry *entry;
     if (MPQ_UNLIKELY(seq < consumer->read_seq)) {
         entry = mpq_entry_of(consumer, seq);
-        mpq_heap_remove(&consumer->ready, entry);
+        mpq_tree_remove(&consumer->ready, entry);
     } else {
         entry = mpq_window_append(consumer, out, MPQ_ENTRY_IN_FLIGHT);
     }
@@ -371,7 +372,7 @@ static mpq_status reserve_guarded(struct mpq_consumer *consumer, struct mpq_rang
         range->incomplete = is_incomplete(consumer, range);
         range->isolating = consumer->isolation.blocking
                                ? consumer->ready.count != 0 || consumer->read_seq < range->end
-                               : mpq_ready_from(consumer, MPQ_RANK_DEFERRED) != NULL;
+                               : mpq_tree_search(&consumer->ready, MPQ_RANK_DEFERRED) != NULL;
     }
     if (status == MPQ_EMPTY)
         status = empty_or_sealed(consumer, range, error);
@@ -584,7 +585,7 @@ static mpq_status skip_guarded(struct mpq_consumer *consumer, uint64_t *seq,
     else if (scan_is_next(consumer))
         status = mpq_scan_ahead(consumer, error);
     if ((status == MPQ_OK || status == MPQ_EMPTY) && mpq_has_deliverable(consumer)) {
-        const struct mpq_entry *entry = mpq_heap_top(&consumer->ready);
+        const struct mpq_entry *entry = mpq_tree_first(&consumer->ready);
         *seq = entry->seq;
         mpq_resolve(consumer, *seq, entry->extent, MPQ_RESOLVE_SKIP);
         mpq_resolve_commit(consumer);

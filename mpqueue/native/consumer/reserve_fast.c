@@ -36,7 +36,7 @@ struct wanted {
 };
 
 /* Returns true if the fast path can be used, which requires all of these conditions:
- * - The ready heap is empty, no delayed item or dead letter is due, and no error is pending.
+ * - The ready tree is empty, no delayed item or dead letter is due, and no error is pending.
  * - Leases are off, and the handle was not shut down with `immediate`.
  * - No item is alone in flight on its last attempt (consumer->sole_seq), and max_attempts is not 1.
  *   The fast path omits the bookkeeping that ack/attempts.c needs for a last attempt.

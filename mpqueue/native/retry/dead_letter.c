@@ -88,7 +88,7 @@ bool mpq_dead_letter_schedule(struct mpq_consumer *consumer, struct mpq_entry *e
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     if (!add_pending(consumer, entry->seq))
         return false;
-    mpq_heap_remove(&consumer->ready, entry);
+    mpq_tree_remove(&consumer->ready, entry);
     entry->token = 0;
     entry->state = MPQ_ENTRY_MOVING;
     mpq_count_moving(consumer, 1);
@@ -381,13 +381,13 @@ static bool deliver_instead(struct mpq_consumer *consumer, uint64_t seq)
 {
     mpq_mutex_lock(&consumer->mutex);
     const bool deliver = consumer->ordered && !consumer->closed &&
-                         mpq_heap_reserve(consumer->queue->io, &consumer->ready);
+                         mpq_tree_reserve(consumer->queue->io, &consumer->ready);
     if (deliver) {
         struct mpq_entry *entry = mpq_entry_of(consumer, seq);
         entry->state = MPQ_ENTRY_READY;
         entry->attributed = false;
         mpq_count_moving(consumer, -1);
-        mpq_heap_set(&consumer->ready, entry, seq);
+        mpq_tree_set(&consumer->ready, entry, seq);
     }
     mpq_mutex_unlock(&consumer->mutex);
     return deliver;

@@ -109,7 +109,7 @@ static mpq_status postpone(struct mpq_consumer *consumer, struct mpq_entry *entr
 {
     if (!mpq_heap_reserve(consumer->queue->io, &consumer->delays))
         return mpq_fail_memory(consumer, error);
-    mpq_heap_remove(&consumer->ready, entry);
+    mpq_tree_remove(&consumer->ready, entry);
     mpq_delay_begin(consumer, entry, mpq_deadline_after(consumer, ns));
     return MPQ_AGAIN;
 }
@@ -117,14 +117,14 @@ static mpq_status postpone(struct mpq_consumer *consumer, struct mpq_entry *entr
 static mpq_status defer(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
     consumer->isolation.deferred = true;
-    mpq_heap_set(&consumer->ready, entry, MPQ_RANK_DEFERRED | entry->seq);
+    mpq_tree_set(&consumer->ready, entry, MPQ_RANK_DEFERRED | entry->seq);
     return MPQ_AGAIN;
 }
 
 bool mpq_isolation_withholds(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    return mpq_heap_rank(&consumer->ready, entry) >= MPQ_RANK_DEFERRED &&
+    return mpq_tree_rank(&consumer->ready, entry) >= MPQ_RANK_DEFERRED &&
            suspect_excludes(consumer);
 }
 
@@ -136,13 +136,9 @@ void mpq_isolation_end_deferral(struct mpq_consumer *consumer)
         mpq_now(consumer) < isolation->next_turn_ns)
         return;
     isolation->deferred = false;
-    /* Changing the heap during this loop is safe. A node whose rank is lowered moves toward index
-     * 1, so the nodes after index i stay in place. */
-    for (uint32_t i = 1; i <= consumer->ready.count; i++) {
-        const struct mpq_heap_node node = consumer->ready.nodes[i];
-        if (node.rank >= MPQ_RANK_DEFERRED)
-            mpq_heap_set(&consumer->ready, node.entry, MPQ_RANK_INHERITED | node.entry->seq);
-    }
+    struct mpq_entry *entry;
+    while ((entry = mpq_tree_search(&consumer->ready, MPQ_RANK_DEFERRED)) != NULL)
+        mpq_tree_set(&consumer->ready, entry, MPQ_RANK_INHERITED | entry->seq);
 }
 
 /* Returns true if other items should be delivered before this suspect (I4). Also switches turns:
@@ -156,7 +152,7 @@ static bool others_go_first(struct mpq_consumer *consumer, const struct mpq_entr
     if (began != 0 && now - began >= TURN_NS) {
         isolation->next_turn_ns = began + 2 * mpq_min64(now - began, ISOLATION_NS);
         isolation->turn_began_ns = 0;
-    } else if (mpq_heap_rank(&consumer->ready, entry) >= MPQ_RANK_DEFERRED) {
+    } else if (mpq_tree_rank(&consumer->ready, entry) >= MPQ_RANK_DEFERRED) {
         /* This suspect was moved behind the other items earlier, and is now next again. Either
          * their time is up or none of them is ready, so end their turn. */
         isolation->next_turn_ns = 0;

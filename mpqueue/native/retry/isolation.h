@@ -26,7 +26,7 @@ bool mpq_isolation_withholds(struct mpq_consumer *consumer, const struct mpq_ent
 static inline bool mpq_has_deliverable(struct mpq_consumer *consumer)
 {
     return consumer->ready.count != 0 &&
-           !mpq_isolation_withholds(consumer, mpq_heap_top(&consumer->ready));
+           !mpq_isolation_withholds(consumer, mpq_tree_first(&consumer->ready));
 }
 
 /* Moves the deferred items ahead of the repeated failures if they no longer have to wait. */

@@ -90,7 +90,7 @@ mpq_status mpq_lease_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     if (!mpq_delivery_resume(consumer, entry, seq, token)) {
         status = mpq_fail_stale(consumer, seq, mpq_entry_is_acked(entry, seq, token), error);
-    } else if (entry->heap_index != 0) {
+    } else if (entry->node_index != 0) {
         mpq_lease_set(consumer, entry, ns);
         /* A lease of 0 returns the item to the queue, so a later ack of this delivery must fail. */
         if (ns == 0)
@@ -139,7 +139,7 @@ bool mpq_set_prefetched(struct mpq_consumer *consumer, uint64_t seq, uint64_t to
         entry->prefetched = prefetched;
         if (!prefetched)
             mpq_lease_begin(consumer, entry);
-        else if (entry->heap_index != 0)
+        else if (entry->node_index != 0)
             mpq_heap_remove(&consumer->leases, entry);
     }
     mpq_consumer_unlock_if_local(consumer, locked);

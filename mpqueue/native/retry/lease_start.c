@@ -38,7 +38,7 @@ bool mpq_delivery_resume(struct mpq_consumer *consumer, struct mpq_entry *entry,
     if (entry->state == MPQ_ENTRY_DELAYED)
         mpq_delay_end(consumer, entry, MPQ_ENTRY_IN_FLIGHT);
     else
-        mpq_heap_remove(&consumer->ready, entry);
+        mpq_tree_remove(&consumer->ready, entry);
     entry->state = MPQ_ENTRY_IN_FLIGHT;
     entry->expiries--; /* The item was not redelivered, so do not double its lease. */
     mpq_count_in_flight(consumer, 1, entry->extent);

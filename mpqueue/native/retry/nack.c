@@ -53,8 +53,7 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
     const bool exhausted = count_attempt && mpq_attempts_exhausted(consumer, entry->attempts);
     if (exhausted)
         delay_ns = 0;
-    if (!mpq_heap_reserve(consumer->queue->io,
-                          delay_ns != 0 ? &consumer->delays : &consumer->ready))
+    if (!mpq_make_room(consumer, delay_ns != 0))
         return mpq_fail_memory(consumer, error);
     /* This reads the item's file and can raise SIGBUS, so do it before changing the item's
      * state. */
@@ -78,13 +77,13 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
      * skipped by then. */
     entry->token = 0;
     mpq_count_in_flight(consumer, -1, -(int64_t)entry->extent);
-    if (MPQ_UNLIKELY(entry->heap_index != 0))
+    if (MPQ_UNLIKELY(entry->node_index != 0))
         mpq_heap_remove(&consumer->leases, entry);
     if (delay_ns != 0) {
         mpq_delay_begin(consumer, entry, mpq_deadline_after(consumer, delay_ns));
     } else {
         entry->state = MPQ_ENTRY_READY;
-        mpq_heap_set(&consumer->ready, entry, rank);
+        mpq_tree_set(&consumer->ready, entry, rank);
     }
     mpq_entry_store(consumer, entry);
     return MPQ_OK;
@@ -116,7 +115,7 @@ static void finish(struct mpq_consumer *consumer)
 bool mpq_separate(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    const uint64_t rank = mpq_heap_rank(&consumer->ready, entry);
+    const uint64_t rank = mpq_tree_rank(&consumer->ready, entry);
     if (entry->attributed || rank < MPQ_RANK_INHERITED || rank >= MPQ_RANK_RETRY ||
         entry->attempts < MPQ_SEPARATE_ATTEMPTS || consumer->in_flight == 0 || consumer->peeking ||
         mpq_attempts_limit(consumer) != 0 ||
@@ -125,7 +124,7 @@ bool mpq_separate(struct mpq_consumer *consumer, struct mpq_entry *entry)
     const uint64_t delay_ns = separate_backoff(consumer->queue, entry->attempts);
     if (delay_ns == 0)
         return false;
-    mpq_heap_remove(&consumer->ready, entry);
+    mpq_tree_remove(&consumer->ready, entry);
     /* The item's header can store a retry time only if this flag is set (see mpq_mark_held()). */
     entry->attributed = true;
     mpq_delay_begin(consumer, entry, mpq_deadline_after(consumer, delay_ns));

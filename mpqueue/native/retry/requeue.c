@@ -71,7 +71,7 @@ mpq_status mpq_move_detach(struct mpq_consumer *consumer, uint64_t seq, uint64_t
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     if (mpq_delivery_resume(consumer, entry, seq, token)) {
-        if (entry->heap_index != 0)
+        if (entry->node_index != 0)
             mpq_heap_remove(&consumer->leases, entry);
         set_move_state(consumer, entry, MPQ_ENTRY_MOVING);
     } else {

@@ -31,7 +31,7 @@ static void the_top_has_the_lowest_rank(void)
         }
         uint64_t lowest = ABSENT, count = 0;
         for (unsigned i = 0; i < ENTRIES; i++) {
-            CHECK_EQ(entries[i].heap_index != 0 ? mpq_heap_rank(&heap, &entries[i]) : ABSENT,
+            CHECK_EQ(entries[i].node_index != 0 ? mpq_heap_rank(&heap, &entries[i]) : ABSENT,
                      ranks[i]);
             lowest = ranks[i] < lowest ? ranks[i] : lowest;
             count += ranks[i] != ABSENT;

@@ -566,7 +566,7 @@ static PyMethodDef consumer_methods[] = {
      "    n: The maximum number of items. Values above 65,536 are treated as 65,536.\n\n"
      "Returns:\n"
      "    A list of items in delivery order. They cannot be acked. The list omits corrupt\n"
-     "    items and items that have no attempts left."},
+     "    items. Items that have no attempts left are dead-lettered instead of listed."},
     {"discard_until", consumer_discard_until, METH_O,
      "discard_until($self, seq, /)\n"
      "--\n\n"
