@@ -479,8 +479,8 @@ struct mpq_run {
 MPQ_CHECKED mpq_status mpq_reserve_run(struct mpq_consumer *consumer, struct mpq_run *run,
                                        struct mpq_error *error);
 /* Sets whether a reserved item is prefetched, which means that the application has not received it
- * yet. mpq_ack_up_to does not ack a prefetched item. Setting the flag cancels the item's lease, and
- * clearing it starts a new lease. Returns false if the delivery has ended. */
+ * yet. mpq_ack_up_to and mpq_rewind skip a prefetched item. Setting the flag cancels the item's
+ * lease, and clearing it starts a new lease. Returns false if the delivery has ended. */
 bool mpq_set_prefetched(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                         bool prefetched);
 /* Returns whether the queue has a lease_timeout, regardless of whether mpq_supervise or
@@ -671,8 +671,9 @@ MPQ_CHECKED mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t
                                    const struct mpq_call *call, uint32_t *moved,
                                    struct mpq_error *error);
 #define MPQ_BUSY_LOOP_ATTEMPTS 1000u /* must equal RELEASE_LOOP in mpqueue/_checks/blame.py */
-/* Nacks all items in flight, and reports their number, total extent and highest attempt count. The
- * backoff applies only to items that have had more than MPQ_BUSY_LOOP_ATTEMPTS attempts. */
+/* Nacks all items in flight that are not prefetched, and reports their number, total extent and
+ * highest attempt count. The backoff applies only to items that have had more than
+ * MPQ_BUSY_LOOP_ATTEMPTS attempts. */
 MPQ_CHECKED mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *bytes,
                                   uint32_t *most_attempts, struct mpq_error *error);
 /* Discards the next ready item and counts it as skipped. The statuses match mpq_reserve_into. */

@@ -206,7 +206,7 @@ mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *
          entry = mpq_entry_next(consumer, entry->seq + 1, active))
         if (entry->state == MPQ_ENTRY_READY || entry->state == MPQ_ENTRY_DELAYED) {
             entry->token = 0;
-        } else if (entry->state == MPQ_ENTRY_IN_FLIGHT) {
+        } else if (entry->state == MPQ_ENTRY_IN_FLIGHT && !entry->prefetched) {
             /* Only the attempts beyond MPQ_BUSY_LOOP_ATTEMPTS count toward the backoff. A loop can
              * reach that number during a brief outage, which does not justify a long delay. */
             const uint64_t delay_ns =

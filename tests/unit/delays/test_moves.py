@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -199,12 +201,30 @@ def test_peek_many_continues_after_a_corrupt_item(open_queue: OpenQueue, offset:
     assert [loss.lost_items for loss in losses] == [1]
 
 
-def test_a_batch_has_no_duplicates_if_on_loss_rewinds(open_queue: OpenQueue) -> None:
-    q = open_queue()
+@pytest.mark.parametrize("options", [{}, {"lease_timeout": 600}])
+@pytest.mark.parametrize("action", ["rewind", "ack_up_to"])
+def test_on_loss_cannot_settle_a_batch_that_is_being_collected(
+    open_queue: OpenQueue, options: dict[str, float], action: str
+) -> None:
+    q = open_queue(**options)
     q.put_many([b"a", b"victim", b"b"])
     with min(Path(q.path).glob("segment*")).open("r+b") as file:
         file.seek(file.read().index(b"victim"))
         file.write(b"damage")
-    with q.consumer(on_loss=lambda _: c.rewind()) as c:
+    with q.consumer(on_loss=lambda _: c.rewind() if action == "rewind" else c.ack_up_to(2)) as c:
         items = c.reserve_many(9)
-        assert len({item.seq for item in items}) == len(items)
+        assert [(item.body, item.settled) for item in items] == [(b"a", False), (b"b", False)]
+        c.ack_many(items)
+
+
+def test_rewind_skips_a_batch_that_is_waiting_for_more_items(open_queue: OpenQueue) -> None:
+    q = open_queue()
+    q.put(b"a")
+    with ThreadPoolExecutor() as executor, q.consumer() as c:
+        batch = executor.submit(c.reserve_many, 2, linger=600)
+        while not q.stats().reserved_items:
+            os.sched_yield()
+        assert c.rewind() == (0, 0)
+        q.put(b"b")
+        assert [item.body for item in batch.result()] == [b"a", b"b"]
+        c.ack_many(batch.result())

@@ -581,6 +581,7 @@ static PyMethodDef consumer_methods[] = {
      "rewind($self, /)\n"
      "--\n\n"
      "Nack every item in flight and make it ready immediately.\n\n"
+     "Items of a batch that another call is still collecting are not affected.\n\n"
      "After 1,000 attempts, an item waits for the backoff instead, so that a loop\n"
      "that rewinds after every error can reach the other items.\n\n"
      "Settling a rewound :class:`Item` afterward raises :exc:`StaleItem`.\n\n"

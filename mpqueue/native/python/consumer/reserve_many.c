@@ -91,8 +91,8 @@ static bool collector_complete(struct consumer_object *self, const struct collec
 }
 
 /* Sets or clears the `prefetched` flag of the collected items, which means that the application has
- * not received them yet. While the flag is set, an item's lease cannot expire, and ack_up_to() in
- * another thread cannot ack it.
+ * not received them yet. While the flag is set, an item's lease cannot expire, and ack_up_to() and
+ * rewind() skip it.
  *
  * Returns false if a flag cannot be changed because the item is no longer in flight. */
 static bool collector_set_prefetched(struct role *role, struct collector *collector,
@@ -138,13 +138,13 @@ static enum step collector_step(struct consumer_object *self, struct collector *
     switch (status) {
     case MPQ_OK:
         return collector_add(self, collector, items, taken) < 0 ? STEP_ERROR : STEP_CONTINUE;
-    case MPQ_CORRUPT:
+    case MPQ_CORRUPT: {
+        /* on_loss is application code, which must not settle the items collected so far. */
+        const bool in_flight = collector_set_prefetched(self->role, collector, true);
         if (loss_report(self, &error, collector->got > 0) < 0)
             return STEP_ERROR;
-        /* on_loss may have called rewind(), which would make the collected items ready again. */
-        return self->pending || !collector_set_prefetched(self->role, collector, true)
-                   ? STEP_STOP
-                   : STEP_CONTINUE;
+        return self->pending || !in_flight ? STEP_STOP : STEP_CONTINUE;
+    }
     case MPQ_EMPTY:
         return ready_only || collector_complete(self, collector) ? STEP_STOP : STEP_WAIT;
     case MPQ_AGAIN: return STEP_WORK;
