@@ -357,19 +357,23 @@ class Scheduler(Supervisor):
         for worker in self._workers:
             if worker.idle:
                 self._quit(worker)
+        others = [each for each in self._workers if not each.quitting]
         try:
-            for worker in [each for each in self._workers if not each.quitting]:
+            for worker in others:
                 self._remove(worker)
-            self._check_exits()
-            while self._workers:
-                self.sleep(self._next_exit_check())
-                for worker in self._workers:
-                    self._receive(worker)
-                self._check_exits()
+            self._wait_for_exits()
         finally:
             self._check_exits(kill=True)
             for worker in list(self._workers):
                 self._remove(worker)
+
+    def _wait_for_exits(self) -> None:
+        self._check_exits()
+        while self._workers:
+            self.sleep(self._next_exit_check())
+            for worker in self._workers:
+                self._receive(worker)
+            self._check_exits()
 
 
 def _lost_output(worker: Worker, code: int, cause: str, killed: str) -> str:

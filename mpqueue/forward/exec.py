@@ -214,10 +214,7 @@ class Command:
         self, reaper: ProcessReaper, source: FileIO, pipe: FileIO, data: bytes
     ) -> tuple[int, int]:
         """Return the command's exit status and the number of bytes that were never written."""
-        deadline, rest = time.monotonic() + self.write_timeout, memoryview(data)
-        os.set_blocking(pipe.fileno(), False)
-        writable = select.poll()
-        writable.register(pipe, select.POLLOUT)
+        deadline = time.monotonic() + self.write_timeout
         process = subprocess.Popen(
             [*self._shell, "-c", _SCRIPT],
             stdin=source,
@@ -236,17 +233,7 @@ class Command:
         )
         try:
             reaper.toggle(process.pid)
-            pause_ms = 0.5
-            while child_status.poll(process) is None:
-                if time.monotonic() >= deadline:
-                    raise SinkUnavailable("the command took longer than --timeout")
-                if not rest:
-                    pipe.close()
-                    time.sleep(pause_ms / 1000)
-                    pause_ms = min(2 * pause_ms, _EXIT_CHECK_MS)
-                elif writable.poll(_EXIT_CHECK_MS):
-                    rest = rest[pipe.write(rest) or 0 :]
-            pipe.close()
+            unwritten = _feed(process, pipe, memoryview(data), deadline)
         except ChildProcessError:
             raise SinkRefused(
                 f"the command's exit status is unknown because {child_status.UNKNOWN}, so the "
@@ -258,7 +245,26 @@ class Command:
                 os.killpg(process.pid, signal.SIGKILL)
                 process.wait()
             reaper.toggle(process.pid)
-        return process.returncode, len(rest)
+        return process.returncode, unwritten
+
+
+def _feed(process: subprocess.Popen[bytes], pipe: FileIO, rest: memoryview, deadline: float) -> int:
+    """Write `rest` to the command and wait for it to exit. Return the number of unwritten bytes."""
+    os.set_blocking(pipe.fileno(), False)
+    writable = select.poll()
+    writable.register(pipe, select.POLLOUT)
+    pause_ms = 0.5
+    while child_status.poll(process) is None:
+        if time.monotonic() >= deadline:
+            raise SinkUnavailable("the command took longer than --timeout")
+        if not rest:
+            pipe.close()
+            time.sleep(pause_ms / 1000)
+            pause_ms = min(2 * pause_ms, _EXIT_CHECK_MS)
+        elif writable.poll(_EXIT_CHECK_MS):
+            rest = rest[pipe.write(rest) or 0 :]
+    pipe.close()
+    return len(rest)
 
 
 def _code_of(command: str) -> str:

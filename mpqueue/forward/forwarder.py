@@ -639,14 +639,7 @@ class Forwarder:
             if not self._writes_failing:
                 self._note_success()
             for batch in self._in_batches(self._missing(reconciler)):
-                while batch:
-                    # Save the time first, because the sink may store a write that fails.
-                    reconciler.note_resend(time.time_ns())
-                    accepted = self._write(reconciler, batch)
-                    self.resent += accepted
-                    if not accepted:
-                        reconciler.note_rejected_resend()
-                    batch = batch[max(1, accepted) :]
+                self._resend(reconciler, batch)
             reconciler.write_off()
             self._allow_expiry(reconciler, started)
         finally:
@@ -656,6 +649,16 @@ class Forwarder:
             self.lost_is_exact &= reconciler.exact
             if self.resent > resent:
                 self._report_resent(reconciler, self.resent - resent)
+
+    def _resend(self, reconciler: Reconciler, batch: list[Record]) -> None:
+        while batch:
+            # Save the time first, because the sink may store a write that fails.
+            reconciler.note_resend(time.time_ns())
+            accepted = self._write(reconciler, batch)
+            self.resent += accepted
+            if not accepted:
+                reconciler.note_rejected_resend()
+            batch = batch[max(1, accepted) :]
 
     def _report_resent(self, reconciler: Reconciler, resent: int) -> None:
         reconciler.report_resent(resent)

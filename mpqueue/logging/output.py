@@ -202,7 +202,7 @@ class Output:
         if self._buffered:  # Remove these writes from the buffer, because a retry adds them again.
             ours = set(map(id, self._buffered))
             with getattr(self.handler, "lock", None) or contextlib.nullcontext():
-                self.handler.buffer[:] = [x for x in self.handler.buffer if id(x) not in ours]
+                self.handler.buffer[:] = (x for x in self.handler.buffer if id(x) not in ours)
             self._buffered = []
         self._may_have_fragment = isinstance(self.handler, logging.StreamHandler)
         while writes:

@@ -183,15 +183,19 @@ def show(paths: Sequence[str], interval: float) -> None:
     """Refresh the display every `interval` seconds until the user quits or interrupts it."""
     # A signal handler can interrupt a write to stdout, so only the main loop redraws the screen.
     with SignalPipe(signal.SIGWINCH, signal.SIGTSTP) as signals, _Screen() as screen:
-        changes = [sampling.change(first, first) for first in map(sampling.try_snapshot, paths)]
-        due = time.monotonic() + min(interval, 0.2)  # Show the first rates quickly.
-        while True:
-            screen.draw(changes, interval)
-            if screen.wait(signals, due - time.monotonic()):
-                return
-            if time.monotonic() >= due:
-                changes = list(map(_updated, changes, paths))
-                due = time.monotonic() + interval
+        _refresh(screen, signals, paths, interval)
+
+
+def _refresh(screen: _Screen, signals: SignalPipe, paths: Sequence[str], interval: float) -> None:
+    changes = [sampling.change(first, first) for first in map(sampling.try_snapshot, paths)]
+    due = time.monotonic() + min(interval, 0.2)  # Show the first rates quickly.
+    while True:
+        screen.draw(changes, interval)
+        if screen.wait(signals, due - time.monotonic()):
+            return
+        if time.monotonic() >= due:
+            changes = list(map(_updated, changes, paths))
+            due = time.monotonic() + interval
 
 
 def _updated(previous: sampling.Change, path: str) -> sampling.Change:

@@ -157,11 +157,11 @@ class Hosts:
         """
         self._application, self._closed, self._connecting = application, False, True
         found = self._peers.ask(range(len(self._hosts)))
+        reached = [number for number, server in found.items() if isinstance(server, Server)]
         with self._lock:
             self._connecting = False
-            for number, server in found.items():
-                if isinstance(server, Server) and number in self._kept:
-                    return self._kept.pop(number)[0]
+            if (first := next((each for each in reached if each in self._kept), None)) is not None:
+                return self._kept.pop(first)[0]
         return connect(
             self._url, self._timeout_s, application_name=application, target_session_attrs=wanted
         )
