@@ -387,7 +387,7 @@ class DeadLetters(Generic[T]):
     def _open_consumer(self, queue: Any) -> Any:
         """Open a consumer on the dead-letter queue. It logs and skips corrupt dead letters."""
         try:
-            return queue.consumer(views=True, on_loss=lambda loss: None)
+            consumer = queue.consumer(views=True, on_loss=lambda loss: None)
         except ConsumerBusy as busy:
             holder = f"process {busy.pid}" if busy.pid > 0 else "another process"
             busy.strerror = (
@@ -396,6 +396,8 @@ class DeadLetters(Generic[T]):
             )
             busy.args = (busy.errno, busy.strerror)
             raise
+        consumer._keep_order()  # Include the dead letters that an earlier consumer has delayed.
+        return consumer
 
     def __repr__(self) -> str:
         return f"<mpqueue.DeadLetters {self.path!r}>"

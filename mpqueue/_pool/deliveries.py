@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from mpqueue._core.consumer import Consumer, Item
+from mpqueue._core.queue import _is_dead_letter_queue
 from mpqueue._pool.capture import JobOutput
 from mpqueue._pool.monitor import Monitor, OutputRelay
 from mpqueue._pool.policy import ATTEMPTS, Policy
@@ -79,6 +80,10 @@ class Deliveries:
         # The number of consecutive failures to dead-letter an item while no other job could run.
         self._idle_rejects = 0
         self._dead_before = consumer.queue.stats().dead_items
+        # A dead letter whose job fails must stay in place. Dead-lettering it again would move it to
+        # a nested queue, which is neither listed nor backed up.
+        self._in_place = _is_dead_letter_queue(os.path.realpath(consumer.queue.path))
+        self._left_in_place = 0
 
     def close(self) -> None:
         """Complete the summary, make the acks durable and release the consumer role."""
@@ -94,7 +99,7 @@ class Deliveries:
         self.consumer.close()
 
     def _moved(self) -> int:
-        return self.consumer.queue.stats().dead_items - self._dead_before
+        return self.consumer.queue.stats().dead_items - self._dead_before + self._left_in_place
 
     @property
     def max_attempts(self) -> int:
@@ -113,7 +118,7 @@ class Deliveries:
 
     def _load_options(self) -> None:
         self._options = self.consumer.queue.options
-        self.consumer._supervise(self.max_attempts)
+        self.consumer._supervise(0 if self._in_place else self.max_attempts)
 
     def has_attempts_left(self, item: Item[Any]) -> bool:
         """Reload the options, which can change during a job, and return whether to retry `item`."""
@@ -274,7 +279,7 @@ class Deliveries:
         last = not self.has_attempts_left(item)
         limit = self.max_attempts
         cause = f"{cause}, attempt {item.attempts} of {max(limit, item.attempts)}"
-        if last and self._options.max_attempts != limit:
+        if last and (self._in_place or self._options.max_attempts != limit):
             self.reject(item, reason, cause, details)
             return
         # If this attempt reaches the queue's own max_attempts, the nack dead-letters the item and
@@ -297,7 +302,15 @@ class Deliveries:
         self.begin([item])
         with self._handling_errors():
             try:
-                item.dead_letter(reason)
+                if self._in_place:
+                    self.consumer._redrive_skip(item)
+                    self._left_in_place += 1
+                else:
+                    item.dead_letter(reason)
+            except Sealed as error:  # The dead-letter queue is sealed, so this is not a normal end.
+                self.release([item])
+                self._stop(error)
+                return
             except (Full, NoSpace) as error:
                 self._reject_later(item, reason, error)
                 return

@@ -43,10 +43,14 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _check_empty(path: str) -> None:
-    dead = os.path.join(path, DIRECTORY)
-    numbers = {"item": _depth(path), "dead letter": _depth(dead) if has_queue(dead) else 0}
+    numbers = {"item": _depth(path), "dead letter": _dead_depth(path)}
     if summary := " and ".join(count(number, noun) for noun, number in numbers.items() if number):
         raise exit_codes.UsageError(f"{path} holds {summary}; pass --yes to delete it anyway")
+
+
+def _dead_depth(path: str) -> int:
+    dead = os.path.join(path, DIRECTORY)
+    return _depth(dead) + _dead_depth(dead) if has_queue(dead) else 0
 
 
 def _depth(path: str) -> int:

@@ -209,3 +209,48 @@ def test_concurrent_retry_names_a_remedy_that_applies(queue_path: Path) -> None:
     with mpqueue.Queue(queue_path / "dead") as dead, dead.consumer():
         done = run_cli("dead", "retry", queue_path, "--all", text=True)
     assert done.returncode == 4 and "try again" in done.stderr and "--wait" not in done.stderr
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("exec", "--", "grep", "-q", "three"),
+        ("exec", "--", "sh", "-c", "grep -q three || exit 65"),
+        ("work", "-j1", "triage:handle"),
+    ],
+)
+def test_a_dead_letter_whose_job_fails_stays_in_place(
+    queue_path: Path, tmp_path: Path, words: tuple[str, ...]
+) -> None:
+    (tmp_path / "triage.py").write_text("def handle(body): assert body == b'three'")
+    with mpqueue.Queue(queue_path) as q:
+        expected = list(q.dead)[:2]
+        for _ in range(2):
+            done = run_cli(words[0], q.dead.path, "--until-empty", *words[1:], cwd=tmp_path)
+            assert (done.returncode, list(q.dead)) == (9, expected)
+        assert q.dead.redrive() == 2
+
+
+def test_retry_includes_dead_letters_that_were_nacked_with_a_delay(queue_path: Path) -> None:
+    with mpqueue.Queue(queue_path / "dead") as dead, dead.consumer() as consumer:
+        for item in consumer.drain():
+            item.nack(delay=3600)
+    run("retry", queue_path, 2)
+    run("retry", queue_path, "--all")
+    assert run_cli("get", queue_path, "-n", "all").stdout == b"two \xff\none\nthree\n"
+
+
+def test_exec_fails_if_the_dead_letter_queue_is_sealed(queue_path: Path) -> None:
+    with mpqueue.Queue(queue_path) as q:
+        q.dead.queue.seal()
+        q.put(b"four")
+        done = run_cli("exec", queue_path, "--until-empty", "--", "sh", "-c", "exit 65", text=True)
+        assert (done.returncode, len(q)) == (exit_codes.SEALED, 1)
+        assert f"{q.dead.path}: the queue is sealed" in done.stderr
+
+
+def test_destroy_counts_the_items_of_a_nested_dead_letter_queue(queue_path: Path) -> None:
+    run("drop", queue_path, "--all")
+    with mpqueue.Queue(queue_path / "dead" / "dead") as nested:
+        nested.put(b"job")
+    assert b"holds 1 dead letter" in run_cli("destroy", queue_path).stderr
