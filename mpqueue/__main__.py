@@ -42,11 +42,11 @@ def _open_missing() -> None:
         except OSError:
             os.set_inheritable(os.open(os.devnull, flags), True)  # Child processes need it too.
     if sys.stdin is None:
-        sys.stdin = open(0, closefd=False)
+        sys.stdin = open(0, encoding="utf-8", closefd=False)
     if sys.stdout is None:
-        sys.stdout = open(1, "w", closefd=False)
+        sys.stdout = open(1, "w", encoding="utf-8", closefd=False)
     if sys.stderr is None:
-        sys.stderr = open(2, "w", closefd=False)
+        sys.stderr = open(2, "w", encoding="utf-8", closefd=False)
 
 
 if __name__ == "__main__":

@@ -20,6 +20,7 @@ from mpqueue._pool.capture import Capture, JobOutput
 from mpqueue._pool.channel import END, JOB, QUIT, Channel
 from mpqueue._pool.supervisor import Child
 from mpqueue._util import linux
+from mpqueue._util.paths import working_directory
 
 _processes: weakref.WeakSet[Any] = weakref.WeakSet()
 
@@ -57,6 +58,8 @@ class Worker(Child):
                 self.stdout = Capture(secret, end.delimiter)
                 end.stdout = Connection(self.stdout.writing, readable=False)
             method = context.get_start_method()
+            if method != "fork":
+                working_directory()  # multiprocessing needs it, but its error omits the cause.
             inherited, shared = output.before_fork() if method == "fork" else ([], [])
             arguments = (application, end, method, inherited, shared)
             self._process = context.Process(target=handler.main, args=arguments)

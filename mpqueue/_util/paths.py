@@ -4,6 +4,15 @@ import os
 from pathlib import PurePath
 
 
+def working_directory() -> str:
+    """Like `os.getcwd()`, but explain the error if the directory no longer exists."""
+    try:
+        return os.getcwd()
+    except FileNotFoundError as error:
+        text = "the working directory was deleted; restart the program in a directory that exists"
+        raise FileNotFoundError(error.errno, text) from None
+
+
 def absolute(path: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> str:
     """Like `os.path.abspath()`, but resolve ".." as the kernel does.
 
@@ -12,9 +21,11 @@ def absolute(path: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> str:
     If a directory before a ".." does not exist, the ".." is kept, so that using the path fails.
     """
     parts = PurePath(os.fsdecode(path)).parts
+    if not os.path.isabs(path):
+        parts = (working_directory(), *parts)
     end = max((index + 1 for index, part in enumerate(parts) if part == ".."), default=0)
     if end and not os.path.isdir(PurePath(*parts[:end])):
-        return os.path.join(os.getcwd(), *parts)
+        return os.path.join(*parts)
     start = os.path.realpath(PurePath(*parts[:end])) if end else ""
     return os.path.abspath(os.path.join(start, *parts[end:]))
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import errno
 import json
+import os
 import re
 import subprocess
 import sys
@@ -26,6 +27,7 @@ from mpqueue.cli.commands import doctor
 from mpqueue.cli.monitor import sampling, terminal
 from mpqueue.cli.monitor.sampling import histogram_json
 from mpqueue.cli.support import arguments, exit_codes, output, queues
+from mpqueue.cli.support.output import describe_error
 
 
 def _stats(path: str, capsys: pytest.CaptureFixture[str]) -> dict[str, object]:
@@ -297,3 +299,20 @@ def test_invalid_input_mentions_earlier_items_only_if_there_are_any(
     mpqueue.Queue(spool, codec="json").close()
     done = run_cli(command, spool, "--jsonl", stdin=b'{"body": "1"}\n' * valid + invalid)
     assert (done.returncode, b"before it were put" in done.stderr) == (2, bool(valid))
+
+
+@pytest.mark.parametrize("words", [("stats", "spool"), ("work", "/spool", "builtins:print")])
+def test_a_deleted_working_directory_is_reported(tmp_path: Path, words: tuple[str, ...]) -> None:
+    (release := tmp_path / "release").mkdir()
+    script = f"import os, mpqueue.cli; os.rmdir(os.getcwd()); mpqueue.cli.main({words})"
+    done = forked.run([sys.executable, "-c", script], cwd=release, capture_output=True)
+    assert b"the working directory was deleted" in done.stderr
+
+
+def test_a_lack_of_descriptors_is_not_attributed_to_stdout() -> None:
+    assert "stdout" not in describe_error(OSError(errno.EMFILE, os.strerror(errno.EMFILE)))
+
+
+def test_no_file_is_read_with_the_default_encoding(open_queue: OpenQueue) -> None:
+    strict = [sys.executable, "-Xwarn_default_encoding", "-Werror"]
+    subprocess.run([*strict, "-m", "mpqueue", "verify", open_queue().path], check=True)

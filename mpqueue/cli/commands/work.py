@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import contextlib
 import math
-import os
 import sys
 import time
 from collections.abc import Callable
@@ -15,6 +14,7 @@ import mpqueue
 from mpqueue._pool.pool import GRACE_SECONDS, WorkerPool
 from mpqueue._pool.summary import Summary
 from mpqueue._util import linux
+from mpqueue._util.paths import working_directory
 from mpqueue.cli.support import arguments, exit_codes, key_file, output, progress_bar, supervision
 from mpqueue.codecs import Aes, registry
 
@@ -86,7 +86,7 @@ def run(args: argparse.Namespace) -> int:
     The code is 9 if an item was dead-lettered. The codes for a signal, an unclean worker exit,
     corruption or an undecodable item take precedence over 9.
     """
-    sys.path.insert(0, os.getcwd())
+    sys.path.insert(0, working_directory())
     supervision.break_unwritable_stdout()
     with key_file.protect_jobs(args), _open(args) as queue:
         if args.key_file and not linux.can_reopen(args.key_file):

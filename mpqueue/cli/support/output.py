@@ -60,7 +60,9 @@ def describe_error(error: BaseException) -> str:
     """
     if isinstance(error, OSError) and error.errno is not None and error.filename is None:
         bare = os.strerror(error.errno)
-        if error.strerror == bare:
+        # A write to an open descriptor cannot cause these errors.
+        unrelated = errno.EMFILE, errno.ENFILE, errno.ENOENT
+        if error.strerror == bare and error.errno not in unrelated:
             return f"stdout: {bare}"
     return str(error) or type(error).__name__
 

@@ -116,7 +116,7 @@ def _measure(path: str, work: Path, args: argparse.Namespace) -> dict[str, Any]:
     seconds = time.monotonic() - started
     with mpqueue.Queue(path, create=False) as queue:
         stats = queue.stats()
-    puts = [json.loads((work / f"producer-{n}").read_text()) for n in range(args.producers)]
+    puts = [json.loads((work / f"producer-{n}").read_bytes()) for n in range(args.producers)]
     items = sum(put["items"] for put in puts)
     times = sorted(value for put in puts for value in put["times"])
 
@@ -174,7 +174,7 @@ def _produce(
             items += batch
     step = len(times) // 20000 + 1
     sample = [*times[::step], max(times, default=0)]
-    out.write_text(json.dumps({"items": items, "times": sample}))
+    out.write_text(json.dumps({"items": items, "times": sample}), "ascii")
 
 
 def _consume(path: str) -> None:
