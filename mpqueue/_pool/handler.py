@@ -16,6 +16,7 @@ import time
 import traceback
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
+from subprocess import CalledProcessError
 from typing import TYPE_CHECKING, Any
 
 from mpqueue._checks import uncommitted
@@ -230,7 +231,9 @@ def _report(position: int, error: BaseException) -> Report:
     frames = traceback.extract_tb(error.__traceback__)[:0:-1][:20]
     lines = [f"  in {frame.name} at {frame.filename}:{frame.lineno}" for frame in frames]
     kind: Kind = "still_running" if isinstance(error, completion.StillRunning) else "failed"
-    return Report(kind, position, cause, "\n".join([cause, *lines]), _traceback(error))
+    reason = "\n".join([cause, *lines])
+    code = getattr(error, "returncode", 0) if isinstance(error, CalledProcessError) else 0
+    return Report(kind, position, cause, reason, _traceback(error), returncode=code)
 
 
 def _summarize(error: BaseException) -> str:

@@ -226,6 +226,8 @@ class Scheduler(Supervisor):
         if report.kind == "still_running" and worker.free_retry:
             worker.free_retry = False
             self.deliveries.postpone([item], 0, report.cause)
+        elif self.shutdown.caused(report.returncode):
+            self.deliveries.release([item])
         elif report.kind in ("failed", "still_running"):
             self.deliveries.fail(item, report.cause, report.reason, report.details)
         elif report.kind == "retry":

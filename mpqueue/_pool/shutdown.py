@@ -63,6 +63,13 @@ class Shutdown:
             with suppress(OSError):  # The socket is full or closed.
                 self._writer.send(b"\0")
 
+    def caused(self, code: int) -> bool:
+        """Return whether a process with the exit status `code` died from the shutdown signal.
+
+        By default, systemd signals every process of a service. The job is then not at fault.
+        """
+        return self.signal != 0 and code in (-self.signal, 128 + self.signal)
+
     def fileno(self) -> int:
         """Return the descriptor that the event loop must watch."""
         return self._reader.fileno()

@@ -41,6 +41,11 @@ def block(directory: str, name: str, subprocess_too: bool = False) -> None:
         connection.recv(1)
 
 
+def block_and_run(directory: str, name: str, command: str) -> None:
+    block(directory, name)
+    subprocess.run(command, shell=True, check=True)
+
+
 def put_follow_up(directory: str, name: str, how: str = "sync") -> None:
     import asyncio
     from concurrent.futures import ThreadPoolExecutor
@@ -121,6 +126,7 @@ ACTIONS: dict[str, Any] = {
     "put": put_follow_up,
     "ok": lambda *_: None,
     "block": block,
+    "block and run": block_and_run,
     "fail": fail,
     "retry": retry_once,
     "reject": reject,

@@ -442,3 +442,25 @@ def test_a_forked_worker_disregards_sigterm_while_it_starts(
             print(pool.run(until_empty=True).done)
         """
     assert run_python(script, tmp_path / "spool") == "1\n"
+
+
+@pytest.mark.parametrize(
+    ("command", "attempts"), [("kill $$", 0), ("exit 143", 0), ("kill -9 $$", 1), ("exit 1", 1)]
+)
+def test_a_subprocess_that_dies_from_the_shutdown_signal_costs_no_attempt(
+    rig: Rig, command: str, attempts: int
+) -> None:
+    rig.put("block and run", argument=command)
+    process = rig.start("-j", 1)
+    with rig.blocked():
+        process.terminate()
+        assert "waiting for 1 job" in process.stderr.readline()
+    assert (process.wait(), rig.charged()) == (143, {0: attempts})
+
+
+def test_a_pool_reports_that_its_working_directory_was_deleted(rig: Rig, tmp_path: Path) -> None:
+    (release := tmp_path / "release").mkdir()
+    with contextlib.chdir(release):
+        release.rmdir()
+        with pytest.raises(mpqueue.WorkerStartError, match="the working directory was deleted"):
+            rig.run(start_method="spawn")

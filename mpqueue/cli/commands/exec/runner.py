@@ -349,9 +349,7 @@ class Runner(Supervisor):
             self.deliveries.release(items)
         elif command.timed_out:
             self._handle_failure(items, cause, command.pipe.tail)
-        elif (number := self.shutdown.signal) and code in (-number, 128 + number):
-            # The command died from the same signal that is stopping this process, as when systemd
-            # signals every process of a service. The items are not at fault, so count no attempt.
+        elif self.shutdown.caused(code):
             self.deliveries.release(items)
         elif code == 0:
             self._refuse_command(
