@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import errno
 import inspect
+import numbers
 import os
 import sys
 import time
@@ -618,7 +619,7 @@ def _as_container(select: Any) -> Container[int | str]:
         return select  # type: ignore[no-any-return]
     chosen = list(select)
     for one in chosen:
-        if isinstance(one, bool) or not (isinstance(one, str) or hasattr(one, "__index__")):
+        if isinstance(one, bool) or not isinstance(one, (str, numbers.Integral)):
             raise TypeError(f"select a dead letter by its seq or its id, not by {one!r:.100}")
         if isinstance(one, str) and one.isdecimal():
             raise TypeError(f"the string {one!r:.100} is not an id; convert a seq with int()")

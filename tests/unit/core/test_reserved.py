@@ -523,3 +523,13 @@ def test_ack_up_to_accepts_a_numpy_integer(open_queue: OpenQueue) -> None:
     with q.consumer() as consumer:
         batch = consumer.reserve_buffer(1)
         assert (consumer.ack_up_to(end), batch.settled) == (1, True)
+
+
+def test_a_numpy_mask_is_not_mistaken_for_positions(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
+    q.put_many([b"a", b"b", b"c"])
+    batch = c.reserve_buffer(3)
+    for settle in (batch.ack, batch.nack):
+        with pytest.raises(TypeError, match="flatnonzero"):
+            settle(np.array([False, False, True]))
+    assert q.stats().reserved_items == 3
+    batch.ack()

@@ -225,9 +225,24 @@ static void dead_letter_exhausted(struct reserved_object *self, const Py_ssize_t
     PyEval_RestoreThread(thread);
 }
 
+/* Returns 1 for a boolean of Python or numpy, 0 for any other object, or -1 on error. Older
+ * versions of numpy convert their booleans to the indexes 0 and 1 without an error. */
+static int is_boolean(PyObject *object)
+{
+    if (PyLong_Check(object) || PySequence_Check(object) || !PyObject_HasAttrString(object, "item"))
+        return PyBool_Check(object);
+    PyObject *value = PyObject_CallMethod(object, "item", NULL);
+    const int result = value ? PyBool_Check(value) : -1;
+    Py_XDECREF(value);
+    return result;
+}
+
 static int index_of(struct reserved_object *self, PyObject *object, Py_ssize_t *index)
 {
-    if (PyBool_Check(object))
+    const int boolean = is_boolean(object);
+    if (boolean < 0)
+        return -1;
+    if (boolean)
         return FAIL(
             PyExc_TypeError,
             "expected positions, not a boolean mask; convert the mask with numpy.flatnonzero()");
