@@ -80,8 +80,7 @@ class Deliveries:
         # The number of consecutive failures to dead-letter an item while no other job could run.
         self._idle_rejects = 0
         self._dead_before = consumer.queue.stats().dead_items
-        # A dead letter whose job fails must stay in place. Dead-lettering it again would move it to
-        # a nested queue, which is neither listed nor backed up.
+        # A dead letter whose job fails stays in place, because it cannot be dead-lettered again.
         self._in_place = _is_dead_letter_queue(os.path.realpath(consumer.queue.path))
         self._left_in_place = 0
 

@@ -150,6 +150,15 @@ static bool is_in_place(struct mpq_queue *queue, const struct mpq_queue *dead)
     return meta.st_ino == dead->meta_inode;
 }
 
+static bool is_dead_letter_queue(struct mpq_queue *queue)
+{
+    struct stat meta;
+    const char *name = strrchr(queue->path, '/');
+    return name != NULL && strcmp(name + 1, MPQ_DEAD_LETTER_DIR) == 0 &&
+           queue->io->stat(queue->io, mpq_dir_fd(queue), "../meta", &meta) == 0 &&
+           S_ISREG(meta.st_mode);
+}
+
 static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_ASSERT_PTHREAD_LOCKED(&consumer->dead_letters->mutex);
@@ -162,6 +171,13 @@ static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *err
     mpq_status status = mpq_check_files_exist(queue, error);
     if (status != MPQ_OK || consumer->dead_letters->queue != NULL)
         return status;
+    if (is_dead_letter_queue(queue)) { /* An item in dead/dead would not be listed or backed up. */
+        errno = ENOTSUP;
+        return mpq_fail_errno(
+            error,
+            "%s: the item is already a dead letter (nack it to keep it, or ack it to delete it)",
+            queue->path);
+    }
     (void)snprintf(name, sizeof name, "%s/" MPQ_DEAD_LETTER_DIR, queue->path);
     /* If the last open timed out and the dead-letter queue's open lock is still held, fail at once.
      * The process that holds the lock may be suspended, and every move would otherwise wait for the

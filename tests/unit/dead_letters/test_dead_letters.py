@@ -602,3 +602,25 @@ def test_a_seq_in_a_string_is_rejected(open_queue: OpenQueue) -> None:
     with pytest.raises(TypeError, match=r"'1'.*int\(\)"):
         q.dead.redrive(["1"])
     assert bodies(q) == [b"x"]
+
+
+def test_a_boolean_of_an_older_numpy_does_not_select_item_1(open_queue: OpenQueue) -> None:
+    class Boolean(float):
+        def __index__(self) -> int:  # numpy.bool_ has this method in numpy 1.26.
+            return int(self)
+
+    add_dead_letters(q := open_queue(), b"a", b"b")
+    with pytest.raises(TypeError, match="by its seq or its id"):
+        q.dead.drop([Boolean(False), Boolean(True)])
+    assert bodies(q) == [b"a", b"b"]
+
+
+def test_a_dead_letter_cannot_be_dead_lettered_again(open_queue: OpenQueue) -> None:
+    add_dead_letters(q := open_queue(), b"a")
+    with q.dead.queue.consumer() as consumer:
+        item = consumer.reserve()
+        with pytest.raises(OSError, match="already a dead letter"):
+            item.dead_letter()
+        item.release()
+    assert bodies(q) == [b"a"]
+    assert q.dead.redrive() == 1
