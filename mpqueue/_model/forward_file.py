@@ -191,8 +191,8 @@ def newest(state: State, copy: bytes, lineage: Container[str]) -> State:
 
     `state` is the header of the file `forward`, and `copy` is the contents of the file `progress`.
     The totals of sent and lost items never decrease, so `progress` is newer if its totals are
-    higher. The `running` field of the result then shows that the list of sent items in `forward` is
-    incomplete.
+    higher. With equal totals, it is newer if it records a later batch for the same destination. The
+    `running` field of the result then shows that the list of sent items in `forward` is incomplete.
 
     `lineage` has the UUIDs of this queue and of the queues that it was restored from. If `progress`
     was written under any other UUID, it was left by the queue that occupied this directory before a
@@ -204,15 +204,18 @@ def newest(state: State, copy: bytes, lineage: Container[str]) -> State:
     if writer and writer not in lineage:  # Earlier versions did not record the writer.
         added = max(0, progress.unreported - state.unreported)
         return state._replace(lost=state.lost + added, unreported=state.unreported + added)
-    if (progress.sent, progress.lost) <= (state.sent, state.lost):
-        # The forwarder can flag a possible loss (`in_doubt`) without changing either total. With
-        # equal totals, either file may be newer, so keep the flag if either has it.
-        same = (progress.sent, progress.lost) == (state.sent, state.lost)
-        scope = join_scopes(state.in_doubt, progress.in_doubt)
-        return state._replace(in_doubt=scope) if same and progress.in_doubt else state
+    if (progress.sent, progress.lost) < (state.sent, state.lost):
+        return state
     same_bases = all(
         getattr(state, field) == getattr(progress, field) for field in ("sink", "name", "origin")
     )
+    if (progress.sent, progress.lost) == (state.sent, state.lost):
+        # The forwarder can flag a possible loss (`in_doubt`) without changing either total, so keep
+        # the flag if either file has it.
+        scope = join_scopes(state.in_doubt, progress.in_doubt)
+        if not same_bases or progress.offered_time <= state.offered_time:
+            return state._replace(in_doubt=scope) if progress.in_doubt else state
+        progress = progress._replace(in_doubt=scope)
     trusted = same_bases and {UNSAVED, PURGED}.isdisjoint((state.running, progress.running))
     return progress._replace(size=state.size, running=_OUTDATED if trusted else UNSAVED)
 

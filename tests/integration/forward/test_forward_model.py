@@ -38,6 +38,7 @@ from mpqueue.forward import (
     SinkUnavailable,
     Source,
 )
+from mpqueue.forward.reconcile import Reconciler
 
 SMALL = {"segment_size": 1 << 16}
 RETAINED = [{"retain": 3600}, {**SMALL, "retain": 3600}]
@@ -673,3 +674,32 @@ def test_a_dead_letter_that_is_presumed_sent_is_not_reported_as_an_exact_loss() 
         world.put(["far", "now", "bad", "now"], 20_000)
         world.power_cut(10, 1, "header", undo_acks=True, records=0)
         world.verify()
+
+
+def test_an_older_state_file_does_not_disown_an_unconfirmed_batch() -> None:
+    with simulation({}) as world:
+        world.settle()
+        older = world.state_file.read_bytes()
+        world.put(["now"] * 3, 10)
+        with mock.patch.object(Reconciler, "confirm", side_effect=Killed):
+            assert world.forward({})
+        world.state_file.write_bytes(older)
+        world.roll_back(1)
+        Forwarder(world.queue, world.broker).run(once=True)
+        assert [record.body for record in world.broker.stream] == world.accepted
+
+
+def test_a_rollback_to_a_delayed_item_that_the_ledger_lost_requires_a_choice() -> None:
+    """The queue's files do not show whether this queue or a copy sent the delayed item in place."""
+    with simulation({}) as world:
+        world.settle()
+        world.put(["now", "due", "now"], 10)
+        world.without_space(True, ("forward", {4: "kill"}))
+        assert (len(world.broker.stream), len(world.queue)) == (3, 3)
+        world.settle()
+        del world.broker.stream[2:]
+        assert world.broker.stream[-1].body.startswith(b"due")
+        with pytest.raises(SinkRefused, match="pass --acked skip instead"):
+            Forwarder(world.queue, world.broker).run(once=True)
+        Forwarder(world.queue, world.broker, acked="skip").run(once=True)
+        assert {record.body for record in world.broker.stream} == set(world.accepted)
