@@ -53,7 +53,7 @@ _CLUSTER_ERRORS: dict[str, type[Exception]] = {
     "MOVED": errors.MovedError,
     "CLUSTERDOWN": errors.ClusterDownError,
 }
-_REFUSALS = ("NOAUTH", "WRONGPASS", "DB index")
+_REFUSALS = ("NOAUTH", "WRONGPASS")
 _DENIED = (errors.AuthenticationError, errors.AuthorizationError, errors.NoPermissionError)
 
 
@@ -294,6 +294,10 @@ def sink_error(error: BaseException, reached: bool, key: str = "the stream's key
         return SinkRefused(f"{text.rstrip('.')}; permit XADD, EXISTS and XINFO STREAM for {key}")
     if isinstance(error, _DENIED) or text.startswith(_REFUSALS):
         return SinkRefused(text)
+    if text.startswith("DB index"):  # A Valkey cluster also gives this reply.
+        return SinkRefused(
+            f"{text}; correct the URL's database number, or use redis+cluster:// for a cluster"
+        )
     if "SELECT is not allowed in cluster mode" in text:
         return SinkRefused(IS_CLUSTER)
     if re.match("unknown command .select", text, re.IGNORECASE):

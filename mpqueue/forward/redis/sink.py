@@ -478,7 +478,7 @@ class RedisStream:
                 listed = found[-1] if len(found) == _OBSERVED_MAX else last
             # Redis counts trimmed entries as read whenever it recomputes a group's count. That
             # happens at the group's first read, can happen after a restart or failover, and always
-            # happens in Redis 8.
+            # happens in Redis 8 and Valkey 9.
             earlier = before.groups.get(name, Progress())
             shows_skips = before.term == self._term and not self._hides_skips
             trusted = trimmed if shows_skips else earlier.position
@@ -718,7 +718,8 @@ class RedisStream:
         with _if_permitted():
             info = self._client.info()  # Managed servers often forbid CONFIG but allow INFO.
         self._check_role(info)
-        self._hides_skips = int(str(info.get("redis_version", 0)).partition(".")[0]) >= 8
+        major = int(str(info.get("redis_version", 0)).partition(".")[0])
+        self._hides_skips = major >= 8 or "valkey_version" in info  # Valkey reports Redis 7.2.
         self._server = min(_native.xxh64(str(info.get("run_id")).encode()) >> 48 or 1, OUTGROWN - 1)
         # A promotion sets master_replid2. Unlike master_replid, it is not changed by a backup.
         term = f"{info.get('run_id')} {info.get('master_replid2')}"

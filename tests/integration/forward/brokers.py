@@ -191,6 +191,20 @@ class Redis(Broker):
             client.config_set("maxmemory", used + bytes_more if bytes_more else 0)
 
 
+def hides_skips(client: Any) -> bool:
+    """Return whether a Redis or Valkey server counts the entries that a group skips as read."""
+    key = "hides-skips"
+    for _ in range(4):
+        client.xadd(key, {"d": ""})
+    client.xgroup_create(key, "group", 0)
+    client.xreadgroup("group", "reader", {key: ">"}, count=1)
+    client.xtrim(key, 2, approximate=False)
+    client.xreadgroup("group", "reader", {key: ">"}, count=1)
+    (group,) = client.xinfo_groups(key)
+    client.delete(key)
+    return bool(group["entries-read"] > 2)
+
+
 class Postgres(Broker):
     """PostgreSQL on a Unix socket, with a trigger that can simulate a full disk."""
 

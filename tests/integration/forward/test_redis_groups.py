@@ -18,6 +18,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from brokers import hides_skips
 from forward_rig import run_server
 from instruments import size
 from mpqueue._model.ledger import Kind
@@ -256,8 +257,7 @@ CASES = {
 @pytest.mark.parametrize(("script", "lost"), CASES.values(), ids=list(CASES))
 def test_groups_are_credited_with_their_own_ranges(server: Any, script: str, lost: int) -> None:
     with server.client() as client:
-        major = int(client.info()["redis_version"].split(".")[0])
-        if major >= 8 and script == CASES["skipped by both"][0]:
+        if hides_skips(client) and script == CASES["skipped by both"][0]:
             pytest.skip("this version of Redis counts skipped entries as read")
         assert Deployment(server, client).run(f"create A 0, process A 2, check, {script}") == lost
 
@@ -350,7 +350,7 @@ def test_credit_in_the_previous_format_is_kept(server: Any, steps: str, lost: in
 
 def test_a_deficit_that_has_disappeared_does_not_hide_a_later_skip(server: Any) -> None:
     with server.client() as client:
-        if int(client.info()["redis_version"].split(".")[0]) >= 8:
+        if hides_skips(client):
             pytest.skip("this version of Redis counts skipped entries as read")
         deployment = Deployment(server, client)
         deployment.run("create A 0, process A 6")
@@ -369,14 +369,25 @@ def test_a_possible_skip_across_a_failover_is_unknown(server: Any, trimmed: int)
         assert deployment.unknown == (trimmed > 2)
 
 
-@pytest.mark.parametrize("version", ["7.4.0", "8.0.0"])
-def test_a_skip_that_the_server_would_hide_is_unknown(server: Any, version: str) -> None:
+@pytest.mark.parametrize(
+    ("versions", "unknown"),
+    [
+        ({"redis_version": "7.4.0"}, False),
+        ({"redis_version": "8.0.0"}, True),
+        ({"redis_version": "7.2.4", "valkey_version": "9.1.0"}, True),
+    ],
+)
+def test_a_skip_that_the_server_would_hide_is_unknown(
+    server: Any, versions: dict[str, str], unknown: bool
+) -> None:
     with server.client() as client:
-        info = {**client.info(), "redis_version": version}
+        info = client.info()
+        info.pop("valkey_version", None)
+        info.update(versions)
         with mock.patch.object(type(client), "info", return_value=info):
             deployment = Deployment(server, client)
             assert deployment.run("create A 0, process A 2, check, process A 10, trim 5") == 0
-        assert deployment.unknown == version.startswith("8")
+        assert deployment.unknown == unknown
 
 
 def test_a_deletion_that_a_group_has_passed_is_unknown(server: Any) -> None:

@@ -269,15 +269,20 @@ def test_atomic_slot_migration_is_not_mistaken_for_a_replica(
 ) -> None:
     q = open_queue()
     for cluster in run_server("redis", partial(RedisCluster, failover=False)):
-        if b"MIGRATION" not in b"".join(cluster.nodes[0].run("CLUSTER", "HELP")):
-            pytest.skip("atomic slot migration requires Redis 8.4")
+        commands = b"".join(cluster.nodes[0].run("CLUSTER", "HELP"))
+        if b"MIGRATION" not in commands:
+            pytest.skip("atomic slot migration requires Redis 8.4 or Valkey 9")
         cluster.leader()
         q.put(b"x")
         forward_once(cluster.url)
         slot = cluster.slot(q.uuid)
         _, other, owner = sorted(cluster.nodes, key=lambda node: node.run("DBSIZE"))
         for source, target in (owner, other), (other, owner):
-            target.run("CLUSTER", "MIGRATION", "IMPORT", slot, slot)
+            if b"MIGRATESLOTS" in commands:
+                node = target.run("CLUSTER MYID")
+                source.run("CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", slot, slot, "NODE", node)
+            else:
+                target.run("CLUSTER", "MIGRATION", "IMPORT", slot, slot)
             poll(lambda source=source: not source.run("KEYS", "*"))
             q.put(b"x")
             assert "did not confirm" not in forward_once(cluster.url, *RETRY)

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from brokers import Redis
+from brokers import Redis, hides_skips
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, broker, forward_once
 from mpqueue._core.forward_state import StateFile
@@ -276,7 +276,7 @@ def test_removals_are_checked_where_the_ledger_is_inexact(
             read(count=3)
         elif then == "lose the count":
             client.xgroup_setid(key, "group", client.xinfo_groups(key)[0]["last-delivered-id"])
-        hidden = then == "read on" and int(client.info()["redis_version"].partition(".")[0]) >= 8
+        hidden = then == "read on" and hides_skips(client)
     # Without the group's count, nothing shows whether the entry after its position was removed.
     stops = (unread > 0 and not hidden) or (then, unread) == ("lose the count", 0)
     for _ in range(2):
