@@ -526,10 +526,14 @@ def test_ack_up_to_accepts_a_numpy_integer(open_queue: OpenQueue) -> None:
 
 
 def test_a_numpy_mask_is_not_mistaken_for_positions(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
+    class Boolean(float):  # This class converts like numpy.bool_ in numpy 1.26.
+        __index__ = float.__int__
+        item = float.__bool__
+
     q.put_many([b"a", b"b", b"c"])
     batch = c.reserve_buffer(3)
     for settle in (batch.ack, batch.nack):
         with pytest.raises(TypeError, match="flatnonzero"):
-            settle(np.array([False, False, True]))
+            settle(map(Boolean, [False, False, True]))
     assert q.stats().reserved_items == 3
     batch.ack()

@@ -229,7 +229,7 @@ static void dead_letter_exhausted(struct reserved_object *self, const Py_ssize_t
  * versions of numpy convert their booleans to the indexes 0 and 1 without an error. */
 static int is_boolean(PyObject *object)
 {
-    if (PyLong_Check(object) || PySequence_Check(object) || !PyObject_HasAttrString(object, "item"))
+    if (PyLong_Check(object) || !PyObject_HasAttrString(object, "item"))
         return PyBool_Check(object);
     PyObject *value = PyObject_CallMethod(object, "item", NULL);
     const int result = value ? PyBool_Check(value) : -1;
@@ -239,16 +239,16 @@ static int is_boolean(PyObject *object)
 
 static int index_of(struct reserved_object *self, PyObject *object, Py_ssize_t *index)
 {
-    const int boolean = is_boolean(object);
+    *index = PyNumber_AsSsize_t(object, PyExc_IndexError);
+    if (*index == -1 && PyErr_Occurred())
+        return -1;
+    const int boolean = *index == 0 || *index == 1 ? is_boolean(object) : 0;
     if (boolean < 0)
         return -1;
     if (boolean)
         return FAIL(
             PyExc_TypeError,
             "expected positions, not a boolean mask; convert the mask with numpy.flatnonzero()");
-    *index = PyNumber_AsSsize_t(object, PyExc_IndexError);
-    if (*index == -1 && PyErr_Occurred())
-        return -1;
     if (*index < 0)
         *index += (Py_ssize_t)self->count;
     if (*index >= 0 && (size_t)*index < self->count)
