@@ -152,7 +152,7 @@ class UnsettledItem(MpqueueError, RuntimeError):
     The affected items are not acked. If a `with` block fails with this error, the attempt counts
     toward `max_attempts`. The error is raised in the following cases:
 
-    - A loop over a consumer dropped an item without settling it.
+    - A loop over a consumer neither settled an item nor kept a reference to it.
     - A loop over a consumer holds many items whose leases keep expiring, and none is acked.
     - A single-threaded consumer would wait forever because its own unacked items fill the queue.
     - A loop over a batch ended early, so the `with` block could ack unprocessed items.

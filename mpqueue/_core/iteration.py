@@ -317,7 +317,8 @@ class IterationMixin(Generic[T]):
     def follow(self, ack: AckMode = "manual") -> Iterator[Item[T]]:
         """Iterate over items as they arrive, until the queue is sealed and drained.
 
-        The end of the loop does not wait for items that the caller has kept to settle later.
+        The loop can end while items are still in flight. It does not wait for the caller to settle
+        them (for example, to ack them from another thread).
 
         Args:
             ack: With "manual", the caller settles each item, using `with item:` or a later call
@@ -328,7 +329,8 @@ class IterationMixin(Generic[T]):
             An iterator of items. Each step can raise the same errors as reserve().
 
         Raises:
-            UnsettledItem: The loop dropped an item without settling it. The item is still queued.
+            UnsettledItem: The caller neither settled an item nor kept a reference to it. The item
+                is still queued.
             CodecError: With "on_read", an item cannot be decoded. It is not acked.
         """
         return _Follow(self, ack)
@@ -349,7 +351,8 @@ class IterationMixin(Generic[T]):
             An iterator of items. Each step can raise the same errors as follow().
 
         Raises:
-            UnsettledItem: The loop dropped an item without settling it. The item is still queued.
+            UnsettledItem: The caller neither settled an item nor kept a reference to it. The item
+                is still queued.
         """
         return _Drain(self, ack)
 

@@ -32,7 +32,8 @@ def _suspend_expiry(queue: Queue[Any]) -> Iterator[None]:
         yield
     finally:
         _suspended.remove(queue)
-        if queue not in _suspended:  # Another thread may be forwarding with the same handle.
+        # Let retained items expire again, unless another thread is forwarding with this handle.
+        if queue not in _suspended:
             with suppress(Closed):
                 queue._limit_retention(0)
 

@@ -147,8 +147,9 @@ class Evidence:
     def explain(self, stream: str, subject: str, gap: tuple[Offset, int] | None) -> str:
         """Return the error message that asks the operator whether to resend missing items.
 
-        `gap` has the offset and sequence number of the message before the gap, or is None if the
-        subject is empty.
+        `gap` identifies the last message before the missing ones, as ((epoch, seq) of its item,
+        sequence number in the NATS stream). It is AT_START if no such message is known, and None
+        if the subject has no messages.
         """
         repair = (
             "If a replica was down while the stream's settings changed, first restart it with an "

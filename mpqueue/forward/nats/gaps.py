@@ -22,7 +22,7 @@ from mpqueue.forward.nats.receipt import Receipt
 from mpqueue.forward.record import Source
 
 Gap = tuple[Offset, int]
-"""The offset and the stream sequence number of the last message before a gap."""
+"""The last message before a gap: its item's (epoch, seq), and its NATS stream sequence number."""
 
 AT_START: Gap = (NO_OFFSET, 0)
 """A gap at the start of the subject, or at an unknown place."""

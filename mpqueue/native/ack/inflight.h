@@ -4,7 +4,9 @@
  * - seq: an item's sequence number.
  * - scan: the consumer's single pass through the frames, in seq order.
  * - entry: the consumer's in-memory state of one scanned item.
- * - ack window: a bitmap of the resolved items from the window start on, 32 items to a word.
+ * - resolved: finished permanently, that is, acked, skipped, lost or found to be a gap.
+ * - ack window: a bitmap that records which seqs in a range are resolved, 32 seqs to a word.
+ * - window start: the first seq in the ack window.
  * - held item: an unresolved item below the window start. See held.c.
  * - mark: the state of a held or retried item, stored in its frame. See log/mark.h.
  * - detached segment: a segment below the window start that remains because it has held items.
