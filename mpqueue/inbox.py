@@ -29,6 +29,7 @@ import itertools
 import math
 import sys
 import time
+from collections import deque
 from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple, Self, TypeVar
 
@@ -228,7 +229,7 @@ class Inbox:
         self._acked: list[_Acked] = []
         # The items whose transactions have committed, but whose acks are left to an enclosing
         # block, such as `with item:`.
-        self._enclosed: list[Item[Any]] = []
+        self._enclosed: deque[Item[Any]] = deque()
         name = self._database.table(table)
         durable = database.require_durable(self._database, allow_weak)
         self._table = self._database.create(
@@ -311,7 +312,7 @@ class Inbox:
         try:
             refuse_yield(1)
             _require_unsettled(batch)
-            self._collect_enclosed()
+            self._collect_enclosed(2 * len(batch))
             self._prune_if_due(batch)
             with self._transaction(batch, fresh):
                 self._insert_rows(batch, fresh)
@@ -522,10 +523,14 @@ class Inbox:
         if item._acked:
             self._record_ack(item)
 
-    def _collect_enclosed(self) -> None:
-        """Find the items that an outer `with` block has acked, so that prune() sees their rows."""
-        items, self._enclosed = self._enclosed, []
-        for item in items:
+    def _collect_enclosed(self, limit: int = sys.maxsize) -> None:
+        """Find the items that an outer `with` block has acked, so that prune() sees their rows.
+
+        Thousands of blocks can be open, so at most `limit` items are checked. The next call
+        continues after them.
+        """
+        for _ in range(min(limit, len(self._enclosed))):
+            item = self._enclosed.popleft()
             if not item.settled:
                 self._enclosed.append(item)
             elif item._acked:

@@ -285,6 +285,11 @@ def refuse_uncommitted(before: int, exempt: Container[int] = ()) -> None:
     executors.refuse_rejected(before)
     if (puts := _own_puts()).checks_suspended():
         return
+    # The loop below copies all entries, so each check brings the next pruning closer. Otherwise, a
+    # burst of puts from child tasks would slow down every later ack.
+    puts.prune_at -= len(puts) // _PRUNE_MIN
+    if len(puts) >= puts.prune_at:
+        puts.prune()
     for key, (number, is_unfinished, (cause, remedy)) in reversed(list(puts.items())):
         if number <= before:
             break

@@ -21,6 +21,7 @@ import trio
 
 import mpqueue
 from conftest import OpenQueue
+from cost import steps
 from mpqueue._checks import call_stack
 from test_task_done_callers import finish, left, next_job, q
 
@@ -318,20 +319,8 @@ def test_canceling_many_blocks_lists_the_tasks_once(q: Any) -> None:
 
 
 def test_the_cost_of_get_in_a_thread_does_not_grow_with_the_batch(q: Any) -> None:
-    def traced_get() -> int:
-        def trace(*_: object) -> Any:
-            events.append(None)
-            return trace
-
-        events: list[None] = []
-        previous = sys.gettrace()
-        sys.settrace(trace)
-        q.get()
-        sys.settrace(previous)
-        return len(events)
-
     q.put_many([b"job"] * 200)
-    costs = asyncio.run(asyncio.to_thread(lambda: [traced_get() for _ in range(200)]))
+    costs = asyncio.run(asyncio.to_thread(lambda: [steps(q.get) for _ in range(200)]))
     for _ in costs:
         q.task_done()
     assert min(costs[-10:]) == min(costs[10:20])
