@@ -12,7 +12,7 @@ from typing_extensions import TypeVar
 
 import mpqueue
 from mpqueue import _native
-from mpqueue._core.dead_letters import PARKED, Select, parked
+from mpqueue._core.dead_letters import PARKED, Select
 from mpqueue._core.iteration import IterationMixin
 from mpqueue._core.reserved import ReservedArray, ReservedBatch
 from mpqueue._native import Item
@@ -173,7 +173,7 @@ class Consumer(_native.Consumer[T], IterationMixin[T]):
             TooLarge: Some items exceed the current size limits. All others were moved.
             ConsumerBusy: Another process is consuming or redriving the dead letters.
         """
-        return self.queue.dead.redrive(parked(select), timeout=timeout)
+        return self.queue.dead._unpark(select, timeout)
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(

@@ -269,6 +269,16 @@ class DeadLetters(Generic[T]):
         _check(timeout=timeout)
         return self._process(_matching(select), limit, _RedriveTarget(self._queue, timeout))
 
+    def _unpark(self, select: Select | None, timeout: float | None) -> int:
+        """Redrive the parked items in `select`."""
+
+        def choose(letters: Iterator[DeadLetter]) -> Iterator[int]:
+            parked = (each for each in letters if each.reason == PARKED)
+            return (each.seq for each in _selected(select, parked))
+
+        _check(timeout=timeout)
+        return self._process(choose, None, _RedriveTarget(self._queue, timeout))
+
     def drop(self, select: Select | None = None, *, limit: int | None = None) -> int:
         """Delete dead letters permanently.
 
@@ -559,36 +569,25 @@ def _expired(
 def _matching(select: Select | None) -> _Choose | None:
     if select is None:
         return None
-
-    def choose(letters: Iterator[DeadLetter]) -> Iterator[int]:
-        chosen = select if callable(select) or isinstance(select, range) else _as_container(select)
-        # Stop after the last selected seq, so that a loop with one call for each dead letter does
-        # not take quadratic time. An ID needs a full scan, because dead letters can share it.
-        if isinstance(chosen, set) and all(isinstance(one, int) for one in chosen):
-            last = max(chosen, default=0)
-            letters = takewhile(lambda each: each.seq <= last, letters)
-        return (each.seq for each in filter(_predicate(chosen), letters))
-
-    return choose
+    return lambda letters: (each.seq for each in _selected(select, letters))
 
 
-def parked(select: Select | None) -> Callable[[DeadLetter], bool]:
-    """Return a predicate that matches only the parked items in `select`."""
-    wanted = _predicate(select)
-    return lambda letter: letter.reason == PARKED and wanted(letter)
-
-
-def _predicate(select: Select | None) -> Callable[[DeadLetter], bool]:
+def _selected(select: Select | None, letters: Iterator[DeadLetter]) -> Iterator[DeadLetter]:
     if select is None:
-        return lambda letter: True
+        return letters
     if callable(select):
-        return lambda letter: _truth(select(letter))
+        return (each for each in letters if _truth(select(each)))
     # If `select` is a range, test only the seq. Testing whether a range contains a string, such as
     # an ID, takes linear time.
     if isinstance(select, range):
-        return lambda letter: letter.seq in select
+        return (each for each in letters if each.seq in select)
     chosen = _as_container(select)
-    return lambda letter: letter.seq in chosen or letter.id in chosen
+    # Stop after the last selected seq, so that a loop with one call for each dead letter does not
+    # take quadratic time. An ID needs a full scan, because dead letters can share it.
+    if isinstance(chosen, set) and all(isinstance(one, int) for one in chosen):
+        last = max(chosen, default=0)
+        letters = takewhile(lambda each: each.seq <= last, letters)
+    return (each for each in letters if each.seq in chosen or each.id in chosen)
 
 
 def _truth(result: object) -> bool:

@@ -116,7 +116,7 @@ class LoopState(Generic[T]):
         """Raise UnsettledItem if many redelivered items expire again while nothing is acked."""
         if not getattr(self._queue, "options", self._queue).lease_timeout:
             return
-        stats = self._queue.stats()
+        stats = self._queue._quick_stats()
         if stats.items_acked != self._acked:
             self._acked, self._expired = stats.items_acked, stats.leases_expired
             self._retried.clear()

@@ -157,6 +157,10 @@ class StdlibMixin(Generic[T]):
                         raise
             return tasks
 
+    def _quick_stats(self) -> Stats:
+        """Return stats(), except that the floor and the age of the oldest item may be unset."""
+        return self.stats()
+
     def _exhausted(self) -> bool:
         """Return whether there is no space even for the smallest item."""
         return self.full()

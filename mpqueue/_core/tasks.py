@@ -658,10 +658,10 @@ class Tasks(FastTasks):
             self._leave_fast_path()
             self.kept.retry_dead_letters()
             if self._count or self.kept.by_seq or queue.is_shutdown:
-                stats = queue.stats()
+                stats = queue._quick_stats()
                 if queue.is_shutdown or stats.sealed:
                     # The first read may have missed a put that came just before the seal.
-                    stats = queue.stats()
+                    stats = queue._quick_stats()
                     # Unlike reserve(), get() raises Sealed even if items are still in flight.
                     if queue._immediate_shutdown or stats.depth <= stats.reserved_items:
                         cause = "it is sealed" if stats.sealed else "this handle was shut down"

@@ -388,6 +388,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             for item in filter(self._has, items):
                 delivery = self._in_flight[item.seq]
                 delivery.received = True
+                self._lowest_delivered = min(self._lowest_delivered, item.seq)
                 self._begin_lease(item.seq, delivery)
             expired, self._unreported_seq = self._unreported_seq, 0
             suspect = self._isolation.take_suspect()
@@ -450,8 +451,12 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             paused = self._isolation.blocks()
             if self._has_deliverable() and not paused:  # An item has become due since the peek.
                 return 0.0
-            leases = (delivery.due for delivery in self._in_flight.values() if delivery.due)
-            delay = max(0.0, min([self.queue._delays.next_due(), *leases]) - time.monotonic())
+            expiry = self._next_expiry()
+            if expiry == math.inf and self.queue.lease_timeout is not None:
+                # A lease leaves the heap if it ends while its item's outcome is being committed.
+                leases = (delivery.due for delivery in self._in_flight.values() if delivery.due)
+                expiry = next(leases, math.inf)
+            delay = max(0.0, min(self.queue._delays.next_due(), expiry) - time.monotonic())
             if self._returned or (paused and self._read_seq < self.queue._written):
                 # These items are waiting for the suspect in flight.
                 return min(delay, _ISOLATION_POLL_S)

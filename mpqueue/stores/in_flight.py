@@ -10,6 +10,7 @@ delivery cannot settle a later one.
 from __future__ import annotations
 
 import heapq
+import math
 import os
 import threading
 import time
@@ -61,6 +62,12 @@ class InFlight(Generic[T]):
         # The deliveries whose lease has expired. Each can still be acked until its item is
         # redelivered or moved, or rewind() is called. native/retry/lease.c has the same rule.
         self._expired: dict[int, Delivery] = {}
+        # No delivery that the application can ack has a lower sequence number. See ack_up_to().
+        self._lowest_delivered = self._read_seq
+        # A duplicate put returns the seq of the original put, but a moved item has a new seq. For
+        # moved items that the application has read, these map each number to the other.
+        self._moved_to: dict[int, int] = {}
+        self._moved_from: dict[int, int] = {}
         self._expiries: dict[int, int] = {}  # How often each item's lease has expired.
         self._unreported_seq = 0  # An item whose expiry has not been logged yet, or 0.
         # Detects an item that is released endlessly. The fields are its seq, its release count, and
@@ -123,6 +130,18 @@ class InFlight(Generic[T]):
             if delivery is not None and delivery.due == due and not delivery.committing:
                 self._expire(seq, delivery)
 
+    def _next_expiry(self, expired: int = 0) -> float:
+        """Return the time at which the next lease expires, or infinity. The caller holds the lock.
+
+        Obsolete entries at the top of the heap are discarded, as are those of the item `expired`.
+        """
+        while self._leases:
+            due, seq = self._leases[0]
+            if seq != expired and seq in self._in_flight and self._in_flight[seq].due == due:
+                return due
+            heapq.heappop(self._leases)
+        return math.inf
+
     def _expire(self, seq: int, delivery: Delivery) -> None:
         """Schedule a redelivery after a lease has expired. The caller holds the lock.
 
@@ -133,13 +152,8 @@ class InFlight(Generic[T]):
         is therefore retried alone before it can be dead-lettered. These items wait for a backoff
         only from their third attempt on.
         """
-        while self._leases:  # Discard obsolete entries, to find the next lease that will expire.
-            due, other = self._leases[0]
-            if other != seq and other in self._in_flight and self._in_flight[other].due == due:
-                if due - delivery.due <= _TOGETHER_S:
-                    self._shared_expiry = due
-                break
-            heapq.heappop(self._leases)
+        if (due := self._next_expiry(expired=seq)) - delivery.due <= _TOGETHER_S:
+            self._shared_expiry = due
         shared = delivery.due <= self._shared_expiry
         self._record_failure(seq, "the lease expired")
         self._fail(seq, cause_known=not shared)

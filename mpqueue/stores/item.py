@@ -19,6 +19,7 @@ from mpqueue._core import retries
 from mpqueue._model import extension, layout
 from mpqueue._native import interrupts, signals_handled
 from mpqueue.exceptions import Closed, ConsumerGone, StaleItem, UnsettledItem
+from mpqueue.stores.dedup import hash_of
 from mpqueue.stores.entry import Entry
 
 T = TypeVar("T", default=bytes)
@@ -43,7 +44,6 @@ class Delivery:
     # Identifies the application's latest read of this item, if it has a deduplication key. A put
     # uses this to tell whether its caller is processing the item.
     read_id: object = None
-    key: bytes = b""  # The stored deduplication key, once the application has read the item.
     # An ack, nack or move of the item is being written to the store, so lease expiry and rewind()
     # must skip it.
     committing: bool = False
@@ -183,9 +183,13 @@ class StoreItem(Generic[T]):
                 self._puts_started = uncommitted.puts_started()
             delivery.started = True
             if self._entry.extension and not self._settled and (entering or not self._blocks):
-                delivery.key = self._metadata().get(layout.EXT_KEY, b"")
-                if delivery.key:
-                    delivery.read_id = retries.record_read(self._consumer.queue.uuid, self.seq)
+                key = self._metadata().get(layout.EXT_KEY, b"")
+                if key:
+                    consumer, seq = self._consumer, self.seq
+                    delivery.read_id = retries.record_read(consumer.queue.uuid, seq)
+                    first = consumer.queue._dedup.seq_of(hash_of(key))
+                    if first is not None and first < seq and consumer._is_valid(self):
+                        consumer._moved_to[first], consumer._moved_from[seq] = seq, first
         return self._entry
 
     def ack(self, durable: bool = False) -> None:

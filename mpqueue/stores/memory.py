@@ -8,6 +8,8 @@ from collections.abc import Sequence
 
 from mpqueue.stores.base import Op
 
+_DELETED_KEYS = 100  # Removing deleted keys from the sorted list is not worthwhile for fewer.
+
 
 class MemoryStore:
     """A `Store` that keeps its data in memory. Nothing is durable."""
@@ -55,8 +57,13 @@ class MemoryStore:
             return self._first(range(bisect_right(self._keys, key) - 1, -1, -1))
 
     def _first(self, indexes: range) -> tuple[bytes, bytes] | None:
-        keys = (self._keys[index] for index in indexes)
-        return next(((key, self._values[key]) for key in keys if key in self._values), None)
+        """Return the first existing key at these indexes of `_keys`, and its value."""
+        at = next((each for each in indexes if self._keys[each] in self._values), indexes.stop)
+        key = None if at == indexes.stop else self._keys[at]
+        # Remove a long run of deleted keys, so that later searches do not pass it again.
+        if len(passed := range(indexes.start, at, indexes.step)) > _DELETED_KEYS:
+            del self._keys[min(passed) : max(passed) + 1]
+        return None if key is None else (key, self._values[key])
 
     def commit(self, ops: Sequence[Op], durable: bool) -> None:
         """Apply a sequence of writes atomically.
@@ -74,7 +81,7 @@ class MemoryStore:
                     at = bisect_left(self._keys, key)
                     if at == len(self._keys) or self._keys[at] != key:
                         self._keys.insert(at, key)
-            if len(self._keys) > 2 * len(self._values) + 100:
+            if len(self._keys) > 2 * len(self._values) + _DELETED_KEYS:
                 self._keys = sorted(self._values)
 
     def close(self) -> None:

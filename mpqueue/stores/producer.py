@@ -40,7 +40,7 @@ from mpqueue.exceptions import (
 )
 from mpqueue.stores import entry as entries
 from mpqueue.stores.base import Op, errno_of
-from mpqueue.stores.dedup import DedupWindow, checked, checked_keys, hash_of
+from mpqueue.stores.dedup import DedupWindow, checked, checked_keys
 from mpqueue.stores.delays import Delays
 from mpqueue.stores.entry import Entry, key_of
 from mpqueue.stores.in_flight import POLL_S
@@ -323,25 +323,20 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
 
     def _is_retry(self, seqs: list[int]) -> bool:
         """Return whether one of `seqs` is the item that the caller is processing."""
-        read_ids = self._read_ids()
-        return any(retries.is_current(read_ids.get(seq)) for seq in seqs)
+        return any(retries.is_current(self._read_id(seq)) for seq in seqs)
 
-    def _read_ids(self) -> dict[int, object]:
-        """Return the `Delivery.read_id` of each item in flight that has a deduplication key.
+    def _read_id(self, first: int) -> object:
+        """Return the `Delivery.read_id` of an item in flight, or None.
 
-        Pass one of these values to `retries.is_current()` to learn whether the calling thread or
-        task is processing that item. The dict is keyed by the sequence number of the item's
-        original put, because a duplicate put returns that number.
+        Pass the result to `retries.is_current()` to learn whether the calling thread or task is
+        processing that item. `first` is the sequence number of the item's original put, which is
+        the number that a duplicate put returns.
         """
-        read_ids, consumer = {}, self._own_consumer()
-        for seq, delivery in () if consumer is None else consumer._in_flight.copy().items():
-            first = self._dedup.seq_of(hash_of(delivery.key)) if delivery.key else None
-            # `first` is the sequence number of the put that stored the key. It is below `seq` if
-            # this item was requeued. If it is above `seq`, the queue has forgotten this item's key
-            # and a newer item has reused it, so skip this item.
-            if first is not None and first <= seq:
-                read_ids[first] = delivery.read_id
-        return read_ids
+        if (consumer := self._own_consumer()) is None:
+            return None
+        in_flight = consumer._in_flight
+        delivery = in_flight.get(consumer._moved_to.get(first, first)) or in_flight.get(first)
+        return delivery and delivery.read_id
 
     def _append_keyed(
         self,
@@ -369,13 +364,12 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
             for at, seq in zip(retry, self._append_keyed(*some, time_left(deadline)), strict=True):
                 put.seqs[at] = seq
         duplicates = [at for at, seq in enumerate(put.seqs) if seq < put.first]
-        read_ids = self._read_ids() if duplicates else {}
         # The application may try to retry an item by putting it again with the same key, but that
         # put is dropped as a duplicate. Warn about each duplicate that might be such a retry. For a
         # duplicate that is certainly a retry, the caller of this method raises ValueError.
         for at in duplicates:
             seq, delayed = put.seqs[at], layout.EXT_NOT_BEFORE in extension.unpack(bodies[at][1])
-            retries.check_duplicate(self.path, self.uuid, seq, delayed, read_ids.get(seq))
+            retries.check_duplicate(self.path, self.uuid, seq, delayed, self._read_id(seq))
         return put.seqs
 
     @defer_signals(lambda put, error: setattr(error, "accepted", put.count))

@@ -351,7 +351,12 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
             Closed: The store is closed.
         """
         self._expire_leases()
-        return stats_of(self)
+        return stats_of(self, next(entries.scan(self.store, self._prefix), None))
+
+    @defer_signals()
+    def _quick_stats(self) -> Stats:
+        self._expire_leases()
+        return stats_of(self, None)
 
     @defer_signals()
     def full(self) -> bool:

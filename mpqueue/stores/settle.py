@@ -13,7 +13,7 @@ from typing_extensions import TypeVar
 from mpqueue import stores
 from mpqueue._checks import blame, uncommitted
 from mpqueue._checks.interrupts import defer_signals
-from mpqueue._core.dead_letters import PARKED, Select, parked
+from mpqueue._core.dead_letters import PARKED, Select
 from mpqueue._core.stdlib_compat import check_delay
 from mpqueue._model import extension, layout
 from mpqueue._util.log import warn
@@ -118,18 +118,29 @@ class SettleMixin(InFlight[T], Generic[T]):
                     f"{self.queue.path}: sequence number {seq} was not delivered yet; nothing was "
                     "acked"
                 )
-            for each, delivery in list(self._expired.items()):
-                if each < seq and delivery.received:
+            for each in self._delivered_below(seq):
+                if (delivery := self._expired.get(each)) and delivery.received:
                     self._resume(each, delivery)
-            below = [each for each in self._with_application() if each < seq]
+            # Search again, because _resume() can release the lock.
+            below = self._with_application(self._delivered_below(seq))
             self._begin_ack(below)
         self._settle(below)
         return len(below)
 
-    def _with_application(self) -> list[int]:
-        """Return the sequence numbers of delivered items whose ack, nack or move has not begun."""
-        in_flight = self._in_flight.items()
-        return [seq for seq, delivery in in_flight if delivery.received and not delivery.committing]
+    def _delivered_below(self, end: int) -> list[int]:
+        """Return the seqs below `end` of deliveries in flight or expired. The lock is held."""
+        in_flight, expired = self._in_flight, self._expired
+        if len(span := range(self._lowest_delivered, end)) < len(in_flight) + len(expired):
+            seqs = [seq for seq in span if seq in in_flight or seq in expired]
+        else:
+            seqs = [seq for seq in in_flight | expired if seq < end]
+        self._lowest_delivered = min(seqs, default=end)
+        return seqs
+
+    def _with_application(self, seqs: Iterable[int]) -> list[int]:
+        """Return those of `seqs` that were delivered and whose ack, nack or move has not begun."""
+        found = ((seq, self._in_flight.get(seq)) for seq in seqs)
+        return [seq for seq, each in found if each and each.received and not each.committing]
 
     def _begin_ack(self, seqs: Sequence[int]) -> None:
         for seq in seqs:
@@ -172,6 +183,8 @@ class SettleMixin(InFlight[T], Generic[T]):
                 queue._unattributed.discard(seq)
                 queue._delays.discard(seq)
                 self._expired.pop(seq, None)
+                if (first := self._moved_from.pop(seq, 0)) and self._moved_to.get(first) == seq:
+                    del self._moved_to[first]
                 self._failures.pop(seq, None)
                 self._expiries.pop(seq, None)
                 queue._postponements.pop(seq, None)
@@ -355,7 +368,7 @@ class SettleMixin(InFlight[T], Generic[T]):
         """
         with self._lock:
             self._check()
-            seqs = self._with_application()
+            seqs = self._with_application(self._in_flight)
             self._expired.clear()
             size = sum(self._in_flight[seq].size for seq in seqs)
             looping = False
@@ -417,7 +430,7 @@ class SettleMixin(InFlight[T], Generic[T]):
         Raises:
             Full: The queue had no space. Items that were already moved stay there.
         """
-        return self.queue.dead.redrive(parked(select), timeout=timeout)
+        return self.queue.dead._unpark(select, timeout)
 
     @defer_signals()
     def _dead_letter(self, item: StoreItem[T], reason: str) -> None:

@@ -53,9 +53,12 @@ def _oldest_age(queue: stores.StoreQueue[Any], found: tuple[int, bytes] | None) 
     return 0
 
 
-def stats_of(queue: stores.StoreQueue[Any]) -> Stats:
-    """Return a snapshot of the statistics. This reads the oldest items from the store."""
-    oldest = next(entries.scan(queue.store, queue._prefix), None)
+def stats_of(queue: stores.StoreQueue[Any], oldest: tuple[int, bytes] | None) -> Stats:
+    """Return a snapshot of the statistics.
+
+    `oldest` is the sequence number and store value of the first item. Unless it is None, this
+    function searches for the oldest item that is not delayed, which can take linear time.
+    """
     with queue._state_lock:
         now = queue._counters.snapshot()
         consumer = queue._own_consumer()

@@ -24,7 +24,7 @@ import forked
 import mpqueue
 from conftest import OpenQueue
 from mpqueue._core import dead_letters
-from mpqueue._core.dead_letters import DeadLetter, _Pass, parked
+from mpqueue._core.dead_letters import DeadLetter, _Pass
 from mpqueue.reader import verify
 
 if TYPE_CHECKING:
@@ -436,7 +436,7 @@ def test_item_parked_again_during_a_redrive_stays_parked(open_queue: OpenQueue) 
     q = open_queue()
     add_dead_letters(q, b"0", b"1", b"2", b"3", reason="parked")
     with mpqueue.Queue(q.path) as other:
-        redrive_while_failing(q, lambda: other.dead.redrive(parked(None), timeout=None), park=True)
+        redrive_while_failing(q, lambda: other.dead._unpark(None, timeout=None), park=True)
 
 
 def test_dead_letter_added_during_a_drop_is_kept(
