@@ -19,10 +19,8 @@ from mpqueue._util import log
 
 RELEASE_LOOP = 1000  # Releasing one item this many times in a row causes a warning.
 _EXIT_STACKS = ("ExitStack.__exit__", "AsyncExitStack.__aexit__")
-_MANY_TASKS = 500
-_LISTING_S = 3e-6  # The approximate time per task that it takes to list a loop's tasks.
-# The event loops in which any cancellation currently counts as one of several. Listing all tasks
-# for each canceled one would take quadratic time.
+# The event loops that are canceling several tasks in their current iteration. Listing all tasks for
+# each canceled one would take quadratic time.
 _canceling_loops: WeakSet[Any] = WeakSet()
 
 
@@ -66,19 +64,12 @@ def is_shared(error: object, depth: int = 0) -> bool:
     this = asyncio.current_task(loop)
     if task_groups.is_aborting(this):  # The other tasks may have ended already.
         return True
-    if loop in _canceling_loops:
-        return True
-    tasks = asyncio.all_tasks(loop)
-    shared = any(task.cancelling() for task in tasks if task is not this)
-    if len(tasks) > _MANY_TASKS:
-        # The application may be canceling and awaiting its tasks one by one. Cancellations count as
-        # simultaneous if they follow each other faster than the tasks can be listed.
-        _canceling_loops.add(loop)
-        loop.call_later(len(tasks) * _LISTING_S, _canceling_loops.discard, loop)
-    elif shared:
+    if loop not in _canceling_loops:
+        if not any(task.cancelling() for task in asyncio.all_tasks(loop) if task is not this):
+            return False
         _canceling_loops.add(loop)
         loop.call_soon(_canceling_loops.discard, loop)
-    return shared
+    return True
 
 
 def report_exit(path: object, error: object) -> None:
