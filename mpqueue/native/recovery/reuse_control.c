@@ -185,7 +185,9 @@ static uint64_t oldest_needed(struct mpq_queue *queue, const struct mpq_generati
     uint8_t *slot =
         queue->io->alloc(queue->io, MPQ_CURSOR_SLOT_BYTES(queue->initial_options.window_items));
     int fd = queue->io->open(queue->io, mpq_dir_fd(queue), "cursor", O_RDWR, 0);
-    if (slot == NULL || (fd < 0 && errno != ENOENT))
+    if (slot == NULL)
+        *status = mpq_fail_alloc(error, queue->path);
+    else if (fd < 0 && errno != ENOENT)
         *status = mpq_fail_errno(error, "%s: cannot open the cursor file", queue->path);
     for (int i = 0; i < 2 && *status == MPQ_OK; i++) {
         int rc = fd < 0 ? 1 : mpq_cursor_read(queue, fd, i, slot);
