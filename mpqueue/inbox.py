@@ -48,6 +48,7 @@ from mpqueue._sinks.sql.database import (
     WeakDurability,
 )
 from mpqueue._util import log
+from mpqueue._util.durations import as_seconds
 from mpqueue.codecs.encrypted import _Bound
 from mpqueue.exceptions import (
     ConsumerGone,
@@ -223,7 +224,7 @@ class Inbox:
         self._database = database.wrap(connection)
         self._connection_id = id(connection)
         self._consumer = consumer
-        self._keep = keep
+        self._keep = as_seconds(keep)
         self._acks_since_expiry = math.inf
         self._first_new = consumer.queue.stats().next_seq
         self._acked: list[_Acked] = []

@@ -31,6 +31,7 @@ from mpqueue._model import extension, layout
 from mpqueue._model.content import checksum
 from mpqueue._native import Item
 from mpqueue._util import log, progress
+from mpqueue._util.durations import as_seconds
 from mpqueue._util.plural import count
 from mpqueue.codecs.registry import decode_body
 from mpqueue.exceptions import Closed, ConsumerBusy, Full, NoSpace, QueueRemoved, TooLarge
@@ -327,7 +328,7 @@ class DeadLetters(Generic[T]):
         _check_count(keep=keep)
         if older is None and keep is None and (older := self._retain()) is None:
             return 0
-        before = None if older is None else time.time() - older
+        before = None if older is None else time.time() - as_seconds(older)
         return self._process(lambda letters: sorted(_expired(letters, before, keep)), None, None)
 
     def _retain(self) -> float | None:
@@ -593,8 +594,11 @@ def _selected(select: Select | None, letters: Iterator[DeadLetter]) -> Iterator[
 def _truth(result: object) -> bool:
     """Convert the result of a predicate to a bool.
 
-    An awaitable raises TypeError, because it is always true and would select every dead letter.
+    An awaitable or a generator raises TypeError, because it is always true and would select every
+    dead letter.
     """
+    if inspect.isgenerator(result):
+        raise TypeError("select returned a generator, which is always true; use any() or all()")
     if inspect.isawaitable(result):
         if inspect.iscoroutine(result):
             result.close()
@@ -616,6 +620,13 @@ def _as_container(select: Any) -> Container[int | str]:
     # Prefer iteration, because `in` searches the index of a pandas Series instead of its values.
     if not hasattr(select, "__iter__"):
         return select  # type: ignore[no-any-return]
+    if isinstance(select, Mapping):
+        for one, value in select.items():
+            if type(value).__name__ in ("bool", "bool_") and not value:  # This includes numpy.
+                raise TypeError(
+                    f"select maps {one!r:.100} to False, but every key of a mapping is selected; "
+                    "pass a list of the selected seqs or ids"
+                )
     chosen = list(select)
     for one in chosen:
         if isinstance(one, bool) or not isinstance(one, (str, numbers.Integral)):

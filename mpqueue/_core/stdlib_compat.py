@@ -20,6 +20,7 @@ from mpqueue._core.stall import NO_PROGRESS_S
 from mpqueue._core.tasks import SLOW_WARN_SECONDS, STALL_WARN_SECONDS, TOO_MANY, Tasks
 from mpqueue._native import getpid
 from mpqueue._util import blocked_puts, log, threads
+from mpqueue._util.durations import as_seconds
 from mpqueue._util.plural import count
 from mpqueue.exceptions import (
     Closed,
@@ -60,7 +61,7 @@ It returns True if the supervisor has found that all jobs are waiting, so that t
 
 def check_timeout(timeout: float | None) -> None:
     """Raise ValueError if `timeout` is negative or NaN."""
-    if timeout is not None and not timeout >= 0:
+    if timeout is not None and not as_seconds(timeout) >= 0:
         raise ValueError(
             f"timeout must be a number of seconds >= 0, or None to wait forever, not {timeout}"
         )
@@ -68,7 +69,7 @@ def check_timeout(timeout: float | None) -> None:
 
 def check_delay(delay: float | None) -> None:
     """Raise ValueError if `delay` is out of range."""
-    if delay is not None and not 0 <= delay <= 1e9:
+    if delay is not None and not 0 <= as_seconds(delay) <= 1e9:
         raise ValueError(f"delay must be a number of seconds from 0 to 1e9, not {delay}")
 
 
@@ -129,6 +130,8 @@ class StdlibMixin(Generic[T]):
         def _check_exists(self) -> None: ...
 
     def _init_tasks(self, auto_ack: bool) -> None:
+        if auto_ack not in (True, False, None):  # A string such as "false" would count as true.
+            raise TypeError(f"auto_ack must be True or False, not {auto_ack!r}")
         self._auto_ack = auto_ack
         self._ready_count = ReadyCount()
         # Keyed by pid: a forked child must not use its parent's items or locks.
@@ -424,7 +427,7 @@ class StdlibMixin(Generic[T]):
                 threads have ended, although task_done() calls are missing and more items are ready.
         """
         check_timeout(timeout)
-        deadline = None if timeout is None else time.monotonic() + timeout
+        deadline = None if timeout is None else time.monotonic() + float(timeout)
         pause, progress = 0.001, None
         checked_at = progress_at = time.monotonic()
         while self._pending():

@@ -413,7 +413,7 @@ class Tasks(FastTasks):
         First, this may pause so that other threads can finish their items, warn that task_done() is
         never called, or nack the interrupted items if too many have accumulated.
         """
-        deadline = math.inf if timeout is None else time.monotonic() + timeout
+        deadline = math.inf if timeout is None else time.monotonic() + float(timeout)
         if self._deferred_calls:
             self._pause_to_balance(queue, deadline)
         elif self._count >= WARN_ITEMS and not self.finished:

@@ -137,11 +137,9 @@ def _number(name: str, value: int, least: int) -> int:
     return value
 
 
-def delays_of(value: Iterable[float] | None) -> tuple[float, ...] | None:
+def delays_of(value: Iterable[float]) -> tuple[float, ...]:
     """Convert the `backoff` option to a tuple, because an iterator can be read only once."""
-    if value is None:
-        return None
-    if isinstance(value, (str, bytes)) or not hasattr(value, "__iter__"):
+    if isinstance(value, (str, bytes, Mapping, set, frozenset)) or not hasattr(value, "__iter__"):
         raise ValueError(
             f"option backoff is {value!r}: it must be a sequence of seconds such as (60, 300, 900)"
         )
@@ -164,7 +162,7 @@ def to_native(options: Mapping[str, Any]) -> dict[str, object]:
                 )
             stored[name] = DURABILITIES.index(value)
         elif name == "backoff":
-            delays = delays_of(value) or ()
+            delays = () if value is None else delays_of(value)
             stored["backoff_ns"] = tuple(_nanoseconds(name, delay) for delay in delays)
         elif name == "backoff_jitter":
             if not _is_number(value) or not 0 <= value <= 1:
@@ -209,7 +207,8 @@ def from_native(stored: Mapping[str, Any]) -> Options:
 def requested(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options among the arguments of `Queue()`, omitting those that are None."""
     values = {name: arguments[name] for name in Options.__annotations__}
-    values["backoff"] = delays_of(values["backoff"])
+    if values["backoff"] is not None:
+        values["backoff"] = delays_of(values["backoff"])
     return {name: value for name, value in values.items() if value is not None}
 
 

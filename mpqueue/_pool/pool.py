@@ -15,6 +15,7 @@ from typing import Any, Generic, Literal
 from typing_extensions import TypeVar
 
 from mpqueue._core.queue import Queue, require_queue
+from mpqueue._model.options import delays_of
 from mpqueue._pool.handler import Application
 from mpqueue._pool.monitor import Monitor
 from mpqueue._pool.policy import Policy
@@ -111,9 +112,7 @@ class WorkerPool(Generic[T]):
         _check_count("processes", processes, 1024)
         _check_count("max_attempts", max_attempts, 65535)
         _check_count("max_tasks_per_worker", max_tasks_per_worker, 2**53)
-        if backoff is not None and not isinstance(backoff, Iterable):
-            raise ValueError(f"backoff must be a sequence of seconds, not {backoff!r}")
-        delays = None if backoff is None else tuple(backoff)
+        delays = None if backoff is None else delays_of(backoff)
         for delay in delays or ():
             _check_seconds("each backoff delay", delay, 1e9)
         for name, seconds in (("timeout", timeout), ("grace", grace), ("wait", wait)):

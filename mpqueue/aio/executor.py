@@ -129,7 +129,7 @@ def deadline_of(timeout: float | None) -> float | None:
     if timeout is None:
         return None
     check_timeout(timeout)
-    return asyncio.get_running_loop().time() + timeout if timeout < 1e9 else None
+    return asyncio.get_running_loop().time() + float(timeout) if timeout < 1e9 else None
 
 
 def next_wait(deadline: float | None) -> float:

@@ -34,7 +34,10 @@ def has_loose_equality(type: Any) -> bool:
     from msgspec import Struct
     from msgspec.inspect import DataclassType, EnumType, NamedTupleType, StructType, type_info
 
-    pending: list[Any] = [type_info(type)]
+    try:
+        pending: list[Any] = [type_info(type)]
+    except TypeError:  # msgspec 0.19 can decode a Literal of mixed types, but cannot inspect it.
+        return True
     seen = set()
     while pending:
         if isinstance(node := pending.pop(), NamedTupleType | EnumType | DataclassType):

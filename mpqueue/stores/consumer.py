@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import operator
 import os
 import struct
 import sys
@@ -538,7 +539,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                         break
                 if item is not None:
                     if not items:
-                        deadline = time.monotonic() + linger
+                        deadline = time.monotonic() + float(linger)
                     items.append(item)
                     size += len(item._entry.body)
                 elif remaining <= 0 or not self._wait_for_more(deadline, lingering=bool(items)):
@@ -622,7 +623,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         """
         queue, discarded = self.queue, 0
         with self._reserve_lock:
-            start, end = self._read_seq, min(seq, self._end_seq())
+            start, end = self._read_seq, min(operator.index(seq), self._end_seq())
             with self._lock:
                 read = sorted(e for e in (*self._returned, *queue._delays) if e < min(start, end))
                 for each in read:
@@ -784,4 +785,4 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
 def _deadline(timeout: float | None) -> float:
     """Validate `timeout`, and return the monotonic time at which it expires."""
     check_timeout(timeout)
-    return math.inf if timeout is None else time.monotonic() + timeout
+    return math.inf if timeout is None else time.monotonic() + float(timeout)

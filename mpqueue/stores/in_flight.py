@@ -23,6 +23,7 @@ from typing_extensions import TypeVar
 
 from mpqueue import stores
 from mpqueue._checks.interrupts import defer_signals
+from mpqueue._util.durations import as_seconds
 from mpqueue.exceptions import Closed, ConsumerGone, StaleItem
 from mpqueue.stores import attempts
 from mpqueue.stores.isolation import Isolation
@@ -273,7 +274,7 @@ class InFlight(Generic[T]):
     def _postpone(self, seq: int, delay: float) -> None:
         """Make an item in flight ready after `delay` seconds. The caller holds the lock."""
         if delay:
-            self.queue._delays.add(seq, time.monotonic() + delay)
+            self.queue._delays.add(seq, time.monotonic() + float(delay))
         self._return(seq)
 
     def _separate(self, seq: int, count: int) -> None:
@@ -345,7 +346,7 @@ class InFlight(Generic[T]):
         raise error(f"{self.queue.path}: item {item.seq} {cause}; this item was not changed")
 
     def _lease(self, seq: int, delivery: Delivery, seconds: float) -> None:
-        delivery.due = time.monotonic() + seconds
+        delivery.due = time.monotonic() + as_seconds(seconds)
         heapq.heappush(self._leases, (delivery.due, seq))
         # Drop the entries of settled items, which would otherwise stay for the whole lease.
         if len(self._leases) > 2 * len(self._in_flight) + _OBSOLETE_LEASES:

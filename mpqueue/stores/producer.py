@@ -563,7 +563,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
 
 def deadline_after(timeout: float | None) -> float | None:
     """Return the monotonic time at which a timeout expires, or None without a timeout."""
-    return None if timeout is None else time.monotonic() + timeout
+    return None if timeout is None else time.monotonic() + float(timeout)
 
 
 def time_left(deadline: float | None) -> float | None:

@@ -27,7 +27,7 @@ from typing_extensions import TypeVar
 from mpqueue._checks.interrupts import Condition, defer_signals
 from mpqueue._core.stdlib_compat import check_timeout
 from mpqueue._core.tasks import Tasks
-from mpqueue._model.options import to_native
+from mpqueue._model.options import delays_of, to_native
 from mpqueue._model.stats import Stats
 from mpqueue.codecs import Aes, Codec, registry
 from mpqueue.codecs.keys import KeyState
@@ -102,7 +102,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         # Validate the remaining options as Queue does.
         to_native({"capacity": capacity, "key_window": key_window, "max_attempts": max_attempts})
         to_native({"lease_timeout": lease_timeout, "dead_retain": dead_retain})
-        to_native({"backoff": (delays := tuple(backoff)), "backoff_jitter": backoff_jitter})
+        to_native({"backoff": (delays := delays_of(backoff)), "backoff_jitter": backoff_jitter})
         self.store = store
         self._guard = ReentryGuard(store, self.path)
         self.backoff, self.backoff_jitter = delays, backoff_jitter
@@ -253,7 +253,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
             ConsumerBusy: Another consumer is still open.
         """
         check_timeout(wait)
-        deadline = time.monotonic() + (wait or 0)
+        deadline = time.monotonic() + float(wait or 0)
         with self._state_lock:
             self._check()
             while (left := self._role_wait(deadline)) is not None:

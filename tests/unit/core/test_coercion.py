@@ -1,0 +1,132 @@
+"""Arguments of an unusual type keep their meaning or are refused."""
+
+import asyncio
+import sqlite3
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any, Literal
+
+import numpy as np
+import pytest
+
+import mpqueue
+from mpqueue.aio.executor import deadline_of
+from mpqueue.codecs import Msgspec
+from mpqueue.inbox import Inbox
+from mpqueue.stores import MemoryStore, StoreQueue
+
+
+@pytest.fixture(params=["files", "store"])
+def queue(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Any]:
+    opened = mpqueue.Queue(tmp_path) if request.param == "files" else StoreQueue(MemoryStore())
+    with opened:
+        yield opened
+
+
+def add_dead_letter(queue: Any) -> mpqueue.DeadLetter:
+    queue.put(b"a")
+    with queue.consumer() as consumer:
+        consumer.reserve().dead_letter()
+    return list(queue.dead)[-1]
+
+
+def test_a_batch_does_not_read_nanoseconds_as_seconds(queue: Any) -> None:
+    half_a_second = np.timedelta64(500_000_000, "ns")
+    with pytest.raises(TypeError, match="number of seconds"):
+        queue.batch(timeout=half_a_second)
+    with queue.batch() as batch, pytest.raises(TypeError, match="number of seconds"):
+        batch.append(b"a", delay=half_a_second)
+    assert len(queue) == 0
+
+
+def test_a_float32_age_does_not_round_the_clock(
+    queue: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    dead_at = add_dead_letter(queue).dead_at
+    for age in range(1, 256, 8):  # As a float32, the current time has a resolution of 128 seconds.
+        monkeypatch.setattr(time, "time", lambda age=age: dead_at + age)
+        assert queue.dead.sweep(older=np.float32(age + 1)) == 0
+    assert queue.dead.sweep(older=np.float32(age - 1)) == 1
+
+
+def test_a_float32_duration_does_not_round_the_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(time, "monotonic", lambda: 2.0**25)  # About a year of uptime.
+    second: Any = np.float32(1)
+
+    async def deadline() -> Any:
+        return deadline_of(second)
+
+    with StoreQueue(MemoryStore(), lease_timeout=60) as queue, queue.consumer() as consumer:
+        queue.put(b"a")
+        item = consumer.reserve(0)
+        item.extend_lease(second)
+        assert consumer.next_delay() == 1
+        item.nack(second)
+        assert consumer.reserve(0) is None
+    assert float(asyncio.run(deadline())) == 2**25 + 1
+
+
+def test_a_timestamp_is_not_a_sequence_number(queue: Any) -> None:
+    queue.put(b"a")
+    with queue.consumer() as consumer, pytest.raises(TypeError, match="integer"):
+        consumer.discard_until(time.time())
+    assert len(queue) == 1
+
+
+def test_a_dict_of_booleans_does_not_select_all_its_keys(queue: Any) -> None:
+    first, second = add_dead_letter(queue), add_dead_letter(queue)
+    for false in (False, np.False_):
+        with pytest.raises(TypeError, match="to False"):
+            queue.dead.drop({first.seq: false, second.seq: True})
+    assert queue.dead.drop({second.seq: second}) == 1
+    assert list(queue.dead) == [first]
+
+
+def test_a_generator_from_a_predicate_does_not_select_everything(queue: Any) -> None:
+    add_dead_letter(queue)
+    with pytest.raises(TypeError, match=r"any\(\)"):
+        queue.dead.drop(lambda letter: (word in letter.reason for word in ("x", "y")))
+    assert len(queue.dead) == 1
+
+
+@pytest.mark.parametrize("backoff", [{1: 60, 2: 600}, {1, 60, 3600}, b"60"])
+def test_backoff_must_list_the_delays_in_order(open_queue: Any, backoff: Any) -> None:
+    q = open_queue()
+    with pytest.raises(ValueError, match="sequence of seconds"):
+        mpqueue.WorkerPool(q, print, backoff=backoff)
+    with pytest.raises(ValueError, match="sequence of seconds"):
+        q.set_options(backoff=backoff)
+    with pytest.raises(ValueError, match="sequence of seconds"):
+        StoreQueue(MemoryStore(), backoff=backoff)
+
+
+def test_the_string_false_does_not_enable_auto_ack(tmp_path: Path) -> None:
+    setting: Any = "false"
+    with pytest.raises(TypeError, match="True or False"):
+        mpqueue.Queue(tmp_path / "q", auto_ack=setting)
+    store = MemoryStore()
+    with pytest.raises(TypeError, match="True or False"):
+        StoreQueue(store, auto_ack=setting)
+    StoreQueue(store).close()
+
+
+def test_msgspec_accepts_a_literal_of_mixed_types() -> None:
+    codec = Msgspec[Any](list[Literal["a", 1, None]])
+    assert codec.decode(codec.encode(["a", 1, None])) == ["a", 1, None]
+
+
+def test_an_inbox_keeps_its_rows_for_a_float32_duration(open_queue: Any, tmp_path: Path) -> None:
+    """SQLite binds a float32 as a BLOB, which compares greater than every timestamp."""
+    q, firsts = open_queue(), []
+    day: Any = np.float32(86400)
+    with closing(sqlite3.connect(tmp_path / "db")) as db, q.consumer() as consumer:
+        db.execute("PRAGMA journal_mode=WAL")
+        for _ in range(2):
+            q.put(b"a", headers={"once-id": "order-1"})
+            with closing(Inbox(db, consumer, keep=day)) as inbox:
+                with inbox.once(consumer.reserve()) as first:
+                    firsts.append(first)
+                inbox.prune()
+    assert firsts == [True, False]
