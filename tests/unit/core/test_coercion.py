@@ -3,6 +3,7 @@
 import asyncio
 import sqlite3
 import time
+from collections import ChainMap
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -130,3 +131,39 @@ def test_an_inbox_keeps_its_rows_for_a_float32_duration(open_queue: Any, tmp_pat
                     firsts.append(first)
                 inbox.prune()
     assert firsts == [True, False]
+
+
+class Frame(list[str]):
+    """Like a pandas DataFrame, this class yields the names of its columns."""
+
+    keys = columns = ndim = None
+
+
+@pytest.mark.parametrize("items", [ChainMap({"a": 1}), Frame(["column"])])
+def test_put_many_does_not_put_keys_instead_of_data(tmp_path: Path, items: Any) -> None:
+    with mpqueue.Queue(tmp_path, codec="json") as q, StoreQueue(MemoryStore(), codec="json") as s:
+        for each in (q, s):
+            with pytest.raises(TypeError, match="iterable of items"):
+                each.put_many(items)
+            assert len(each) == 0
+
+
+@pytest.mark.parametrize("name", ["delay", "timeout"])
+def test_put_does_not_read_nanoseconds_as_seconds(queue: Any, name: str) -> None:
+    with pytest.raises(TypeError, match="number of seconds"):
+        queue.put(b"a", **{name: np.timedelta64(500_000_000, "ns")})
+    assert len(queue) == 0
+
+
+def test_put_refuses_pointers_next_to_a_datetime_field(queue: Any) -> None:
+    with pytest.raises(TypeError):
+        queue.put(np.array([(0, "text")], "M8[s],O"))
+    assert len(queue) == 0
+
+
+def test_a_batch_does_not_ack_a_position_that_maps_to_false(tmp_path: Path) -> None:
+    with mpqueue.Queue(tmp_path) as q, q.consumer() as consumer:
+        q.put_many([b"failed", b"done"])
+        with pytest.raises(TypeError, match="dict of booleans"), consumer.reserve_buffer(2) as b:
+            b.ack({0: False, 1: True})
+        assert len(q) == 2

@@ -264,6 +264,15 @@ static int done_allocate(struct reserved_object *self)
     return FAIL_NO_MEMORY();
 }
 
+static bool maps_to_false(PyObject *dict)
+{
+    PyObject *value;
+    for (Py_ssize_t at = 0; PyDict_Next(dict, &at, NULL, &value);)
+        if (value == Py_False)
+            return true;
+    return false;
+}
+
 /* Converts an index, slice or iterable of indexes to an array, which the caller must free. */
 static Py_ssize_t *positions_of(struct reserved_object *self, PyObject *which, Py_ssize_t *count)
 {
@@ -275,6 +284,9 @@ static Py_ssize_t *positions_of(struct reserved_object *self, PyObject *which, P
         *count = PySlice_AdjustIndices((Py_ssize_t)self->count, &start, &stop, step);
     } else if (PyIndex_Check(which) && !PySequence_Check(which)) {
         many = PyTuple_Pack(1, which);
+    } else if (PyDict_Check(which) && maps_to_false(which)) {
+        PyErr_SetString(PyExc_TypeError, "expected positions, not a dict of booleans; pass a list "
+                                         "of the selected positions");
     } else {
         many = PySequence_Tuple(which);
     }

@@ -33,8 +33,15 @@ static bool holds_objects(PyObject *object)
     Py_buffer view;
     bool found = false, name = false;
     if (PyObject_GetBuffer(object, &view, PyBUF_FULL_RO) < 0) {
-        error_ignore(); /* NumPy datetime arrays cannot export a format */
-        return false;
+        error_ignore(); /* NumPy cannot export a format for datetime64 or StringDType. */
+        PyObject *dtype = PyObject_GetAttrString(object, "dtype");
+        PyObject *flag = dtype ? PyObject_GetAttrString(dtype, "hasobject") : NULL;
+        if (!flag)
+            error_ignore();
+        found = flag == Py_True;
+        Py_XDECREF(flag);
+        Py_XDECREF(dtype);
+        return found;
     }
     for (const char *at = view.format; at && *at && !found; at++) {
         name ^= *at == ':';
@@ -366,13 +373,33 @@ static void batch_release(struct put_batch *batch)
     Py_XDECREF(batch->objects);
 }
 
+/* Returns 1 for a mapping or a data frame, 0 for any other object, or -1 on error. Iterating over
+ * either one yields its keys or column names instead of its data. */
+static int iterates_over_keys(PyObject *items)
+{
+    if (PyList_CheckExact(items) || PyTuple_CheckExact(items) ||
+        !PyObject_HasAttrString(items, "keys"))
+        return 0;
+    PyObject *type = (PyObject *)Py_TYPE(items);
+    if (PyObject_HasAttrString(type, "columns") && PyObject_HasAttrString(type, "ndim"))
+        return 1;
+    PyObject *module = PyImport_ImportModule("collections.abc");
+    PyObject *mapping = module ? PyObject_GetAttrString(module, "Mapping") : NULL;
+    const int result = mapping ? PyObject_IsInstance(items, mapping) : -1;
+    Py_XDECREF(mapping);
+    Py_XDECREF(module);
+    return result;
+}
+
 /* Encodes the values in the iterable `items` and returns their bodies as a tuple. An iterator or
  * encoder may reuse one mutable object, so each body is copied before the next value is
  * requested. */
 static PyObject *bodies_collect(PyObject *items, PyObject *encode)
 {
-    if (PyBytes_Check(items) || PyByteArray_Check(items) || PyUnicode_Check(items) ||
-        PyDict_Check(items))
+    const int keyed = iterates_over_keys(items);
+    if (keyed < 0)
+        return NULL;
+    if (keyed || PyBytes_Check(items) || PyByteArray_Check(items) || PyUnicode_Check(items))
         return PyErr_Format(PyExc_TypeError,
                             "put_many() takes an iterable of items, not one item of %R; "
                             "use put() or pass a list",

@@ -88,12 +88,25 @@ int arguments_parse(struct state *state, enum signature_index index, PyObject *c
     return 0;
 }
 
+/* Like PyFloat_AsDouble, but refuses the time types of numpy, whose unit it would ignore. */
+static double seconds_of(PyObject *object)
+{
+    if (PyFloat_Check(object) || PyLong_Check(object) || !PyObject_HasAttrString(object, "dtype"))
+        return PyFloat_AsDouble(object);
+    PyObject *module = PyImport_ImportModule("mpqueue._util.durations");
+    PyObject *number = module ? PyObject_CallMethod(module, "as_seconds", "(O)", object) : NULL;
+    const double seconds = number ? PyFloat_AsDouble(number) : -1.0;
+    Py_XDECREF(number);
+    Py_XDECREF(module);
+    return seconds;
+}
+
 int timeout_parse(PyObject *object, uint64_t *timeout_ns)
 {
     *timeout_ns = FOREVER;
     if (!object || object == Py_None)
         return 0;
-    double seconds = PyFloat_AsDouble(object);
+    double seconds = seconds_of(object);
     if (seconds == -1.0 && PyErr_Occurred()) {
         if (!PyErr_ExceptionMatches(PyExc_OverflowError))
             return -1;
@@ -156,7 +169,7 @@ int delay_parse(PyObject *object, uint64_t otherwise, uint64_t *delay_ns)
     *delay_ns = otherwise;
     if (!object || object == Py_None)
         return 0;
-    const double seconds = PyFloat_AsDouble(object);
+    const double seconds = seconds_of(object);
     if (seconds == -1.0 && PyErr_Occurred()) {
         if (PyErr_ExceptionMatches(PyExc_TypeError))
             PyErr_Format(PyExc_TypeError, "delay must be a number of seconds from 0 to 1e9, not %R",
