@@ -233,6 +233,7 @@ def _report(position: int, error: BaseException) -> Report:
     kind: Kind = "still_running" if isinstance(error, completion.StillRunning) else "failed"
     reason = "\n".join([cause, *lines])
     code = getattr(error, "returncode", 0) if isinstance(error, CalledProcessError) else 0
+    code = code if isinstance(code, int) else 0  # Other values may not be serializable.
     return Report(kind, position, cause, reason, _traceback(error), returncode=code)
 
 

@@ -46,6 +46,10 @@ def block_and_run(directory: str, name: str, command: str) -> None:
     subprocess.run(command, shell=True, check=True)
 
 
+def raise_invalid_status(*_: object) -> None:
+    raise subprocess.CalledProcessError(b"convert", 1)  # The arguments are swapped.
+
+
 def put_follow_up(directory: str, name: str, how: str = "sync") -> None:
     import asyncio
     from concurrent.futures import ThreadPoolExecutor
@@ -127,6 +131,7 @@ ACTIONS: dict[str, Any] = {
     "ok": lambda *_: None,
     "block": block,
     "block and run": block_and_run,
+    "invalid status": raise_invalid_status,
     "fail": fail,
     "retry": retry_once,
     "reject": reject,

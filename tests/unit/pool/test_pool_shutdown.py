@@ -464,3 +464,9 @@ def test_a_pool_reports_that_its_working_directory_was_deleted(rig: Rig, tmp_pat
         release.rmdir()
         with pytest.raises(mpqueue.WorkerStartError, match="the working directory was deleted"):
             rig.run(start_method="spawn")
+
+
+def test_a_returncode_that_is_not_an_integer_does_not_crash_the_worker(rig: Rig) -> None:
+    rig.put("invalid status")
+    rig.run(max_attempts=1)
+    assert rig.dead()[0].reason.startswith("CalledProcessError")
