@@ -408,6 +408,7 @@ class DeadLetters(Generic[T]):
             )
             busy.args = (busy.errno, busy.strerror)
             raise
+        consumer._supervise(0)  # Include the dead letters that have no attempts left.
         consumer._keep_order()  # Include the dead letters that an earlier consumer has delayed.
         return consumer
 

@@ -624,3 +624,12 @@ def test_a_dead_letter_cannot_be_dead_lettered_again(open_queue: OpenQueue) -> N
         item.release()
     assert bodies(q) == [b"a"]
     assert q.dead.redrive() == 1
+
+
+def test_redrive_ignores_the_max_attempts_of_the_dead_letter_queue(open_queue: OpenQueue) -> None:
+    add_dead_letters(q := open_queue(), b"a", b"b", b"c")
+    q.dead.queue.set_options(max_attempts=1)
+    with q.dead.queue.consumer() as consumer:
+        for item in consumer.reserve_many(3):
+            item.nack()
+    assert (q.dead.redrive([3]), q.dead.redrive()) == (1, 2)
