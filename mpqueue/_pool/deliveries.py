@@ -82,7 +82,7 @@ class Deliveries:
         self._dead_before = consumer.queue.stats().dead_items
         # A dead letter whose job fails stays in place, because it cannot be dead-lettered again.
         self._in_place = _is_dead_letter_queue(os.path.realpath(consumer.queue.path))
-        self._left_in_place = 0
+        self.left_in_place = 0  # These items stay in flight until the consumer closes.
 
     def close(self) -> None:
         """Complete the summary, make the acks durable and release the consumer role."""
@@ -98,7 +98,7 @@ class Deliveries:
         self.consumer.close()
 
     def _moved(self) -> int:
-        return self.consumer.queue.stats().dead_items - self._dead_before + self._left_in_place
+        return self.consumer.queue.stats().dead_items - self._dead_before + self.left_in_place
 
     @property
     def max_attempts(self) -> int:
@@ -141,6 +141,7 @@ class Deliveries:
             self._load_options()
             items = self.consumer.reserve_many(limit, max_bytes=max_bytes, timeout=0)
             if not items:
+                self._stop_if_sealed()
                 return None
         if not self._rejected:
             return items
@@ -153,6 +154,12 @@ class Deliveries:
         if items and all(item.id in self._rejected for item in items):
             return None
         return [item for item in items if item not in rejected]
+
+    def _stop_if_sealed(self) -> None:
+        """End the run if a sealed queue has only the dead letters that were left in place."""
+        queue = self.consumer.queue
+        if self.left_in_place and queue.stats().sealed and len(queue) <= self.left_in_place:
+            self._stop(None)
 
     def is_empty(self) -> bool:
         """Return whether no delayed item remains. Call this only after finding no ready item.
@@ -303,7 +310,7 @@ class Deliveries:
             try:
                 if self._in_place:
                     self.consumer._redrive_skip(item)
-                    self._left_in_place += 1
+                    self.left_in_place += 1
                 else:
                     item.dead_letter(reason)
             except Sealed as error:  # The dead-letter queue is sealed, so this is not a normal end.
@@ -316,7 +323,8 @@ class Deliveries:
             self._rejected.pop(item.id, None)
             self._summary.dead_lettered += 1
             if cause is not None:
-                self._monitor.report(f"{describe([item])}: {cause}; dead-lettered", details)
+                outcome = "it remains a dead letter" if self._in_place else "dead-lettered"
+                self._monitor.report(f"{describe([item])}: {cause}; {outcome}", details)
 
     def _reject_later(self, item: Item[Any], reason: str, error: Exception) -> None:
         """Release an item that could not be dead-lettered for lack of space, to try again later.

@@ -177,6 +177,9 @@ class Supervisor(ABC):
             deferred = self._awaits_output(now)
             wake_at = self.monitor.update(self.summary)
             exhausted = not (self.stopping or self.output.full) and self.dispatch()
+            if self.deliveries.left_in_place:
+                # Sealing the queue does not wake a consumer that has items in flight.
+                wake_at = min(wake_at, now + _STALL_POLL_S)
         if now >= self._reap_at:
             self._reap_at = now + _REAP_INTERVAL_S
             groups = self.groups | {child.pid for child in self.busy()}

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
+import forked
 import mpqueue
 from forked_cli import run_cli
 from mpqueue import codecs
@@ -254,3 +257,21 @@ def test_destroy_counts_the_items_of_a_nested_dead_letter_queue(queue_path: Path
     with mpqueue.Queue(queue_path / "dead" / "dead") as nested:
         nested.put(b"job")
     assert b"holds 1 dead letter" in run_cli("destroy", queue_path).stderr
+
+
+@pytest.mark.parametrize("sealed_first", [True, False])
+def test_exec_exits_if_only_failed_dead_letters_remain_in_a_sealed_queue(
+    queue_path: Path, sealed_first: bool
+) -> None:
+    with mpqueue.Queue(queue_path / "dead") as dead:
+        if sealed_first:
+            dead.seal()
+        command = [sys.executable, "-m", "mpqueue", "exec", dead.path, "--", "sh", "-c", "exit 65"]
+        with forked.Popen(command, stderr=subprocess.PIPE, text=True) as process:
+            try:
+                lines = [process.stderr.readline() for _ in range(3)]
+                dead.seal()
+                assert (process.wait(), len(dead)) == (9, 3)
+            finally:
+                process.kill()
+    assert all(line.endswith("; it remains a dead letter\n") for line in lines)
