@@ -156,7 +156,7 @@ def test_put_does_not_read_nanoseconds_as_seconds(queue: Any, name: str) -> None
 
 
 def test_put_refuses_pointers_next_to_a_datetime_field(queue: Any) -> None:
-    with pytest.raises(TypeError):
+    with pytest.raises((TypeError, ValueError)):  # A store passes on the error from numpy.
         queue.put(np.array([(0, "text")], "M8[s],O"))
     assert len(queue) == 0
 
