@@ -150,13 +150,15 @@ static bool is_in_place(struct mpq_queue *queue, const struct mpq_queue *dead)
     return meta.st_ino == dead->meta_inode;
 }
 
+/* This compares directories instead of names, because the queue's path may be a symbolic link. */
 static bool is_dead_letter_queue(struct mpq_queue *queue)
 {
-    struct stat meta;
-    const char *name = strrchr(queue->path, '/');
-    return name != NULL && strcmp(name + 1, MPQ_DEAD_LETTER_DIR) == 0 &&
-           queue->io->stat(queue->io, mpq_dir_fd(queue), "../meta", &meta) == 0 &&
-           S_ISREG(meta.st_mode);
+    mpq_io *io = queue->io;
+    const int fd = mpq_dir_fd(queue);
+    struct stat meta, dead, own;
+    return io->stat(io, fd, "../meta", &meta) == 0 && S_ISREG(meta.st_mode) &&
+           io->stat(io, fd, "../" MPQ_DEAD_LETTER_DIR, &dead) == 0 &&
+           io->fstat(io, fd, &own) == 0 && dead.st_dev == own.st_dev && dead.st_ino == own.st_ino;
 }
 
 static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *error)
@@ -173,10 +175,10 @@ static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *err
         return status;
     if (is_dead_letter_queue(queue)) { /* An item in dead/dead would not be listed or backed up. */
         errno = ENOTSUP;
-        return mpq_fail_errno(
-            error,
-            "%s: the item is already a dead letter (nack it to keep it, or ack it to delete it)",
-            queue->path);
+        return mpq_fail_errno(error,
+                              "%s: cannot dead-letter an item that is already a dead letter "
+                              "(remove it with `mpqueue dead drop` or `mpqueue dead retry`)",
+                              queue->path);
     }
     (void)snprintf(name, sizeof name, "%s/" MPQ_DEAD_LETTER_DIR, queue->path);
     /* If the last open timed out and the dead-letter queue's open lock is still held, fail at once.

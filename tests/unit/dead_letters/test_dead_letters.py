@@ -615,9 +615,10 @@ def test_a_boolean_of_an_older_numpy_does_not_select_item_1(open_queue: OpenQueu
     assert bodies(q) == [b"a", b"b"]
 
 
-def test_a_dead_letter_cannot_be_dead_lettered_again(open_queue: OpenQueue) -> None:
+def test_a_dead_letter_cannot_be_dead_lettered_again(open_queue: OpenQueue, tmp_path: Path) -> None:
     add_dead_letters(q := open_queue(), b"a")
-    with q.dead.queue.consumer() as consumer:
+    (tmp_path / "link").symlink_to(q.dead.path)
+    with mpqueue.Queue(tmp_path / "link") as dead, dead.consumer() as consumer:
         item = consumer.reserve()
         with pytest.raises(OSError, match="already a dead letter"):
             item.dead_letter()
