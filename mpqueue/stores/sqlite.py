@@ -7,6 +7,7 @@ import errno
 import fcntl
 import os
 import sqlite3
+import sys
 import threading
 from collections.abc import Sequence
 from functools import partial
@@ -25,13 +26,21 @@ _HEADROOM = 8 << 20
 # The byte ranges on which SQLite holds read locks while a database is open, as (file name suffix,
 # offset, length).
 _IN_USE_LOCKS = (("", 0x4000_0002, 510), ("-shm", 128, 1))
+# SQLite closes its files only when the last statement is freed. Free-threaded Python frees a cached
+# statement in the thread that created it, which would defeat session._close_in_isolation().
+_CACHED_STATEMENTS = 0 if "t" in sys.abiflags else 128
 
 
 class _Connection:
     """A connection that threads take turns to use."""
 
     def __init__(self, path: str) -> None:
-        self._connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
+        self._connection = sqlite3.connect(
+            path,
+            isolation_level=None,
+            check_same_thread=False,
+            cached_statements=_CACHED_STATEMENTS,
+        )
         self.execute = self._connection.execute
         self.rollback = self._connection.rollback
         self.lock = threading.Lock()
