@@ -285,8 +285,8 @@ def refuse_uncommitted(before: int, exempt: Container[int] = ()) -> None:
     executors.refuse_rejected(before)
     if (puts := _own_puts()).checks_suspended():
         return
-    # The loop below copies all entries, so each check brings the next pruning closer. Otherwise, a
-    # burst of puts from child tasks would slow down every later ack.
+    # The loop below copies all entries, including finished puts. Lower the pruning threshold in
+    # proportion to that cost, so that a burst of puts does not slow down every later ack.
     puts.prune_at -= len(puts) // _PRUNE_MIN
     if len(puts) >= puts.prune_at:
         puts.prune()

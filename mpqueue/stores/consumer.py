@@ -488,6 +488,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             queue._counts[item.seq] = delivery.attempts = item.attempts
             self._returned.clear_rank(item.seq)
             self._expired.pop(item.seq, None)
+            self._index_if_moved(item)
             if item.attempts > 1:
                 self._unstored_due[item.seq] = 0
             queue._counters["delivered_items"] += 1

@@ -63,11 +63,12 @@ class InFlight(Generic[T]):
         # The deliveries whose lease has expired. Each can still be acked until its item is
         # redelivered or moved, or rewind() is called. native/retry/lease.c has the same rule.
         self._expired: dict[int, Delivery] = {}
-        # No delivery that the application can ack has a lower sequence number. See ack_up_to().
+        # A lower bound on the seqs of the deliveries that ack_up_to() can ack.
         self._lowest_delivered = self._read_seq
-        # A duplicate put returns the seq of the original put, but a moved item has a new seq. For
-        # moved items that the application has read, these map each number to the other.
-        self._moved_to: dict[int, int] = {}
+        # A duplicate put returns the seq of the put that stored the key, but a moved item has a new
+        # seq. For moved items that were delivered, these map each number to the other. Several
+        # items can have the same key after a redrive.
+        self._moved_to: dict[int, set[int]] = {}
         self._moved_from: dict[int, int] = {}
         self._expiries: dict[int, int] = {}  # How often each item's lease has expired.
         self._unreported_seq = 0  # An item whose expiry has not been logged yet, or 0.

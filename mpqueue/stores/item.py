@@ -19,7 +19,6 @@ from mpqueue._core import retries
 from mpqueue._model import extension, layout
 from mpqueue._native import interrupts, signals_handled
 from mpqueue.exceptions import Closed, ConsumerGone, StaleItem, UnsettledItem
-from mpqueue.stores.dedup import hash_of
 from mpqueue.stores.entry import Entry
 
 T = TypeVar("T", default=bytes)
@@ -185,11 +184,7 @@ class StoreItem(Generic[T]):
             if self._entry.extension and not self._settled and (entering or not self._blocks):
                 key = self._metadata().get(layout.EXT_KEY, b"")
                 if key:
-                    consumer, seq = self._consumer, self.seq
-                    delivery.read_id = retries.record_read(consumer.queue.uuid, seq)
-                    first = consumer.queue._dedup.seq_of(hash_of(key))
-                    if first is not None and first < seq and consumer._is_valid(self):
-                        consumer._moved_to[first], consumer._moved_from[seq] = seq, first
+                    delivery.read_id = retries.record_read(self._consumer.queue.uuid, self.seq)
         return self._entry
 
     def ack(self, durable: bool = False) -> None:

@@ -330,13 +330,15 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
 
         Pass the result to `retries.is_current()` to learn whether the calling thread or task is
         processing that item. `first` is the sequence number of the item's original put, which is
-        the number that a duplicate put returns.
+        the number that a duplicate put returns. If several items in flight have that put's key,
+        prefer the one that the caller is processing.
         """
         if (consumer := self._own_consumer()) is None:
             return None
-        in_flight = consumer._in_flight
-        delivery = in_flight.get(consumer._moved_to.get(first, first)) or in_flight.get(first)
-        return delivery and delivery.read_id
+        moved = consumer._moved_to.get(first, set()).copy()  # The lock is not held.
+        deliveries = map(consumer._in_flight.get, (first, *moved))
+        read_ids = (each.read_id for each in deliveries if each and each.read_id)
+        return max(read_ids, key=retries.is_current, default=None)
 
     def _append_keyed(
         self,

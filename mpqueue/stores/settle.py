@@ -128,13 +128,17 @@ class SettleMixin(InFlight[T], Generic[T]):
         return len(below)
 
     def _delivered_below(self, end: int) -> list[int]:
-        """Return the seqs below `end` of deliveries in flight or expired. The lock is held."""
+        """Return the seqs below `end` of the deliveries that are in flight or have expired.
+
+        Also advance `_lowest_delivered`, so that the next search is short. The caller holds the
+        lock.
+        """
         in_flight, expired = self._in_flight, self._expired
         if len(span := range(self._lowest_delivered, end)) < len(in_flight) + len(expired):
             seqs = [seq for seq in span if seq in in_flight or seq in expired]
         else:
             seqs = [seq for seq in in_flight | expired if seq < end]
-        self._lowest_delivered = min(seqs, default=end)
+        self._lowest_delivered = max(self._lowest_delivered, min(seqs, default=end))
         return seqs
 
     def _with_application(self, seqs: Iterable[int]) -> list[int]:
@@ -170,6 +174,15 @@ class SettleMixin(InFlight[T], Generic[T]):
             ops.append((key_of(ATTEMPTS, seq), None))
         return ops
 
+    def _index_if_moved(self, item: StoreItem[T]) -> None:
+        """Let a duplicate put find a moved item that has its key. The caller holds the lock."""
+        dedup = self.queue._dedup
+        if item._extension and len(dedup) and (key := item._metadata().get(layout.EXT_KEY)):
+            first = dedup.seq_of(hash_of(key))
+            if first is not None and first < item.seq and item.seq not in self._moved_from:
+                self._moved_to.setdefault(first, set()).add(item.seq)
+                self._moved_from[item.seq] = first
+
     def _forget(self, seqs: Iterable[int], acked: bool = False) -> None:
         """Drop the in-memory state of deleted items and wake producers that wait for space."""
         queue = self.queue
@@ -183,8 +196,10 @@ class SettleMixin(InFlight[T], Generic[T]):
                 queue._unattributed.discard(seq)
                 queue._delays.discard(seq)
                 self._expired.pop(seq, None)
-                if (first := self._moved_from.pop(seq, 0)) and self._moved_to.get(first) == seq:
-                    del self._moved_to[first]
+                if first := self._moved_from.pop(seq, 0):
+                    self._moved_to[first].remove(seq)
+                    if not self._moved_to[first]:
+                        del self._moved_to[first]
                 self._failures.pop(seq, None)
                 self._expiries.pop(seq, None)
                 queue._postponements.pop(seq, None)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator
+from contextvars import Context
 from typing import Any
 from unittest import mock
 
@@ -113,3 +115,33 @@ def test_a_search_past_deleted_keys_keeps_the_other_keys(deleted: range, method:
     getattr(store, method)(deleted[0 if method == "seek" else -1].to_bytes(2))
     missing = [n for n in range(400) if store.seek(n.to_bytes(2)) != (n.to_bytes(2), b"")]
     assert missing == list(deleted)
+
+
+@pytest.mark.parametrize("requeued", [False, True])
+@pytest.mark.parametrize("acks_other", [False, True])
+def test_a_retry_is_refused_if_another_item_has_its_key(requeued: bool, acks_other: bool) -> None:
+    with StoreQueue(MemoryStore(), key_window=10) as queue, queue.consumer() as consumer:
+        queue.put(b"old", key="job")
+        consumer.park(consumer.reserve())
+        queue.put(b"new", key="job")
+        if requeued:
+            consumer.requeue(consumer.reserve())
+        consumer.unpark()
+        item, other = consumer.reserve_many(2)
+        assert item.body == b"new"
+        assert Context().run(lambda: other.body) == b"old"  # This simulates another thread.
+        if acks_other:
+            other.ack()
+        with pytest.raises(ValueError, match="being processed"):
+            queue.put(b"retry", key="job", delay=60)
+        consumer.ack_many([item, other])
+        assert not consumer._moved_to
+        assert not consumer._moved_from
+
+
+def test_ack_up_to_still_works_after_a_very_low_limit() -> None:
+    with StoreQueue(MemoryStore()) as queue, queue.consumer() as consumer:
+        queue.put(b"item")
+        item = consumer.reserve()
+        assert consumer.ack_up_to(-sys.maxsize) == 0
+        assert consumer.ack_up_to(item.seq + 1) == 1
