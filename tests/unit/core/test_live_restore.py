@@ -11,6 +11,12 @@ import pytest
 import mpqueue
 
 
+def overwrite(source: str, target: str) -> None:
+    """Copy a file in place. Truncating it first could cause a different error."""
+    with open(target, "r+b") as file:
+        file.write(Path(source).read_bytes())
+
+
 @pytest.mark.parametrize("acks_afterward", [False, True])
 def test_a_consumer_notices_that_its_acks_were_undone(
     spool: Path, tmp_path: Path, acks_afterward: bool
@@ -22,9 +28,12 @@ def test_a_consumer_notices_that_its_acks_were_undone(
     shutil.copytree(spool, tmp_path / "copy")
     q.put(b"acked")
     consumer.take()
-    shutil.copytree(tmp_path / "copy", spool, dirs_exist_ok=True)
-    with mpqueue.Queue(spool) as producer:
+    shutil.copytree(tmp_path / "copy", spool, copy_function=overwrite, dirs_exist_ok=True)
+    accepted = [b"old"]
+    # The put is refused if the consumer's background thread has already noticed the copy.
+    with suppress(mpqueue.InternalError), mpqueue.Queue(spool) as producer:
         producer.put(b"new")
+        accepted.append(b"new")
     if acks_afterward:
         old.ack()
     with pytest.raises(mpqueue.MpqueueError, match="overwritten"):
@@ -32,4 +41,4 @@ def test_a_consumer_notices_that_its_acks_were_undone(
     with suppress(mpqueue.MpqueueError):
         q.close()
     with mpqueue.Queue(spool) as q, q.consumer() as consumer:
-        assert [item.body for item in consumer.drain(ack="on_read")] == [b"old", b"new"]
+        assert [item.body for item in consumer.drain(ack="on_read")] == accepted
