@@ -1,4 +1,4 @@
-"""Copying an older state over an open queue must not make the consumer skip new items."""
+"""A running consumer stops if an older copy of the queue undoes its acks."""
 
 from __future__ import annotations
 
@@ -28,6 +28,7 @@ def test_a_consumer_notices_that_its_acks_were_undone(
     shutil.copytree(spool, tmp_path / "copy")
     q.put(b"acked")
     consumer.take()
+    consumer.checkpoint()  # A background write of the cursor must not race with the copy.
     shutil.copytree(tmp_path / "copy", spool, copy_function=overwrite, dirs_exist_ok=True)
     accepted = [b"old"]
     # The put is refused if the consumer's background thread has already noticed the copy.
