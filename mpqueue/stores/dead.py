@@ -38,7 +38,11 @@ class StoreDeadLetters(DeadLetters[T], Generic[T]):
             yield to_dead_letter(item, item._metadata(), self._queue._cipher)
 
     def _open_consumer(self, queue: Any) -> Any:
-        return queue.consumer()
+        consumer = queue.consumer()
+        with queue._state_lock:  # Include the dead letters that an earlier consumer has delayed.
+            for seq in list(queue._delays):
+                queue._delays.add(seq, 0)
+        return consumer
 
     def _retain(self) -> float | None:
         seconds: float | None = self._dead_queue.dead_retain

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from mpqueue._core import iteration
+from mpqueue.stores import MemoryStore, StoreQueue
 from test_contract import Open, crash_with, put
 from test_contract import open_one as open_one
 
@@ -337,3 +338,13 @@ def test_a_discarded_retry_does_not_make_later_ones_overdue(open_one: Open) -> N
     wait_until_due(q := open_one())
     with q.consumer() as consumer, next(consumer.drain()) as item:
         assert item.body == b"new"
+
+
+def test_a_store_redrives_a_dead_letter_that_was_nacked_with_a_delay() -> None:
+    with StoreQueue(MemoryStore()) as q, q.consumer() as consumer:
+        q.put(b"job")
+        consumer.reserve().dead_letter()
+        with q.dead.queue.consumer() as dead:
+            dead.reserve().nack(600)
+        assert q.dead.redrive() == 1
+        assert consumer.take(0).body == b"job"
