@@ -74,7 +74,9 @@ def test_shell_examples_work(home: Path) -> None:
     ]
     assert _shell(home, f"mkdir batches && cd batches && {batches}") == "250\n"
     assert len(list((home / "batches").glob("*.gz"))) == 3
-    (line,) = _blocks("text")
+    listing, line = _blocks("text")
+    for shown, printed in zip(listing.splitlines(), dead, strict=True):
+        assert shown.split("  ")[2:] == printed.split("  ")[2:]
     fields = line.split(maxsplit=5)
     assert "".join(fields[:5]) == "*/5****"
     with mpqueue.Queue(home / "orders") as q:
