@@ -161,9 +161,10 @@ def test_put_refuses_pointers_next_to_a_datetime_field(queue: Any) -> None:
     assert len(queue) == 0
 
 
-def test_a_batch_does_not_ack_a_position_that_maps_to_false(tmp_path: Path) -> None:
+@pytest.mark.parametrize("boolean", [bool, np.bool_])
+def test_a_batch_does_not_ack_a_position_that_maps_to_false(tmp_path: Path, boolean: type) -> None:
     with mpqueue.Queue(tmp_path) as q, q.consumer() as consumer:
         q.put_many([b"failed", b"done"])
         with pytest.raises(TypeError, match="dict of booleans"), consumer.reserve_buffer(2) as b:
-            b.ack({0: False, 1: True})
+            b.ack({0: boolean(False), 1: boolean(True)})
         assert len(q) == 2

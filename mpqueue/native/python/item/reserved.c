@@ -264,13 +264,23 @@ static int done_allocate(struct reserved_object *self)
     return FAIL_NO_MEMORY();
 }
 
-static bool maps_to_false(PyObject *dict)
+/* Fails if a value of the dict is the False of Python or numpy. */
+static int refuse_false_values(PyObject *dict)
 {
-    PyObject *value;
-    for (Py_ssize_t at = 0; PyDict_Next(dict, &at, NULL, &value);)
-        if (value == Py_False)
-            return true;
-    return false;
+    PyObject *values = PyDict_Values(dict);
+    int found = values ? 0 : -1;
+    for (Py_ssize_t i = 0; found == 0 && i < PyList_Size(values); i++) {
+        PyObject *value = PyList_GetItem(values, i);
+        found = PyNumber_Check(value) && !PySequence_Check(value) ? is_boolean(value) : 0;
+        if (found > 0)
+            found = PyObject_Not(value);
+    }
+    Py_XDECREF(values);
+    if (found <= 0)
+        return found;
+    return FAIL(
+        PyExc_TypeError,
+        "expected positions, not a dict of booleans; pass a list of the selected positions");
 }
 
 /* Converts an index, slice or iterable of indexes to an array, which the caller must free. */
@@ -284,10 +294,7 @@ static Py_ssize_t *positions_of(struct reserved_object *self, PyObject *which, P
         *count = PySlice_AdjustIndices((Py_ssize_t)self->count, &start, &stop, step);
     } else if (PyIndex_Check(which) && !PySequence_Check(which)) {
         many = PyTuple_Pack(1, which);
-    } else if (PyDict_Check(which) && maps_to_false(which)) {
-        PyErr_SetString(PyExc_TypeError, "expected positions, not a dict of booleans; pass a list "
-                                         "of the selected positions");
-    } else {
+    } else if (!PyDict_Check(which) || refuse_false_values(which) == 0) {
         many = PySequence_Tuple(which);
     }
     if (!PySlice_Check(which) && !many)
