@@ -33,11 +33,10 @@
 static MPQ_INLINE void write_record(struct mpq_consumer *consumer)
 {
     struct mpq_queue *queue = consumer->queue;
+    if (MPQ_UNLIKELY(mpq_progress_undone(queue)))
+        return;
     mpq_consumer_record_write(queue->control, &consumer->record);
-    const uint64_t select = mpq_load(queue->control->consumer_select);
-    atomic_store_explicit(&queue->consumer_select,
-                          select > mpq_load(queue->consumer_select) ? select : UINT64_MAX,
-                          memory_order_release);
+    mpq_progress_remember(queue);
     if (consumer->record_open) {
         struct mpq_window_word *word = &queue->window[consumer->record.word_index];
         mpq_store(word->value, consumer->record.word_value);

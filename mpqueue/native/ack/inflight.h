@@ -29,6 +29,7 @@
 #include "shm/control.h"
 #include "shm/file_lock.h"
 #include "shm/handle.h"
+#include "shm/progress.h"
 #include "shm/sigbus.h"
 #include "ack/entry.h"
 #include "ack/heap.h"
@@ -311,6 +312,13 @@ void mpq_consumer_unlock_if_local(struct mpq_consumer *consumer, bool local);
     if ((consumer)->closed) {                                                                      \
         mpq_mutex_unlock(&(consumer)->mutex);                                                      \
         return mpq_consumer_check(consumer, error);                                                \
+    }                                                                                              \
+    if (MPQ_UNLIKELY(mpq_progress_undone((consumer)->queue))) {                                    \
+        status = mpq_check_control_identity((consumer)->queue, error);                             \
+        if (status != MPQ_OK) {                                                                    \
+            mpq_mutex_unlock(&(consumer)->mutex);                                                  \
+            return status;                                                                         \
+        }                                                                                          \
     }                                                                                              \
     struct mpq_guard guard;                                                                        \
     mpq_guard_init(&guard);                                                                        \

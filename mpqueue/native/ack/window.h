@@ -7,9 +7,11 @@
 #include "ack/inflight.h"
 #include "ack/reread.h"
 
-/* If the ack window is empty, moves its start to item `seq`, which is stored at `position`. */
+/* Records that the consumer is reading item `seq`, which is stored at `position`. If the ack window
+ * is empty, moves its start to that item. */
 static inline void mpq_window_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_t position)
 {
+    mpq_progress_note_read(consumer->queue);
     if (consumer->record.window_start == consumer->read_seq) {
         consumer->record.window_start = seq;
         consumer->record.window_position = position;

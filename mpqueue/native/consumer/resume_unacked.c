@@ -77,6 +77,7 @@ static mpq_status load_state(struct mpq_consumer *consumer, struct mpq_error *er
     mpq_held_reconcile(consumer, held_items);
     if (recount)
         mpq_recount(consumer);
+    mpq_progress_note_read(queue);
     mpq_store(control->read_seq, consumer->read_seq);
     mpq_store(control->read_position, consumer->read_position);
     return status;

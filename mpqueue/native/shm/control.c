@@ -15,6 +15,7 @@
 #include "shm/config.h"
 #include "shm/file_lock.h"
 #include "shm/handle.h"
+#include "shm/progress.h"
 #include "shm/sigbus.h"
 
 static uint64_t align_page(uint64_t bytes)
@@ -360,19 +361,13 @@ bool mpq_tail_read_verified(const struct mpq_control *control, struct mpq_tail_s
     return words[TAIL_WORDS - 1] == record_checksum(words, TAIL_WORDS - 1);
 }
 
-static bool acks_were_undone(struct mpq_queue *queue)
-{
-    const uint64_t written = atomic_load_explicit(&queue->consumer_select, memory_order_acquire);
-    return written != 0 && mpq_load(queue->control->consumer_select) < written;
-}
-
 mpq_status mpq_check_control_identity(struct mpq_queue *queue, struct mpq_error *error)
 {
     if (MPQ_UNLIKELY(mpq_load(queue->control_truncated) != 0))
         return mpq_fail_truncated(queue, error);
     if (MPQ_LIKELY(queue->control == NULL ||
                    (queue->control->identity_hash == queue->identity &&
-                    queue->control->magic == MPQ_CONTROL_MAGIC && !acks_were_undone(queue))))
+                    queue->control->magic == MPQ_CONTROL_MAGIC && !mpq_progress_undone(queue))))
         return MPQ_OK;
     /* Check again, because reading the control file above may have triggered the SIGBUS handler. */
     if (mpq_load(queue->control_truncated) != 0)

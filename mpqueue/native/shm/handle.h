@@ -129,9 +129,7 @@ struct mpq_queue {
     _Atomic bool replaced;
     _Atomic bool replacement_reported; /* a call has already failed because `replaced` is set */
     _Atomic uint32_t control_truncated; /* set if the control file was truncated; see sigbus.c */
-    /* The value of control->consumer_select after this handle's latest ack, or 0. That counter only
-     * grows, so a lower value means that an older copy has overwritten the control file. An ack
-     * that notices this stores UINT64_MAX here. */
+    /* The value of control->consumer_select that this handle last wrote, or 0. See progress.h. */
     _Atomic uint64_t consumer_select;
     _Atomic uint32_t active_calls; /* number of blocking calls in progress */
     /* How often the header lock was busy since the last sched_yield(). */

@@ -1,4 +1,4 @@
-"""A running consumer stops if an older copy of the queue undoes its acks."""
+"""A running consumer stops if an older copy of the queue undoes its progress."""
 
 from __future__ import annotations
 
@@ -17,17 +17,19 @@ def overwrite(source: str, target: str) -> None:
         file.write(Path(source).read_bytes())
 
 
-@pytest.mark.parametrize("acks_afterward", [False, True])
-def test_a_consumer_notices_that_its_acks_were_undone(
-    spool: Path, tmp_path: Path, acks_afterward: bool
+@pytest.mark.parametrize("progress", ["take", "reserve", "reserve_many", "peek_many"])
+@pytest.mark.parametrize("next_call", ["reserve", "ack", "nack"])
+def test_a_consumer_notices_that_its_progress_was_undone(
+    spool: Path, tmp_path: Path, progress: str, next_call: str
 ) -> None:
     q = mpqueue.Queue(spool)
     consumer = q.consumer()
     q.put(b"old")
     old = consumer.reserve()
+    consumer.checkpoint()
     shutil.copytree(spool, tmp_path / "copy")
-    q.put(b"acked")
-    consumer.take()
+    q.put(b"overwritten")
+    _in_flight = getattr(consumer, progress)(*([2] if progress.endswith("many") else []))
     consumer.checkpoint()  # A background write of the cursor must not race with the copy.
     shutil.copytree(tmp_path / "copy", spool, copy_function=overwrite, dirs_exist_ok=True)
     accepted = [b"old"]
@@ -35,11 +37,24 @@ def test_a_consumer_notices_that_its_acks_were_undone(
     with suppress(mpqueue.InternalError), mpqueue.Queue(spool) as producer:
         producer.put(b"new")
         accepted.append(b"new")
-    if acks_afterward:
-        old.ack()
+    calls = {"reserve": lambda: consumer.reserve(timeout=0), "ack": old.ack, "nack": old.nack}
     with pytest.raises(mpqueue.MpqueueError, match="overwritten"):
-        consumer.reserve(timeout=3)
+        calls[next_call]()
     with suppress(mpqueue.MpqueueError):
         q.close()
     with mpqueue.Queue(spool) as q, q.consumer() as consumer:
         assert [item.body for item in consumer.drain(ack="on_read")] == accepted
+
+
+def test_a_restarted_consumer_notices_an_older_copy(spool: Path, tmp_path: Path) -> None:
+    with mpqueue.Queue(spool) as q, q.consumer() as consumer:
+        shutil.copytree(spool, tmp_path / "copy")
+        q.put(b"acked")
+        consumer.take()
+    q = mpqueue.Queue(spool)
+    consumer = q.consumer()
+    overwrite(str(tmp_path / "copy/control"), str(spool / "control"))
+    with pytest.raises(mpqueue.MpqueueError, match="overwritten"):
+        consumer.reserve(timeout=0)
+    with suppress(mpqueue.MpqueueError):
+        q.close()
