@@ -25,6 +25,7 @@
 #include "shm/wait.h"
 #include "ack/attempts.h"
 #include "ack/cursor.h"
+#include "ack/deliveries.h"
 #include "ack/failure_history.h"
 #include "ack/inflight.h"
 #include "ack/timer.h"
@@ -310,18 +311,18 @@ mpq_status mpq_ack_up_to(struct mpq_consumer *consumer, uint64_t seq, uint64_t *
     }
     if (seq > consumer->acked_up_to)
         consumer->acked_up_to = seq;
-    /* A delivery whose lease has expired can still be acked, even if its item is now delayed for a
-     * retry. Skip the delayed items only if there is no such delivery. */
-    const bool active = consumer->expired_seq == 0;
-    if (seq > consumer->expired_seq)
-        consumer->expired_seq = 0;
-    for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, active);
-         entry != NULL && entry->seq < seq;
-         entry = mpq_entry_next(consumer, entry->seq + 1, active))
-        if (mpq_token_is_valid(entry, entry->seq, entry->token) && !entry->prefetched) {
+    uint64_t first_open = seq;
+    for (struct mpq_entry *entry = mpq_delivery_next(consumer, 0, seq); entry != NULL;
+         entry = mpq_delivery_next(consumer, entry->seq + 1, seq))
+        if (entry->prefetched) {
+            first_open = mpq_min64(first_open, entry->seq);
+        } else {
             mpq_resolve(consumer, entry->seq, entry->extent, MPQ_RESOLVE_ACK);
             ++*acked;
         }
+    consumer->open_first = mpq_max64(consumer->open_first, first_open);
+    if (first_open > consumer->expired_seq)
+        consumer->expired_seq = 0;
     mpq_resolve_commit(consumer);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return MPQ_OK;

@@ -161,6 +161,7 @@ struct mpq_consumer {
      * compacting and delivers once this count reaches n. */
     uint64_t compacted;
     uint64_t in_flight; /* entries in state MPQ_ENTRY_IN_FLIGHT */
+    uint64_t open_first, open_end; /* bounds on the seqs that can be acked; see deliveries.h */
     uint64_t acked_up_to; /* highest seq passed to mpq_ack_up_to() */
     uint64_t in_flight_bytes; /* total frame size of the items in flight */
 

@@ -17,6 +17,7 @@
 #include "ack/attempts.h"
 #include "ack/corruption.h"
 #include "ack/cursor.h"
+#include "ack/deliveries.h"
 #include "ack/inflight.h"
 #include "ack/fairness.h"
 #include "ack/reread.h"
@@ -45,7 +46,7 @@ static void deliver(struct mpq_consumer *consumer, struct mpq_entry *entry, stru
     entry->prefetched = false;
     item->token = entry->token;
     item->attempts = (uint32_t)mpq_min64(entry->attempts + 1u, UINT16_MAX);
-    mpq_count_in_flight(consumer, 1, entry->extent);
+    mpq_deliveries_add(consumer, entry->seq, 1, entry->extent);
     mpq_counter_add(control->delivered_items, 1);
     if (MPQ_UNLIKELY(item->attempts > 1)) {
         mpq_counter_add(control->redelivered_items, 1);

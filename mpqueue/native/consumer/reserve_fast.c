@@ -15,6 +15,7 @@
 #include "log/frame.h"
 #include "log/segment.h"
 #include "ack/attempts.h"
+#include "ack/deliveries.h"
 #include "ack/inflight.h"
 #include "ack/timer.h"
 #include "ack/window.h"
@@ -172,7 +173,7 @@ static MPQ_INLINE void record_deliveries(struct mpq_consumer *consumer, struct m
     consumer->next_token = token;
     consumer->read_seq = seq;
     consumer->read_position = position;
-    mpq_count_in_flight(consumer, count, (int64_t)((position - from) << 5));
+    mpq_deliveries_add(consumer, seq - count, count, (position - from) << 5);
     mpq_counter_add(control->delivered_items, count);
     mpq_store(control->read_seq, seq);
     mpq_store(control->read_position, position);

@@ -6,6 +6,7 @@
 #include "shm/handle.h"
 #include "ack/ack.h"
 #include "ack/cursor.h"
+#include "ack/deliveries.h"
 #include "ack/timer.h"
 
 void mpq_lease_set(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t ns)
@@ -41,7 +42,7 @@ bool mpq_delivery_resume(struct mpq_consumer *consumer, struct mpq_entry *entry,
         mpq_tree_remove(&consumer->ready, entry);
     entry->state = MPQ_ENTRY_IN_FLIGHT;
     entry->expiries--; /* The item was not redelivered, so do not double its lease. */
-    mpq_count_in_flight(consumer, 1, entry->extent);
+    mpq_deliveries_add(consumer, entry->seq, 1, entry->extent);
     mpq_lease_begin(consumer, entry);
     return true;
 }

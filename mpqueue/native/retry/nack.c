@@ -15,6 +15,7 @@
 #include "ack/ack.h"
 #include "ack/attempts.h"
 #include "ack/cursor.h"
+#include "ack/deliveries.h"
 #include "ack/fairness.h"
 #include "ack/timer.h"
 #include "retry/lease_start.h"
@@ -198,15 +199,11 @@ mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *
 {
     *items = *bytes = *most_attempts = 0;
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
-    /* An item whose lease has expired can still be acked while it waits for its retry. A rewind
-     * must prevent such acks, so visit the delayed items too if any lease has expired. */
-    const bool active = consumer->expired_seq == 0;
-    for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, active);
-         entry != NULL && status == MPQ_OK;
-         entry = mpq_entry_next(consumer, entry->seq + 1, active))
-        if (entry->state == MPQ_ENTRY_READY || entry->state == MPQ_ENTRY_DELAYED) {
-            entry->token = 0;
-        } else if (entry->state == MPQ_ENTRY_IN_FLIGHT && !entry->prefetched) {
+    for (struct mpq_entry *entry = mpq_delivery_next(consumer, 0, UINT64_MAX); entry != NULL;
+         entry = mpq_delivery_next(consumer, entry->seq + 1, UINT64_MAX))
+        if (entry->state != MPQ_ENTRY_IN_FLIGHT) {
+            entry->token = 0; /* The lease has expired. Prevent a late ack. */
+        } else if (!entry->prefetched) {
             /* Only the attempts beyond MPQ_BUSY_LOOP_ATTEMPTS count toward the backoff. A loop can
              * reach that number during a brief outage, which does not justify a long delay. */
             const uint64_t delay_ns =
@@ -220,6 +217,8 @@ mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *
             ++*items;
             *bytes += entry->extent;
         }
+    if (status == MPQ_OK)
+        consumer->expired_seq = 0;
     if (*items != 0)
         finish(consumer);
     MPQ_CONSUMER_UNLOCK(consumer, guard);

@@ -16,6 +16,7 @@
 #include "producer/put.h"
 #include "ack/ack.h"
 #include "ack/corruption.h"
+#include "ack/deliveries.h"
 #include "ack/failure_history.h"
 #include "ack/inflight.h"
 #include "ack/reread.h"
@@ -59,10 +60,12 @@ void mpq_move_exit(struct mpq_consumer *consumer)
 static void set_move_state(struct mpq_consumer *consumer, struct mpq_entry *entry,
                            enum mpq_entry_state state)
 {
-    const int by = state == MPQ_ENTRY_IN_FLIGHT ? 1 : -1;
     entry->state = state & 7u;
-    mpq_count_moving(consumer, -by);
-    mpq_count_in_flight(consumer, by, by * (int64_t)entry->extent);
+    mpq_count_moving(consumer, state == MPQ_ENTRY_IN_FLIGHT ? -1 : 1);
+    if (state == MPQ_ENTRY_IN_FLIGHT)
+        mpq_deliveries_add(consumer, entry->seq, 1, entry->extent);
+    else
+        mpq_count_in_flight(consumer, -1, -(int64_t)entry->extent);
 }
 
 mpq_status mpq_move_detach(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
