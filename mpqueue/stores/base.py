@@ -105,5 +105,6 @@ def errno_of(error: BaseException) -> int:
     if isinstance(error, OSError) and error.errno:
         return error.errno
     # The LMDB and RocksDB bindings report only the text of the errno, at the end of the message.
-    codes = (code for code in errno.errorcode if str(error).endswith(os.strerror(code)))
+    text = re.sub(r" \(os error \d+\)$", "", str(error))
+    codes = (code for code in errno.errorcode if text.endswith(os.strerror(code)))
     return next(codes, errno.EIO)

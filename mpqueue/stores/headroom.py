@@ -13,16 +13,17 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from mpqueue._util import descriptors
-from mpqueue.exceptions import NoSpace
-from mpqueue.stores.base import Op, Store
+from mpqueue.exceptions import MpqueueError, NoSpace
+from mpqueue.stores.base import Op, Store, errno_of
 from mpqueue.stores.entry import DEAD_LETTERS, ITEMS
 
 _STEP = 256 << 10  # Release little at a time, because other processes can take the released space.
 _SMALL_PUT = 32 << 10  # The space that a database may need for one small item.
 _FILESYSTEM_OWN = 16 << 20  # ext4 withholds up to this much free space even from root.
+_NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
 _ITEM_KEYS = (ITEMS, DEAD_LETTERS)
 
 
@@ -66,13 +67,34 @@ class Headroom:
                 return max(disk.f_bavail * disk.f_frsize, for_root if os.geteuid() == 0 else 0)
         return 1 << 62
 
+    @contextlib.contextmanager
+    def reporting_full_disk(self) -> Iterator[None]:
+        """Raise NoSpace if the block fails to open the store because the disk is full."""
+        try:
+            yield
+        except MpqueueError:
+            raise
+        except Exception as error:
+            code = errno_of(error)
+            # The libraries report some failed allocations as general I/O errors.
+            if code in _NO_SPACE or (code == errno.EIO and self.free_bytes() < _STEP // 2):
+                raise NoSpace(
+                    errno.ENOSPC,
+                    f"{self._store}: cannot open the store on a full disk ({error}); free disk "
+                    "space and try again",
+                ) from error
+            raise
+
     def prepare_open(self) -> None:
         """Release some of the reserved space if the disk is too full to open the database.
 
         The store must be locked.
         """
         with contextlib.suppress(OSError):
-            self._size = os.lstat(self._path).st_size
+            found = os.lstat(self._path)
+            self._size = min(found.st_size, found.st_blocks * 512)
+            if self._size < found.st_size:  # A sparse copy of the file reserves no space.
+                self._resize(found.st_size)
         if (missing := self._to_open + max(0, self._size - self._base) - self.free_bytes()) > 0:
             self.release(missing)
 
@@ -167,8 +189,17 @@ class Headroom:
         except OSError as error:
             # Report only a lack of space as a failure. After any other error, such as a denied
             # permission, the store continues without the reserved space.
-            return error.errno not in (errno.ENOSPC, errno.EDQUOT)
+            return error.errno not in _NO_SPACE
         return True
+
+
+def preallocate(fd: int, size: int) -> None:
+    """Allocate `size` bytes if the filesystem supports it. Raise OSError if the disk is full."""
+    try:
+        os.posix_fallocate(fd, 0, size)
+    except OSError as error:
+        if error.errno in _NO_SPACE:
+            raise
 
 
 def disk_full(path: str) -> NoSpace:

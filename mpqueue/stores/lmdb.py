@@ -8,28 +8,51 @@ is allowed up to twice `map_size`. Other commits, such as acks, may use the enti
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+from mpqueue._util import descriptors
 from mpqueue._util.extras import library
 from mpqueue._util.paths import absolute
 from mpqueue.exceptions import NoSpace
 from mpqueue.stores.base import Op, errno_of, prepare_directory
 from mpqueue.stores.entry import DEAD_LETTERS, ITEMS, META, is_meta
-from mpqueue.stores.headroom import Headroom, disk_full
+from mpqueue.stores.headroom import Headroom, disk_full, preallocate
 from mpqueue.stores.session import Database
 
 _SPARE = 1 << 20  # Extra bytes for LMDB's internal pages, which matter when map_size is small.
 _HEADROOM = 4 << 20
+_LOCK_SIZE = 8192  # The size of lock.mdb with the default number of readers.
 _PAGE_KINDS = ("branch_pages", "leaf_pages", "overflow_pages")
 
 
 def _used(stat: dict[str, int]) -> int:
     """Return the size in bytes of the pages that hold data."""
     return stat["psize"] * sum(stat[kind] for kind in _PAGE_KINDS)
+
+
+def _open(data: str, open_env: Callable[[], Any]) -> Any:
+    """Open the environment whose data file is `data`. The store must be locked."""
+    found = descriptors.stat_first(data)
+    # LMDB maps its lock file without allocating it, which would cause SIGBUS on a full disk.
+    lock = os.path.join(os.path.dirname(data), "lock.mdb")
+    fd = descriptors.open_or_create(lock, os.O_RDWR, found, 0o600)
+    try:
+        preallocate(fd, _LOCK_SIZE)
+    finally:
+        os.close(fd)
+    try:
+        return open_env()
+    except Exception:
+        # If the header of a new data file is incomplete, LMDB can never open that file again.
+        if found is None or not found.st_size:
+            with contextlib.suppress(OSError):
+                os.truncate(data, 0)
+        raise
 
 
 class LmdbStore:
@@ -45,6 +68,7 @@ class LmdbStore:
     Raises:
         ImportError: The ``lmdb`` extra is not installed.
         NotAQueue: The directory contains other files or another database. Nothing was changed.
+        NoSpace: The disk is too full to open the store.
         QueueInUse: The store is already open.
         lmdb.Error: LMDB cannot open the environment.
     """
@@ -56,14 +80,15 @@ class LmdbStore:
         open_env = partial(self._lmdb.open, self.path, map_size=4 * map_size + _SPARE, mode=0o600)
         headroom = Headroom(self.path, os.path.join(self.path, "mpqueue-headroom"), _HEADROOM)
         self._headroom = headroom
-        prepare_directory(self.path, "data.mdb", r"in-use|lock\.mdb", self._why_foreign)
 
         def connect(handles: list[Any]) -> None:
             headroom.create()
-            handles.append(open_env())
+            handles.append(_open(data, open_env))
 
         lock, data = (os.path.join(self.path, name) for name in ("in-use", "data.mdb"))
-        self._database = Database(self.path, lock, connect, headroom, data_file=data)
+        with headroom.reporting_full_disk():
+            prepare_directory(self.path, "data.mdb", r"in-use|lock\.mdb", self._why_foreign)
+            self._database = Database(self.path, lock, connect, headroom, data_file=data)
 
     def _why_foreign(self) -> str | None:
         if self._headroom.exists() or not os.path.getsize(os.path.join(self.path, "data.mdb")):

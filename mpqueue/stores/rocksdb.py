@@ -60,6 +60,7 @@ class RocksdbStore:
     Raises:
         ImportError: The ``rocksdb`` extra is not installed.
         NotAQueue: The directory contains other files or another database. Nothing was changed.
+        NoSpace: The disk is too full to open the store.
         QueueInUse: The store is already open.
     """
 
@@ -82,18 +83,19 @@ class RocksdbStore:
             _WORKING_SPACE,
             for_acks=3 * _WRITE_BUFFER,  # Moving an item frees no space until the next compaction.
         )
-        prepare_directory(self.path, "CURRENT", _LEFTOVERS, self._why_foreign)
 
         def connect(handles: list[Any]) -> None:
             headroom.create()
             handles.append(rocks.Rdict(directory, options))
 
         self._has_garbage = True  # Keys may have been deleted since the last compaction.
-        # RocksDB cannot be reopened after the process daemonizes. Its background threads do not
-        # survive a fork, and they would use the old descriptor numbers while the database closes.
-        self._database = Database(
-            self.path, f"{self.path}-lock", connect, headroom, resumable=False
-        )
+        with headroom.reporting_full_disk():
+            prepare_directory(self.path, "CURRENT", _LEFTOVERS, self._why_foreign)
+            # RocksDB cannot be reopened after the process daemonizes. Its background threads do
+            # not survive a fork, and would use the old descriptor numbers while it closes.
+            self._database = Database(
+                self.path, f"{self.path}-lock", connect, headroom, resumable=False
+            )
         self._options = {durable: self._rocks.WriteOptions() for durable in (False, True)}
         self._options[True].sync = True
         self._log = 0  # The number of the newest write-ahead log that has been seen.

@@ -8,6 +8,7 @@ import fcntl
 import os
 import sqlite3
 import sys
+import tempfile
 import threading
 from collections.abc import Sequence
 from functools import partial
@@ -16,13 +17,14 @@ from typing import Any
 from mpqueue._util import descriptors, linux
 from mpqueue.exceptions import LockTimeout, NoSpace, NotAQueue, QueueRemoved
 from mpqueue.stores.base import Op
-from mpqueue.stores.headroom import Headroom, disk_full
+from mpqueue.stores.headroom import Headroom, disk_full, preallocate
 from mpqueue.stores.session import Database
 
 _SELECT = "SELECT key, value FROM pairs WHERE key"
 _TABLE = "pairs (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID"
 # The disk space to set aside for draining the queue. A SQLite checkpoint copies about 4 MiB.
 _HEADROOM = 8 << 20
+_TO_OPEN = 64 << 10  # The space for the -shm file and the first pages of a new database.
 # The byte ranges on which SQLite holds read locks while a database is open, as (file name suffix,
 # offset, length).
 _IN_USE_LOCKS = (("", 0x4000_0002, 510), ("-shm", 128, 1))
@@ -115,6 +117,11 @@ def _connect(path: str, handles: list[Any]) -> None:
 
     Also append the locks that keep other processes from deleting the write-ahead log.
     """
+    # SQLite maps the -shm file after writing one byte per page. If the filesystem's blocks are
+    # smaller than a page, a nearly full disk then causes SIGBUS, so test for free space first.
+    if not os.path.exists(f"{path}-shm"):
+        with tempfile.TemporaryFile(dir=os.path.dirname(path)) as probe:
+            preallocate(probe.fileno(), _TO_OPEN)
     _refuse_foreign(path)
     # Create the file with private permissions. O_EXCL avoids opening an existing file, because
     # closing it would drop the locks of this process's other connections.
@@ -139,6 +146,7 @@ class SqliteStore:
 
     Raises:
         NotAQueue: The path is not a database, or is one that a store did not create.
+        NoSpace: The disk is too full to open the store.
         QueueInUse: The store is already open.
         sqlite3.Error: SQLite cannot open the database.
     """
@@ -146,13 +154,14 @@ class SqliteStore:
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self.path = os.path.realpath(path)  # All symbolic links must lead to the same lock file.
         lock_path = f"{self.path}-lock"
-        # Check the file first, so that no lock file is created next to a file that is not a store.
-        if not os.path.exists(lock_path):
-            _refuse_foreign(self.path)
         self._headroom = Headroom(self.path, f"{self.path}-mpqueue-headroom", _HEADROOM)
-        self._database = Database(
-            self.path, lock_path, partial(_connect, self.path), self._headroom
-        )
+        with self._headroom.reporting_full_disk():
+            # Check the file first, so that no lock file is created next to an unrelated file.
+            if not os.path.exists(lock_path):
+                _refuse_foreign(self.path)
+            self._database = Database(
+                self.path, lock_path, partial(_connect, self.path), self._headroom
+            )
 
     @property
     def _writer(self) -> _Connection:

@@ -134,3 +134,38 @@ def test_a_redrive_leaves_space_for_acks(kind: Any, tmp_path: Path) -> None:
         with q.dead.queue.consumer() as letters:
             assert 0 < redriven == total - sum(1 for _ in letters.drain(ack="on_read"))
         q.put(BODY)
+
+
+@pytest.mark.parametrize("pages", [0, 1, 2, 3, 6])
+def test_creating_a_store_on_a_full_disk(kind: Any, disk: Path, pages: int) -> None:
+    if kind is RocksdbStore:
+        pytest.importorskip("rocksdict")
+    # Use a child process, because a write to an unallocated page of a mapping raises SIGBUS.
+    script = f"""
+import sys
+from mpqueue import NoSpace, stores
+try:
+    stores.StoreQueue(stores.{kind.__name__}(sys.argv[1])).put(b"job")
+except NoSpace:
+    sys.exit(74)
+"""
+    fill(disk)
+    os.truncate(filler := disk / "filler", filler.stat().st_size - pages * 4096)
+    child = forked.run([sys.executable, "-P", "-c", script, disk / "store"], timeout=60)
+    assert child.returncode == 74
+    filler.unlink()
+    with opened(kind, disk) as q:
+        q.put(BODY)
+        assert len(q) == 1
+
+
+def test_a_sparse_copy_can_be_drained(kind: Any, disk: Path) -> None:
+    with opened(kind, disk) as q:
+        q.put_many([BODY] * 20)
+    (headroom,) = disk.rglob("*mpqueue-headroom")
+    for size in (0, headroom.stat().st_size):  # This has the same effect as `rsync --sparse`.
+        os.truncate(headroom, size)
+    kind(disk / "store").close()
+    fill(disk)
+    with opened(kind, disk) as q:
+        drain(q)
