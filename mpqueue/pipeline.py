@@ -23,7 +23,7 @@ from typing import Any
 from mpqueue import _native
 from mpqueue._checks import uncommitted
 from mpqueue._core.consumer import Item
-from mpqueue._core.queue import Queue
+from mpqueue._core.queue import Queue, require_queue
 from mpqueue._util import log
 from mpqueue.codecs.encrypted import _Bound
 from mpqueue.exceptions import StaleItem
@@ -153,12 +153,13 @@ def put(
                 pipeline.put(item, lines, line, part=str(number))
             item.ack()
     """
-    if not isinstance(queue, Queue):
+    if not isinstance(queue, Queue) and isinstance(getattr(queue, "queue", None), Queue):
         raise TypeError(
             f"the destination must be an mpqueue.Queue, not {type(queue).__name__}; "
             "for an AsyncQueue, pass its `queue` attribute, and make the call with "
             "`await asyncio.to_thread(...)` so that a full queue cannot block the event loop"
         )
+    require_queue(queue)
     _check_codecs(item, queue, body)
     # Use the UUID that a queue shares with its backups, so that restoring the destination from a
     # backup does not change the `once-id` headers.

@@ -88,7 +88,7 @@ class QueueHandler(logging.handlers.QueueHandler):
                 opened.close()
             raise ValueError(
                 f"{opened.path}: log records are put as bytes, which the codec {codec!r} does not "
-                "preserve; use a queue with the default codec"
+                "preserve; use a queue with the default codec, or Aes('bytes', ...) for encryption"
             )
         super().__init__(opened)
         self.listener: logging.handlers.QueueListener | None = None

@@ -17,6 +17,7 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue, RunPython
+from mpqueue.codecs import Aes
 from mpqueue.logging import QueueHandler, decode
 
 Logger = Callable[..., tuple[logging.Logger, QueueHandler]]
@@ -406,3 +407,9 @@ def test_the_warning_about_a_stalled_log_call_bypasses_the_queue(
     log.info("first")
     log.info("second")
     assert _messages(q) == ["first", "second"]
+
+
+def test_the_codec_error_explains_how_to_encrypt_records(open_queue: OpenQueue) -> None:
+    q = open_queue(codec=Aes("json", keys={1: os.urandom(32)}))
+    with pytest.raises(ValueError, match=r"Aes\('bytes'"):
+        QueueHandler(q)

@@ -13,7 +13,7 @@ from unittest import mock
 import pytest
 
 from conftest import OpenQueue, RunPython
-from mpqueue import NoSpace, NotAQueue, OptionsMismatch, QueueRemoved, stores
+from mpqueue import NoSpace, NotAQueue, OptionsMismatch, QueueRemoved, pipeline, stores
 from mpqueue.aio import AsyncQueue
 from mpqueue.stores import MemoryStore, StoreQueue
 from mpqueue.stores.headroom import Headroom
@@ -299,3 +299,10 @@ def test_a_failed_resize_closes_the_headroom_file(tmp_path: Path) -> None:
     with mock.patch("os.ftruncate", side_effect=OSError(errno.EIO, "failed")) as truncate:
         Headroom(str(tmp_path), str(path := tmp_path / "headroom"), 4096).create()
     assert Path(f"/proc/self/fd/{truncate.call_args.args[0]}").resolve() != path
+
+
+def test_a_pipeline_refuses_a_store_without_advice_about_asyncio() -> None:
+    with StoreQueue(MemoryStore()) as q, q.consumer() as c:
+        q.put(b"job")
+        with c.reserve() as item, pytest.raises(TypeError, match=r"Queue, not StoreQueue$"):
+            pipeline.forward(item, q, b"result")
