@@ -80,8 +80,6 @@ _ROLE_TIMEOUT_S = 10.0  # How long checkpoint() waits for another thread to clos
 
 def absolute_path(path: Path) -> bytes:
     """Return `path` as an absolute path in bytes. Raise ValueError if it is empty."""
-    if not os.fspath(path):
-        raise ValueError("path must not be empty; use '.' for the current directory")
     return os.fsencode(absolute(path))
 
 

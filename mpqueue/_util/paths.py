@@ -19,7 +19,11 @@ def absolute(path: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> str:
     If `current` is a symbolic link, `current/../jobs` is next to the link's target and not next to
     the link. Links after the last ".." are not resolved, so the result keeps the caller's names.
     If a directory before a ".." does not exist, the ".." is kept, so that using the path fails.
+
+    An empty path raises ValueError, because it usually comes from an unset variable.
     """
+    if not os.fspath(path):
+        raise ValueError("path must not be empty; use '.' for the current directory")
     parts = PurePath(os.fsdecode(path)).parts
     if not os.path.isabs(path):
         parts = (working_directory(), *parts)

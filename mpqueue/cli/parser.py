@@ -66,6 +66,7 @@ echo hello | mpqueue put jobs
 mpqueue get jobs
 mpqueue exec jobs -j 4 -- ./handle.sh
 """
+_PATH_METAVARS = ("PATH", "FILE", "DIR", "DEST", "SOURCE")
 _UNITS = "Write times as 50ms, 10s, 5m, 1h or 7d, and sizes as 64K, 16M or 1G."
 
 
@@ -74,9 +75,14 @@ class _StoreOnce(argparse._StoreAction):
 
     An option that takes a count, a size, a time or one of a fixed set of choices may be repeated,
     and its last value wins. This lets a user override an option that a wrapper script passes.
+
+    An empty path is refused too, because it would be taken as a default or the current directory.
     """
 
     def __call__(self, parser: Any, namespace: Any, value: Any, option: str | None = None) -> None:
+        values = value if isinstance(value, list) else [value]
+        if self.metavar in _PATH_METAVARS and "" in values:
+            raise argparse.ArgumentError(self, "path must not be empty; name a file or directory")
         setting = self.choices or self.metavar in ("N", "SIZE", "TIME", "TIME,...")
         if option and not setting and self in parser.given:
             raise argparse.ArgumentError(self, "given more than once; pass only one value")
@@ -221,7 +227,7 @@ def _completion_script(shell: str) -> str:
     for child in parser.subcommands.values():
         for action in child._actions:
             action.choices = getattr(action, "suggested", action.choices)
-            if action.metavar in ("PATH", "FILE", "DIR", "DEST", "SOURCE"):
+            if action.metavar in _PATH_METAVARS:
                 vars(action)["complete"] = shtab.FILE
             elif action.metavar == "CMD":
                 vars(action)["complete"] = command_or_file

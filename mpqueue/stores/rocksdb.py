@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from mpqueue._util.extras import library
+from mpqueue._util.paths import absolute
 from mpqueue.exceptions import QueueRemoved
 from mpqueue.stores.base import Op, prepare_directory
 from mpqueue.stores.entry import DEAD_LETTERS, ITEMS, META, is_meta
@@ -66,7 +67,8 @@ class RocksdbStore:
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self._rocks: Any = library("rocksdict", "rocksdb", "RocksdbStore")
-        self.path = os.path.realpath(path)  # All symbolic links must lead to the same lock file.
+        # All symbolic links must lead to the same lock file.
+        self.path = os.path.realpath(absolute(path))
         rocks, directory = self._rocks, self.path
         options = rocks.Options(raw_mode=True)
         options.set_write_buffer_size(_WRITE_BUFFER)

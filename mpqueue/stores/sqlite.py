@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any
 
 from mpqueue._util import descriptors, linux
+from mpqueue._util.paths import absolute
 from mpqueue.exceptions import LockTimeout, NoSpace, NotAQueue, QueueRemoved
 from mpqueue.stores.base import Op
 from mpqueue.stores.headroom import Headroom, disk_full, preallocate
@@ -152,7 +153,8 @@ class SqliteStore:
     """
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
-        self.path = os.path.realpath(path)  # All symbolic links must lead to the same lock file.
+        # All symbolic links must lead to the same lock file.
+        self.path = os.path.realpath(absolute(path))
         lock_path = f"{self.path}-lock"
         self._headroom = Headroom(self.path, f"{self.path}-mpqueue-headroom", _HEADROOM)
         with self._headroom.reporting_full_disk():

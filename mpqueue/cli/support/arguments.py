@@ -106,14 +106,6 @@ def _codec(text: str) -> str:
         raise argparse.ArgumentTypeError(str(error)) from None
 
 
-def _path(text: str) -> str:
-    if not text:
-        raise argparse.ArgumentTypeError(
-            "path must not be empty; use '.' for the current directory"
-        )
-    return text
-
-
 def _or_none(convert: Callable[[str], Any]) -> Callable[[str], Any]:
     return lambda text: None if text == "none" else convert(text)
 
@@ -242,7 +234,6 @@ def add_path(parser: argparse.ArgumentParser) -> None:
         metavar="PATH",
         nargs="?" if default else None,
         default=default,
-        type=_path,
         help="queue directory (default: $MPQUEUE_PATH)",
     )
 
@@ -255,7 +246,6 @@ def add_paths(parser: argparse.ArgumentParser) -> None:
         metavar="PATH",
         nargs="*" if default else "+",
         default=[default] if default else None,
-        type=_path,
         help="queue directories (default: $MPQUEUE_PATH)",
     )
 

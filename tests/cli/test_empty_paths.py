@@ -1,0 +1,41 @@
+"""A path from an unset variable never selects another file or directory."""
+
+import os
+import shlex
+from pathlib import Path
+
+import pytest
+
+import mpqueue
+from forked_cli import run_cli
+from mpqueue import metrics, stores
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "purge '' --yes",
+        "metrics q ''",
+        "backup q ''",
+        "put q --file ''",
+        "import q --from ''",
+        "stats q --html ''",
+        "logd q --file ''",
+        "demo --path ''",
+    ],
+)
+def test_the_command_line_refuses_an_empty_path(line: str, tmp_path: Path) -> None:
+    done = run_cli(*shlex.split(line), cwd=tmp_path, env={"MPQUEUE_PATH": "q"})
+    assert done.returncode == 2 and b"path must not be empty" in done.stderr
+    assert os.listdir(tmp_path) == []
+
+
+def test_the_api_refuses_an_empty_path(
+    spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mpqueue.Queue(spool).close()
+    (tmp_path / "empty").mkdir()
+    monkeypatch.chdir(tmp_path / "empty")
+    for call in (lambda path: mpqueue.backup(spool, path), stores.SqliteStore, metrics.read):
+        with pytest.raises(ValueError, match="path must not be empty"):
+            call("")
