@@ -240,7 +240,7 @@ def _man_page() -> str:
     from argparse_manpage.manpage import Manpage
 
     environment = (
-        ("MPQUEUE_PATH", "The default for PATH."),
+        ("MPQUEUE_PATH", "The default for PATH, except in purge, destroy and dead drop."),
         ("MPQUEUE_KEY_FILE", "The default for --key-file."),
         ("MPQUEUE_DURABILITY, MPQUEUE_CAPACITY, ...", "Any option of init, applied to new queues."),
         ("NO_COLOR", "Disables colored output."),

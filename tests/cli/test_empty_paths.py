@@ -39,3 +39,13 @@ def test_the_api_refuses_an_empty_path(
     for call in (lambda path: mpqueue.backup(spool, path), stores.SqliteStore, metrics.read):
         with pytest.raises(ValueError, match="path must not be empty"):
             call("")
+
+
+@pytest.mark.parametrize("line", ["purge --yes", "destroy --yes", "dead drop --all", "dead drop 1"])
+def test_deleting_never_uses_the_default_path(line: str, spool: Path) -> None:
+    with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
+        queue.put_many([b"a", b"b"])
+        consumer.reserve().dead_letter()
+    assert run_cli(*line.split(), env={"MPQUEUE_PATH": str(spool)}).returncode == 2
+    with mpqueue.Queue(spool) as queue:
+        assert (len(queue), len(queue.dead)) == (1, 1)

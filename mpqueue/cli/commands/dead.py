@@ -47,6 +47,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "queue) or drop (delete permanently)",
     )
     arguments.add_path(parser)
+    parser.set_defaults(path=None)  # Whether MPQUEUE_PATH applies depends on the action.
     parser.add_argument(
         "seqs",
         metavar="SEQ",
@@ -79,13 +80,16 @@ def run(args: argparse.Namespace) -> int:
     found, unless -n was given.
     """
     default_path = os.environ.get("MPQUEUE_PATH")
-    if default_path and args.path != default_path and args.path.isdecimal():
+    if default_path and args.path not in (None, default_path) and args.path.isdecimal():
         if has_queue(args.path):
             raise exit_codes.UsageError(
                 f"{args.path} could be a queue or a sequence number; write `./{args.path}` for the "
                 f"queue, or `{default_path} {args.path}` for the dead letter"
             )
-        args.path, args.seqs = default_path, [int(args.path), *args.seqs]
+        args.path, args.seqs = None, [int(args.path), *args.seqs]
+    if args.path is None and args.action == "drop":
+        raise exit_codes.UsageError("dead drop: PATH is required, even if MPQUEUE_PATH is set")
+    args.path = args.path or default_path
     if args.action != "drop" and (args.older is not None or args.keep is not None):
         raise exit_codes.UsageError(f"dead {args.action}: --older and --keep apply only to drop")
     return _print_selected(args) if args.action in ("list", "show") else _remove_selected(args)

@@ -26,7 +26,7 @@ mpqueue destroy jobs --yes
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the subcommand's arguments to `parser`."""
-    arguments.add_path(parser)
+    arguments.add_path(parser, required=True)
     parser.add_argument(
         "--yes", action="store_true", help="delete the queue even if it has items or dead letters"
     )

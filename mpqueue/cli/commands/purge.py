@@ -15,7 +15,7 @@ mpqueue purge jobs --yes
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the subcommand's arguments to `parser`."""
-    arguments.add_path(parser)
+    arguments.add_path(parser, required=True)
     parser.add_argument(
         "--yes", action="store_true", help="confirm the purge; required unless the queue is empty"
     )

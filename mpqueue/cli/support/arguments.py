@@ -226,15 +226,19 @@ def suggest(action: argparse.Action, *words: str) -> None:
     vars(action)["suggested"] = words
 
 
-def add_path(parser: argparse.ArgumentParser) -> None:
-    """Add the PATH argument, which is optional if MPQUEUE_PATH is set."""
-    default = os.environ.get("MPQUEUE_PATH")
+def add_path(parser: argparse.ArgumentParser, *, required: bool = False) -> None:
+    """Add the PATH argument, which defaults to MPQUEUE_PATH unless it is `required`.
+
+    A subcommand that deletes data requires PATH. Otherwise `mpqueue purge $Q` would purge the
+    default queue if Q is unset.
+    """
+    default = None if required else os.environ.get("MPQUEUE_PATH")
     parser.add_argument(
         "path",
         metavar="PATH",
         nargs="?" if default else None,
         default=default,
-        help="queue directory (default: $MPQUEUE_PATH)",
+        help="queue directory" + ("" if required else " (default: $MPQUEUE_PATH)"),
     )
 
 
