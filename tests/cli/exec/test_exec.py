@@ -355,6 +355,28 @@ def test_an_unrunnable_item_does_not_block_the_others(rig: Rig, status: int) -> 
     assert rig.dead_letters() == [(b"exit %d" % status, f"exit status {status}", 2)]
 
 
+@pytest.mark.parametrize(
+    ("line", "option"), [("missing", "-j3"), ("-S missing -x", "--batch=2"), ("sh\r", "-j1")]
+)
+def test_a_missing_interpreter_stops_the_run(rig: Rig, line: str, option: str) -> None:
+    script = rig.where / "script"
+    script.write_text(f"#!/usr/bin/env {line}\n")
+    script.chmod(0o700)
+    for _ in range(4):
+        rig.q.put(b"x", headers={"a": "b"})
+    assert "cannot run" in rig.run(option, "--max-attempts=1", "--", script, code=2)
+    assert len(rig.q) == 4
+    _assert_still_queued(rig)
+
+
+def test_a_missing_program_stops_the_run_unless_a_header_may_name_it(rig: Rig) -> None:
+    rig.q.put(b"x", headers={"program": "missing"})
+    rig.run("--max-attempts=1", "--", "sh", "-c", "$MPQUEUE_H_PROGRAM", code=9)
+    rig.q.put(b"y")
+    assert "cannot run" in rig.run("--max-attempts=1", "--", "nice", "missing", code=2)
+    assert (len(rig.q), len(rig.q.dead)) == (1, 1)
+
+
 def test_deleted_command_stops_the_worker_without_using_an_attempt(rig: Rig) -> None:
     script = rig.where / "script"
     script.write_text("#!/bin/sh\nrm script\n")

@@ -15,6 +15,7 @@ import math
 import os
 import re
 import select
+import shutil
 import signal
 import time
 from collections import deque
@@ -44,6 +45,9 @@ _REPORT_AFTER_S = 5.0
 
 REJECT = (os.EX_DATAERR, 100)
 _NOT_STARTED = (errno.ENOENT, errno.EACCES, errno.ENOEXEC, errno.ENOTDIR, errno.EISDIR)
+_CANNOT_RUN = (126, 127)  # Shells, env(1) and the dynamic linker use these exit statuses.
+# Without -S, env(1) takes the whole rest of a "#!" line as the name of the interpreter.
+_ENV_LINE = re.compile(rb"#![ \t]*\S*/env[ \t]+(?:-S *([\w/][\w./-]*)\s|([\w/].*?)[ \t]*\n)")
 _BINARY_CODEC = re.compile(r"^(msgpack|numpy|unsafe-pickle)\b|\+zstd\b")
 # Control characters that do not occur in text.
 _CONTROL = re.compile(r"[\x00-\x08\x0e-\x1a\x1c-\x1f]")
@@ -357,6 +361,12 @@ class Runner(Supervisor):
                 f"{self._args.command[0]} exited with status 0 without reading its whole batch; "
                 "make it read all of stdin, or omit --batch",
             )
+        elif code in _CANNOT_RUN and _is_unrunnable(self._args.command[0], command):
+            self._refuse_command(
+                items,
+                f"{self._args.command[0]} cannot run ({cause}); check that its interpreter and "
+                "the programs that it calls are installed and executable",
+            )
         elif code == os.EX_TEMPFAIL:
             if self._args.batch and self._args.jobs == 1 and self.deliveries.strict_order:
                 self._retry_in_order(items, cause)
@@ -408,6 +418,22 @@ class Runner(Supervisor):
             self._relay.report(f"{describe(items)}: {cause}; pausing for {POSTPONE_S:g} s")
             self._batches.appendleft(items)
             self._resume_at = time.monotonic() + POSTPONE_S
+
+
+def _is_unrunnable(program: str, command: Command) -> bool:
+    """Return whether a command that exited with 126 or 127 would do so for every item.
+
+    The status alone does not prove that, because an item can name the program to run. Either the
+    command must have seen nothing of the item's content, or its interpreter must be missing.
+    """
+    if command.ignored_input and not (command.items[0].headers or command.items[0].key):
+        return True
+    try:
+        with open(shutil.which(program) or program, "rb") as script:
+            line = _ENV_LINE.match(script.readline(256))
+    except OSError:
+        return False
+    return line is not None and shutil.which(line[1] or line[2]) is None
 
 
 def _failure_reason(cause: str, tail: bytes) -> str:
