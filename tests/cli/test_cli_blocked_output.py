@@ -152,6 +152,28 @@ def test_a_job_writes_all_output_to_a_nonblocking_socket(spool: Path, unbuffered
     assert (process.returncode, size) == (0, 2_000_001)
 
 
+@pytest.mark.parametrize(
+    ("command", "job"),
+    [
+        ("exec -- sh", "head -c 2000000 /dev/zero; true"),
+        ("work os:system", "head -c 2000000 /dev/zero"),
+        ("work builtins:exec", "import os; os.set_blocking(1, False); print(end='x' * 2000000)"),
+    ],
+)
+def test_a_full_socket_truncates_no_output(spool: Path, command: str, job: str) -> None:
+    with mpqueue.Queue(spool) as queue:
+        queue.put_many([job.encode()] * 2)
+    name, *rest = command.split()
+    argv = [*MPQUEUE, name, spool, "-j1", "--until-empty", *rest]
+    writer, reader = socket.socketpair()
+    writer.setblocking("set_blocking" in job)
+    writer.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1)
+    with forked.Popen(argv, stdout=writer.fileno()) as process, reader:
+        writer.close()
+        size = sum(map(len, iter(lambda: reader.recv(1 << 16), b"")))
+    assert (process.returncode, size) == (0, 4_000_000)
+
+
 @pytest.mark.parametrize("method", ["fork", "spawn"])
 def test_a_signal_does_not_truncate_unbuffered_job_output(
     spool: Path, tmp_path: Path, method: str

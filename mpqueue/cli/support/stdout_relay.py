@@ -12,6 +12,8 @@ reads it without having identified itself, it is an ordinary program.
 job with output in the pipe then fails. When one of those jobs is retried, its output is sent alone,
 so that a second rejection identifies the job. If the reader exits without reporting invalid input,
 no job fails.
+
+A non-blocking socket is treated like a pipe whose reader is an ordinary program.
 """
 
 from __future__ import annotations
@@ -159,6 +161,8 @@ class StdoutRelay(OutputRelay):
         """Continue to write `output`, and return whether that is complete."""
         if self._form is None:
             self._identify(output)
+        if not self._reader.is_pipe and len(self._sent) >= _PENDING_OUTPUTS:
+            return False  # Let a socket drain, because only an empty one proves delivery.
         if self._sent and self._form != _ORDINARY:
             neighbors = (*self._sent[-1][1], *self._pending[0][1])
             # Two kinds of output must be alone in the pipe:
@@ -177,14 +181,14 @@ class StdoutRelay(OutputRelay):
                 # End each write at a separator if possible. Programs other than mpqueue ignore the
                 # pipe's write lock, so their output could otherwise land in the middle of a line.
                 data = data[: data.rfind(separator) + 1] or data
-            if not self._write(data, separator):
+            if not (written := self._write(data, separator)):
                 return False
-            self._offset += len(data)
+            self._offset += written
         if self._form is None:
             return False
         if ending is None or output.read(output.size - 1, 1) == ending:
             return True
-        return self._write(ending, ending)
+        return self._write(ending, ending) > 0
 
     def _identify(self, first: JobOutput) -> None:
         if not self._written:
@@ -198,17 +202,19 @@ class StdoutRelay(OutputRelay):
         if self._form is None and has_read and not stdout_pipe.reader_gone():
             self._form = _ORDINARY
 
-    def _write(self, data: bytes, separator: bytes | None) -> bool:
+    def _write(self, data: bytes, separator: bytes | None) -> int:
+        """Return the number of bytes written. Only a socket can accept part of `data`."""
         if not (self._writable() and self._lock.acquire(separator, wait=False)):
-            return False
+            return 0
         if not self._writable():  # The previous holder of the lock may have filled the pipe.
-            return False
+            return 0
         if incomplete := data[-1:] != separator:
             self._lock.set_incomplete(True)
-        self._written += os.write(self._reader.descriptor, data)
+        written = os.write(self._reader.descriptor, data)
+        self._written += written
         self._lock.set_incomplete(incomplete)
         self._stop_by = math.inf
-        return True
+        return written
 
     def _writable(self) -> bool:
         # A writable pipe accepts PIPE_BUF bytes without blocking.

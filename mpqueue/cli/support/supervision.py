@@ -83,7 +83,9 @@ class ServiceMonitor(Monitor):
 
     def output_relay(self) -> OutputRelay:
         with contextlib.suppress(OSError, ValueError):  # stdout may have no descriptor.
-            if (reader := stdout_pipe.Reader()).is_pipe:
+            reader = stdout_pipe.Reader()
+            # Most programs fail or lose output if they write to a full non-blocking socket.
+            if reader.is_pipe or (reader.exists and not os.get_blocking(reader.descriptor)):
                 return StdoutRelay(reader, self.report)
             # Treat /dev/full as a file on a full disk, so that its errors do not fail the jobs.
             if output.stdout_is_file() or os.fstat(reader.descriptor).st_rdev == _DEV_FULL:
