@@ -257,9 +257,13 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         exit_flush.register(self)
         self._dead: Queue[Any] | None = None  # The dead-letter queue, opened on first use.
         stored = self._options()
-        if self._codec is not None or (codec is None and not raw and stored["codec"]):
-            self._use_codec(stored["codec"])
-        warn_if_ignored(self.path, self._given, stored)
+        try:
+            if self._codec is not None or (codec is None and not raw and stored["codec"]):
+                self._use_codec(stored["codec"])
+            warn_if_ignored(self.path, self._given, stored)  # A warning filter can make this raise.
+        except BaseException:
+            super().close()
+            raise
         name = self._semaphore_name
         # Create no semaphore for a dead-letter queue. destroy() removes only the semaphore of the
         # main queue, so a second one would be left behind.
@@ -285,16 +289,11 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
         If none was passed, use `name`, the codec name that is stored in the queue.
 
-        Encryption keys are checked again, in case the queue was replaced since the first check. If
-        anything fails, the queue is closed.
+        Encryption keys are checked again, in case the queue was replaced since the first check.
         """
-        try:
-            if self._codec is None:
-                self._codec = registry.recorded(name, self.path)
-            bound = registry.bind(self._codec, self)
-        except BaseException:
-            super().close()
-            raise
+        if self._codec is None:
+            self._codec = registry.recorded(name, self.path)
+        bound = registry.bind(self._codec, self)
         self._bound_codec = bound
         self._encode = bound.encode
         self._decode = registry.Decoder(bound.decode, bound.name, self.path)

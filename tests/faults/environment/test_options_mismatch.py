@@ -176,3 +176,12 @@ def test_copied_and_reopened_handles_follow_option_changes(queue_path: Path) -> 
     mpqueue.destroy(queue_path)
     with pickle.loads(pickle.dumps(copy)) as created:
         assert created.options.capacity == STORED["capacity"]
+
+
+@pytest.mark.filterwarnings("error")
+def test_a_warning_that_is_raised_closes_the_handle(spool: Path) -> None:
+    with mpqueue.Queue(spool) as queue:
+        with pytest.raises(RuntimeWarning) as raised:  # Its traceback keeps the handle alive.
+            mpqueue.Queue(spool, capacity=3)
+        assert len(queue.members()) == 1
+        raised.match("using the stored")
