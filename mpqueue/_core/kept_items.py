@@ -39,6 +39,7 @@ class KeptItems:
         self.by_seq: dict[int, Any] = {}
         # The kept items that could not be dead-lettered yet, each with its failure reason.
         self.failed: dict[Any, str] = {}
+        self.last_error = ""  # The message of the error that last added an item to `failed`.
         self.retry_at = 0.0  # The monotonic time at which to try dead-lettering them again.
 
     def keep(self, items: list[Any]) -> None:
@@ -73,6 +74,7 @@ class KeptItems:
                     self.keep([item])
                     if not item.settled:
                         self.failed[item] = reason
+                        self.last_error = str(error)
                 outcomes["not acked", f"{reason}, and dead-lettering failed: {error}"] += 1
             else:
                 outcomes["not acked" if item._lost else "dead-lettered", reason] += 1

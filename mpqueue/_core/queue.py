@@ -708,7 +708,13 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
                 "or drop them",
                 path,
             )
-        if events & _native.EVENT_DEAD:
+        if events & _native.EVENT_DEAD and _is_dead_letter_queue(os.path.realpath(path)):
+            log.warn(
+                "%s: dead letters past max_attempts stay in place and are not delivered again; "
+                "remove them with `mpqueue dead retry` or `mpqueue dead drop`",
+                path,
+            )
+        elif events & _native.EVENT_DEAD:
             log.warn(
                 "%s: cannot write to the dead-letter queue %s/dead (%s); items past max_attempts "
                 "stay queued and undelivered while the move is retried; run `mpqueue doctor`, or "

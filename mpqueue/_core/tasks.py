@@ -82,9 +82,6 @@ _INTERRUPTED_ADVICE = (
     "task_done() does not ack during sys.exit(), Ctrl-C or a cancellation, because the work may be "
     "unfinished. Stop at a sentinel with break or return, and join worker threads before exiting"
 )
-_FAILED_ADVICE = (
-    "Failed items could not be dead-lettered. Check the free space and the permissions of the queue"
-)
 
 _instances: WeakSet[Tasks] = WeakSet()
 
@@ -206,7 +203,8 @@ class Tasks(FastTasks):
         if unacked and sys.exception() is None:
             self._pid = 0  # Warn only once.
             advice = _INTERRUPTED_ADVICE if self.kept.by_seq else _UNFINISHED_ADVICE
-            advice = _FAILED_ADVICE if self.kept.failed else advice
+            if self.kept.failed:
+                advice = f"Failed items could not be dead-lettered: {self.kept.last_error}"
             log.warn_caller(
                 f"{self._path}: closed with {count(unacked, 'unacked item')} from get(), which "
                 f"the next consumer will receive again. {advice}"

@@ -634,3 +634,33 @@ def test_redrive_ignores_the_max_attempts_of_the_dead_letter_queue(open_queue: O
         for item in consumer.reserve_many(3):
             item.nack()
     assert (q.dead.redrive([3]), q.dead.redrive()) == (1, 2)
+
+
+def test_an_exhausted_dead_letter_is_explained_and_blocks_no_others(
+    open_queue: OpenQueue, caplog: pytest.LogCaptureFixture
+) -> None:
+    add_dead_letters(q := open_queue(), b"a", b"b")
+    q.dead.queue.set_options(max_attempts=1)
+    with q.dead.queue.consumer() as consumer:
+        consumer.reserve().nack()
+        with consumer.reserve() as item:
+            assert item.body == b"b"
+        assert consumer.reserve(0) is None
+    assert "mpqueue dead retry" in caplog.text and "dead/dead" not in caplog.text
+
+
+def test_closing_explains_why_a_failed_dead_letter_is_unacked(open_queue: OpenQueue) -> None:
+    add_dead_letters(q := open_queue(), b"a")
+    dead = q.dead.queue
+
+    def work() -> None:
+        value = dead.get()
+        try:
+            raise KeyError(value)
+        finally:
+            dead.task_done()
+
+    with pytest.raises(KeyError):
+        work()
+    with pytest.warns(RuntimeWarning, match="already a dead letter"):
+        dead.close()
