@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from heapq import heappop, heappush
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any, Generic, cast
+from weakref import WeakKeyDictionary
 
 from typing_extensions import TypeVar
 
@@ -85,8 +86,12 @@ class DeadLetter:
 
 
 Select = Callable[[DeadLetter], bool] | Container[int | str] | Iterable[int | str]
-# A function that is given all dead letters, and returns the seqs to process in ascending order.
-_Choose = Callable[[Iterator[DeadLetter]], Iterable[int]]
+# A function that is given all dead letters and the seq at which they end, and returns the seqs to
+# process in ascending order.
+_Choose = Callable[[Iterator[DeadLetter], int], Iterable[int]]
+# For each handle on a dead-letter queue, the seq at which the last search by ID ended, and the IDs
+# that it saw more than once. Every other ID is unique among the dead letters below that seq.
+_shared_ids = WeakKeyDictionary[object, tuple[int, set[str]]]()
 
 
 class DeadLetters(Generic[T]):
@@ -268,16 +273,12 @@ class DeadLetters(Generic[T]):
             ValueError: `limit` or `timeout` is negative.
         """
         _check(timeout=timeout)
-        return self._process(_matching(select), limit, _RedriveTarget(self._queue, timeout))
+        return self._process(self._matching(select), limit, _RedriveTarget(self._queue, timeout))
 
     def _unpark(self, select: Select | None, timeout: float | None) -> int:
         """Redrive the parked items in `select`."""
-
-        def choose(letters: Iterator[DeadLetter]) -> Iterator[int]:
-            parked = (each for each in letters if each.reason == PARKED)
-            return (each.seq for each in _selected(select, parked))
-
         _check(timeout=timeout)
+        choose = self._matching(select, PARKED)
         return self._process(choose, None, _RedriveTarget(self._queue, timeout))
 
     def drop(self, select: Select | None = None, *, limit: int | None = None) -> int:
@@ -294,7 +295,7 @@ class DeadLetters(Generic[T]):
             ConsumerBusy: Another process is consuming or redriving the dead letters.
             ValueError: `limit` is negative.
         """
-        return self._process(_matching(select), limit, None)
+        return self._process(self._matching(select), limit, None)
 
     def purge(self) -> int:
         """Delete all dead letters, including parked items.
@@ -329,7 +330,7 @@ class DeadLetters(Generic[T]):
         if older is None and keep is None and (older := self._retain()) is None:
             return 0
         before = None if older is None else time.time() - as_seconds(older)
-        return self._process(lambda letters: sorted(_expired(letters, before, keep)), None, None)
+        return self._process(lambda letters, _: sorted(_expired(letters, before, keep)), None, None)
 
     def _retain(self) -> float | None:
         return self._queue.options.dead_retain
@@ -341,7 +342,7 @@ class DeadLetters(Generic[T]):
         do not read all of them.
         """
 
-        def oldest(letters: Iterator[DeadLetter]) -> Iterator[int]:
+        def oldest(letters: Iterator[DeadLetter], _: int) -> Iterator[int]:
             before = time.time() - retain
             return _expired(takewhile(lambda each: each.dead_at < before, letters), before, None)
 
@@ -388,12 +389,24 @@ class DeadLetters(Generic[T]):
             )
         return work.done
 
+    def _matching(self, select: Select | None, reason: str | None = None) -> _Choose | None:
+        def choose(letters: Iterator[DeadLetter], end: int) -> Iterator[int]:
+            chosen = select
+            if not (select is None or callable(select) or isinstance(select, range)):
+                chosen = _as_container(select)
+            if isinstance(chosen, set):
+                letters = _until_found(letters, chosen, self.queue, end)
+            letters = (each for each in letters if reason in (None, each.reason))
+            return (each.seq for each in _selected(chosen, letters))
+
+        return None if select is None and reason is None else choose
+
     def _select(self, choose: _Choose, end: int, maximum: int) -> array[int]:
         """Return the sequence numbers of the first `maximum` dead letters that `choose` selects.
 
         Dead letters with a sequence number of `end` or higher are ignored.
         """
-        found = choose(each for each in self.letters() if each.seq < end)
+        found = choose((each for each in self.letters() if each.seq < end), end)
         return array("Q", islice(found, maximum))
 
     def _open_consumer(self, queue: Any) -> Any:
@@ -568,10 +581,31 @@ def _expired(
                 yield heappop(newest)[1]
 
 
-def _matching(select: Select | None) -> _Choose | None:
-    if select is None:
-        return None
-    return lambda letters: (each.seq for each in _selected(select, letters))
+def _until_found(
+    letters: Iterator[DeadLetter], chosen: set[int | str], queue: object, end: int
+) -> Iterator[DeadLetter]:
+    """Yield dead letters until no later one can have a seq or an ID in `chosen`.
+
+    A loop with one call for each dead letter would otherwise take quadratic time. Dead letters can
+    share an ID, so a search by ID stops early only if an earlier search found that ID to be unique.
+    """
+    ids = {one for one in chosen if isinstance(one, str)}
+    last = max((one for one in chosen if not isinstance(one, str)), default=0)
+    known_end, shared = _shared_ids.get(queue, (0, set()))
+    if ids and (known_end != end or ids & shared):
+        seen, shared = set(), set()
+        for letter in letters:
+            if hash(letter.id) in seen:  # A hash takes less memory, and a collision is harmless.
+                shared.add(letter.id)
+            seen.add(hash(letter.id))
+            yield letter
+        _shared_ids[queue] = end, shared
+        return
+    for letter in letters:
+        if not ids and letter.seq > last:
+            return
+        ids.discard(letter.id)
+        yield letter
 
 
 def _selected(select: Select | None, letters: Iterator[DeadLetter]) -> Iterator[DeadLetter]:
@@ -583,13 +617,7 @@ def _selected(select: Select | None, letters: Iterator[DeadLetter]) -> Iterator[
     # an ID, takes linear time.
     if isinstance(select, range):
         return (each for each in letters if each.seq in select)
-    chosen = _as_container(select)
-    # Stop after the last selected seq, so that a loop with one call for each dead letter does not
-    # take quadratic time. An ID needs a full scan, because dead letters can share it.
-    if isinstance(chosen, set) and all(isinstance(one, int) for one in chosen):
-        last = max(chosen, default=0)
-        letters = takewhile(lambda each: each.seq <= last, letters)
-    return (each for each in letters if each.seq in chosen or each.id in chosen)
+    return (each for each in letters if each.seq in select or each.id in select)
 
 
 def _truth(result: object) -> bool:

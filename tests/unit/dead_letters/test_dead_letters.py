@@ -13,6 +13,7 @@ import threading
 import time
 from collections import UserList
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 from unittest import mock
@@ -664,3 +665,26 @@ def test_closing_explains_why_a_failed_dead_letter_is_unacked(open_queue: OpenQu
         work()
     with pytest.warns(RuntimeWarning, match="already a dead letter"):
         dead.close()
+
+
+def test_a_loop_that_redrives_by_id_takes_linear_time(open_queue: OpenQueue) -> None:
+    add_dead_letters(q := open_queue(), *[b"x"] * 20)
+    letters = list(q.dead)
+    with mock.patch.object(
+        dead_letters, "to_dead_letter", wraps=dead_letters.to_dead_letter
+    ) as read:
+        assert [q.dead.redrive([letter.id]) for letter in letters] == [1] * 20
+    assert read.call_count <= 3 * 20
+
+
+def test_an_id_selects_every_dead_letter_that_shares_it(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read = dead_letters.to_dead_letter
+    monkeypatch.setattr(
+        dead_letters, "to_dead_letter", lambda *args: replace(read(*args), id=args[0].body.decode())
+    )
+    add_dead_letters(q := open_queue(), b"a", b"b", b"c", b"d", b"b")
+    assert [q.dead.drop([name]) for name in "ab"] == [1, 2]
+    add_dead_letters(q, b"c")
+    assert q.dead.drop(["c"]) == 2
