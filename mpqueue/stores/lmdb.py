@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import threading
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
@@ -77,6 +78,8 @@ class LmdbStore:
         self._lmdb: Any = library("lmdb", "lmdb", "LmdbStore")
         self.path = absolute(path)
         self._size = map_size
+        # Some versions of the binding refuse a second write transaction instead of waiting.
+        self._write_lock = threading.Lock()
         open_env = partial(self._lmdb.open, self.path, map_size=4 * map_size + _SPARE, mode=0o600)
         headroom = Headroom(self.path, os.path.join(self.path, "mpqueue-headroom"), _HEADROOM)
         self._headroom = headroom
@@ -175,8 +178,9 @@ class LmdbStore:
         return _used(self._env.stat()) >= self._size or self._headroom.is_full(self._reusable)
 
     def _write(self, ops: Sequence[Op]) -> None:
+        env = self._env  # In a forked child, fail before taking a lock that may be held.
         try:
-            with self._env.begin(write=True) as transaction:
+            with self._write_lock, env.begin(write=True) as transaction:
                 written = removed = 0
                 for key, value in ops:
                     if value is None:
