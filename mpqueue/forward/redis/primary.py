@@ -111,6 +111,9 @@ class Primary:
             **parse_url(first),  # type: ignore[no-untyped-call]
             "retry": Retry(NoBackoff(), 0),  # The forwarder must read the offset before any retry.
             "decode_responses": False,  # XINFO returns binary bodies.
+            # Redis 5 lacks RESP3. With RESP3, the client also reconnects by itself after a
+            # maintenance notification, and some versions fail on Unix sockets or with Sentinel.
+            "protocol": 2,
         }
         try:
             redis.ConnectionPool(**self._settings).make_connection()  # This does not connect.
@@ -254,7 +257,7 @@ class Primary:
 
 
 def _sentinel_error(address: str, error: Exception, reached: bool) -> SinkError:
-    if isinstance(error, _DENIED) or "HELLO must be called" in str(error):
+    if isinstance(error, _DENIED):
         return LoginFailed(
             f"the sentinel {address} denied access; check the URL's options sentinel_password and "
             "sentinel_username, which are separate from the credentials for the primary. Also "
@@ -285,7 +288,7 @@ def sink_error(error: BaseException, reached: bool, key: str = "the stream's key
             f"another program has stored a value that is not a stream at {key} (WRONGTYPE); RENAME "
             "or delete that key, and run the forwarder again to resend the acked items"
         )
-    if "HELLO must be called" in text or text.startswith("Authentication required"):
+    if text.startswith("Authentication required"):
         return LoginFailed("the server requires a password; add :PASSWORD@ before the URL's host")
     if isinstance(error, errors.AuthenticationError):
         return LoginFailed(f"{text.rstrip('.')}; check the user name and password in the URL")

@@ -148,7 +148,9 @@ class Redis(Broker):
         import redis
 
         no_retry = redis.retry.Retry(redis.backoff.NoBackoff(), 0)
-        return redis.Redis(unix_socket_path=str(self.directory / "socket"), retry=no_retry)
+        return redis.Redis(
+            unix_socket_path=str(self.directory / "socket"), retry=no_retry, protocol=2
+        )
 
     def is_ready(self) -> bool:
         import redis

@@ -127,7 +127,9 @@ class RedisNode(Redis):
         import redis
 
         no_retry = redis.retry.Retry(redis.backoff.NoBackoff(), 0)
-        return redis.Redis("127.0.0.1", self.port, password=self._password, retry=no_retry)
+        return redis.Redis(
+            "127.0.0.1", self.port, password=self._password, retry=no_retry, protocol=2
+        )
 
     def run(self, *words: object) -> Any:
         """Run a command on a new connection."""

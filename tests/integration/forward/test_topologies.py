@@ -110,7 +110,7 @@ def refused(q: mpqueue.Queue, forward_once: ForwardOnce) -> Refused:
         ("redis+sentinel://:PASS@SENTINEL", 2, "add the master name"),
         ("redis+sentinel://:PASS@SENTINEL/main/x", 2, "must be a number"),
         ("redis+sentinel://:PASS@SENTINEL/main", 7, "sentinel_password"),
-        ("redis+sentinel://:PASS@PRIMARY/main", 7, "the address is that of a sentinel"),
+        ("redis+sentinel://:PASS@PRIMARY/main", 7, "whose default port is 26379"),
         ("rediss://:PASS@PRIMARY?ssl_ca_certs=/secret", 74, "ssl_ca_certs"),
         (f"redis+sentinel://SENTINEL,{CLOSED}/main?sentinel_password=secret", 7, "denied access"),
         ("redis+sentinel://:secret@SENTINEL/main?sentinel_password=SPASS", 7, "check the user"),
@@ -150,6 +150,17 @@ def test_primary_found_by_a_sentinel_is_checked_and_used(
     redis.primary.run("CONFIG", "SET", "maxmemory-policy", "noeviction")
     assert "1 sent" in forward_once(url)
     assert redis.primary.run("INFO")["db3"]["keys"] == 2  # The stream and its last written ID.
+
+
+def test_redis_server_does_not_need_resp3(q: mpqueue.Queue, forward_once: ForwardOnce) -> None:
+    class WithoutHello(Cluster):
+        def _start(self) -> None:  # Redis 5 lacks this command, which selects the protocol.
+            self.url = self._own(RedisNode(self._port(), "rename-command HELLO ''")).url
+
+    for server in run_server("redis", WithoutHello):
+        assert "1 sent" in forward_once(server.url)
+        q.put(b"item")
+        assert "1 sent" in forward_once(f"{server.url}?protocol=3")
 
 
 def test_redis_client_does_not_reconnect_without_the_checks(redis: RedisRoles) -> None:
