@@ -10,9 +10,7 @@ asyncio task or, inside `asyncio.to_thread()`, the task that awaits the thread. 
 is the current thread.
 
 After `begin_block()`, the caller is also responsible for the child tasks that it creates. A put
-that a child has left unfinished prevents the ack, unless the child is still running. A thread is
-likewise responsible for the batches and transactions of the tasks that it runs with
-`asyncio.run()`.
+that a child has left unfinished prevents the ack, unless the child is still running.
 """
 
 from __future__ import annotations
@@ -23,7 +21,7 @@ import warnings
 import weakref
 from collections.abc import Callable, Container
 from contextvars import ContextVar
-from threading import get_ident, local
+from threading import get_ident
 from typing import Any, TypeVar, cast
 
 from mpqueue._checks import call_stack, executors, task_groups, unawaited
@@ -83,14 +81,6 @@ class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
         self.prune_at = 2 * len(self) + _PRUNE_MIN
 
 
-class _LoopPuts(local):
-    """The puts of this thread's asyncio tasks. The thread takes them over when its loop stops."""
-
-    def __init__(self) -> None:
-        self.puts = _Puts()
-
-
-_loop = _LoopPuts()
 # The puts of the current thread, as (thread ID, puts). A thread can inherit a copy of another
 # thread's context, and the ID reveals that the inherited puts are not its own.
 _thread_puts: ContextVar[tuple[int, _Puts] | None] = ContextVar("mpqueue_puts", default=None)
@@ -111,10 +101,6 @@ def _own_puts() -> _Puts:
         return puts
     if (own := _thread_puts.get()) is None or own[0] != get_ident():
         _thread_puts.set(own := (get_ident(), _Puts()))
-    if _loop.puts and not call_stack.running_loop():
-        for key, entry in list(_loop.puts.items()):
-            own[1].add(key, *entry)
-        _loop.puts.clear()
     return own[1]
 
 
@@ -176,8 +162,6 @@ def _record(key: int, is_unfinished: Callable[[], object], advice: tuple[str, st
     puts = _own_puts()
     puts.add(key, count_put(), is_unfinished, advice)
     _share_with_parent(puts, key)
-    if not _block.get() and call_stack.running_loop() and (task := call_stack.calling_task()):
-        _loop.puts.add((key, weakref.ref(task)), *puts[key])
 
 
 def _cancel_unstarted(puts: _Puts, number: int) -> None:

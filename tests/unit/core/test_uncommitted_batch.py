@@ -424,37 +424,3 @@ def test_only_the_callers_append_after_a_commit_prevents_the_ack(
         with ThreadPoolExecutor(1) as pool:
             pool.submit(batch.append, b"result of another job").result()
     assert len(queue) == own
-
-
-@pytest.mark.parametrize("commits", [False, True])
-def test_a_block_is_responsible_for_the_event_loop_that_it_runs(
-    source: Any, out: mpqueue.Queue, commits: bool
-) -> None:
-    async def handle() -> None:
-        batch.append(b"result")
-        if commits:
-            batch.commit()
-
-    queue, reserved = source
-    with suppress(mpqueue.UnsettledItem), out.batch() as batch, reserved:
-        asyncio.run(handle())
-    assert (len(queue), len(out)) == (not commits, commits)
-
-
-def test_a_callback_is_not_responsible_for_the_tasks_of_its_loop(
-    spool: Path, out: mpqueue.Queue
-) -> None:
-    async def unrelated() -> None:
-        batch.append(b"other")
-
-    async def main() -> None:
-        loop = asyncio.get_running_loop()
-        loop.call_soon(q.get)
-        await asyncio.create_task(unrelated())
-        loop.call_soon(q.task_done)
-        await asyncio.sleep(0)
-
-    with mpqueue.Queue(spool) as q, out.batch() as batch:
-        q.put(b"job")
-        asyncio.run(main())
-        assert (len(q), len(q.dead)) == (0, 0)
