@@ -86,8 +86,8 @@ class DeadLetter:
 
 
 Select = Callable[[DeadLetter], bool] | Container[int | str] | Iterable[int | str]
-# A function that is given all dead letters and the seq at which they end, and returns the seqs to
-# process in ascending order.
+# A function that is given all dead letters and an exclusive upper bound on their seqs. It returns
+# the seqs to process in ascending order.
 _Choose = Callable[[Iterator[DeadLetter], int], Iterable[int]]
 # For each handle on a dead-letter queue, the seq at which the last search by ID ended, and the IDs
 # that it saw more than once. Every other ID is unique among the dead letters below that seq.
@@ -586,8 +586,9 @@ def _until_found(
 ) -> Iterator[DeadLetter]:
     """Yield dead letters until no later one can have a seq or an ID in `chosen`.
 
-    A loop with one call for each dead letter would otherwise take quadratic time. Dead letters can
-    share an ID, so a search by ID stops early only if an earlier search found that ID to be unique.
+    Stopping early keeps a loop that redrives one dead letter per call from taking quadratic time.
+    Dead letters can share an ID, so a search by ID stops early only if an earlier search found that
+    ID to be unique and no dead letter has been added since.
     """
     ids = {one for one in chosen if isinstance(one, str)}
     last = max((one for one in chosen if not isinstance(one, str)), default=0)

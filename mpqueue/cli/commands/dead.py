@@ -44,7 +44,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         metavar="ACTION",
         choices=("list", "show", "retry", "drop"),
         help="list (print one line each), show (print all fields), retry (move back into the "
-        "queue) or drop (delete permanently)",
+        "queue) or drop (delete permanently; requires PATH)",
     )
     arguments.add_path(parser)
     parser.set_defaults(path=None)  # Whether MPQUEUE_PATH applies depends on the action.

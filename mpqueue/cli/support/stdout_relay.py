@@ -162,7 +162,8 @@ class StdoutRelay(OutputRelay):
         if self._form is None:
             self._identify(output)
         if not self._reader.is_pipe and len(self._sent) >= _PENDING_OUTPUTS:
-            return False  # Let a socket drain, because only an empty one proves delivery.
+            # Items are acked only when the socket is empty, so stop writing until it has drained.
+            return False
         if self._sent and self._form != _ORDINARY:
             neighbors = (*self._sent[-1][1], *self._pending[0][1])
             # Two kinds of output must be alone in the pipe:

@@ -424,7 +424,8 @@ def _is_unrunnable(program: str, command: Command) -> bool:
     """Return whether a command that exited with 126 or 127 would do so for every item.
 
     The status alone does not prove that, because an item can name the program to run. Either the
-    command must have seen nothing of the item's content, or its interpreter must be missing.
+    interpreter must be missing, or the command must have left its item unread. In the second case,
+    the item must have no headers or key, because the command receives those in its environment.
     """
     if command.ignored_input and not (command.items[0].headers or command.items[0].key):
         return True
