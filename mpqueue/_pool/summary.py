@@ -57,7 +57,7 @@ class Summary:
             f"{count(self.dead_lettered, 'dead letter')}"
         )
         if self.dead_lettered > self.failed:
-            text += " (rejecting an item creates a dead letter but is not a failed attempt)"
+            text += " (not every dead letter comes from a failed attempt in this run)"
         if self.unclean_exits:
             text += f", {count(self.unclean_exits, 'unclean worker exit')}"
         return text
