@@ -32,6 +32,7 @@ FUNCTIONS = [
     "cli.monitor.terminal:show",
     "forward.exec:Command._execute",
     "forward.forwarder:Forwarder._connect",
+    "forward.postgres.hosts:Hosts.connect",
     "inbox:Inbox._transaction",
     "inbox:Inbox.once_many",
     "logging.output:Output._fail",
@@ -42,6 +43,8 @@ FUNCTIONS = [
 
 @pytest.mark.parametrize("name", FUNCTIONS)
 def test_no_loop_escapes_its_exception_handler(name: str) -> None:
+    if ".postgres." in name:
+        pytest.importorskip("psycopg")
     bytecode = dis.Bytecode(inspect.unwrap(pkgutil.resolve_name(f"mpqueue.{name}")))
 
     def handlers(offset: int) -> int:
