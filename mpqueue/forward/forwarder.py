@@ -25,7 +25,9 @@ I6  An acked item expires only if its `retain` period has ended and a later chec
 from __future__ import annotations
 
 import math
+import os
 import re
+import shlex
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
@@ -34,7 +36,7 @@ from typing import Any, Literal
 
 from mpqueue._core.consumer import Item
 from mpqueue._core.forward_state import SYNC_S, StateFile
-from mpqueue._core.queue import Queue, require_queue
+from mpqueue._core.queue import Queue, _is_dead_letter_queue, require_queue
 from mpqueue._core.retention import NEVER_CHECKED_NS, forwarder_consumer
 from mpqueue._model.ledger import offset_of, position_of
 from mpqueue._model.offset import Offset
@@ -241,7 +243,8 @@ class Forwarder:
             ConsumerBusy: The queue already has a consumer.
             SinkUnavailable: The sink was unavailable for longer than `retry_timeout`, or the first
                 connection failed and `retry_timeout` is None.
-            SinkRefused: The sink is misconfigured or does not match this queue.
+            SinkRefused: The sink is misconfigured or does not match this queue, or it has rejected
+                an item of a dead-letter queue.
             SinkLost: `strict` is set, and the sink has lost records that cannot be resent.
             Full, NoSpace: `once` is set, and all other items have been sent, but there is no space
                 to move a delayed item that is due or to dead-letter a rejected item.
@@ -577,6 +580,13 @@ class Forwarder:
                 done += 1
 
     def _reject(self, feed: Feed, reconciler: Reconciler, item: Item[Any]) -> None:
+        if _is_dead_letter_queue(path := os.path.realpath(self._queue.path)):
+            arguments = f"{shlex.quote(os.path.dirname(path))} {item.seq}"
+            raise SinkRefused(
+                f"item {item.seq} was rejected and is already a dead letter, so it and the later "
+                f"items stay in {path}. Make the sink accept the item, or remove it with `mpqueue "
+                f"dead drop {arguments}` or `mpqueue dead retry {arguments}`, and then run again"
+            )
         if feed.sequencer.reject(item, self._refusal):
             self.dead += 1
         else:

@@ -509,3 +509,17 @@ def skip_and_fail(feed: Feed, *_: object) -> None:
         while batch := feed.take(0, 0):
             feed.consumer.ack_many(batch.items)
     raise OSError(errno.EIO, "failed")
+
+
+def test_a_rejected_dead_letter_stops_the_forwarder_with_a_remedy(
+    open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    q = open_queue()
+    q.put_many([b"first", b"wrong", b"last"])
+    forward_once("exec:exit 65", code=9)
+    url, dead = "exec:! grep wrong || exit 65", Path(q.path, "dead")
+    for _ in range(2):
+        assert f"`mpqueue dead drop {q.path} 2`" in forward_once(url, path=dead, code=7)
+        assert len(q.dead) == 2
+    assert main(["dead", "drop", q.path, "2"]) == 0
+    assert "1 sent, 0 skipped" in forward_once(url, path=dead)
