@@ -6,7 +6,7 @@ forwarder's record of the positions that it has sent. See `mpqueue._model.ledger
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +15,7 @@ from mpqueue._core.ledger_recovery import resolved_in_place
 from mpqueue._core.queue import Queue
 from mpqueue._model import layout
 from mpqueue._model.ledger import Kind, Ledger, Position, Span, offset_of, position_of
+from mpqueue._model.offset import Offset
 from mpqueue.codecs.registry import decode_body
 from mpqueue.exceptions import CodecError
 from mpqueue.forward.record import Record
@@ -116,6 +117,26 @@ def is_delayed(queue: Queue[Any], position: Position) -> bool:
             same = (found.epoch, found.seq) == offset_of(position)
             return same and layout.EXT_NOT_BEFORE in found.extension
     return False
+
+
+def verified_until(queue: Queue[Any], ledger: Ledger, stored: Iterable[Offset]) -> Position:
+    """Return the position up to which a resend of all acked items can omit the sent records.
+
+    `stored` yields the ascending offsets that were read back from the sink. They include every sent
+    record up to the result. The result is 0 or an item that the queue's files no longer contain. It
+    is no higher than necessary, because resending an item verifies its body too.
+    """
+    spans, found = ledger.between(0, ledger.confirmed), map(position_of, stored)
+    verified = next_kept = 0
+    with reader.inspect(queue.path) as view:
+        kept = (position_of((each.epoch, each.seq)) for each in view.items(unacked_only=False))
+        for position in (each for span in spans for each in range(span.first, span.last + 1)):
+            if next(filter(position.__le__, found), None) != position:
+                break
+            if next_kept < position:
+                next_kept = next(filter(position.__le__, kept), ledger.confirmed + 1)
+            verified = verified if next_kept == position else position
+    return verified
 
 
 def missing_records(

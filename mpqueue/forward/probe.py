@@ -484,6 +484,9 @@ class Prober:
         # The file and PostgreSQL sinks forget their progress as soon as they are told to resend. If
         # --strict forbids the resend because some items are gone, raise before that happens.
         if self._acked() == "resend" and getattr(self._sink, "_resends_everything", False):
+            if hasattr(self._sink, "_limit_resend"):
+                verify = partial(history.verified_until, self._queue, self.ledger)
+                after = max(after, self._sink._limit_resend(verify))
             self._require_resendable(after)
         return self._choice(self._sink_problem)
 

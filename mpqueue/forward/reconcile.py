@@ -88,6 +88,11 @@ _NO_FAILURES = (0, 0, 0, 0)
 _OFFSET, _ENQUEUED_AT = itemgetter(0), attrgetter("enqueued_at")
 
 
+def at_most(loss: str) -> str:
+    """Mark a phrase that begins with a number of lost items as an upper bound."""
+    return f"at most {loss} (the exact number is unknown)"
+
+
 def _describe_hidden(missing: int) -> str:
     return f"the previous sink lacked up to {count(missing, 'acked item')}"
 
@@ -735,7 +740,5 @@ class Reconciler(Prober):
                 f"the other {resendable} of the {lost + resendable} missing items can still be "
                 f"resent by a run without --strict; {advice}"
             )
-        return (
-            f"{self._sink.name}: the sink {verb} {'' if exact else 'at most '}"
-            f"{count(lost, 'item')} that could not be resent; {advice}"
-        )
+        items = f"{count(lost, 'item')} that could not be resent"
+        return f"{self._sink.name}: the sink {verb} {items if exact else at_most(items)}; {advice}"

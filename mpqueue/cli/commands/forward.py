@@ -21,6 +21,7 @@ from mpqueue.cli.support.sd_notify import Notifier
 from mpqueue.cli.support.signals import Interrupts
 from mpqueue.cli.support.watchdog import Expired, watchdog
 from mpqueue.forward import Forwarder, Sink, SinkLost, SinkRefused, SinkUnavailable, open_sink
+from mpqueue.forward.reconcile import at_most
 
 EXAMPLES = """\
 mpqueue forward spool redis://broker/0
@@ -216,11 +217,12 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
     finally:
         counts = forwarder.sent, forwarder.skipped, forwarder.resent, forwarder.lost, forwarder.dead
         if any(counts) or forwarder.missing or not failed:
-            lost = forwarder.lost if forwarder.lost_is_exact else f"at most {forwarder.lost}"
+            lost = f"{forwarder.lost} lost by the sink"
             parts = [f"{forwarder.sent} sent, {forwarder.skipped} skipped"]
             parts.append(f"{forwarder.resent} resent")
             if forwarder.lost or (forwarder._verified and not forwarder.missing):
-                parts.append(f"{lost} lost by the sink")
+                exact = forwarder.lost_is_exact or not forwarder.lost
+                parts.append(lost if exact else at_most(lost))
             if forwarder.missing:
                 parts.append(f"up to {forwarder.missing} still missing")
             output.report(", ".join([*parts, count(forwarder.dead, "dead letter")]))

@@ -28,7 +28,7 @@ database's OID, the cluster's system identifier and the transaction that created
 transaction distinguishes clusters that were cloned from one image. A standby has the same values.
 
 Whenever the sink accepts a changed table, it stores a random value in an extra row of mpq_source.
-For a resend, the same transaction resets the queue's offset. The random value is part of the
+For a resend, the same transaction rewinds the queue's offset. The random value is part of the
 table's identity. A standby or backup that predates this transaction therefore counts as another
 table, and the operator is asked again.
 
@@ -53,10 +53,11 @@ import psycopg
 from psycopg import errors, pq, sql
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
+from mpqueue._model.ledger import Position, offset_of
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.sql.database import Postgres, WeakDurability
 from mpqueue._sinks.sql.database import text as as_text
-from mpqueue.forward.postgres import requirements
+from mpqueue.forward.postgres import readback, requirements
 from mpqueue.forward.postgres.copy import COLUMNS, EPOCH_S, Copy
 from mpqueue.forward.postgres.corruption import CORRUPT, read_newest_row
 from mpqueue.forward.postgres.hosts import (
@@ -99,14 +100,14 @@ _TABLES = {
 }
 # _RESET resets the offsets only if mpq_message does not exist. Another forwarder may have just
 # created the table and written to it.
-_RESET_OFFSETS = "UPDATE mpq_source SET epoch = 0, next_seq = 0"
-_RESET = f"{_RESET_OFFSETS} WHERE to_regclass('mpq_message') IS NULL"
+_RESET = "UPDATE mpq_source SET epoch = 0, next_seq = 0 WHERE to_regclass('mpq_message') IS NULL"
 # Stores metadata, such as the list of unsent items, in the host column of an extra mpq_source row.
 _SET_EXTRA = (
     "INSERT INTO mpq_source (queue, name, host) VALUES (%s, %s, %s) "
     "ON CONFLICT (queue) DO UPDATE SET host = EXCLUDED.host"
 )
-_REPAIR = f"WITH reset AS ({_RESET_OFFSETS} WHERE queue = %s AND %s) {_SET_EXTRA}"
+_REWIND = "UPDATE mpq_source SET epoch = %s, next_seq = %s WHERE queue = %s AND %s"
+_REPAIR = f"WITH rewind AS ({_REWIND}) {_SET_EXTRA}"
 _OMITTED = "(omitted)"
 _COPY = f"COPY {COLUMNS} FROM STDIN (FORMAT BINARY); ".encode()
 _IN_RANGE = "FROM mpq_message WHERE queue = %s AND (epoch, seq) BETWEEN (%s, %s) AND (%s, %s)"
@@ -267,7 +268,7 @@ class PostgresTables:
         self._encoded: tuple[Sequence[Record], bytes] = (), b""  # The next batch and its rows.
         self._source_name, self.receipt, self._acked = source.name, source.receipt, source.acked
         self._decrypted, self._in_doubt = bool(source.decrypted_from), source.in_doubt
-        self._has_sent = source.confirmed is not None
+        self._has_sent, self._heartbeat = source.confirmed is not None, source.heartbeat
         prefix = f"mpqueue forward {(source.origin_uuid or source.uuid)[-12:]}"
         with concealing(self._url), self._errors(hidden=self._server_options):
             self._session = self._hosts.connect(f"{prefix} {source.name}", self._wanted)
@@ -397,6 +398,7 @@ class PostgresTables:
     def _must_resend(self, replaced: bool, last: Offset) -> bool:
         self._resends_everything = True  # With --acked resend, the offset is reset immediately.
         self._problem = _ROWS_IN_DOUBT
+        self._resend_from, self._doubted = (0, 0), last
         if (choice := self._acked()) is None:
             problem = (
                 "mpq_message may have been replaced, truncated or rewritten, as a whole or in some "
@@ -408,6 +410,14 @@ class PostgresTables:
                 "items again, or --acked skip if no row was lost"
             )._with_offset(last)
         return choice == "resend"
+
+    def _limit_resend(self, verify: Callable[[Iterator[Offset]], Position]) -> Position:
+        """Pass the offsets of the existing rows to `verify`, and resend only after its result."""
+        with self._errors():
+            rows = readback.offsets(self._session, self._queue, self._watchdog, self._heartbeat)
+            if verified := verify(takewhile(self._doubted.__ge__, rows)):
+                self._resend_from = offset_of(verified + 1)
+        return verified
 
     def _claim(self, source: Source) -> uuid.UUID:
         """Find or create the mpq_source row for this queue and name, and return its key."""
@@ -452,13 +462,16 @@ class PostgresTables:
         if self._in_doubt or (replaced and (epoch or self._has_sent)):
             # _must_resend() may scan the whole queue, so call it outside the watchdog's time limit.
             if resend := bool(epoch and self._must_resend(replaced, last)):
-                epoch = next_seq = 0
+                epoch, next_seq = self._resend_from
+            location, last = self._location, (epoch, next_seq - 1)
             with self._errors(), self._watchdog.limit():
                 extra = self._repair_key, "(repair)", uuid.uuid4().hex
-                self._session.execute(_REPAIR, [self._queue, resend, *extra])
+                self._session.execute(_REPAIR, [epoch, next_seq, self._queue, resend, *extra])
                 # The random value that was just stored is part of the table's identity, so read
                 # that identity again.
-                self._table_was_replaced((epoch, next_seq - 1))
+                self._table_was_replaced(last)
+            if resend and epoch and self._location != location:
+                raise SinkUnavailable("mpq_message was replaced or rewritten while it was read")
         self._offset, self._in_doubt = (epoch, next_seq), False
         return last if epoch else None
 

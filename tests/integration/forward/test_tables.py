@@ -310,6 +310,7 @@ def test_a_refused_strict_resend_leaves_the_choice_open(
     with mpqueue.Queue(path, segment_size=1 << 18) as q:
         q.put_many([b"x" * 20_000] * 100, atomic=False)
     forward_once(url, path=path)
+    client.execute("DELETE FROM mpq_message WHERE seq = 1")  # A reader has processed this row.
     client.execute("VACUUM FULL mpq_message")
     output.write_bytes(b"")
     before = set(client.execute("TABLE mpq_source"))
