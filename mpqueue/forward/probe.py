@@ -425,7 +425,7 @@ class Prober:
         uuid, name = self._queue.uuid, state.name
         skipped = min(self.ledger.confirmed, history.next_to_send(self._queue, state.rejected) - 1)
         epoch, seq = offset_of(skipped if offset_of(skipped)[1] else 0)
-        state = state._replace(epoch=epoch, seq=seq, receipt=0, offered_epoch=0, offered_seq=0)
+        state = _unconfirmed(state)._replace(epoch=epoch, seq=seq)
         if not (skipped := position_of(state.offset)):
             return state, ()
         bases = tuple(base for base in sent[:-1] if base.position <= skipped)
@@ -630,9 +630,8 @@ class Prober:
             # If the sink ends at an item that this queue may not have sent, a copy of the queue may
             # have sent it. This does not apply to logd, which only estimates its offset by counting
             # lines.
-            if own and self._file.name == NAME and self.ledger.may_be_foreign(position):
-                return False
-            return state.offset is not None
+            foreign = own and self._file.name == NAME and self.ledger.may_be_foreign(position)
+            return not foreign and state.offset is not None
         # Do not trust unconfirmed ledger entries that were restored from a backup. The original
         # queue may have dead-lettered those items instead of sending them.
         if self._file.state.origin != state.origin:

@@ -264,38 +264,14 @@ class Reconciler(Prober):
         position = found.position
         self._sink_is_new &= ledger.sink < ledger.confirmed
         overtaken = ledger.write_off_ranges(found.overtaken)
-        if (file.state.sink, file.state.name) != (state.sink, state.name):
+        if switched := (file.state.sink, file.state.name) != (state.sink, state.name):
             self._sink_is_new = True
-            overtaken = overtaken._replace(exact=False)  # The records may be in another sink.
-            missing, skips = file.state.missing, bool(found.bases) and not found.bases[-1].uuid
-            if file.state.in_doubt and (skips or (file.state.sink != state.sink and not asked)):
-                # The previous sink reported a possible loss, which can no longer be checked.
-                missing = max(missing, ledger.count_missing(0))
-            if skips:
-                # The operator chose to skip the acked items, so the records that the previous sink
-                # is known to lack will not be resent.
-                overtaken = overtaken._replace(lost=overtaken.lost + missing)
-                self._skips_missing = bool(missing)
-            elif (hidden := missing - self.count_missing(found)) > 0:
-                # The new sink has records that are later than those that the previous sink lacked.
-                # That does not prove that it ever received the missing ones.
-                problem = _describe_hidden(hidden)
-                if (choice := self._choice(problem)) is None:
-                    raise self._refusal(
-                        problem,
-                        f"{problem}, which this sink may never have received. "
-                        "To resend them, forward to the previous sink first. Otherwise, pass "
-                        "--acked skip if this sink has them, or --acked resend to count them as "
-                        "lost",
-                    )
-                if choice == "resend":
-                    overtaken = overtaken._replace(lost=overtaken.lost + hidden)
+            lost = overtaken.lost + self._count_left_behind(found, asked)
+            overtaken = overtaken._replace(lost=lost, exact=False)  # Another sink may have them.
         if forgotten := self._count_forgotten():
             overtaken = overtaken._replace(lost=overtaken.lost + forgotten, exact=False)
             self._advice = f"{_ROLLED_BACK}; {_RESEND}" if file.name == NAME else _ROLLED_BACK
-        if overtaken.lost and self._strict:
-            overtaken = self._diagnose(overtaken)
-            raise SinkLost(self._describe_loss(overtaken.lost, overtaken.exact))
+        self._enforce_strict(overtaken)
         foreign = found.last is not None and not self._explains(found.last, state)
         confirmed = position_of(state.offset)
         if foreign or file.state.origin < state.origin or confirmed < ledger.confirmed:
@@ -313,7 +289,7 @@ class Reconciler(Prober):
         for after, until in omitted:
             if spans := [span._replace(kind=Kind.SUMMARY) for span in ledger.between(after, until)]:
                 file.apply(Change(after, until, spans))
-        if (file.state.sink, file.state.name) != (state.sink, state.name):
+        if switched:
             file.set_departures(self._departures())
         file.rebase(found.bases)
         file.bases_lost = False
@@ -334,6 +310,31 @@ class Reconciler(Prober):
         file.sync()
         self._note_lost_lines(position)
         self.has_connected, self._sent_range = True, (end_of(file.bases), NO_END)
+
+    def _count_left_behind(self, found: Probe, asked: int) -> int:
+        """Count the records that the previous destination lacked and the new one will not get.
+
+        `asked` is nonzero if the new destination has reported a possible loss.
+        """
+        before = self._file.state
+        missing, skips = before.missing, bool(found.bases) and not found.bases[-1].uuid
+        if before.in_doubt and (skips or (before.sink != found.state.sink and not asked)):
+            # The previous sink reported a possible loss, which can no longer be checked.
+            missing = max(missing, self.ledger.count_missing(0))
+        if skips:  # The operator chose to skip the acked items.
+            self._skips_missing = bool(missing)
+            return missing
+        if (hidden := missing - self.count_missing(found)) <= 0:
+            return 0
+        # The new sink has later records, but that does not prove that it has the missing ones.
+        if (choice := self._choice(problem := _describe_hidden(hidden))) is None:
+            raise self._refusal(
+                problem,
+                f"{problem}, which this sink may never have received. To resend them, forward to "
+                "the previous sink first. Otherwise, pass --acked skip if this sink has them, or "
+                "--acked resend to count them as lost",
+            )
+        return hidden if choice == "resend" else 0
 
     def verify(self) -> None:
         """Run the sink's checks, compare its offset with the ledger, and save the receipt.
@@ -693,11 +694,13 @@ class Reconciler(Prober):
             self._advice = _NOT_IN_BACKUP
         return change._replace(exact=False)
 
-    def _apply(self, change: Change) -> None:
-        change = self._diagnose(change)
+    def _enforce_strict(self, change: Change) -> None:
         if change.lost and self._strict:
-            raise SinkLost(self._describe_loss(change.lost, change.exact))
-        file = self._file
+            raise SinkLost(self._describe_loss(change.lost, self._diagnose(change).exact))
+
+    def _apply(self, change: Change) -> None:
+        self._enforce_strict(change)
+        change, file = self._diagnose(change), self._file
         file.apply(change)
         # If `change.exact` is false, the sink may never have had some of these records. Report the
         # next loss as an upper bound even if this change only resends them, because a resent record
