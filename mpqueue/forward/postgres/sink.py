@@ -152,8 +152,8 @@ _CONSTRAINTS = (
     "ARRAY(SELECT DISTINCT relid::oid FROM pg_partitioned_table, pg_partition_tree(partdefid) "
     f"WHERE partrelid = ANY ({requirements.TREE})))) AS part WHERE pg_relation_size(part) > 0"
 )
-# The text of a partition's bounds depends on these settings.
-_FIXED_FORMAT = "SET LOCAL TimeZone = 'UTC'; SET LOCAL DateStyle = 'ISO'"
+# The text of a partition's bounds depends on these settings. Unlike UTC, GMT needs no tzdata.
+_FIXED_FORMAT = "SET LOCAL TimeZone = 'GMT'; SET LOCAL DateStyle = 'ISO'"
 _ALL_FILES = (
     "pg_relation_filenode('mpq_message'), (SELECT string_agg(pg_relation_filenode(relid)::text, "
     "' ' ORDER BY relid) FROM pg_partition_tree('mpq_message'))"
