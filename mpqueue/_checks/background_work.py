@@ -190,5 +190,8 @@ def _is_starter(frame: FrameType, name: str) -> bool:
             variables.pop(variable, None)
     for attribute in attributes:
         value = inspect.getattr_static(value, attribute, None)
+    # OpenTelemetry instruments functions with this class from wrapt, which some tools also vendor.
+    while type(value).__name__ in ("FunctionWrapper", "BoundFunctionWrapper"):
+        value = getattr(value, "__wrapped__", None)
     is_code = issubclass(type(value), FunctionType | type)
     return is_code and str(value.__module__).partition(".")[0] in _PACKAGES

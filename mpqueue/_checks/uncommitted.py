@@ -187,33 +187,36 @@ def recorded(function: F) -> F:
     import asyncio
     import inspect
 
-    def own_task() -> Any:
-        """Return the current task if it runs only the put, as in `create_task(q.put(x))`.
+    def own_task(caller: int) -> Any:
+        """Return the current task if it was given the put, as in `create_task(q.put(x))`.
 
-        Otherwise, return None.
+        Return None if the caller awaits the put directly. The task's coroutine does not distinguish
+        the two cases, because Sentry and OpenTelemetry wrap it in a coroutine of their own.
         """
         task: Any = call_stack.running_loop() and asyncio.current_task()
-        code = task and getattr(task.get_coro(), "cr_code", None)
-        return task if code is cast(Any, run).__code__ else None
+        return None if id(task) == caller else task
 
     @functools.wraps(function)
     async def run(caller: int, puts: _Puts, number: int, args: Any, options: Any) -> Any:
         put_caller.set(caller)
+        if own_task(caller):
+            own_task(caller)._mpqueue_put = number  # See _is_canceled().
         try:
             return await function(*args, **options)
         except asyncio.CancelledError:
-            if own_task():
+            if own_task(caller):
                 _warn_if_exiting()
             raise
         except Exception:
             # If the put runs as a separate task, as with create_task(q.put(...)), the application
             # may never see this exception. Treat the put as unfinished until the exception is
             # retrieved.
-            if task := own_task():
+            if task := own_task(caller):
                 if len(puts) >= puts.prune_at:
                     puts.prune()
                 failed = weakref.ref(task)
                 puts[-number] = number, lambda: getattr(failed(), "_log_traceback", 0), _FAILED
+                task.remove_done_callback(_keep)  # One task can be given many puts.
                 task.add_done_callback(_keep)
             del task  # The traceback refers to this frame, so the variable would form a cycle.
             raise
@@ -253,7 +256,9 @@ def _is_canceled(number: int) -> bool:
     loop = call_stack.running_loop()
     for task in sys.modules["asyncio"].all_tasks(loop) if loop else ():
         frame = getattr(task.get_coro(), "cr_frame", None)
-        if frame and frame.f_globals is globals() and frame.f_locals["number"] == number:
+        # A task that has not started can be identified only by the arguments of its coroutine.
+        argument = frame and frame.f_globals is globals() and frame.f_locals["number"]
+        if getattr(task, "_mpqueue_put", argument) == number:
             return bool(task.cancelling())
     return False
 

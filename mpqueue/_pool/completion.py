@@ -332,7 +332,7 @@ async def _end_failed_job(tasks: set[asyncio.Future[Any]]) -> None:
         if (left := deadline - time.monotonic()) <= 0:
             _long_lived.update({_name(each): each for each in pending})
             return
-        await asyncio.wait(pending, timeout=left)
+        await asyncio.tasks.wait(pending, timeout=left)
 
 
 def _name(task: Any) -> str:
@@ -361,7 +361,9 @@ async def _wait_until_idle(
             return pending
         callbacks = list(getattr(loop, "_ready", ()))
         if pending:
-            await asyncio.wait(pending, timeout=deadline - loop.time())
+            # OpenTelemetry replaces asyncio.wait() with a function that retrieves the exceptions of
+            # the futures, which would hide them from _has_unseen_error().
+            await asyncio.tasks.wait(pending, timeout=deadline - loop.time())
         elif not any(each._context.get(_job_tasks) is tasks for each in callbacks):
             if not any(each.ag_frame for each in generators):
                 return []

@@ -305,7 +305,11 @@ class _Loop:
             # as asyncio.run() does, so that it does not resume during a later job.
             loop = self._runner.get_loop()
             for task in asyncio.all_tasks(loop):
-                if task.get_coro() is coroutine:
+                # Sentry's task factory wraps the coroutine in one that awaits it.
+                link: Any = task.get_coro()
+                while link is not None and link is not coroutine:
+                    link = getattr(link, "cr_await", None)
+                if link is coroutine:
                     task.cancel()
                     with contextlib.suppress(BaseException):
                         loop.run_until_complete(task)
