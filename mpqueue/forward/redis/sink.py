@@ -21,7 +21,7 @@ from mpqueue._model.ledger import Kind, Sent, count_certain, offset_of
 from mpqueue._model.offset import Offset
 from mpqueue._util.plural import count
 from mpqueue.forward.record import Record, Source
-from mpqueue.forward.redis import replicas, scripts
+from mpqueue.forward.redis import replicas, requirements, scripts
 from mpqueue.forward.redis.foreign import LastWrite
 from mpqueue.forward.redis.foreign import entry_offset as _offset
 from mpqueue.forward.redis.groups import (
@@ -703,8 +703,8 @@ class RedisStream:
     def _check_settings(self) -> None:
         """Check the server's role and its settings, and read its limit on the size of a body.
 
-        Unless `allow_weak` is set, raise SinkRefused if the server may evict the stream or its
-        eviction policy cannot be read. Weak persistence causes only a warning.
+        Unless `allow_weak` is set, raise SinkRefused if the server may evict the stream or is too
+        old. Weak persistence causes only a warning.
         """
         settings: dict[str, str] = {}
         with _if_permitted():
@@ -718,7 +718,7 @@ class RedisStream:
         with _if_permitted():
             info = self._client.info()  # Managed servers often forbid CONFIG but allow INFO.
         self._check_role(info)
-        major = int(str(info.get("redis_version", 0)).partition(".")[0])
+        major = requirements.major_version(info)
         self._hides_skips = major >= 8 or "valkey_version" in info  # Valkey reports Redis 7.2.
         self._server = min(_native.xxh64(str(info.get("run_id")).encode()) >> 48 or 1, OUTGROWN - 1)
         # A promotion sets master_replid2. Unlike master_replid, it is not changed by a backup.
@@ -743,24 +743,11 @@ class RedisStream:
             self.unverified.append("whether the server evicts keys, because INFO is not permitted")
         if "appendfsync" not in settings:
             self.unverified.append("when the server syncs to disk, because CONFIG is not permitted")
-        if not policy and not self._options.allow_weak:
-            raise SinkRefused(
-                "cannot read maxmemory-policy to check that the server does not evict keys; "
-                "permit the INFO command, or pass --allow-weak"
-            )
-        if policy.startswith("allkeys") and not self._options.allow_weak:
-            raise SinkRefused(
-                f"maxmemory-policy is {policy}, so Redis may evict the stream; run "
-                "CONFIG SET maxmemory-policy noeviction, or pass --allow-weak"
-            )
-        if settings.get("appendonly") == "no" or info.get("aof_enabled") == 0:
-            cause, remedy = "the server has no append-only file", "appendonly yes"
-        elif settings.get("appendfsync") == "no":
-            cause, remedy = "appendfsync is no", "appendfsync everysec"
-        elif settings.get("no-appendfsync-on-rewrite") == "yes":
-            cause, remedy = "no-appendfsync-on-rewrite is yes", "no-appendfsync-on-rewrite no"
-        else:
+        if not self._options.allow_weak:
+            requirements.refuse_weak(policy, info)
+        if not (weakness := requirements.weak_persistence(settings, info)):
             return
+        cause, remedy = weakness
         self.unverified.append(f"whether confirmed entries survive a crash, because {cause}")
         if not self._warned:
             self._warned = True

@@ -102,6 +102,18 @@ def postgres() -> Iterator[Postgres]:
     yield from run_server("postgres")
 
 
+def test_a_redis_that_cannot_reveal_missing_entries_is_refused(
+    redis: Redis, q: mpqueue.Queue, forward_once: ForwardOnce, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from redis import Redis as Client
+
+    info = Client.info
+    monkeypatch.setattr(Client, "info", lambda *args: info(*args) | {"redis_version": "6.2.6"})
+    assert "upgrade to Redis 7" in forward_once(redis.url, code=7)
+    assert "1 sent" in forward_once(redis.url, "--allow-weak")
+    q.put(b"stays")
+
+
 def test_redis_without_persistence_causes_a_warning(
     redis: Redis, q: mpqueue.Queue, forward_once: ForwardOnce
 ) -> None:

@@ -1,0 +1,42 @@
+"""Decide from INFO and CONFIG GET whether a server is safe. This module performs no I/O."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from mpqueue.forward.sink import SinkRefused
+
+
+def major_version(info: dict[str, Any]) -> int:
+    """Return the server's major version, or 0 if it is unknown."""
+    return int(str(info.get("redis_version", 0)).partition(".")[0])
+
+
+def refuse_weak(eviction_policy: str, info: dict[str, Any]) -> None:
+    """Raise SinkRefused if the server may evict the stream or cannot reveal missing entries."""
+    if not eviction_policy:
+        raise SinkRefused(
+            "cannot read maxmemory-policy to check that the server does not evict keys; "
+            "permit the INFO command, or pass --allow-weak"
+        )
+    if eviction_policy.startswith("allkeys"):
+        raise SinkRefused(
+            f"maxmemory-policy is {eviction_policy}, so Redis may evict the stream; run "
+            "CONFIG SET maxmemory-policy noeviction, or pass --allow-weak"
+        )
+    if 0 < major_version(info) < 7:
+        raise SinkRefused(
+            f"Redis {info['redis_version']} does not count the entries that were added to a "
+            "stream, so a loss could go unnoticed; upgrade to Redis 7, or pass --allow-weak"
+        )
+
+
+def weak_persistence(settings: dict[str, str], info: dict[str, Any]) -> tuple[str, str] | None:
+    """Return why a crash can lose many entries and the setting that prevents it, or None."""
+    if settings.get("appendonly") == "no" or info.get("aof_enabled") == 0:
+        return "the server has no append-only file", "appendonly yes"
+    if settings.get("appendfsync") == "no":
+        return "appendfsync is no", "appendfsync everysec"
+    if settings.get("no-appendfsync-on-rewrite") == "yes":
+        return "no-appendfsync-on-rewrite is yes", "no-appendfsync-on-rewrite no"
+    return None
