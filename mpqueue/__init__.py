@@ -50,19 +50,6 @@ if not any(os.path.exists(f"{__path__[0]}/_native{end}") for end in _imp.extensi
     __path__ = extend_path(__path__, __name__)
 
 
-def _declare_imports() -> None:
-    """Name the modules that this file and the C extension import at run time.
-
-    This function is never called. Tools such as PyInstaller bundle only the modules that they find
-    in import statements.
-    """
-    from mpqueue import _native, codecs, exceptions, reader  # noqa: F401
-    from mpqueue._checks import blame, block_entry, interrupts, uncommitted, unwinding  # noqa: F401
-    from mpqueue._core import admin, arrays, queue, retries  # noqa: F401
-    from mpqueue._pool import pool  # noqa: F401
-    from mpqueue._util import durations, greenlets  # noqa: F401
-
-
 def _load(name: str) -> object:
     if name == "__version__":
         return import_module("importlib.metadata").version(__name__)
