@@ -105,10 +105,9 @@ def postgres() -> Iterator[Postgres]:
 def test_a_redis_that_cannot_reveal_missing_entries_is_refused(
     redis: Redis, q: mpqueue.Queue, forward_once: ForwardOnce, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from redis import Redis as Client
-
-    info = Client.info
-    monkeypatch.setattr(Client, "info", lambda *args: info(*args) | {"redis_version": "6.2.6"})
+    with redis.client() as client:
+        info = client.info() | {"redis_version": "6.2.6"}
+    monkeypatch.setattr("redis.Redis.info", lambda *_: info)
     assert "upgrade to Redis 7" in forward_once(redis.url, code=7)
     assert "1 sent" in forward_once(redis.url, "--allow-weak")
     q.put(b"stays")
