@@ -606,8 +606,6 @@ class Forwarder:
         try:
             if isinstance(self._records, DecryptedRecords) and Undecryptable in map(type, records):
                 records = list(takewhile(lambda each: type(each) is Record, records)) or records[:1]
-            if hasattr(self._sink, "_begin_write") and not self._pacer.is_limiting:
-                self._sink._begin_write(records)  # The server works while the ledger is saved.
             reconciler.offer(records)
             if isinstance(records[0], Undecryptable):
                 raise RecordRefused("the body cannot be decrypted")

@@ -26,10 +26,6 @@ covers only the records sent under the queue UUID and name with which the sink w
 loss can affect every UUID and name that the queue has used, a built-in sink first sets its
 `_problem` attribute to a description of the loss.
 
-A built-in sink may define `_begin_write(batch)`, which announces the next `write()`. It must send
-no record, because the batch is not yet in the ledger. If the ledger cannot be saved, the forwarder
-closes the sink instead of writing.
-
 The `exec:` sink does not follow these rules. It cannot store an offset, and may receive a batch
 twice.
 """

@@ -266,7 +266,6 @@ class PostgresTables:
         """Implement `Sink.open`."""
         self.close()
         self._encoded: tuple[Sequence[Record], bytes] = (), b""  # The next batch and its rows.
-        self._begun: Copy | None = None  # The request for that batch, if it was sent in advance.
         self._source_name, self.receipt, self._acked = source.name, source.receipt, source.acked
         self._decrypted, self._in_doubt = bool(source.decrypted_from), source.in_doubt
         self._has_sent, self._heartbeat = source.confirmed is not None, source.heartbeat
@@ -602,38 +601,25 @@ class PostgresTables:
                 "count as sent; make the trigger RAISE unless it stores them elsewhere"
             )
 
-    def _begin_write(self, batch: Sequence[Record]) -> None:
-        """Start the transaction for a prefetched batch. It cannot commit until `write()` runs."""
-        epoch, first = self._offset
-        # A batch that skips an item may need the session for _save_omissions() first.
-        consecutive = batch[-1].offset == (epoch, first + len(batch) - 1)
-        if batch is self._encoded[0] and consecutive and self._plain:
-            with self._errors(), self._watchdog.limit():
-                self._begun = self._request((epoch, first + len(batch)), b"")
+    def _send(self, offset: Offset, batch: Sequence[Record], verify: bytes) -> int:
+        """Move the sink offset, copy the records, and return the number of rows inserted.
 
-    def _request(self, offset: Offset, verify: bytes) -> Copy:
+        The statement `verify` runs last, and rolls everything back if it fails.
+        """
         key, name = self._queue.hex.encode(), self._quoted
         condition = b"%b = '%b'" % (self._location_query().encode(), self._location)
         condition += b" AND " + _SHOW_WARNINGS.encode()
         if self._plain:
             condition += b" AND " + requirements.PLAIN
         move = _MOVE % (*offset, *self._offset, key, name, condition, CHANNEL.encode(), name)
-        return Copy(self._session.pgconn, move + _COPY + verify)
-
-    def _send(self, offset: Offset, batch: Sequence[Record], verify: bytes) -> int:
-        """Move the sink offset, copy the records, and return the number of rows inserted.
-
-        The statement `verify` runs last, and rolls everything back if it fails.
-        """
+        copy = Copy(self._session.pgconn, move + _COPY + verify)
         (head, rows), self._encoded = self._encoded, ((), b"")
-        begun, self._begun = self._begun, None
-        copy = begun if begun and head is batch else self._request(offset, verify)
         if head is not batch:
             rows = self._rows(head := batch[:_CHUNK])
-        data = _BEGIN + rows
         if copy.wait_ready() != 1:
             copy.end(_MOVED.encode())
         else:
+            data = _BEGIN + rows
             for at in range(len(head), len(batch), _CHUNK):  # Encode while the server is working.
                 copy.write(data)
                 data = self._rows(batch[at : at + _CHUNK])
