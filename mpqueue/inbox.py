@@ -652,7 +652,7 @@ class Inbox:
         return sorted(expired)[:limit]
 
     def close(self) -> None:
-        """Prune the rows. The connection and the consumer stay open."""
+        """Call `prune()` to delete obsolete rows. The connection and the consumer stay open."""
         self.prune()
 
     def __enter__(self) -> Self:

@@ -88,10 +88,11 @@ def _with_identity(key: str, body: bytes, headers: Mapping[str, str]) -> dict[st
 
 @functools.lru_cache(4096)
 def _versions(key: str) -> set[tuple[int, int]]:
-    """Return a cached set that describes this process's recent puts with the `once-id` `key`.
+    """Return the set in which `put()` records the outputs whose `once-id` header is `key`.
 
-    Each element is a pair (hash of the output's body, sequence number of the input item). The
-    number is 0 unless the input was requeued. `put()` adds the pairs, and warns if two differ.
+    `put()` warns if the set gains a second element, because an inbox will discard that output as a
+    duplicate. Each element is a pair (hash of the output's body, sequence number of the input
+    item). The number is 0 unless the input was requeued. Only recently used keys are remembered.
     """
     return set()
 

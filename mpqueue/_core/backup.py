@@ -438,10 +438,9 @@ class _Snapshot:
             "held_items": acks.held_items,
             "committed_mark_number": acks.committed_mark_number,
             "window": 8 * len(bitmap),
-            # The number of items that recovery expects when the copy is first opened. Recovery
-            # reports any shortfall as lost. Items that were acked during the snapshot could look
-            # like a shortfall too. Unless items really are missing, store 0, which turns the check
-            # off.
+            # When the copy is first opened, recovery reports a loss if it finds fewer items than
+            # `durable_items`. Items that were acked during the snapshot could cause a false report,
+            # so turn the check off with 0 unless items are known to be missing.
             "durable_items": self._claimed if self._segments_missing or self._end_is_lost() else 0,
         }
         head.update({name: values[name] for name in ("recoveries", *layout.CONSUMER_COUNTERS)})

@@ -63,9 +63,8 @@ PAUSE_AFTER_ITEMS = 256
 PAUSE_AFTER_SECONDS = 2.0
 PAUSE_SECONDS = 0.5
 PAUSE_MAX_SECONDS = 5.0
-# If the items do not finish during a pause of get(), the next pause is postponed by this many times
-# the length of a pause. This applies only if the application calls get() and task_done() in
-# different threads.
+# After a pause of get() times out, the next pause must wait for PAUSE_SPACING times its own length.
+# This applies only if the application calls get() and task_done() in different threads.
 PAUSE_SPACING = 20
 
 TOO_MANY = "task_done() called too many times: no item from get() is unfinished in this process"
@@ -144,7 +143,8 @@ class Tasks(FastTasks):
         # called get() again. Each maps to the serial number of its get() call.
         self._workers: dict[int, int] = {}
         self._put_blocked_at: dict[int, float] = {}  # When each thread last waited for space.
-        # For each thread, how many puts the process had started at the thread's last get().
+        # For each thread, the process-wide count of started puts when the thread last called get().
+        # task_done() uses it to check that the puts that began after that get() have finished.
         self._puts_started: dict[int, int] = {}
         # For each asyncio task, the items that it received through `await to_thread(q.get)`. Each
         # is paired with the number of puts that the process had started at that get(), so that
@@ -448,9 +448,11 @@ class Tasks(FastTasks):
     def done(self, value: object) -> None:
         """Handle task_done(): record that an item is finished, and ack it once that is safe.
 
-        `value` identifies the item. If it is `...`, nothing is acked until every item is finished.
-        An item whose work raised an exception is dead-lettered instead, and one whose work was
-        interrupted stays unacked.
+        `value` is the argument of task_done(), or `...` if it had none. Without an argument, the
+        item is unknown, so the ack is deferred until every item from get() is finished.
+
+        If the work on an item raised an exception, the item is dead-lettered. If the work was
+        interrupted, for example by Ctrl-C, the item stays unacked.
         """
         stack = call_stack.capture(2)
         # Keep a failed TaskGroup from making its task look canceled (see `task_groups`). get()
@@ -747,8 +749,8 @@ class Tasks(FastTasks):
     def _others_working(self, since: float = math.inf) -> bool:
         """Return whether another live thread got an item and has not called get() again.
 
-        A thread is ignored if it is waiting for space in this queue. With `since=100`, for example,
-        it is also ignored unless its item was among the first 100 that get() returned.
+        A thread is ignored if it is waiting for space in this queue, or if its item was not among
+        the first `since` items that get() returned.
         """
         others = {thread for thread, number in self._workers.copy().items() if number <= since}
         recently = time.monotonic() - 2 * STALL_WARN_SECONDS

@@ -316,11 +316,12 @@ def relative_to(bases: Iterable[Base], name: str) -> Bases:
 
 
 def skip_until(bases: Bases, position: Position, uuid: str) -> Bases:
-    """Record in `bases` that the operator chose not to resend the records up to `position`.
+    """Return `bases` with an entry that marks the records up to `position` as skipped.
 
-    `bases` lists the ranges that were sent under an earlier UUID, name or sink, and `uuid`
-    identifies this queue. The result keeps the ranges of the queues that this one was restored
-    from, because they are needed again if it is later forwarded to its previous sink.
+    The entry records the operator's choice not to resend them. It replaces the ranges up to
+    `position` that were sent under `uuid`, this queue's UUID. If this queue was restored from a
+    backup, the ranges that the original queue sent are kept, because the forwarder needs them if it
+    returns to the previous sink.
     """
     earlier = (base for base in bases if base.position <= position and base.uuid != uuid)
     return (*earlier, Base(position), *(base for base in bases if base.position > position))

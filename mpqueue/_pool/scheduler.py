@@ -143,8 +143,9 @@ class Scheduler(Supervisor):
         unstarted, ended = worker.recall()
         self.deliveries.release(unstarted)
         started = worker.first + len(worker.items)
-        # Read the worker's messages only after taking back the unstarted jobs. By then, the worker
-        # has reported each failure before the running job, so the other finished jobs can be acked.
+        # Read the worker's messages only after taking back the unstarted jobs. A worker reports a
+        # failure before it starts its next job, so every job before the running one has either been
+        # reported as failed or can be acked.
         self._receive(worker)
         if not worker.working:
             return

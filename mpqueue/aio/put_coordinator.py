@@ -204,9 +204,10 @@ class PutCoordinator:
         return consuming_handles.get(self._uuid, self._queue)
 
     def _refuse_deadlock(self) -> None:
-        """Fail the puts of the `with item:` blocks if all of those blocks are waiting for space.
+        """Fail the puts inside `with item:` blocks if every running block is waiting for space.
 
-        They must have waited for DEADLOCK_SECONDS, during which no item entered or left the queue.
+        No block can then free space by acking its item. Only puts without a timeout count. They
+        fail once this state has lasted DEADLOCK_SECONDS with no item entering or leaving the queue.
         """
         queue, handle, now = self._queue, self._consuming_handle(), self.loop.time()
         running, consumer = handle._running_blocks(), handle._own_consumer()

@@ -135,7 +135,10 @@ def element_bytes(array: Array) -> memoryview:
 
 @lru_cache(_CACHE_SIZE)
 def _field_mask(dtype: np.dtype[Any]) -> Array | None:
-    """Return 0 for each padding byte of an element and 255 for the others, or None if unpadded."""
+    """Return a byte mask for one element of `dtype`, or None if the element has no padding.
+
+    The mask is 0 for padding bytes and 255 for data bytes.
+    """
     import numpy
 
     record = dtype.base  # This differs from `dtype` if the element is a subarray.

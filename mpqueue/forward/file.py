@@ -173,10 +173,9 @@ class LinesFile:
         Then update the receipt.
         """
         skipped, identity = divmod(self.receipt, _IDENTITIES)
-        # Decide whether the files may have been restored. Normally, compare the saved identity with
-        # the current one. If another kind of sink was used before, the two differ, so the files are
-        # checked. A new output has no saved identity. For that case, use `stamp`, which the audit
-        # sets when it sees a sign of a restore.
+        # The files may have been restored if their identity differs from the one in the receipt. A
+        # receipt from another kind of sink also differs, and so also causes a check. If there is no
+        # receipt yet, use the audit's `stamp`, which is nonzero after any sign of a restore.
         compare = identity or self._has_history
         changed = identity != self._audit.identity if compare else self._audit.stamp
         absent = self._audit.absent(position[1]) if changed and position else []

@@ -431,8 +431,9 @@ class LogWriter(Forwarder):
         once are counted as lost instead.
         """
         file, end = self._state, position_of(last)
-        # Estimate where the log now ends, assuming one line per record. `counted` goes back by the
-        # number of lines that the file has lost, and `oldest` goes back by all of its lines.
+        # Estimate where the log now ends, assuming one line per record. `counted` is the position
+        # before the lines that the file has lost, and `oldest` is the position before all of its
+        # lines.
         counted = file.ledger.rewind(end, max(0, delta.lines))
         oldest = file.ledger.rewind(end, delta.expected)
         start, trailing = self._last_remaining(end, delta)
@@ -567,16 +568,19 @@ class LogWriter(Forwarder):
         return offset_of(found)
 
     def _find(self, ending: bytes) -> Position:
-        """Return the position of the last record in a file that ends with `ending`, or 0.
+        """Return the position of the last record that appears in `ending`, or 0 if none does.
 
-        Lines after the last known record are ignored. Several records can have the same text. In
-        that case, the records before each candidate are compared with the preceding lines, and the
-        longest match wins. In a tie, the earliest record wins, so that records are repeated instead
-        of skipped.
+        `ending` is the last bytes of a log file. It is searched for the records that the queue
+        still stores. If several records have the same text, choose the one whose predecessors match
+        the most preceding lines. In a tie, choose the earliest, so that records are repeated
+        instead of skipped.
 
         If the queue has deleted some confirmed records, the matching line may really belong to a
-        deleted record with the same text. The match then counts only in three cases: the preceding
-        stored record matches too, no stored record precedes it, or the file contains nothing else.
+        deleted record with the same text. Return 0 in that case, unless one of these is true:
+
+        - The previous stored record matches too.
+        - The matching record is the oldest stored one.
+        - The file contains only the matching record.
         """
         ledger, log = self._state.ledger, _Ending(ending)
         recent: deque[bytes] = deque(maxlen=_RUN)

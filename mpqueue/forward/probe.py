@@ -243,7 +243,8 @@ class Prober:
             if (choice := self._choice(problem)) is None:
                 raise self._refusal(problem, f"{problem}. {_CHOOSE}")
             unrecorded = history.newest_resolved(self._queue) if choice == "resend" else 0
-        # The acked items can be resent only if the sink has no later ones.
+        # A sink accepts records only in order, so "resend" is possible only if the sink has no
+        # record from this queue yet.
         choices = ["skip"] if last else ["skip", "resend"]
         if problem == _NO_LEDGER and self._choice(_NO_LEDGER) not in choices:
             raise self._refusal(

@@ -1,7 +1,7 @@
 """The records that a sink receives, and the description of their source queue.
 
-An item that was moved or restored from a backup keeps its original id. That id is sent in the
-`once-id` header, unless the item already has a valid one.
+An item keeps its original ID if it is moved, or if its queue is restored from a backup. That ID is
+sent in the `once-id` header, unless the item already has a valid `once-id` header.
 """
 
 from __future__ import annotations

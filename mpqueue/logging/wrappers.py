@@ -181,9 +181,10 @@ def _create_copy(create: Callable[..., logging.Handler], *args: Any) -> logging.
 
 @functools.cache
 def install_hooks() -> None:
-    """Patch `logging` to notice new and copied handlers, and every call of `Handler.handleError()`.
+    """Patch `logging` to detect when a handler is created, is copied or calls `handleError()`.
 
-    Wrapping each handler's own method would miss a call of `super().handleError()`.
+    `handleError()` is patched in the base class, because a wrapper on the instance would miss a
+    call of `super().handleError()`.
     """
     module: Any = logging
     module._addHandlerRef = functools.partial(_adopt, module._addHandlerRef)

@@ -217,9 +217,10 @@ class ReadyItems:
     def pop_in_pass(self, read: Callable[[int], int | None], seqs: range) -> int | None:
         """Remove and return the next sequence number that drain() should deliver, or None.
 
-        `seqs` is the range of sequence numbers that the pass has not visited yet. Items that were
-        moved back in the delivery order come last unless they are overdue (I4). A repeated failure
-        that became ready during the pass is left in the queue, as are deferred items.
+        A pass is one call of drain(), and `seqs` is the range of sequence numbers that it has not
+        visited yet. Items that must let others go first, such as repeated failures, come at the end
+        of the pass unless they are overdue (I4). The pass skips deferred items, and repeated
+        failures that became ready after it began.
         """
         index = self._find((0, seqs.start))
         if index < len(self._sorted) and self._sorted[index] < (0, seqs.stop):

@@ -634,8 +634,8 @@ class Postgres:
 
     def run_many(self, sql: str, arguments: Iterable[Sequence[object]]) -> None:
         """Implement `Database.run_many`."""
-        # The executemany() method of other cursors prepares the statement. That fails behind a
-        # connection pooler, which may run later statements in another session.
+        # Use ClientCursor, because the default cursor's executemany() creates a prepared statement.
+        # That fails behind a connection pooler, which may run later statements in another session.
         with self._psycopg.ClientCursor(self._connection) as cursor:
             cursor.executemany(_formatted(sql), arguments)
 

@@ -93,7 +93,10 @@ def without_unreached(
 
 
 def evicting_limits(config: Mapping[str, Any], version: tuple[int, ...]) -> dict[str, int]:
-    """Return the limits that remove the oldest messages when lowered, despite `discard=new`."""
+    """Return the stream's limits that cannot be lowered safely, even with `discard=new`.
+
+    Servers older than _KEEPS_EXCESS remove the oldest messages to meet a lowered limit.
+    """
     evicts = config["discard"] == "new" and version < _KEEPS_EXCESS
     return {name: config[name] for name in ("max_msgs", "max_bytes") if evicts and config[name] > 0}
 

@@ -88,9 +88,10 @@ class NatsSubject:
         self._warned: set[str] = set()
         self._in_doubt = False
         self._scanning = False  # Whether the recent messages are being read, which can take long.
-        # The checks for corruption, by subject, server and whether a consumer skipped messages.
+        # The scans that read messages back to find corrupt ones. The key is (subject, leader,
+        # after_skip), where `after_skip` is true for a scan of messages that a consumer skipped.
         self._read_backs: dict[tuple[str, str, bool], ReadBack] = {}
-        self._furthest: dict[tuple[str, str, bool], int] = {}  # The best progress of each check.
+        self._furthest: dict[tuple[str, str, bool], int] = {}  # The highest seq each scan reached.
         self._stream = ""
         self._created = 0  # A hash of the stream's creation time at the last check.
         self._leader = ""  # The name and election time of the stream's leader on this connection.
@@ -680,7 +681,7 @@ class NatsSubject:
             seen.displaced = f"the subject ends at message {last.seq}, but had reached {saved.seq}"
         weak = self._options.allow_weak and not self._in_doubt
         seen.replicas_in_doubt = self._clustered and seen.distrusted and not weak
-        # The stream's leader has every message, but the other replicas may lack some.
+        # Report a gap even if the leader has none, because the other replicas may lack messages.
         if seen.replicas_in_doubt and not gap:
             gap, seen.leader_is_intact = AT_START, True
 
