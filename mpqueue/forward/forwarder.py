@@ -48,7 +48,7 @@ from mpqueue.exceptions import Corrupt, MpqueueError, Sealed
 from mpqueue.forward.feed import Batch, Feed
 from mpqueue.forward.pacer import Pacer
 from mpqueue.forward.reconcile import Reconciler
-from mpqueue.forward.record import DecryptedRecords, Record, Records, Undecryptable
+from mpqueue.forward.record import DecryptedRecords, Record, Records, Undecryptable, batches
 from mpqueue.forward.sink import (
     LoginFailed,
     RecordRefused,
@@ -678,23 +678,10 @@ class Forwarder:
 
     def _in_batches(self, records: Iterable[Record]) -> Iterable[list[Record]]:
         """Yield batches of records, and send a heartbeat between them."""
-        for number, batch in enumerate(_batches(records, self._batch, self._batch_bytes)):
+        for number, batch in enumerate(batches(records, self._batch, self._batch_bytes)):
             if number:
                 self._heartbeat()
             yield batch
-
-
-def _batches(records: Iterable[Record], max_items: int, max_bytes: int) -> Iterable[list[Record]]:
-    batch: list[Record] = []
-    size = 0
-    for record in records:
-        if batch and (len(batch) == max_items or size + len(record.body) > max_bytes):
-            yield batch
-            batch, size = [], 0
-        batch.append(record)
-        size += len(record.body)
-    if batch:
-        yield batch
 
 
 @contextmanager

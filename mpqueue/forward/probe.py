@@ -31,7 +31,7 @@ I4  If the ledger is missing, every error that asks for --acked reports that pro
 from __future__ import annotations
 
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from copy import copy
 from functools import partial
@@ -68,7 +68,7 @@ from mpqueue._sinks.offsets import Offsets
 from mpqueue._util import descriptors
 from mpqueue._util.plural import count
 from mpqueue.forward import history
-from mpqueue.forward.record import Source
+from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import Sink, SinkError, SinkRefused
 
 _UNKNOWN_OFFSET = (
@@ -487,7 +487,8 @@ class Prober:
         if self._acked() == "resend" and getattr(self._sink, "_resends_everything", False):
             if hasattr(self._sink, "_limit_resend"):
                 verify = partial(history.verified_until, self._queue, self.ledger)
-                after = max(after, self._sink._limit_resend(verify))
+                records = partial(self._records_between, until=self.ledger.confirmed)
+                after = max(after, self._sink._limit_resend(verify, records))
             self._require_resendable(after)
         return self._choice(self._sink_problem)
 
@@ -588,10 +589,14 @@ class Prober:
 
     def _read_body(self, offset: Offset) -> bytes | None:
         """Implement `Source.read_body`."""
-        part, position = copy(self.ledger), position_of(offset)
-        part.sink, part.confirmed = position - 1, position
-        records = history.missing_records(self._queue, part, self._file.state.offered_time)
-        return next((record.body for record in records), None)
+        position = position_of(offset)
+        return next((record.body for record in self._records_between(position - 1, position)), None)
+
+    def _records_between(self, after: Position, until: Position) -> Iterator[Record]:
+        """Return the sent records in (after, until] that the queue's files still contain."""
+        part = copy(self.ledger)
+        part.sink, part.confirmed = after, until
+        return history.missing_records(self._queue, part, self._file.state.offered_time)
 
     def _note_removed(self, key: tuple[str, str], records: int) -> bool:
         """Implement `Source.write_off`."""

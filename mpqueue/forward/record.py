@@ -6,7 +6,7 @@ sent in the `once-id` header, unless the item already has a valid `once-id` head
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import repeat
 from operator import attrgetter
 from types import MappingProxyType
@@ -185,3 +185,17 @@ class DecryptedRecords(Records):
             or key not in dict(self._queue._keys()[2])  # A queue can verify only its newest keys.
             or not item.id.startswith((self._queue.uuid, *dict(self._offsets.ancestors)))
         )
+
+
+def batches(records: Iterable[Record], max_items: int, max_bytes: int) -> Iterable[list[Record]]:
+    """Split records into batches. A record larger than `max_bytes` forms its own batch."""
+    batch: list[Record] = []
+    size = 0
+    for record in records:
+        if batch and (len(batch) == max_items or size + len(record.body) > max_bytes):
+            yield batch
+            batch, size = [], 0
+        batch.append(record)
+        size += len(record.body)
+    if batch:
+        yield batch

@@ -76,7 +76,7 @@ from mpqueue.forward.postgres.receipt import (
     is_former_primary,
     renew,
 )
-from mpqueue.forward.record import Record, Source
+from mpqueue.forward.record import Record, Source, batches
 from mpqueue.forward.sink import (
     IN_DOUBT,
     LoginFailed,
@@ -411,13 +411,25 @@ class PostgresTables:
             )._with_offset(last)
         return choice == "resend"
 
-    def _limit_resend(self, verify: Callable[[Iterator[Offset]], Position]) -> Position:
-        """Pass the offsets of the existing rows to `verify`, and resend only after its result."""
-        with self._errors():
+    def _limit_resend(
+        self,
+        verify: Callable[[Iterator[Offset]], Position],
+        records_after: Callable[[Position], Iterator[Record]],
+    ) -> Position:
+        """Pass the offsets of the existing rows to `verify`, and resend only after its result.
+
+        If a later row differs from its record, resend everything, because the rows that can no
+        longer be compared may have changed too.
+        """
+        with self._errors(), suppress(SinkRefused):
             rows = readback.offsets(self._session, self._queue, self._watchdog, self._heartbeat)
             if verified := verify(takewhile(self._doubted.__ge__, rows)):
+                for batch in batches(records_after(verified), _CHUNK, _AHEAD_MAX):
+                    self._stored_offsets(batch)
+                    self._heartbeat()
                 self._resend_from = offset_of(verified + 1)
-        return verified
+                return verified
+        return 0
 
     def _claim(self, source: Source) -> uuid.UUID:
         """Find or create the mpq_source row for this queue and name, and return its key."""

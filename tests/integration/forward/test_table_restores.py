@@ -82,3 +82,14 @@ def test_rows_that_are_truncated_after_they_were_read_back_are_counted(
     (_, url, client), original = restored, readback.offsets
     monkeypatch.setattr(readback, "offsets", read_and_truncate)
     forward_once(url, "--acked=resend", "--retry-timeout=1m", code=5)
+
+
+@pytest.mark.parametrize("rows", ["true", "seq IN (1, 100)"])
+def test_rows_are_not_trusted_if_a_payload_has_changed(
+    restored: Schema, forward_once: ForwardOnce, rows: str
+) -> None:
+    _, url, client = restored
+    client.execute(f"UPDATE mpq_message SET payload = '' WHERE {rows}")
+    assert "move that queue's rows out" in forward_once(url, "--acked=resend", code=7)
+    client.execute("DELETE FROM mpq_message")
+    forward_once(url, "--acked=resend", code=5)
