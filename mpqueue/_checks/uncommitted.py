@@ -22,6 +22,7 @@ import weakref
 from collections.abc import Callable, Container
 from contextvars import ContextVar
 from threading import get_ident
+from traceback import walk_stack
 from typing import Any, TypeVar, cast
 
 from mpqueue._checks import call_stack, executors, task_groups, unawaited
@@ -170,7 +171,10 @@ def _cancel_unstarted(puts: _Puts, number: int) -> None:
 
 
 def _warn_if_exiting() -> None:
-    if is_shutdown(None):
+    # Ctrl-C also cancels the tasks that the main task awaits. Report only those that outlive it.
+    if is_shutdown(None) and any(
+        frame.f_code.co_qualname == "Runner.__exit__" for frame, _ in walk_stack(sys._getframe())
+    ):
         warnings.warn(
             "asyncio.run() canceled a task of AsyncQueue.put() or put_many() at exit, so its items "
             "may not be in the queue; await the task before the main coroutine ends",
@@ -187,35 +191,36 @@ def recorded(function: F) -> F:
     import asyncio
     import inspect
 
-    def own_task(caller: int) -> Any:
+    def own_task(puts: _Puts) -> Any:
         """Return the current task if it was given the put, as in `create_task(q.put(x))`.
 
         Return None if the caller awaits the put directly. The task's coroutine does not distinguish
         the two cases, because Sentry and OpenTelemetry wrap it in a coroutine of their own.
         """
         task: Any = call_stack.running_loop() and asyncio.current_task()
-        return None if id(task) == caller else task
+        return None if getattr(task, "_mpqueue_puts", None) is puts else task
 
     @functools.wraps(function)
     async def run(caller: int, puts: _Puts, number: int, args: Any, options: Any) -> Any:
         put_caller.set(caller)
-        if own_task(caller):
-            own_task(caller)._mpqueue_put = number  # See _is_canceled().
+        # An earlier cancellation does not stop a put that the task awaits during its cleanup.
+        if own_task(puts) and not call_stack.task_cancellations():
+            own_task(puts)._mpqueue_put = number  # See _is_canceled().
         try:
             return await function(*args, **options)
         except asyncio.CancelledError:
-            if own_task(caller):
+            if own_task(puts):
                 _warn_if_exiting()
             raise
-        except Exception:
+        except Exception as error:
             # If the put runs as a separate task, as with create_task(q.put(...)), the application
             # may never see this exception. Treat the put as unfinished until the exception is
             # retrieved.
-            if task := own_task(caller):
+            if task := own_task(puts):
                 if len(puts) >= puts.prune_at:
                     puts.prune()
-                failed = weakref.ref(task)
-                puts[-number] = number, lambda: getattr(failed(), "_log_traceback", 0), _FAILED
+                unseen = functools.partial(_has_unseen_error, weakref.ref(task), type(error))
+                puts[-number] = number, unseen, _FAILED
                 task.remove_done_callback(_keep)  # One task can be given many puts.
                 task.add_done_callback(_keep)
             del task  # The traceback refers to this frame, so the variable would form a cycle.
@@ -239,6 +244,11 @@ def recorded(function: F) -> F:
     else:
         vars(start)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
     return cast(F, start)
+
+
+def _has_unseen_error(reference: Callable[[], Any], kind: type) -> bool:
+    """Return whether a task has ended with an exception of this type that was not retrieved."""
+    return getattr(task := reference(), "_log_traceback", False) and type(task._exception) is kind
 
 
 def _keep(task: Any, seconds: float = 0.01) -> None:

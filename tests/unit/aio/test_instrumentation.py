@@ -1,6 +1,7 @@
 """The ack checks still work when Sentry or OpenTelemetry wraps tasks and executors."""
 
 import asyncio
+import signal
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -65,6 +66,69 @@ def test_canceling_a_waiting_put_in_a_wrapped_task_allows_the_ack(tmp_path: Path
         task.cancel()
 
     process(tmp_path, body)
+
+
+def test_an_unrelated_error_after_a_handled_put_failure_allows_the_ack(tmp_path: Path) -> None:
+    async def handle(put: Any) -> None:
+        with pytest.raises(mpqueue.Full):
+            await put
+        raise KeyError("unrelated")
+
+    async def body(q: Any) -> None:
+        tasks.append(asyncio.create_task(handle(q.put(b"output", timeout=0))))
+        await asyncio.wait(tasks)
+
+    tasks: list[Any] = []
+    assert process(tmp_path, body) == 0
+    assert isinstance(tasks[0].exception(), KeyError)
+
+
+def test_a_put_that_starts_after_a_cancellation_prevents_the_ack(tmp_path: Path) -> None:
+    async def put_finally(put: Any) -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await put
+
+    async def body(q: Any) -> None:
+        task = asyncio.create_task(put_finally(q.put(b"output")))
+        await asyncio.sleep(0)
+        task.cancel()
+        await asyncio.sleep(0)
+
+    with pytest.raises(mpqueue.UnsettledItem, match="Await the put"):
+        process(tmp_path, body)
+
+
+def test_a_failed_put_prevents_the_ack_after_its_caller_was_freed(tmp_path: Path) -> None:
+    async def prepare(q: Any) -> Any:
+        return q.put(b"output", timeout=0)
+
+    async def body(q: Any) -> None:
+        asyncio.get_running_loop().set_task_factory(None)
+        put = await asyncio.create_task(prepare(q))
+        await asyncio.sleep(0)  # The next task can now reuse the address of the first one.
+        await asyncio.wait([asyncio.create_task(put)])
+
+    with pytest.raises(mpqueue.UnsettledItem):
+        process(tmp_path, body)
+
+
+def test_ctrl_c_does_not_warn_about_an_awaited_put(
+    tmp_path: Path, recwarn: pytest.WarningsRecorder
+) -> None:
+    async def body(q: Any) -> None:
+        task = asyncio.create_task(q.put(b"output"))
+        asyncio.get_running_loop().call_soon(signal.raise_signal, signal.SIGINT)
+        await task
+
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            process(tmp_path, body)
+    finally:
+        signal.signal(signal.SIGINT, previous)
+    assert not recwarn.list
 
 
 class FunctionWrapper:
