@@ -642,8 +642,8 @@ class Forwarder:
             self._connected = True
             if self._acked is not None and not self._problems:
                 self._warn(
-                    f"{self._sink.name}: --acked {self._acked} has no effect, because it applies "
-                    "only if the forwarder would otherwise stop and ask for it"
+                    f"{self._sink.name}: --acked {self._acked} has no effect, because the "
+                    "forwarder found no problem that requires this choice"
                 )
             self._reached, self._acked = True, None  # `acked` applies to one connection only.
             if not self._writes_failing:

@@ -414,7 +414,7 @@ class RedisStream:
         if is_short(later) and self._acked() != "skip":
             raise SinkRefused(
                 f"{self._key} may be an incomplete copy: Redis reports too few added entries to "
-                f"confirm that it received every item up to item {self._ledger_end}. {_RECOVERY}"
+                f"confirm that the stream received all items up to {self._ledger_end}. {_RECOVERY}"
             )
 
     def _count_after(self, seq: int, last_id: bytes) -> int:
