@@ -83,8 +83,11 @@ def _is_regular(file: Any) -> bool:
     return _is_plain(file) and stat.S_ISREG(os.fstat(file.fileno()).st_mode)
 
 
-def _is_nonblocking(file: Any) -> bool:
-    return _is_plain(file) and not os.get_blocking(file.fileno())
+def _may_be_nonblocking(file: Any) -> bool:
+    """Return whether `file` is non-blocking, or is a socket, which any process can make so."""
+    return _is_plain(file) and (
+        not os.get_blocking(file.fileno()) or stat.S_ISSOCK(os.fstat(file.fileno()).st_mode)
+    )
 
 
 def _is_output(file: Any) -> bool:
@@ -174,7 +177,7 @@ class OpenFiles:
                 # buffer, so the next flush raises the error again. Also intercept the writes to a
                 # non-blocking stream, in order to wait while it is full.
                 unbuffered = type(getattr(stream, "buffer", None)) is io.FileIO
-                if _is_regular(stream) or unbuffered or _is_nonblocking(stream):
+                if _is_regular(stream) or unbuffered or _may_be_nonblocking(stream):
                     raw = _layers(stream)[-1]
                     raw.write = functools.partial(_write_standard_stream, raw, unbuffered)
         original, recording = builtins.open, _RecordingOpen(self._record)
