@@ -13,10 +13,13 @@ from __future__ import annotations
 
 import dis
 import inspect
-import pkgutil
 import sys
+from pathlib import Path
+from types import CodeType
 
 import pytest
+
+import mpqueue
 
 # The stores are not listed, because they postpone signal handlers.
 FUNCTIONS = [
@@ -41,11 +44,20 @@ FUNCTIONS = [
 ]
 
 
+def code_of(name: str) -> CodeType:
+    """Compile a function without importing its module, which may need an optional package."""
+    module, function = name.split(":")
+    path = Path(mpqueue.__file__).parent / f"{module.replace('.', '/')}.py"
+    code = compile(path.read_text(), path, "exec")
+    for part in function.split("."):
+        # Take the last definition, because overloads precede the implementation.
+        *_, code = (each for each in code.co_consts if getattr(each, "co_name", None) == part)
+    return code
+
+
 @pytest.mark.parametrize("name", FUNCTIONS)
 def test_no_loop_escapes_its_exception_handler(name: str) -> None:
-    if ".postgres." in name:
-        pytest.importorskip("psycopg")
-    bytecode = dis.Bytecode(inspect.unwrap(pkgutil.resolve_name(f"mpqueue.{name}")))
+    bytecode = dis.Bytecode(code_of(name))
 
     def handlers(offset: int) -> int:
         for entry in bytecode.exception_entries:
