@@ -32,6 +32,7 @@ from mpqueue._sinks.sql.database import Connection, Database, TransactionError, 
 from mpqueue._sinks.sql.outbox_checks import HIDDEN, INCOMPLETE
 from mpqueue._sinks.sql.postgres_triggers import ADD_CHANGE, BODY, FORMAT_CHANGE
 from mpqueue._util import log, state_file
+from mpqueue._util.deadlines import monotonic
 from mpqueue._util.plural import count
 from mpqueue.codecs import registry
 from mpqueue.codecs.plain import check_json_keys
@@ -448,7 +449,7 @@ class Relay:
         self._next_check = 0.0
         self._warned_full = False
         self._blocked: Full | LockTimeout | None = None  # The error that ended the last step.
-        self._release = self._acquire_lock(table, time.monotonic() + wait)
+        self._release = self._acquire_lock(table, monotonic() + wait)
         source = ascii((queue.uuid, self._database.address(), self._table)).encode()
         self._put_path = Path(queue.path, f"relay-{_native.xxh64(source):016x}").absolute()
         # The id and fingerprint of each row that was put but not yet deleted.
@@ -458,7 +459,7 @@ class Relay:
 
     def _acquire_lock(self, table: str, deadline: float) -> Callable[[], object]:
         while (release := self._database.try_relay_lock(table)) is None:
-            if time.monotonic() >= deadline:
+            if monotonic() >= deadline:
                 raise BlockingIOError(f"another relay of {table} is running; stop it first")
             time.sleep(_LOCK_POLL_S)
         return release
@@ -486,7 +487,7 @@ class Relay:
         _check("timeout", timeout)
         # Inside a transaction, the relay could read and put rows that are later rolled back.
         self._database.require_idle()
-        if time.monotonic() >= self._next_check:
+        if monotonic() >= self._next_check:
             self._require_access()
             self._check_triggers(_MIGRATION_S)
         self._blocked = None
@@ -552,7 +553,7 @@ class Relay:
 
     def _check_triggers(self, grace: float) -> None:
         """Warn of missing triggers. Raise if a table has had no triggers for `grace` seconds."""
-        now = time.monotonic()
+        now = monotonic()
         self._next_check = now + _WATCH_CHECK_S
         rows = self._database.read(INCOMPLETE[self._database.kind], [self._name])
         found = {_database.text(name): unwatched for name, unwatched in rows}
@@ -699,7 +700,7 @@ class Relay:
         lock_timeout = lock_timeout if stall_timeout is None else stall_timeout
         locked_since, warned = None, False
         while True:
-            started, relayed = time.monotonic(), self.relayed
+            started, relayed = monotonic(), self.relayed
             waited = started - (locked_since or started)
             wait = self._lock_wait(min(waited, lock_timeout - waited))
             try:
@@ -714,7 +715,7 @@ class Relay:
                     raise
                 if self.relayed > relayed:  # A relay that still puts new rows has not stalled.
                     locked_since = None
-                elif time.monotonic() - (locked_since or started) >= lock_timeout:
+                elif monotonic() - (locked_since or started) >= lock_timeout:
                     raise
                 elif locked_since is None:
                     locked_since = started

@@ -27,6 +27,7 @@ from types import AsyncGeneratorType, CodeType, CoroutineType, FrameType
 from typing import Any
 
 from mpqueue._util import threads
+from mpqueue._util.deadlines import monotonic
 
 _OWN_PACKAGES = ("mpqueue._core", "mpqueue._checks")
 # The packages whose frames do not count as application code. Their event loops and executors run
@@ -290,7 +291,7 @@ def _trio_task(frames: list[FrameType]) -> Any:
     for value in values:
         # Trio keeps the task in a list, and replaces it with None if the task stops waiting.
         if type(value) is list and value and isinstance(task := value[0], lowlevel.Task):
-            deadline = time.monotonic() + _SUSPEND_SECONDS
+            deadline = monotonic() + _SUSPEND_SECONDS
             while getattr(task.coro, "cr_running", False) and _pause(deadline):
                 pass
             return task
@@ -304,7 +305,7 @@ def _awaiting_task(future: Any, work: Any) -> Any:
     call, the first search for each future therefore waits up to _SUSPEND_SECONDS for the task.
     `work` is the result of _work_item().
     """
-    deadline = 0 if hasattr(future, "_mpqueue_error") else time.monotonic() + _SUSPEND_SECONDS
+    deadline = 0 if hasattr(future, "_mpqueue_error") else monotonic() + _SUSPEND_SECONDS
     while _wrapper(future) is None:
         wait = _in_asyncio_executor() or (_resembles_to_thread(work) and _to_thread_is_submitting())
         if not (wait and _pause(deadline)):
@@ -333,7 +334,7 @@ def _wrapper(future: Any) -> Any:
 
 
 def _pause(deadline: float) -> bool:
-    if time.monotonic() >= deadline:
+    if monotonic() >= deadline:
         return False
     time.sleep(1e-5)
     return True

@@ -8,7 +8,6 @@ import os
 import threading
 import warnings
 from functools import partial
-from time import monotonic
 from typing import Any, Generic, Self, overload
 
 from typing_extensions import Buffer, TypeVar
@@ -17,6 +16,7 @@ import mpqueue
 from mpqueue import _native
 from mpqueue._checks.uncommitted import puts_started, record_append
 from mpqueue._core.stdlib_compat import check_delay
+from mpqueue._util.deadlines import monotonic
 from mpqueue.exceptions import Closed, LockTimeout, Poisoned, TooLarge
 
 T = TypeVar("T", default=bytes)

@@ -23,6 +23,7 @@ from mpqueue._checks import block_entry as block_entry
 from mpqueue._checks.loop_variable import is_loop_variable
 from mpqueue._native import Item
 from mpqueue._util import log
+from mpqueue._util.deadlines import deadline_after, time_left
 from mpqueue.exceptions import Closed, CodecError, MpqueueError, Sealed, StaleItem, UnsettledItem
 
 AckMode = Literal["manual", "on_read"]
@@ -253,8 +254,8 @@ class _Drain(_Follow[T]):
             if item is not None or self._dropped or not (incomplete or isolating):
                 return item
             if not isolating:  # A producer is in the middle of a put.
-                deadline = deadline or time.monotonic() + _DRAIN_FLUSH_S
-                if time.monotonic() >= deadline:
+                deadline = deadline or deadline_after(_DRAIN_FLUSH_S)
+                if not time_left(deadline):
                     if not warned:
                         log.warn(
                             "%s: drain() is waiting for a put that has not finished within %g s; "

@@ -10,7 +10,6 @@ from __future__ import annotations
 import os
 import sys
 import threading
-import time
 from collections import Counter
 from contextlib import suppress
 from typing import Any
@@ -18,6 +17,7 @@ from typing import Any
 from mpqueue._checks import blame, unwinding
 from mpqueue._native import is_exiting_after_ctrl_c
 from mpqueue._util import log
+from mpqueue._util.deadlines import deadline_after
 from mpqueue._util.plural import count
 from mpqueue.exceptions import MpqueueError, StaleItem
 
@@ -86,7 +86,7 @@ class KeptItems:
         if not self.failed or self._pid != os.getpid():
             return
         with self._lock:
-            self.retry_at = time.monotonic() + _RETRY_SECONDS
+            self.retry_at = deadline_after(_RETRY_SECONDS)
             for item, reason in list(self.failed.items()):
                 try:
                     with suppress(StaleItem):

@@ -9,6 +9,7 @@ from typing import Any
 from mpqueue._core.consumer import Consumer
 from mpqueue._core.retention import is_forwarding
 from mpqueue._util import progress
+from mpqueue._util.deadlines import monotonic
 from mpqueue._util.plural import count
 
 # Discard at most this many items per call into C, because Ctrl-C cannot interrupt such a call.
@@ -31,7 +32,7 @@ def _discard(consumer: Consumer[Any]) -> int:
     queue = consumer.queue
     end = queue._stats()["next_seq"]
     discarded = limit = position = 0
-    deadline = time.monotonic() + _PUT_TIMEOUT_S
+    deadline = monotonic() + _PUT_TIMEOUT_S
     while True:
         limit = min(end, max(limit, position) + _STEP)
         discarded += consumer.discard_until(limit)
@@ -43,8 +44,8 @@ def _discard(consumer: Consumer[Any]) -> int:
         # unused, so the consumer may never reach `end`.
         done = limit == end and (reached >= end or now["depth"] <= now["reserved_items"])
         if reached > position:
-            position, deadline = reached, time.monotonic() + _PUT_TIMEOUT_S
-        if done or (limit == end and time.monotonic() > deadline):
+            position, deadline = reached, monotonic() + _PUT_TIMEOUT_S
+        if done or (limit == end and monotonic() > deadline):
             break
         if reached < limit:
             limit = end

@@ -38,6 +38,7 @@ from mpqueue._model.options import (
 from mpqueue._model.stats import Member, Stats, member
 from mpqueue._model.stats import from_native as stats_from_native
 from mpqueue._util import log
+from mpqueue._util.deadlines import monotonic
 from mpqueue._util.numpy_types import Array
 from mpqueue._util.paths import absolute
 from mpqueue._util.plural import count
@@ -493,8 +494,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             FlushFailed: The flush failed.
             Poisoned: An earlier flush failed.
         """
-        deadline = time.monotonic() + _ROLE_TIMEOUT_S
-        while not self._checkpoint_once(time.monotonic() < deadline):
+        deadline = monotonic() + _ROLE_TIMEOUT_S
+        while not self._checkpoint_once(monotonic() < deadline):
             time.sleep(0.001)
         if self._options()["dead_retain_ns"]:
             self.dead._sweep_quietly()

@@ -8,8 +8,9 @@ get() waits briefly for the items that qsize() has counted.
 
 from __future__ import annotations
 
-import time
 from typing import Any
+
+from mpqueue._util.deadlines import monotonic
 
 _WAIT_SECONDS = 1.0  # This is far longer than a put takes, unless its producer has been stopped.
 _POLL_SECONDS = 0.02
@@ -39,7 +40,7 @@ class ReadyCount:
         """
         if not (end := self._end):
             return None
-        deadline = time.monotonic() + _WAIT_SECONDS
+        deadline = monotonic() + _WAIT_SECONDS
         while True:
             stats = queue._stats()
             if not stats["ready_items"] or not self._stuck_at < stats["read_seq"] < end:
@@ -50,7 +51,7 @@ class ReadyCount:
                 return consumer.reserve(_LAST_WAIT_SECONDS)
             if (item := consumer.reserve(_POLL_SECONDS)) is not None:
                 return item
-            if time.monotonic() >= deadline:
+            if monotonic() >= deadline:
                 self._stuck_at = stats["read_seq"]
         if self._end == end:
             self._end = 0

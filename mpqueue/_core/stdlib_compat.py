@@ -20,6 +20,7 @@ from mpqueue._core.stall import NO_PROGRESS_S
 from mpqueue._core.tasks import SLOW_WARN_SECONDS, STALL_WARN_SECONDS, TOO_MANY, Tasks
 from mpqueue._native import getpid
 from mpqueue._util import blocked_puts, log, threads
+from mpqueue._util.deadlines import deadline_after, monotonic, time_left
 from mpqueue._util.durations import as_seconds
 from mpqueue._util.plural import count
 from mpqueue.exceptions import (
@@ -238,7 +239,7 @@ class StdlibMixin(Generic[T]):
     def _warn_if_stalled(self) -> None:
         """Warn once per handle if the queue makes no progress while a put waits for space."""
         # Limit the rate of checks, because every ack can wake the put and stats() is slow.
-        if (now := time.monotonic()) < self._stall_check_at:
+        if (now := monotonic()) < self._stall_check_at:
             return
         self._stall_check_at = now + PUT_WARN_SECONDS / 10
         try:
@@ -287,7 +288,7 @@ class StdlibMixin(Generic[T]):
         The second result is the counter from progress_of(), which increases whenever an item enters
         or leaves the queue.
         """
-        now, progress = time.monotonic(), progress_of(self.stats())
+        now, progress = monotonic(), progress_of(self.stats())
         first, last, before = self._self_blocked
         if progress != before or now - last >= 2 * STALL_WARN_SECONDS:
             first = now
@@ -427,25 +428,22 @@ class StdlibMixin(Generic[T]):
                 threads have ended, although task_done() calls are missing and more items are ready.
         """
         check_timeout(timeout)
-        deadline = None if timeout is None else time.monotonic() + float(timeout)
+        deadline = deadline_after(timeout)
         pause, progress = 0.001, None
-        checked_at = progress_at = time.monotonic()
+        checked_at = progress_at = monotonic()
         while self._pending():
-            if deadline is not None:
-                left = deadline - time.monotonic()
-                if left <= 0:
-                    return False
-                pause = min(pause, left)
+            if not (left := time_left(deadline)):
+                return False
             if self.closed:
                 raise Closed(f"{self.path}: the queue was closed while join() waited")
             self._check_exists()
-            if deadline is None and (now := time.monotonic()) - checked_at >= STALL_WARN_SECONDS:
+            if timeout is None and (now := monotonic()) - checked_at >= STALL_WARN_SECONDS:
                 checked_at, before, progress = now, progress, self._join_progress()
                 if progress != before:
                     progress_at = now
                 else:
                     self._join_stalled(now - progress_at)
-            time.sleep(pause)
+            time.sleep(min(pause, left))
             pause = min(pause * 2, _JOIN_POLL_SECONDS)
         if not self.closed:
             self._check_exists()

@@ -43,6 +43,7 @@ from mpqueue._core.stall import item_due_soon
 from mpqueue._core.task_matching import Call, Delivery, choose, failed_items, reason_for
 from mpqueue._native import FastTasks, interrupts, is_exiting_after_ctrl_c
 from mpqueue._util import log, threads
+from mpqueue._util.deadlines import deadline_after, monotonic, time_left
 from mpqueue._util.plural import count
 from mpqueue.exceptions import Empty, MpqueueError, Sealed, UnfinishedTasks
 
@@ -411,7 +412,7 @@ class Tasks(FastTasks):
         First, this may pause so that other threads can finish their items, warn that task_done() is
         never called, or nack the interrupted items if too many have accumulated.
         """
-        deadline = math.inf if timeout is None else time.monotonic() + float(timeout)
+        deadline = deadline_after(timeout)
         if self._deferred_calls:
             self._pause_to_balance(queue, deadline)
         elif self._count >= WARN_ITEMS and not self.finished:
@@ -511,7 +512,7 @@ class Tasks(FastTasks):
                 items[0].ack()
             elif items:
                 self.consumer.ack_many(items)
-            if self.kept.failed and time.monotonic() >= self.kept.retry_at:
+            if self.kept.failed and monotonic() >= self.kept.retry_at:
                 self.kept.retry_dead_letters()
         finally:
             with self._lock:  # Count the task after the ack, so that join() cannot return early.
@@ -543,7 +544,7 @@ class Tasks(FastTasks):
         items, failed, calls = [], {}, self._deferred_calls
         if value is ...:
             if not calls:
-                self._deferred_at = time.monotonic()
+                self._deferred_at = monotonic()
             calls.append(call)
             self._reduce_owed(get_ident())
         elif call.interrupted:
@@ -605,7 +606,7 @@ class Tasks(FastTasks):
         are also doubled.
         """
         with self._lock:
-            now, scale = time.monotonic(), self._pause_scale
+            now, scale = monotonic(), self._pause_scale
             if not self._pause_until:
                 age = min(PAUSE_AFTER_SECONDS, self._lease / 4) * scale
                 overdue = self.deferred and now - self._deferred_at >= age
@@ -621,7 +622,7 @@ class Tasks(FastTasks):
             while True:
                 if self._pause_until != until:
                     return
-                if (now := time.monotonic()) >= until:
+                if (now := monotonic()) >= until:
                     break
                 if now >= deadline or queue._immediate_shutdown or queue.closed:
                     return
@@ -654,7 +655,7 @@ class Tasks(FastTasks):
         whose work was interrupted, so that they are delivered again.
         """
         while True:
-            left = deadline - time.monotonic()
+            left = time_left(deadline)
             self._leave_fast_path()
             self.kept.retry_dead_letters()
             if self._count or self.kept.by_seq or queue.is_shutdown:
@@ -685,7 +686,7 @@ class Tasks(FastTasks):
         """
         self._leave_fast_path()
         if self._count and get_ident() in self._workers:
-            self._put_blocked_at[get_ident()] = time.monotonic()
+            self._put_blocked_at[get_ident()] = monotonic()
             stats = queue.stats()
             expects_item = not stats.ready_items and item_due_soon(self.consumer, stats)
             self._check_stall(queue, stats, math.inf, expects_item)
@@ -705,7 +706,7 @@ class Tasks(FastTasks):
         if not (self._count and (withheld or full)) or (self._lease < math.inf and not owes_acks):
             self._stall = None
             return
-        now, progress, stall = time.monotonic(), self.delivered + self.finished, self._stall
+        now, progress, stall = monotonic(), self.delivered + self.finished, self._stall
         if stall is None or stall[0] != progress:
             stall = self._stall = progress, now
         prolonged = now - stall[1] >= SLOW_WARN_SECONDS
@@ -753,7 +754,7 @@ class Tasks(FastTasks):
         the first `since` items that get() returned.
         """
         others = {thread for thread, number in self._workers.copy().items() if number <= since}
-        recently = time.monotonic() - 2 * STALL_WARN_SECONDS
+        recently = monotonic() - 2 * STALL_WARN_SECONDS
         others -= {thread for thread, at in self._put_blocked_at.copy().items() if at > recently}
         others.discard(get_ident())
         return bool(others and others & threads.live_ids())

@@ -16,6 +16,7 @@ from logging.handlers import SocketHandler, SysLogHandler
 from typing import Any
 
 from mpqueue._util import linux
+from mpqueue._util.deadlines import monotonic
 
 _CONFIRM_S = 5.0
 
@@ -54,8 +55,8 @@ def confirm(handler: Any) -> None:
     after reading the record. In both cases the server's kernel acknowledges the data. If the server
     closed the connection without reading the record, its kernel sends a reset.
     """
-    sock, deadline = _socket(handler), time.monotonic() + _CONFIRM_S
-    while (state := linux.tcp_state(sock)) == linux.TCP_CLOSE_WAIT and time.monotonic() < deadline:
+    sock, deadline = _socket(handler), monotonic() + _CONFIRM_S
+    while (state := linux.tcp_state(sock)) == linux.TCP_CLOSE_WAIT and monotonic() < deadline:
         if not linux.unacknowledged_bytes(sock.fileno()):
             return
         time.sleep(0.001)

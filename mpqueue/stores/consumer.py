@@ -20,6 +20,7 @@ from mpqueue._checks.interrupts import defer_signals
 from mpqueue._core.iteration import IterationMixin, ack_on_read
 from mpqueue._core.stdlib_compat import check_timeout
 from mpqueue._native import is_shutdown, xxh64
+from mpqueue._util.deadlines import deadline_after, time_left
 from mpqueue.exceptions import NoSpace, Sealed
 from mpqueue.stores import attempts
 from mpqueue.stores import entry as entries
@@ -121,10 +122,10 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                 isolating = self._isolation.blocks()
                 if not isolating and (self._has_deliverable() or self._read_seq < queue._written):
                     return True
-                now = time.monotonic()
-                if deadline <= now:
+                if not (left := time_left(deadline)):
                     return False
-                ends = [deadline, now + POLL_S, queue._delays.next_due()]
+                now = time.monotonic()
+                ends = [now + min(left, POLL_S), queue._delays.next_due()]
                 ends += (due for due, _ in self._leases[:1])
                 if isolating:
                     ends.append(self._isolation.until)
@@ -540,7 +541,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                         break
                 if item is not None:
                     if not items:
-                        deadline = time.monotonic() + float(linger)
+                        deadline = deadline_after(linger)
                     items.append(item)
                     size += len(item._entry.body)
                 elif remaining <= 0 or not self._wait_for_more(deadline, lingering=bool(items)):
@@ -786,4 +787,4 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
 def _deadline(timeout: float | None) -> float:
     """Validate `timeout`, and return the monotonic time at which it expires."""
     check_timeout(timeout)
-    return math.inf if timeout is None else time.monotonic() + float(timeout)
+    return deadline_after(timeout)

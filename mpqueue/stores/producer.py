@@ -26,6 +26,7 @@ from mpqueue._core.batch import Batch
 from mpqueue._core.stdlib_compat import StdlibMixin, check_timeout
 from mpqueue._model import extension, layout
 from mpqueue._model.options import PutOptions
+from mpqueue._util.deadlines import deadline_after, monotonic, time_left
 from mpqueue._util.plural import count
 from mpqueue.exceptions import (
     Closed,
@@ -411,7 +412,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         self,
         values: Sequence[bytes],
         also: Sequence[Op],
-        deadline: float | None,
+        deadline: float,
         hashes: Sequence[bytes | None],
         bounded: bool,
     ) -> Put:
@@ -435,7 +436,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
                 if self._is_shutdown:
                     raise Sealed(f"{self.path}: this handle was shut down; open the queue again")
                 left = time_left(deadline)
-                expired = left is not None and left <= 0
+                expired = left == 0
                 fits = not values or self._depth + len(values) <= capacity
                 if fits and (not full or expired or not self._must_yield(len(values), woken_at)):
                     break
@@ -447,10 +448,10 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
                 if expired:
                     raise Full(f"{self.path}: the queue is full at capacity={self.capacity}")
                 self._wants_space = True
-                woken = self._space.wait(POLL_S if left is None else min(left, POLL_S))
+                woken = self._space.wait(min(left, POLL_S))
                 if woken:
-                    woken_at = time.monotonic()
-                elif left is None:
+                    woken_at = monotonic()
+                elif left == math.inf:
                     # Release the lock, because _put_blocked() needs it to read the queue
                     # statistics.
                     self._state_lock.release()
@@ -484,7 +485,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
             count < next(iter(self._blocked_puts.values()))
             and consumer is not None
             and not 0 < self._depth <= len(consumer._in_flight) + len(self._delays)
-            and time.monotonic() - woken_at < _NO_PROGRESS_S
+            and monotonic() - woken_at < _NO_PROGRESS_S
         )
 
     def _note_keys(self, put: Put, hashes: Sequence[bytes | None], fresh: Sequence[int]) -> None:
@@ -541,7 +542,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         """Commit `ops`, and return the error or None. The caller defers signal handlers."""
         if durable is None:
             durable = self.durability != "none"
-        began = time.monotonic()
+        began = monotonic()
         try:
             self._guard.commit(ops, durable)
         except NOT_WRITTEN as error:
@@ -555,19 +556,9 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
             return failure if isinstance(error, Exception) else error
         if durable:
             with self._state_lock:
-                self._counters.flushed(time.monotonic() - began)
+                self._counters.flushed(monotonic() - began)
         return None
 
     def _commit_or_raise(self, ops: Sequence[Op], durable: bool | None = None) -> None:
         if failure := self._commit(ops, durable):
             raise failure
-
-
-def deadline_after(timeout: float | None) -> float | None:
-    """Return the monotonic time at which a timeout expires, or None without a timeout."""
-    return None if timeout is None else time.monotonic() + float(timeout)
-
-
-def time_left(deadline: float | None) -> float | None:
-    """Return the seconds until a deadline, negative if it has passed, or None without one."""
-    return None if deadline is None else deadline - time.monotonic()

@@ -15,7 +15,6 @@ import os
 import struct
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterable, Iterator
 from copy import copy
 from types import SimpleNamespace
@@ -29,6 +28,7 @@ from mpqueue._core.stdlib_compat import check_timeout
 from mpqueue._core.tasks import Tasks
 from mpqueue._model.options import delays_of, to_native
 from mpqueue._model.stats import Stats
+from mpqueue._util.deadlines import deadline_after, time_left
 from mpqueue.codecs import Aes, Codec, registry
 from mpqueue.codecs.keys import KeyState
 from mpqueue.exceptions import Closed, ConsumerBusy, OptionsMismatch, QueueInUse
@@ -253,7 +253,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
             ConsumerBusy: Another consumer is still open.
         """
         check_timeout(wait)
-        deadline = time.monotonic() + float(wait or 0)
+        deadline = deadline_after(wait or 0)
         with self._state_lock:
             self._check()
             while (left := self._role_wait(deadline)) is not None:
@@ -270,7 +270,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         if (previous := self._consumer_ref()) is None:
             return None
         if not previous.closed:
-            return deadline - time.monotonic()
+            return time_left(deadline)
         # A closed consumer may still be deleting or rewriting items in another thread.
         if previous._closing or any(each.committing for each in previous._in_flight.values()):
             self._guard.check()

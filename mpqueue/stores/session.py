@@ -29,6 +29,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from mpqueue._util import descriptors, linux
+from mpqueue._util.deadlines import monotonic
 from mpqueue.exceptions import Closed, NotAQueue, QueueInUse, QueueRemoved
 from mpqueue.stores.headroom import Headroom
 
@@ -228,9 +229,9 @@ def _lock_file(
     """
     fd = descriptors.open_or_create(path, os.O_RDWR, model, 0o600)
     descriptor = descriptors.Descriptor(fd, path)
-    deadline = time.monotonic() + wait
+    deadline = monotonic() + wait
     while not descriptor.lock():
-        if time.monotonic() >= deadline:
+        if monotonic() >= deadline:
             descriptor.close()
             raise QueueInUse(
                 errno.EAGAIN,

@@ -20,6 +20,7 @@ from mpqueue._model.forward_file import journal_line
 from mpqueue._native import xxh64
 from mpqueue._sinks.files import line_files
 from mpqueue._util import descriptors, sector_record
+from mpqueue._util.deadlines import monotonic
 from mpqueue._util.linux import boot_id, inode_generation
 
 SLOT = sector_record.SIZE
@@ -90,9 +91,9 @@ class CheckpointFile:
 
     def lock(self) -> None:
         """Lock the file. The kernel releases the lock when the process exits."""
-        end = time.monotonic() + _LOCK_WAIT_S
+        end = monotonic() + _LOCK_WAIT_S
         while not self.file.lock():
-            if time.monotonic() >= end:
+            if monotonic() >= end:
                 text = "another process is writing this file"
                 raise BlockingIOError(errno.EAGAIN, text, self._data_path)
             time.sleep(0.01)

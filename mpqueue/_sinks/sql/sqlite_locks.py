@@ -13,6 +13,8 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
+from mpqueue._util.deadlines import monotonic
+
 T = TypeVar("T")
 
 _POLL_S = 0.001
@@ -33,7 +35,7 @@ def retry(
     [(timeout_ms,)] = cursor.execute("PRAGMA busy_timeout")
     if not timeout_ms:
         return call()
-    deadline = time.monotonic() + min(timeout_ms, limit_ms or math.inf) / 1000
+    deadline = monotonic() + min(timeout_ms, limit_ms or math.inf) / 1000
     try:
         if write_lock:
             _writers[ticket] = write_lock
@@ -45,7 +47,7 @@ def retry(
 
 
 def _poll(call: Callable[[], T], deadline: float, ticket: object, write_lock: str) -> T:
-    while time.monotonic() < deadline:
+    while monotonic() < deadline:
         waiting = [each for each, path in _writers.copy().items() if path == write_lock]
         ahead = waiting.index(ticket) if ticket in waiting else 0
         try:
