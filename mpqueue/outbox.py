@@ -29,7 +29,7 @@ from mpqueue._model import extension
 from mpqueue._sinks.sql import database as _database
 from mpqueue._sinks.sql import sqlite_triggers
 from mpqueue._sinks.sql.database import Connection, Database, TransactionError, WeakDurability
-from mpqueue._sinks.sql.outbox_checks import HIDDEN, INCOMPLETE
+from mpqueue._sinks.sql.outbox_checks import HIDDEN, INCOMPLETE, require_supported_server
 from mpqueue._sinks.sql.postgres_triggers import ADD_CHANGE, BODY, FORMAT_CHANGE
 from mpqueue._util import log, state_file
 from mpqueue._util.deadlines import monotonic
@@ -54,6 +54,7 @@ _MIGRATION_S = 60.0  # How long a running relay waits for watch() after a table 
 
 
 def _create(database: Database, table: str) -> str:
+    require_supported_server(database)
     name = database.table(table)
     columns = {
         "sqlite": "id INTEGER PRIMARY KEY AUTOINCREMENT, "
@@ -99,7 +100,7 @@ class Outbox:
         WeakDurability: The database's commits are not durable.
         TransactionError: The table must be created, but a transaction is open.
         TypeError: The connection type is not supported.
-        ValueError: The table name is invalid.
+        ValueError: The table name is invalid, or the PostgreSQL version is older than 14.
 
     Example:
         >>> outbox = Outbox(connection)  # doctest: +SKIP
@@ -400,8 +401,9 @@ class Relay:
     Raises:
         BlockingIOError: Another relay is running.
         TypeError: The connection type is not supported, or `queue` is not a `Queue`.
-        ValueError: An argument is invalid, the queue is encrypted, or `table` has no schema and
-            exists only in a PostgreSQL schema that is not on the connection's search_path.
+        ValueError: An argument is invalid, the queue is encrypted, or the PostgreSQL version is
+            older than 14. Also raised if `table` has no schema and exists only in a PostgreSQL
+            schema that is not on the connection's search_path.
 
     Example:
         >>> with Relay(connection, queue) as relay:  # doctest: +SKIP

@@ -1,4 +1,10 @@
-"""Catalog queries with which a relay detects that it may miss changes or rows."""
+"""Catalog queries that detect whether an outbox or its relay may miss changes or rows."""
+
+from mpqueue._sinks.sql.database import Database
+
+# Earlier versions do not report the setting that `Postgres.track_insert()` depends on. An item
+# could then be acked before its outbox rows are committed.
+_POSTGRES_MIN = 14
 
 # Queries for the watched tables that lack a trigger. The parameter is the name of the outbox table.
 # The second column is true if no changes are captured, and false if only TRUNCATE is missed.
@@ -37,3 +43,15 @@ HIDDEN = """
         )
     ) IS NOT TRUE
 """
+
+
+def require_supported_server(database: Database) -> None:
+    """Raise ValueError if the database is a PostgreSQL server that is too old for an outbox."""
+    if database.kind != "postgres":
+        return
+    [(version,)] = database.read("SELECT current_setting('server_version_num')::int / 10000")
+    if version < _POSTGRES_MIN:
+        raise ValueError(
+            f"cannot use an outbox on PostgreSQL {version}; upgrade the server to version "
+            f"{_POSTGRES_MIN} or later"
+        )

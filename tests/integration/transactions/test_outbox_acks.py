@@ -14,7 +14,7 @@ import mpqueue
 from conftest import OpenQueue
 from databases import Backend
 from mpqueue.inbox import Inbox
-from mpqueue.outbox import Outbox
+from mpqueue.outbox import Outbox, Relay
 
 pytestmark = pytest.mark.extended
 
@@ -119,3 +119,20 @@ def test_pipeline_mode_is_checked(postgres: Backend, consumer: Any, autocommit: 
         for _ in range(2):  # With autocommit, these must not commit the implicit transaction.
             box.add(b"uncommitted")
         assert (len(consumer.queue), postgres.count("mpqueue_outbox")) == (0, 3)
+
+
+def test_a_server_that_cannot_report_the_commit_is_refused(
+    postgres: Backend, open_queue: OpenQueue
+) -> None:
+    connection = postgres.connect(autocommit=True)
+    # Imitate PostgreSQL 13 with a function that hides the built-in one.
+    connection.execute(
+        "CREATE FUNCTION current_setting(text) RETURNS text LANGUAGE sql RETURN "
+        "CASE $1 WHEN 'server_version_num' THEN '130022' ELSE pg_catalog.current_setting($1) END"
+    )
+    connection.execute("SELECT set_config('search_path', current_schema || ',pg_catalog', false)")
+    with pytest.raises(ValueError, match="PostgreSQL 13; upgrade"):
+        Outbox(connection)
+    with pytest.raises(ValueError, match="PostgreSQL 13; upgrade"):
+        Relay(connection, open_queue())
+    assert connection.execute("SELECT to_regclass('mpqueue_outbox')").fetchall() == [(None,)]
