@@ -18,6 +18,7 @@ import gc
 import io
 import logging
 import multiprocessing.util
+import operator
 import os
 import select
 import stat
@@ -159,6 +160,8 @@ class OpenFiles:
         self._stdout = getattr(sys.stdout, "buffer", None)
         # The highest reference count that each binary file has had at the end of a job.
         self._references: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
+        # The reference counts of `_stdout` and `_files` at the end of the previous job.
+        self._last_counts: list[int] = []
         self._compressed: Files = []
         self._positions: weakref.WeakKeyDictionary[Any, float] = weakref.WeakKeyDictionary()
         # The thread that opened each buffered binary output file, by descriptor.
@@ -221,6 +224,7 @@ class OpenFiles:
         search = self._flushes <= 2
         linux.flush_c_stdout()
         if self._new:
+            self._last_counts = []
             self._files = [each for each in self._files if _needs_flush(each())]
             while self._new:
                 if _needs_flush((reference := self._new.pop())()):
@@ -237,7 +241,7 @@ class OpenFiles:
             pinned = [reference() for reference in self._files]
             gc.collect()
             del pinned
-        opened: list[Any] = [sys.stdout, *[reference() for reference in self._files]]
+        opened: list[Any] = [sys.stdout, *map(operator.call, self._files)]
         while _used_streams:
             opened.append(_used_streams.popitem()[1])
         for file in opened:
@@ -274,8 +278,11 @@ class OpenFiles:
         The search is slow. Wrapping a binary file increases its reference count, so search only if
         a binary file is new or its reference count has reached a new maximum.
         """
-        grown = []
-        for file in [self._stdout, *[reference() for reference in self._files]]:
+        files = [self._stdout, *map(operator.call, self._files)]
+        if (counts := list(map(sys.getrefcount, files))) == self._last_counts:
+            return
+        self._last_counts, grown = counts, []
+        for file in files:
             if type(file) in _BINARY and sys.getrefcount(file) > self._references.get(file, 0):
                 self._references[file] = sys.getrefcount(file)
                 grown.append(file)

@@ -27,6 +27,7 @@ _CANCELED = "<canceled>."
 _WARNINGS = (
     rf"coroutine (?!'{_CANCELED}).* was never awaited|.*: a batch was dropped without commit"
 )
+_TASK_SET = "_all_tasks" if sys.version_info < (3, 12) else "_scheduled_tasks"
 _UNRETRIEVED = r"\w+ exception was never retrieved"
 UNRETRIEVED_NOTE = (
     "no code retrieved this exception from its asyncio task or future; await that task, or call "
@@ -165,8 +166,8 @@ def collect_kept_tasks() -> None:
     """
     module = sys.modules.get("asyncio.tasks")
     # Read asyncio's private set of tasks, because asyncio.all_tasks() omits those that are done.
-    tasks = getattr(module, "_all_tasks", None) or getattr(module, "_scheduled_tasks", None)
-    for reference in tasks.data.copy() if tasks else ():
+    tasks = getattr(module, _TASK_SET, None)
+    for reference in () if tasks is None else tasks.data.copy():
         if (task := reference()) and task._log_traceback and task.get_loop().is_closed():
             message, error = "Task exception was never retrieved", task.exception()
             _collect(message, error)
