@@ -3,7 +3,7 @@
 `doctor` and `peek --from` are compared with `stats` on a queue of five million items, including the
 startup of the interpreter. `export`, `import` and `get --jsonl` are compared with loops that only
 convert the same records between dicts and JSON lines in a file. Their startup time is excluded by
-subtracting the time of a run without items. The queues have the default durability.
+subtracting the time of a run with few items. The queues have the default durability.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from systems import load
 
 BACKLOG = 5_000_000
 ITEMS = 100_000
+STARTUP_ITEMS = 1000  # An import without any items would not create its queue.
 BODY = json.dumps({"order": 1234567, "customer": "c" * 40, "total": 99.5, "paid": False}).encode()
 
 
@@ -101,8 +102,8 @@ def _transfer(directory: Path, items: int) -> dict[str, float]:
 def _json_lines(options: harness.Options) -> harness.Report:
     rows: dict[str, harness.Row] = {}
     for _ in range(options.rounds):
-        startup = _transfer(options.directory, 0)
-        for name, seconds in _transfer(options.directory, ITEMS).items():
+        startup = _transfer(options.directory, STARTUP_ITEMS)
+        for name, seconds in _transfer(options.directory, STARTUP_ITEMS + ITEMS).items():
             row = rows.setdefault(name, harness.Row(name, []))
             row.rates.append(ITEMS / (seconds - startup[name]))
     report = harness.Report(f"JSON Lines, items of {len(BODY)} bytes", [*rows.values()])
