@@ -43,6 +43,9 @@ _ATOMIC_MAX = 1000  # The server's default limit. Clients cannot read the config
 _BATCH_TOO_LARGE = 10199
 # A write that sends records one at a time returns after this fraction of its timeout.
 _SERIAL_SHARE = 0.1
+# The client writes to its socket only when the event loop runs. Yielding to the loop after this
+# many messages lets the server process them while the rest of the batch is encoded.
+_CHUNK = 128
 
 
 class Publisher:
@@ -176,6 +179,8 @@ class Publisher:
             body, fields = batch[number].body, self._headers(batch, number, after, salt)
             reply = f"{inbox}.{number}"
             await self._client.publish(self._subject, body, reply=reply, headers=fields)
+            if number % _CHUNK == _CHUNK - 1:
+                await asyncio.sleep(0)
         await self._answered.wait()
         return self._acks
 
