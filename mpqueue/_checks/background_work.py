@@ -69,7 +69,7 @@ def candidate_blocks(code: CodeType) -> dict[int, list[str]]:
     if _STARTERS.isdisjoint(code.co_names + code.co_varnames + code.co_freevars):
         return {}
     # The file may have changed since its import, and some versions of ast.parse() raise SystemError
-    # if two threads call it at once. Neither may fail the item.
+    # if two threads call it at once. Neither problem should cause the item to fail.
     try:
         return _find_blocks(ast.parse("".join(linecache.getlines(code.co_filename))), code)
     except (SyntaxError, ValueError, RecursionError, SystemError):
@@ -126,7 +126,8 @@ def _only_starters(block: ast.With) -> list[str]:
                 return _is_variable(node.target) or not uses_item(node)
             case ast.comprehension(ifs=[_, *_]) if logged_at <= node.iter.lineno:
                 return False
-            case ast.For() | ast.comprehension():  # Another iterator may wait for the work.
+            # Only a loop over the item is bookkeeping. Any other loop may wait for the work.
+            case ast.For() | ast.comprehension():
                 return uses_item(node.iter) and not uses_result(node.iter)
             case ast.If() | ast.IfExp() | ast.BoolOp() | ast.Match() | ast.ExceptHandler():
                 return not uses_result(node)  # Conditional work, such as an alert, may be optional.

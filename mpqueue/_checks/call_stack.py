@@ -267,7 +267,8 @@ def _worker_variables(frames: list[FrameType], library: str) -> list[Any]:
             package = _package(frame)
             if package == library:
                 values += frame.f_locals.values()
-            elif values and package != "outcome":  # Trio calls its functions through outcome.
+            # Skip the frames of the `outcome` package, through which Trio calls functions.
+            elif values and package != "outcome":
                 break
     return values
 

@@ -51,7 +51,8 @@ def watch() -> None:
 
 
 def _wrap_executors() -> None:
-    # Import the module while that is still possible. A job's own import would fail unnoticed.
+    # Import the thread executor now, because the import fails once Python is shutting down. If a
+    # job caught that error, the rejection of its work would not be recorded.
     with suppress(ImportError, RuntimeError):
         importlib.import_module("concurrent.futures.thread")
     for module, name in ("thread", "ThreadPoolExecutor"), ("process", "ProcessPoolExecutor"):
@@ -102,5 +103,5 @@ def refuse_rejected(before: int) -> None:
         threading.current_thread().name,
     )
     error = SystemExit()
-    vars(error)["_mpqueue_reported"] = True  # See blame.report_exit().
+    vars(error)["_mpqueue_reported"] = True  # Keep blame.report_exit() from warning again.
     raise error

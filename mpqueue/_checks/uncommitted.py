@@ -205,7 +205,7 @@ def recorded(function: F) -> F:
         put_caller.set(caller)
         # An earlier cancellation does not stop a put that the task awaits during its cleanup.
         if own_task(puts) and not call_stack.task_cancellations():
-            own_task(puts)._mpqueue_put = number  # See _is_canceled().
+            own_task(puts)._mpqueue_put = number  # Let _is_canceled() find this put's task.
         try:
             return await function(*args, **options)
         except asyncio.CancelledError:
@@ -221,7 +221,8 @@ def recorded(function: F) -> F:
                     puts.prune()
                 unseen = functools.partial(_has_unseen_error, weakref.ref(task), type(error))
                 puts[-number] = number, unseen, _FAILED
-                task.remove_done_callback(_keep)  # One task can be given many puts.
+                # Avoid duplicate callbacks, because one task can run many puts.
+                task.remove_done_callback(_keep)
                 task.add_done_callback(_keep)
             del task  # The traceback refers to this frame, so the variable would form a cycle.
             raise

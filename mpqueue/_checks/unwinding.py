@@ -115,7 +115,8 @@ def _unhandled(innermost: BaseException, stack: Stack | None) -> BaseException |
         propagates = None
         if frame and _is_caller(frame, error, stack):
             level = list(seen.values()).count(frame)
-            # `seen` includes exceptions whose clauses have ended. They must not hide an exit.
+            # `level` can be too high, because `seen` includes exceptions whose clauses have ended.
+            # Limit it for an exit, so that the exit is not overlooked.
             if isinstance(error, SystemExit | KeyboardInterrupt | GeneratorExit):
                 level = min(level, 1)
             propagates = _propagates(frame.f_code, frame.f_lasti, level)

@@ -40,7 +40,7 @@ class KeptItems:
         # The kept items that could not be dead-lettered yet, each with its failure reason.
         self.failed: dict[Any, str] = {}
         self.last_error = ""  # The message of the error that last added an item to `failed`.
-        self.retry_at = 0.0  # The monotonic time at which to try dead-lettering them again.
+        self.retry_at = 0.0  # The monotonic time at which to retry a failed dead-lettering.
 
     def keep(self, items: list[Any]) -> None:
         """Keep the items in flight, unless they are already settled."""

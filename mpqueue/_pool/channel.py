@@ -102,7 +102,7 @@ def _reopen_stdout() -> None:
     log handler may already refer to it.
     """
     text = sys.__stdout__
-    with contextlib.suppress(ValueError):  # The application has closed or detached it.
+    with contextlib.suppress(ValueError):  # stdout may be closed or detached.
         if text is not None and text.seekable():
             text.flush()
             raw = io.FileIO(1, "w", closefd=False)

@@ -264,7 +264,7 @@ async def _wait_with_tasks(result: object, shared_loop: bool) -> object:
     def track(task: Any) -> Any:
         if _job_tasks.get() is tasks:
             tasks.add(task)
-            task._mpqueue_tracked = True  # See stray_errors.on_loop_error().
+            task._mpqueue_tracked = True  # Make stray_errors.on_loop_error() ignore this task.
             task.add_done_callback(forget)
         return task
 

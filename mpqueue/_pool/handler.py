@@ -196,7 +196,8 @@ def _run_jobs(
             report = _report(position, error)
             stream_error = error if output.is_stream_error(error) else None
             # Free the job's local variables, even if a future or log record keeps the exception.
-            error.with_traceback(None)  # A frozen dataclass would reject an assignment.
+            # Assigning to __traceback__ would fail if the exception is a frozen dataclass.
+            error.with_traceback(None)
         _restore_signals()
         if report is not None:
             # Free the exceptions before checking the files, because their tracebacks can keep the
@@ -233,7 +234,8 @@ def _report(position: int, error: BaseException) -> Report:
     kind: Kind = "still_running" if isinstance(error, completion.StillRunning) else "failed"
     reason = "\n".join([cause, *lines])
     code = getattr(error, "returncode", 0) if isinstance(error, CalledProcessError) else 0
-    code = code if isinstance(code, int) else 0  # Other values may not be serializable.
+    # Report only an integer, because another type may not be serializable.
+    code = code if isinstance(code, int) else 0
     return Report(kind, position, cause, reason, _traceback(error), returncode=code)
 
 
@@ -341,7 +343,7 @@ class _Loop:
                 if not any(frame.f_code.co_flags & inspect.CO_COROUTINE for frame, _ in frames):
                     raise
                 traceback.print_exc()
-        os.set_blocking(descriptor, True)  # uvloop has made it non-blocking.
+        os.set_blocking(descriptor, True)  # uvloop makes the descriptor non-blocking.
 
     def close(self) -> None:
         """Close the event loop."""

@@ -437,7 +437,8 @@ def _is_stateful(kind: type) -> bool:
 def _find_instances(wanted: Callable[[type], bool]) -> list[Any]:
     """Return the objects for whose class `wanted` returns true, unless gc.freeze() hides them."""
     objects = gc.get_objects()
-    kinds = {id(type(each)): type(each) for each in objects}  # A class may be unhashable.
+    # Use id() as the key, because a class may be unhashable.
+    kinds = {id(type(each)): type(each) for each in objects}
     chosen = {key for key, kind in kinds.items() if wanted(kind)}
     return [each for each in objects if id(type(each)) in chosen]
 

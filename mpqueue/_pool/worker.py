@@ -59,7 +59,9 @@ class Worker(Child):
                 end.stdout = Connection(self.stdout.writing, readable=False)
             method = context.get_start_method()
             if method != "fork":
-                working_directory()  # multiprocessing needs it, but its error omits the cause.
+                # Raise a clear error if the working directory was deleted. multiprocessing would
+                # also fail, but without stating the cause.
+                working_directory()
             inherited, shared = output.before_fork() if method == "fork" else ([], [])
             arguments = (application, end, method, inherited, shared)
             self._process = context.Process(target=handler.main, args=arguments)

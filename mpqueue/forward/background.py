@@ -64,7 +64,7 @@ class Peers(Generic[P, T]):
         if isinstance(result, Exception) and took >= min(_ANSWER_WAIT_S, self._timeout_s):
             return 0
         self._overdue.discard(peer)
-        return max(_ANSWER_WAIT_S, 2 * took)  # A very distant server must also get time to answer.
+        return max(_ANSWER_WAIT_S, 2 * took)  # Wait longer for a server with high latency.
 
     def _start(self, peer: P) -> Future[tuple[T | Exception, float]]:
         """Probe a server in a daemon thread, so that a hung probe cannot delay the exit."""

@@ -45,7 +45,7 @@ class LinesFile:
     def __init__(self, url: str, options: SinkOptions) -> None:
         try:
             parts = urlsplit(url)
-        except ValueError:  # The message would quote the host and any password.
+        except ValueError:  # Hide urlsplit()'s message, which can quote a password.
             raise ValueError(_NOT_LOCAL) from None
         self._path = unquote(parts.path, errors="surrogateescape")
         if parts.netloc or not self._path or "\0" in self._path:

@@ -182,7 +182,7 @@ class Forwarder:
         if not batch >= 1 or not batch_bytes >= 1:
             raise ValueError(f"batch ({batch}) and batch_bytes ({batch_bytes}) must be at least 1")
         if name is not None and not re.fullmatch(r"[A-Za-z0-9_-]{1,64}", name):
-            # The value can be a misplaced URL or connection string with a password.
+            # Do not quote a misplaced URL or connection string, which may contain a password.
             shown = "that looks like a URL" if re.search("[:=@]", name) else repr(name)
             raise ValueError(f"invalid name {shown}; use up to 64 letters, digits, _ and -")
         if acked not in (None, "resend", "skip"):

@@ -120,11 +120,12 @@ def is_delayed(queue: Queue[Any], position: Position) -> bool:
 
 
 def verified_until(queue: Queue[Any], ledger: Ledger, stored: Iterable[Offset]) -> Position:
-    """Return the position up to which a resend of all acked items can omit the sent records.
+    """Return the position after which a resend of all acked items can start.
 
-    `stored` yields the ascending offsets that were read back from the sink. They include every sent
-    record up to the result. The result is 0 or an item that the queue's files no longer contain. It
-    is no higher than necessary, because resending an item verifies its body too.
+    `stored` yields the ascending offsets that were read back from the sink. They are compared with
+    the ledger until a record is missing. The result is the last matching record that the queue no
+    longer stores, or 0. Later records are resent even if the sink has them, because a resend also
+    verifies their bodies.
     """
     spans, found = ledger.between(0, ledger.confirmed), map(position_of, stored)
     verified = next_kept = 0

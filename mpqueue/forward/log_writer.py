@@ -92,7 +92,8 @@ class LogFile:
     def __init__(self, path: str, uuid: str, **options: Any) -> None:
         """Prepare to open the file. `options` are passed to `RotatingFile`."""
         self.name = path
-        self.address = os.path.realpath(path)  # A symbolic link can be pointed at another log.
+        # Identify the log by its real path, because a symbolic link's target can change.
+        self.address = os.path.realpath(path)
         self._uuid = uuid
         self._options = options
         self._file: RotatingFile | None = None
@@ -389,7 +390,7 @@ class LogWriter(Forwarder):
         epoch, seq = offset_of(history.newest_resolved(self._queue))
         if seq <= offset_of(after)[1]:
             return position
-        if seq <= offset_of(position)[1]:  # The epoch is only an upper bound.
+        if seq <= offset_of(position)[1]:  # newest_resolved() may overestimate the epoch.
             epoch = min(epoch, offset_of(position)[0])
         elif position:
             self._warn(
@@ -455,7 +456,8 @@ class LogWriter(Forwarder):
                 start = counted  # A record that is no longer stored may have had the same text.
             absent = 0 if delta.copytruncate else sum(self._count_absent(oldest, start, delta))
             if file.notes.endswith(_SHARED) and not delta.copytruncate:
-                absent = max(absent, unexplained - trailing)  # Another queue may own the lines.
+                # The lines that are gone may have come from another queue that shares the log.
+                absent = max(absent, unexplained - trailing)
             unexplained = min(unexplained, absent)
         first, start = start, max(start, min(position_of(delta.repeated), end))
         if start < file.ledger.confirmed:
@@ -555,7 +557,8 @@ class LogWriter(Forwarder):
             # A failed search proves that the file has no record only if the whole file was searched
             # and the line format has never changed. The queue must also still store every record.
             comparable = len(ending) < CHUNK and not file.notes.startswith(_MIXED)
-            may_be_new = not backdated and b"\n" in ending  # A fragment can be a torn record.
+            # Text without a newline does not indicate a new log, because it may be a torn record.
+            may_be_new = not backdated and b"\n" in ending
             if may_be_new and (is_header or (comparable and self._stores_all(0, end))):
                 return None
             self.lost_is_exact = False

@@ -477,7 +477,7 @@ class Prober:
         self._sink_problem = own or _SINK_IS_UNSURE.format(name, uuid)
         self._sink_asked = join_scopes(self._sink_asked, ALL_NAMES if own else scope_of(uuid, name))
         if self._renaming and self._acked() == "skip":
-            return None  # See I3.
+            return None  # "skip" cannot dismiss a loss during a change of name (I3).
         if not self._file.state.sink or self._file.bases_lost:
             # If earlier runs have reported no problem, --acked skip dismisses only one in this run.
             # Reserve it for the missing ledger, so that it does not dismiss the sink's report.

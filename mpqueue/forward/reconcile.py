@@ -267,7 +267,8 @@ class Reconciler(Prober):
         if switched := (file.state.sink, file.state.name) != (state.sink, state.name):
             self._sink_is_new = True
             lost = overtaken.lost + self._count_left_behind(found, asked)
-            overtaken = overtaken._replace(lost=lost, exact=False)  # Another sink may have them.
+            # The count is only an upper bound, because another sink may have the records.
+            overtaken = overtaken._replace(lost=lost, exact=False)
         if forgotten := self._count_forgotten():
             overtaken = overtaken._replace(lost=overtaken.lost + forgotten, exact=False)
             self._advice = f"{_ROLLED_BACK}; {_RESEND}" if file.name == NAME else _ROLLED_BACK
@@ -432,7 +433,9 @@ class Reconciler(Prober):
                 questions |= {question}
                 if self._acked() == "skip" and question not in self._skippable:
                     error.args = (f"{error}. {_NOT_ANSWERED}",)
-                others = [self._ledger_problem()]  # See I4 in probe.py.
+                # Also report a missing ledger, so that one --acked skip dismisses both problems (I4
+                # in probe.py).
+                others = [self._ledger_problem()]
                 if state.missing and not state.sink:
                     others.append(_describe_hidden(state.missing))
                 for problem in others:

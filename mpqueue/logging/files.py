@@ -86,7 +86,7 @@ def _postpone(handler: Any, due: float | None, in_place: bool) -> None:
     growth = int(getattr(handler, "maxBytes", 0) or growth) if in_place else 0
     setattr(handler, _POSTPONED, (range(size, size + max(growth, 1)), until))
     with contextlib.suppress(Exception):  # The stream may be closed, or belong to a moved file.
-        if "a" not in handler.mode:  # The handler would truncate the file if it reopened it.
+        if "a" not in handler.mode:  # In any other mode, reopening would truncate the file.
             reopen(handler)
         elif stream := handler.stream:
             handler.stream = None

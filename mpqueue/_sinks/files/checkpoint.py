@@ -84,7 +84,8 @@ class CheckpointFile:
         try:
             model = descriptors.stat_first(path, f"{path}.1")
             fd = descriptors.open_or_create(self._path, flags, model, mode)
-        except (FileNotFoundError, NotADirectoryError) as error:  # Report the user's path.
+        except (FileNotFoundError, NotADirectoryError) as error:
+            # Name the data file in the error, because that is the path that the user gave.
             raise OSError(error.errno, error.strerror, path) from error
         self.file = descriptors.Descriptor(fd, self._path)
         self._written: tuple[int, bytes] | None = None  # The last slot's offset and contents.
@@ -124,11 +125,12 @@ class CheckpointFile:
 
     def write(self, saved: Checkpoint, *, flush: bool) -> None:
         """Write a checkpoint to the first slot if its `turn` is even, or else to the second."""
-        defaults = saved._field_defaults  # Omit these values to save space in the slot.
+        defaults = saved._field_defaults  # Omit default values to save space in the slot.
         values = {key: each for key, each in saved._asdict().items() if each != defaults.get(key)}
         offset, slot = SLOT * (saved.turn % 2), sector_record.pack(values)
         try:
-            fd, self._written = self.file.fileno(), None  # A failed write may be torn.
+            # Forget the slot's contents first, because a failed write can change part of them.
+            fd, self._written = self.file.fileno(), None
             self._written = offset, slot[: os.pwrite(fd, slot, offset)]
             if flush:
                 os.fdatasync(fd)

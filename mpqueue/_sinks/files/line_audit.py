@@ -54,7 +54,7 @@ class Audit:
             checkpoint, which is the only evidence of the missing file.
         first: The sequence number of the first entry that the current file must hold.
         mtime: The modification time of the file when it was last written or scanned.
-        stamp: A random number that `distrust()` replaces, or 0 if it was never called.
+        stamp: A random number that changes at each sign of a restore from a backup. Initially 0.
     """
 
     def __init__(
@@ -182,7 +182,7 @@ class Audit:
         copytruncate leaves such a copy if the first entries are written after it has copied the
         file and before it truncates the file.
         """
-        for _ in range(2):  # A copy can be compressed during the first search.
+        for _ in range(2):  # Search twice, in case a copy is compressed during the first search.
             for name in line_files.names_of(self._path)[1:]:
                 if (found := stat_first(name)) and found.st_mtime_ns <= self.mtime:
                     if line_files.read(name, lambda file: file.read(1)) == b"":
@@ -196,7 +196,7 @@ class Audit:
             current = stat_first(self._path)
             if not (current and os.path.samestat(current, os.fstat(fd))):
                 yield descriptor_link(fd)
-        for _ in range(2):  # A copy can be renamed or compressed during the first search.
+        for _ in range(2):  # Search twice, in case a copy is renamed or compressed meanwhile.
             yield from line_files.names_of(self._path)[1:]
 
     def _lacks(self, found: Runs, first: int, end: int, saved: Checkpoint) -> bool:

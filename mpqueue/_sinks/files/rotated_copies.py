@@ -74,7 +74,7 @@ class CopySearch(NamedTuple):
 
     def _search_directory(self, *, emptied: bool = False) -> Fate | Contents | None:
         """Look for a complete copy, and otherwise for the newest file that has the first line."""
-        for _ in range(2):  # A copy can be renamed or compressed during the first search.
+        for _ in range(2):  # Search twice, in case a copy is renamed or compressed meanwhile.
             if self.has_complete_copy():
                 return Fate.ROTATED
             for name in line_files.names_of(self.path):

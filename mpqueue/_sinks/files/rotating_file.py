@@ -541,7 +541,7 @@ class RotatingFile:
         has_entries = bool(current and current.last)
 
         if self._rewind is not None:  # logd rewrites lines without asking the operator.
-            if erased := erased and not (known_loss and ending):  # A replacement is searched below.
+            if erased := erased and not (known_loss and ending):  # _locate() handles a new file.
                 self._rewind_emptied(self._rewind)
             if ending and self._locate is not None:  # The file may be an older log.
                 found, saved_ns = descriptors.stat_first(path), self._checkpoints.modified_ns()
@@ -614,7 +614,7 @@ class RotatingFile:
 
         If the file has lost its last items, arrange to rewrite them.
         """
-        # Read these first, because the file can be emptied during a slow search for lost lines.
+        # Read both ends now, because the file can be emptied during a slow search for lost lines.
         head, tail = read_head(self._fd) if size else Head(), bytes_before(self._fd, size)
         is_copy, before = self._head.matches(head), self._position
         replaced = self._saved is None or self._saved.is_replaced_by(self._fd)
@@ -660,7 +660,7 @@ class RotatingFile:
             lines += os.pread(fd, min(line_files.CHUNK, size - at), at).count(b"\n")
         ending = bytes_before(fd, size, line_files.CHUNK)
         changed = lines < self._lines or not (start or self._has_tail(fd))
-        head = read_head(fd)  # Read this last, so that it reveals a truncation during the count.
+        head = read_head(fd)  # Read the head last, to detect a truncation during the count.
         if same_inode and self._lines and self.position and not self._head.matches(head):
             return False
         if changed and self._head.matches(head):

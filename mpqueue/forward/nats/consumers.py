@@ -196,7 +196,8 @@ def read_progress(listed: Any, stream: Snapshot, before: Baseline) -> Consumers:
         deliveries, position = delivered["consumer_seq"], delivered["stream_seq"]
         behind, floor = max(0, start - position), each["ack_floor"]["stream_seq"]
         may_skip = ahead = stream.removed_above(position)
-        if filtered or stream.deleted is None:  # `num_pending` can be stale, so it is a fallback.
+        # `num_pending` can be stale, so use it only if the list of removals is not enough.
+        if filtered or stream.deleted is None:
             may_skip = max(ahead, state.last_seq - position - each["num_pending"])
         done = floor if settings["retention"] == "limits" else position - each["num_ack_pending"]
         reads_all = config["deliver_policy"] == "all"
@@ -244,9 +245,9 @@ def compare(before: Baseline, now: Consumers, stream: Snapshot) -> list[Finding]
     def rank(old: Progress | None, new: Progress) -> tuple[bool, bool, bool, bool]:
         # A durable consumer without deliveries is unused only if another consumer does the work.
         unused = served and new.durable and not new.deliveries
-        # A new consumer without deliveries shows nothing about the removed messages, so it ranks
-        # lower. It keeps its rank if an earlier consumer has disappeared. The new consumer may then
-        # be the successor of one that did receive those messages.
+        # A new consumer without deliveries ranks lower, because its counters say nothing about the
+        # removed messages. Make an exception if an earlier consumer has disappeared, because the
+        # new one may have replaced it.
         informative = bool(old or new.deliveries or replaced)
         return not unused, new.durable, (old or new).from_start, informative
 

@@ -89,8 +89,10 @@ def can_list(state: Any) -> bool:
 def _deleted(details: Any, state: Any) -> tuple[int, set[int] | None]:
     if not details:
         return state.first_seq, None
-    first, last = max(1, details["first_seq"]), details["last_seq"]  # A new stream reports 0.
-    listed = (*(details.get("deleted") or ()), *_lost(details))  # NATS 2.9 lists them separately.
+    # A new stream reports a `first_seq` of 0, but sequence numbers start at 1.
+    first, last = max(1, details["first_seq"]), details["last_seq"]
+    # Add the lost messages, because NATS 2.9 lists them separately from the deleted ones.
+    listed = (*(details.get("deleted") or ()), *_lost(details))
     deleted = {seq for seq in listed if first <= seq <= last}
     return first, deleted if len(deleted) >= last - first + 1 - details["messages"] else None
 

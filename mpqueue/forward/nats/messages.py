@@ -36,7 +36,8 @@ AFTER = "Mpq-After"
 CONTIGUOUS = "Mpq-Whole"
 NO_OFFSET: Offset = (0, 0)
 
-_UNSYNCED = timedelta(minutes=5)  # NATS syncs every two minutes by default, and Linux more often.
+# The assumed maximum time until a message is on disk. By default, NATS syncs every two minutes.
+_UNSYNCED = timedelta(minutes=5)
 # The expected and the largest possible size of the messages that are requested at once. The server
 # disconnects a client that has 64 MiB of unread responses, or that receives them too slowly.
 _PIPELINE_BYTES, _PIPELINE_BYTES_MAX = 1 << 18, 1 << 25

@@ -118,7 +118,7 @@ class Publisher:
             except RecordRefused:
                 if not acks:
                     raise
-                break  # The next write reports this record.
+                break  # Return the acks so far. The next write retries the failed record.
             if self._may_be_rejected or monotonic() >= deadline:
                 break
         return acks

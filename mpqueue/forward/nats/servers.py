@@ -47,7 +47,8 @@ class Client(BaseClient):
 
 def parse_url(url: str) -> tuple[str, list[str], Any]:
     """Return the URL without secrets, the URL of each server, and the client's login options."""
-    urls = re.split(r",\s*(?=(?:nats|tls)://)", url)  # The form that other NATS tools accept.
+    # Accept a comma-separated list of complete URLs, as other NATS tools do.
+    urls = re.split(r",\s*(?=(?:nats|tls)://)", url)
     listed = [parts for each in urls for parts in servers(each)]
     name = ",".join(map(redacted, urls))
     if not all(parts.hostname for parts in listed):
@@ -214,7 +215,8 @@ class Servers:
                 async with asyncio.timeout(_GREETING_S):
                     reader, writer = await asyncio.open_connection(url.hostname, url.port)
                     with contextlib.closing(writer):
-                        line = await reader.readline()  # INFO precedes TLS and the login.
+                        # The server sends its INFO line in plaintext, before it requires a login.
+                        line = await reader.readline()
                         return line.startswith(b"INFO {") and json.loads(line[5:])
 
         def describe(url: Any, info: Any) -> str:

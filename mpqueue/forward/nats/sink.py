@@ -545,7 +545,7 @@ class NatsSubject:
             return ()
         if not (listed := await self._optional.list_consumers(required)):
             self.unverified += (evidence.UNLISTED,)
-            if self._baselines[self._subject].consumers:  # An earlier check was able to list them.
+            if self._baselines[self._subject].consumers:  # An earlier check listed the consumers.
                 return None
         return listed
 
@@ -600,7 +600,7 @@ class NatsSubject:
             if deleted is not None and not deleted.issuperset(numbers):
                 self._amend(unreadable=(), corrupt=True)
             elif deleted is None or self._readers_remove:
-                self._amend(unreadable=())  # A later leader could not show that they were lost.
+                self._amend(unreadable=())  # No later check could prove these messages lost.
 
     async def _follow_chain(
         self, last: Any, saved: Receipt, seen: Evidence
@@ -762,7 +762,7 @@ class NatsSubject:
         # Send the last record separately, with a header stating that all earlier ones are stored.
         accepted = await self._send(batch[:-1] or batch)
         if accepted == len(batch) - 1:
-            with contextlib.suppress(RecordRefused):  # The next write reports this record.
+            with contextlib.suppress(RecordRefused):  # The next write raises the error again.
                 accepted += await self._send(batch[-1:])
         return accepted
 

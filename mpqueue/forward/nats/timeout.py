@@ -17,7 +17,9 @@ from nats import errors
 
 T = TypeVar("T")
 
-_PROGRESS_BYTES = 1 << 15  # This exceeds the size of the responses to a default batch.
+# An operation times out unless this many bytes arrive in each timeout period. The responses to a
+# batch of the default size are smaller, so they do not extend the timeout.
+_PROGRESS_BYTES = 1 << 15
 _POLL_S = 1.0
 # The maximum number of leader checks during one operation. Without a limit, unless_stalled() could
 # mistake their responses for progress and never time out.

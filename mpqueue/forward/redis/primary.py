@@ -135,7 +135,7 @@ class Primary:
         self.replicas = 0  # The number of replicas that the sentinels or the cluster list.
         self._discovered: list[Address] = []
         self._elected: Address = ("", 0)  # The primary that the sentinels named at connect().
-        self.timeout_s: float = self._settings["socket_timeout"]  # The URL can override it.
+        self.timeout_s: float = self._settings["socket_timeout"]  # The URL can set its own timeout.
         self._sentinels = Peers(self._ask_sentinel, self.timeout_s)
         self.unverified: list[str] = []  # Describes the sentinels that did not answer.
 
@@ -313,7 +313,8 @@ def sink_error(error: BaseException, reached: bool, key: str = "the stream's key
     if isinstance(error, errors.InvalidResponse):
         return SinkRefused("the server does not use the Redis protocol; check the URL's port")
     code, _, details = text.partition(" ")
-    if kind := _CLUSTER_ERRORS.get(code):  # redis-py 5 raises a plain ResponseError for these.
+    # Look up cluster errors by code, because redis-py 5 raises them as plain ResponseErrors.
+    if kind := _CLUSTER_ERRORS.get(code):
         error = kind(details)
     if isinstance(error, errors.MovedError):
         return SinkUnavailable(

@@ -141,7 +141,7 @@ void mpq_resolve(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_consumer_snapshot *record = &consumer->record;
-    /* One commit can update only one word of the ack bitmap, which covers 32 items. If the pending
+    /* One commit can update only one word of the ack window, which covers 32 items. If the pending
      * acks are in a different word from item `seq`, commit them first. */
     if (consumer->record_open && (uint32_t)(seq >> 5) != record->word_value >> 32) {
         write_record(consumer);

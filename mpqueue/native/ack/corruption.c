@@ -350,8 +350,8 @@ static mpq_status record_loss(struct mpq_consumer *consumer, const struct lost_r
             lost++;
             mpq_resolve(consumer, first, extent, MPQ_RESOLVE_LOST);
         }
-        /* The bitmap of recent acks has no bits for the remaining lost items, so add them directly
-         * to the totals. */
+        /* The ack window has no bits for the remaining lost items, so add them directly to the
+         * totals. */
         const uint64_t beyond =
             mpq_min64(next_seq - seq - count_unissued(queue, seq, next_seq), limit - lost);
         lost += beyond;

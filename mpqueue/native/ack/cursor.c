@@ -272,8 +272,8 @@ static mpq_status keep_dirty(struct mpq_consumer *consumer, mpq_status status)
     return status;
 }
 
-/* Overwrites the older of the cursor file's two snapshots with the current acks and counters, and
- * syncs the file. The caller holds cursor_mutex. */
+/* Overwrites the older of the two cursor slots with the current acks and counters, and syncs the
+ * file. The caller holds cursor_mutex. */
 static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_ASSERT_PTHREAD_LOCKED(&consumer->cursor_mutex);
@@ -310,8 +310,8 @@ static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *er
                 queue->path));
     }
     const uint64_t bytes = mpq_cursor_finalize(queue, consumer->cursor_buffer);
-    /* The queue stays usable after a failed write, because the file's other snapshot of the acks is
-     * intact, and the next write replaces the corrupt one. */
+    /* The queue stays usable after a failed write, because the other cursor slot is intact, and the
+     * next write replaces the corrupt one. */
     if (mpq_io_write(io, fd, consumer->cursor_buffer, bytes, (uint64_t)slot * slot_bytes(queue)) !=
         0)
         return keep_dirty(
@@ -376,8 +376,8 @@ mpq_status mpq_cursor_sync_on_close(struct mpq_consumer *consumer, struct mpq_er
     mpq_status status = mpq_consumer_sync(consumer, error);
     const uint64_t older_position =
         mpq_min64(consumer->slot_position[0], consumer->slot_position[1]);
-    /* A segment file can be freed only when both snapshots in the cursor file show that its items
-     * are resolved. Write the second snapshot too if it lacks acks that could free a file. */
+    /* A segment file can be freed only when both cursor slots show that its items are resolved.
+     * Write the second slot too if it lacks acks that could free a file. */
     if (status == MPQ_OK &&
         (MPQ_POSITION_GEN(consumer->record.window_position) > MPQ_POSITION_GEN(older_position) ||
          consumer->slot_committed_mark_number[0] != consumer->slot_committed_mark_number[1]))
@@ -435,8 +435,8 @@ static void wake_writer(struct mpq_consumer *consumer)
         (void)consumer->queue->io->futex_wake(consumer->queue->io, &consumer->writer_event, 1);
 }
 
-/* Puts the consumer's background thread to sleep until it is woken or its next periodic check is
- * due. In the latter case, flushes overdue puts and tries again to free consumed segment files. */
+/* Puts the cursor writer thread to sleep until it is woken or its next periodic check is due. In
+ * the latter case, flushes overdue puts and tries again to free consumed segment files. */
 static void writer_idle(struct mpq_consumer *consumer)
 {
     const bool unreclaimed = has_unreclaimed(consumer);

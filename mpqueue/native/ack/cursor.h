@@ -6,13 +6,12 @@
 
 mpq_status mpq_cursor_write(struct mpq_consumer *consumer, struct mpq_error *error);
 
-/* The cursor file stores two snapshots ("slots") of the acks. Reads snapshot `index` into a buffer
- * of MPQ_CURSOR_SLOT_BYTES. Returns 0 if it is valid, 1 if it is invalid, or -1 with errno set. */
+/* The cursor file stores two snapshots ("slots") of the acks. Reads slot `index` into a buffer of
+ * MPQ_CURSOR_SLOT_BYTES. Returns 0 if it is valid, 1 if it is invalid, or -1 with errno set. */
 int mpq_cursor_read(struct mpq_queue *queue, int fd, int index, uint8_t *slot);
 
-/* Prepares a snapshot of the acks for writing to disk, by adding its size, identifying fields and
- * checksum. The caller has filled in the ack bitmap and its length. Returns the number of bytes to
- * write. */
+/* Prepares a cursor slot for writing to disk, by adding its size, identifying fields and checksum.
+ * The caller has filled in the ack bitmap and its length. Returns the number of bytes to write. */
 uint64_t mpq_cursor_finalize(struct mpq_queue *queue, uint8_t *slot);
 
 /* Opens and syncs the cursor file. Creates it if it is missing, and extends it if it is short. */
@@ -45,8 +44,8 @@ bool mpq_cursor_writer_retry(struct mpq_consumer *consumer);
  * previous consumers left delayed items, if they left segment files that must be freed, or if the
  * durability policy is `interval`. */
 void mpq_cursor_writer_start(struct mpq_consumer *consumer);
-/* Writes all acks to disk. Updates both of the cursor file's snapshots if that allows consumed
- * segment files to be freed. */
+/* Writes all acks to disk. Updates both cursor slots if that allows consumed segment files to be
+ * freed. */
 mpq_status mpq_cursor_sync_on_close(struct mpq_consumer *consumer, struct mpq_error *error);
 
 #endif

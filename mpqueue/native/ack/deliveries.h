@@ -10,8 +10,8 @@
 #include "base/util.h"
 #include "ack/inflight.h"
 
-/* Counts `count` consecutive items, starting at `seq`, as in flight. `bytes` is their total size.
- */
+/* Records that `count` consecutive items, starting at `seq`, are now in flight. `bytes` is their
+ * total size. */
 static inline void mpq_deliveries_add(struct mpq_consumer *consumer, uint64_t seq, uint32_t count,
                                       uint64_t bytes)
 {

@@ -38,8 +38,8 @@ struct mpq_entry {
     /* This delayed item was copied to the end of the queue so that its original file could be
      * freed. */
     bool copied : 1;
-    /* The bitmap of recent acks has moved past this item, so the item's own header records whether
-     * it is resolved. This implies `marked`. */
+    /* The ack window has moved past this item, so the item's own header records whether it is
+     * resolved. This implies `marked`. */
     bool held : 1;
     /* How often the item was released with a delay, up to 2. See fairness.c. */
     uint8_t postponements : 2;

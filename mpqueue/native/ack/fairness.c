@@ -196,8 +196,8 @@ bool mpq_fairness_ends_batch(struct mpq_consumer *consumer, const struct mpq_sca
     /* Half of the batches that begin with ordinary items take no retries. Among the retries, every
      * position is equally likely to be the end, so a long backlog still fills most batches. */
     const uint64_t choices = consumer->fairness.batch_has_retry ? consumer->ready.count + 1 : 2;
-    /* A batch is filled by several calls, which must agree. Use a hash instead of a random number.
-     */
+    /* Use a hash instead of a random number, because the calls that fill one batch must agree on
+     * where it ends. */
     const uint64_t state[] = {seq, next->attempts, consumer->read_seq};
     return mpq_xxh64_24(state, 0) % choices == 0;
 }

@@ -58,8 +58,8 @@ void mpq_fairness_move_back(struct mpq_consumer *consumer, struct mpq_entry *ent
 bool mpq_fairness_ends_batch(struct mpq_consumer *consumer, const struct mpq_scan_result *next);
 
 /* Called when an item returns to the queue. If it has now failed or been postponed at least twice,
- * arranges for a limited number of unread items to be delivered before those that were moved back.
- */
+ * arranges for a limited number of unread items to be delivered before the items that were moved
+ * back (see fairness.c). */
 void mpq_fairness_note_return(struct mpq_consumer *consumer, struct mpq_entry *entry, bool failed,
                               bool delayed);
 

@@ -88,7 +88,7 @@ struct mpq_held_segment *mpq_held_segment_add(struct mpq_consumer *consumer, uin
     if (mapping == NULL && error->status != MPQ_CORRUPT)
         return NULL;
     /* Cache the segment's epoch, which is part of its items' IDs. Reading it later could race with
-     * the background thread, which rewrites that part of the segment header. */
+     * the cursor writer thread, which rewrites that part of the segment header. */
     if (mapping != NULL)
         (void)mpq_segment_epoch(consumer->queue, mapping);
     const uint32_t index = index_of_generation(held, generation);

@@ -1,5 +1,5 @@
 /* held.h - Track held items: slow, delayed or failing items that are still unresolved after the
- * bitmap of recent acks has moved past them. Unless noted, the caller holds consumer->mutex. */
+ * ack window has moved past them. Unless noted, the caller holds consumer->mutex. */
 #ifndef MPQ_ACK_HELD_H
 #define MPQ_ACK_HELD_H
 
@@ -48,14 +48,14 @@ struct mpq_held {
     /* Every item whose header the consumer has modified starts before this position. */
     uint64_t marks_end;
     uint32_t reads; /* uses of the mappings since their pages were last released */
-    /* The number of old segments that stay on disk for unresolved items while newer ones are
+    /* The number of detached segments, which stay on disk for unresolved items while newer ones are
      * freed. */
     uint32_t detached;
     bool disk_short; /* The disk is low on free space. See mpq_held_check_disk(). */
-    /* Enough items of an old segment were resolved that the background thread can free some or all
-     * of its disk space. */
+    /* Enough items of a detached segment were resolved that the cursor writer thread can free some
+     * or all of its disk space. */
     bool emptied;
-    bool unfreed; /* An old segment still occupies disk space that should be freed. */
+    bool unfreed; /* A detached segment still occupies disk space that should be freed. */
 };
 
 /* Estimates the bytes needed to copy the segment's remaining items to the end of the queue. Each
@@ -86,13 +86,13 @@ struct mpq_held_segment *mpq_held_segment_add(struct mpq_consumer *consumer, uin
                                               uint64_t seq, struct mpq_error *error);
 void mpq_held_segment_remove(struct mpq_consumer *consumer, struct mpq_held_segment *segment);
 
-/* Recounts the old segments that stay on disk for unresolved items, and stores their total size in
- * shared memory for producers. Also notes whether any of their space can be freed. */
+/* Recounts the detached segments, and stores their total size in shared memory for producers. Also
+ * notes whether any of their space can be freed. */
 void mpq_held_count_detached(struct mpq_consumer *consumer);
 
-/* Checks whether old segments that are kept for unresolved items must give up disk space, and
- * stores the answer in held.disk_short. They must if the free space is less than their total size
- * plus DISK_MARGIN segments. */
+/* Checks whether detached segments must give up disk space, and stores the answer in
+ * held.disk_short. They must if the free space is less than their total size plus DISK_MARGIN
+ * segments. */
 void mpq_held_check_disk(struct mpq_consumer *consumer);
 
 /* Returns true if allocating `segments` additional segment files would leave the disk nearly

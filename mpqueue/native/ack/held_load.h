@@ -5,7 +5,7 @@
 
 #include "include/mpq.h"
 
-/* Loads the unresolved items that are older than the bitmap of recent acks. The caller holds
+/* Loads the held items, which are the unresolved items below the ack window. The caller holds
  * consumer->mutex, has armed a SIGBUS guard and has read the cursor file. */
 mpq_status mpq_held_load(struct mpq_consumer *consumer, struct mpq_error *error);
 /* Corrects the totals if the number of loaded items is not `expected`, and saves any loss for the

@@ -119,7 +119,7 @@ struct mpq_consumer {
 
     struct mpq_entry *entries; /* the entries in the ack window, indexed by seq & entry_mask */
     uint64_t entry_mask;
-    struct mpq_held held; /* unresolved items that the bitmap of recent acks has moved past */
+    struct mpq_held held; /* unresolved items that the ack window has moved past */
     struct mpq_tree ready; /* the entries in state MPQ_ENTRY_READY; see fairness.h for the ranks */
     struct mpq_heap leases; /* the in-flight entries that have a lease, by expiry */
     struct mpq_heap delays; /* the entries in state MPQ_ENTRY_DELAYED, by deadline */
@@ -170,9 +170,9 @@ struct mpq_consumer {
     struct mpq_segment *segment; /* reference to the most recently read segment */
     struct mpq_segment *view; /* reference to the newest mapping for zero-copy views */
     struct mpq_consumer_snapshot record;
-    /* `record` has changes to the ack bitmap that are not in shared memory yet. */
+    /* `record` has changes to the ack window that are not in shared memory yet. */
     bool record_open;
-    /* `record` has changes outside the ack bitmap that are not in shared memory yet. */
+    /* `record` has changes outside the ack window that are not in shared memory yet. */
     bool record_changed;
     bool blocked_on_claim; /* Reading stopped at an item that its producer is still writing. */
     /* The position at which a waiting reserve found an item that a live producer was still writing,
@@ -201,7 +201,7 @@ struct mpq_consumer {
     struct mpq_descriptor cursor_file;
     uint8_t *cursor_buffer;
     uint64_t cursor_number;
-    int cursor_next; /* which of the cursor file's two snapshots to overwrite next */
+    int cursor_next; /* which of the two cursor slots to overwrite next */
     uint64_t slot_position[2];
     uint64_t slot_committed_mark_number[2];
     /* Some acks or retry delays may not be on disk yet. */
@@ -218,7 +218,7 @@ struct mpq_consumer {
     pthread_t writer_thread;
     bool writer_started, writer_stop, writer_sync_requested, writer_reclaim_requested;
     bool writer_asleep;
-    /* The background thread checks for ended leases and delays no later than this time. */
+    /* The writer thread checks for ended leases and delays no later than this time. */
     uint64_t writer_deadline;
     uint64_t writer_retry_ns; /* when to try again to start the writer thread, or 0 */
     /* Points to mpq_deadlines_poll(), which is in a higher layer and cannot be called directly. */
@@ -233,7 +233,7 @@ struct mpq_consumer {
     _Atomic uint32_t notify_event; /* futex word, incremented to arm or stop the thread */
 };
 
-/* Returns true if the bitmap of recent acks shows that the item needs no further delivery. */
+/* Returns true if the ack window shows that the item needs no further delivery. */
 bool mpq_is_acked(const struct mpq_queue *queue, uint64_t seq);
 
 static inline bool mpq_in_window(const struct mpq_consumer *consumer, uint64_t seq)

@@ -47,8 +47,7 @@ static bool may_keep(const struct mpq_queue *queue, uint64_t generation)
 }
 
 /* Returns true if a segment file is suitable for reuse. A file that received a large body is slow
- * to flush (see producer/body.c), so it is reused only under the policy `none`.
- */
+ * to flush (see producer/body.c), so it is reused only under the policy `none`. */
 static bool is_reusable(struct mpq_queue *queue, uint64_t generation)
 {
     struct mpq_control *control = queue->control;
@@ -326,8 +325,8 @@ static bool count_detached(struct mpq_consumer *consumer, uint64_t end)
     return unfreed;
 }
 
-/* Frees the old segments that were kept for unresolved items, once those items are durably resolved
- * and any `retain` period has ended. */
+/* Frees the detached segments whose held items are durably resolved and whose `retain` period, if
+ * any, has ended. */
 static void free_detached(struct mpq_consumer *consumer)
 {
     struct mpq_queue *queue = consumer->queue;

@@ -1,8 +1,7 @@
 /* kernel.h - The parts of the Linux system call interface that some C libraries do not declare.
  *
  * The kernel's own headers are an optional package on musl systems, and they conflict with the
- * headers of some C library versions. These definitions are the same on x86-64 and AArch64.
- */
+ * headers of some C library versions. These definitions are the same on x86-64 and AArch64. */
 #ifndef MPQ_BASE_KERNEL_H
 #define MPQ_BASE_KERNEL_H
 

@@ -133,7 +133,7 @@ static mpq_status acquire_role(struct mpq_queue *queue, const struct mpq_call *c
         mpq_mutex_unlock(&queue->mutex);
     }
     if (status != MPQ_OK) {
-        /* Loading the consumer's state may have started the background thread. */
+        /* Loading the consumer's state may have started the cursor writer thread. */
         if (consumer != NULL && consumer->writer_started)
             mpq_cursor_writer_stop(consumer);
         mpq_file_lock_release(queue, &lock);

@@ -106,9 +106,9 @@ static enum step step_delayed(struct mpq_consumer *consumer, struct mpq_scan_res
 }
 
 /* Called when the next unread item has ack or retry state in its header. After a crash, the header
- * and the bitmap of recent acks can disagree about whether the item is resolved, and the bitmap is
- * right. This function corrects the header, which becomes the only record once the bitmap moves
- * past the item. */
+ * and the ack window can disagree about whether the item is resolved, and the window is right. This
+ * function corrects the header, which becomes the only record once the window moves past the
+ * item. */
 static mpq_status adopt_mark(struct mpq_consumer *consumer, struct mpq_scan_result *out, bool acked,
                              struct mpq_error *error)
 {

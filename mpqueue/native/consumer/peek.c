@@ -29,8 +29,8 @@
 #define DISCARD_BATCH 1024u /* the number of items to read ahead and then discard together */
 #define ISOLATION_POLL_NS (100 * MPQ_MS)
 
-/* Returns the ready item after `entry` in the order of delivery, or the first if `entry` is NULL.
- */
+/* Returns the ready item after `entry` in the order of delivery, or the first ready item if `entry`
+ * is NULL. */
 static struct mpq_entry *ready_after(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
     const uint64_t rank = entry != NULL ? mpq_tree_rank(&consumer->ready, entry) + 1 : 0;

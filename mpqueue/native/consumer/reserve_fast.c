@@ -72,7 +72,7 @@ static MPQ_INLINE uint64_t visible_end(struct mpq_consumer *consumer)
                : 0;
 }
 
-/* Returns how many of the next `count` unread items fit in the bitmap of recent acks. */
+/* Returns how many of the next `count` unread items fit in the ack window. */
 static uint32_t in_window(const struct mpq_consumer *consumer, uint32_t count)
 {
     const uint64_t end = ((consumer->record.window_start >> 5) + consumer->queue->window_words)

@@ -41,7 +41,7 @@ static mpq_status load_state(struct mpq_consumer *consumer, struct mpq_error *er
         return status;
     consumer->record = mpq_consumer_record_read(control);
     struct mpq_consumer_snapshot *record = &consumer->record;
-    /* Repeat the last committed update of the ack bitmap. The previous consumer may have died after
+    /* Repeat the last committed update of the ack window. The previous consumer may have died after
      * committing that update but before applying it. */
     bool recount = false;
     if (record->word_index < queue->window_words) {

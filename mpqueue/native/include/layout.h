@@ -307,8 +307,8 @@ struct mpq_meta_slot {
     uint64_t hash_seed;
     uint64_t created_at; /* when the queue was created, in ns since 1970 */
     uint64_t epoch;
-    uint64_t seq_high_water; /* Every sequence number issued is below it. */
-    uint64_t generation_high_water; /* Every generation used is below it. */
+    uint64_t seq_high_water; /* greater than every sequence number issued */
+    uint64_t generation_high_water; /* greater than every generation used */
     uint64_t inode; /* inode of meta itself; a mismatch shows that the queue was copied */
     uint64_t device;
     uint32_t poison_errno; /* 0 or the errno of the failed flush */

@@ -131,8 +131,8 @@ static void release_exclusive(struct exclusive *exclusive)
 /* Saves the acks and the durable watermark to the cursor file before a repair, by opening and
  * closing a consumer. If the queue or the consumer cannot be opened, the repair uses the existing
  * cursor. Opening the consumer can reveal that held items are missing, and the returned report
- * counts those items as lost. It also counts the torn items that opening the queue has discarded.
- */
+ * counts those items as lost. It also counts the torn items that were discarded when the queue was
+ * opened. */
 static struct mpq_repair_report persist_acks(const struct mpq_open_args *args,
                                              const struct mpq_call *call)
 {

@@ -7,8 +7,7 @@
  * I2. While the record is set, an open rebuilds the control file. The old one would still count the
  *     items that a repair has discarded as queued. The rebuild finds them missing instead.
  * I3. A discarded item looks like a failed put or like unused space, so it cannot be counted again.
- *     Items are therefore quarantined and counted in a first scan, and discarded in a second one.
- */
+ *     Items are therefore quarantined and counted in a first scan, and discarded in a second. */
 #include "base/error.h"
 #include "shm/handle.h"
 #include "shm/meta.h"

@@ -60,7 +60,7 @@ static void update_slot(struct mpq_rebuild_state *r, const struct mpq_control *o
 {
     struct mpq_queue *queue = r->queue;
     struct mpq_cursor_slot *slot = (void *)r->slots[0];
-    /* Repeat the last committed update of the ack bitmap, because the consumer may have died before
+    /* Repeat the last committed update of the ack window, because the consumer may have died before
      * applying it. */
     struct mpq_window_word *last =
         &queue->window[mpq_load(record->word_index) % queue->window_words];

@@ -45,7 +45,7 @@
 struct mpq_dead_letters {
     pthread_mutex_t mutex; /* serializes moves and protects `queue` */
     struct mpq_queue *queue; /* NULL if the dead-letter queue is not open */
-    bool open_timed_out; /* The latest attempt to open it gave up waiting for a lock. */
+    bool open_timed_out; /* The latest open of the dead-letter queue timed out on a lock. */
     /* Seqs that are waiting to be moved, oldest first. Protected by consumer->mutex. */
     uint64_t *pending;
     uint32_t count, capacity;

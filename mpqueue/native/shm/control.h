@@ -69,8 +69,8 @@ bool mpq_control_has_identity(const struct mpq_control *head, uint32_t version,
                               const uint8_t *uuid);
 
 /* Fails if the control file was truncated, or if its magic number or identity_hash has changed
- * since the file was mapped. Also fails if it was overwritten with an older copy (see progress.h).
- */
+ * since the file was mapped. Also fails if the file was overwritten with an older copy (see
+ * progress.h). */
 mpq_status mpq_check_control_identity(struct mpq_queue *queue, struct mpq_error *error);
 mpq_status mpq_fail_rebuilt(const struct mpq_queue *queue, struct mpq_error *error);
 mpq_status mpq_fail_overwritten(struct mpq_queue *queue, struct mpq_error *error);

@@ -1,8 +1,7 @@
 /* arguments.c - Parse the arguments of methods.
  *
  * I1. Parsing can run Python code, such as __float__ or __bool__, and that code can close the
- *     queue. A check that the queue is open is therefore reliable only if it comes after parsing.
- */
+ *     queue. A check that the queue is open is therefore reliable only after parsing. */
 #include "python/support/arguments.h"
 
 #include "python/support/error.h"
