@@ -517,7 +517,9 @@ class Relay:
                     if not self._warned_full:
                         self._warned_full = True
                         log.warn(
-                            "outbox %s: rows stay in the table for now: %s", self._table, error
+                            "outbox %s: rows stay in the table until the queue accepts them: %s",
+                            self._table,
+                            error,
                         )
                     break
                 except (TooLarge, TypeError, ValueError, RecursionError) as error:

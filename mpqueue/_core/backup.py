@@ -141,7 +141,10 @@ def _take_snapshots(
             letters.read_acks()
         if snapshot.lock_segments() and (letters is None or letters.lock_segments()):
             return snapshot, letters
-    raise InternalError(f"{queue.path}: segments were reclaimed too fast to be copied; try again")
+    raise InternalError(
+        f"{queue.path}: the backup failed because segments were reclaimed too fast to be copied; "
+        "try again, or stop the consumer first"
+    )
 
 
 class _Snapshot:

@@ -660,7 +660,9 @@ def _as_container(select: Any) -> Container[int | str]:
     chosen = list(select)
     for one in chosen:
         if isinstance(one, bool) or not isinstance(one, (str, numbers.Integral)):
-            raise TypeError(f"select a dead letter by its seq or its id, not by {one!r:.100}")
+            raise TypeError(
+                f"select contains {one!r:.100}; identify each dead letter by its seq or its id"
+            )
         if isinstance(one, str) and one.isdecimal():
             raise TypeError(f"the string {one!r:.100} is not an id; convert a seq with int()")
     return set(chosen)

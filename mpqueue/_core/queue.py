@@ -457,7 +457,10 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
         with Inspection(self.path) as view:
             if view.meta.files_uuid != self._files_uuid:
-                raise NotAQueue(f"{self.path}: another queue is now at this path")
+                raise NotAQueue(
+                    f"{self.path}: another queue is now at this path; close the queue, then open "
+                    "it again"
+                )
             yield from view.items()
 
     def _exhausted(self) -> bool:

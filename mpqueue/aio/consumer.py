@@ -309,7 +309,10 @@ class AsyncConsumer(Generic[T]):
             self._loop = loop
             self._fd = self.consumer.fileno()
         elif self._loop is not loop:
-            raise RuntimeError(f"{self._queue.path}: this consumer belongs to another event loop")
+            raise RuntimeError(
+                f"{self._queue.path}: this consumer belongs to another event loop; close it, and "
+                "open a new consumer in this loop"
+            )
         if not self._watched:
             loop.add_reader(self._fd, self._dispatch)
             self._watched = True

@@ -67,7 +67,7 @@ def _dispatch(words: list[str]) -> int:
     if (code := int(args.run(args))) < 128:
         sys.stdout.flush()
         reader.wait(
-            "the reader can detect that the output is decrypted only while this command is running"
+            "this command must keep running to tell the reader that the output is decrypted"
         )
     return code
 

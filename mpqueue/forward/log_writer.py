@@ -394,8 +394,8 @@ class LogWriter(Forwarder):
             epoch = min(epoch, offset_of(position)[0])
         elif position:
             self._warn(
-                f"{self._file.name}: the queue's `{LOGD_NAME}` file does not show whether the "
-                "items that were acked after the log's last record belong in the log, so they "
+                f"{self._file.name}: some acked items are newer than the log's last record. The "
+                f"queue's `{LOGD_NAME}` file does not show whether they belong in the log, so they "
                 "count as missing"
             )
         until = position_of((epoch, seq))

@@ -87,10 +87,13 @@ _CHOOSE = (
 )
 
 _SINK_IS_UNSURE = "the sink may have lost items that were not read (name {}, UUID {})"
-_FORMER_NAME = "this concerns the former name {}; if its items were all read, pass --acked skip"
+_FORMER_NAME = (
+    "this error concerns the former name {}; if all items sent under that name were read, pass "
+    "--acked skip"
+)
 _BEFORE_RENAMING = (
-    "this concerns the former name {}, and --acked skip cannot dismiss it during a change of name; "
-    "either pass --acked resend, or resolve it with --name {} before you change the name"
+    "this error concerns the former name {}, and --acked skip cannot dismiss it during a change "
+    "of name; either pass --acked resend, or resolve it with --name {} before you change the name"
 )
 _FOREIGN = "the sink has an item that is not in the ledger of sent items"
 _NO_LEDGER = (

@@ -27,8 +27,9 @@ def check(url: str) -> None:
     rest = rest[2:]
     if re.search(r",\s*[\w+]+://", rest) or re.match("[^/?]*@[^/?]*,[^/?]*@", rest):
         raise ValueError(
-            "list several hosts in one URL, as in SCHEME://USER:PASSWORD@HOST1:PORT,HOST2:PORT; "
-            "in a password, write @ as %40"
+            "the destination appears to contain several URLs or logins; list several hosts in one "
+            "URL, as in SCHEME://USER:PASSWORD@HOST1:PORT,HOST2:PORT; in a password, write @ as "
+            "%40"
         )
     secret, at, _ = re.split(r"\?\w+=", rest)[0].rpartition("@")
     if (at and ":" in secret and re.search("[/#]", secret)) or re.search(

@@ -81,7 +81,10 @@ class QueueHandler(logging.handlers.QueueHandler):
             self._path = queue
             opened = mpqueue.Queue(queue, **options)
         elif options:
-            raise TypeError(f"options require a path, not an open queue: {', '.join(options)}")
+            raise TypeError(
+                f"cannot apply queue options ({', '.join(options)}) to an open queue; pass the "
+                "queue's path, or omit the options"
+            )
         if not _preserves_bytes(opened):
             codec = opened.options.codec
             if self._path is not None:

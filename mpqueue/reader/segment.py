@@ -186,7 +186,7 @@ class SegmentFile:
             if valid and values["magic"] == layout.ROLL_MAGIC:
                 best = Roll(*(values[name] for name in Roll._fields))
             else:
-                remedy = "the other copy or the frames are used instead"
+                remedy = "its values are taken from the other roll record or from the frames"
                 self._warn(offset, f"roll record {letter} is corrupt; {remedy}")
         return best
 

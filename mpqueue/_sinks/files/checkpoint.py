@@ -118,7 +118,10 @@ class CheckpointFile:
         saved = read_newest(self.file.fileno())
         if saved is None and (data := os.pread(self.file.fileno(), 2 * SLOT + 1, 0)):
             if not is_corrupt_checkpoint(data):
-                text = "mpqueue needs this name for its .mark file; move the existing file away"
+                text = (
+                    "cannot create the .mark file, because an unrelated file has its name; move "
+                    "the existing file away"
+                )
                 raise FileExistsError(errno.EEXIST, text, self._path)
             warn(f"{self._path} is corrupt; the last lines may be written twice")
         return saved

@@ -327,9 +327,8 @@ class RotatingFile:
     def _overwrite(self, data: bytes) -> None:
         """Write `data` over the bytes that follow the committed size.
 
-        An interrupted batch already wrote this data, but it may never have reached the disk.
-        Writing it again replaces any zeros that a power cut left, and makes sure that the next
-        flush includes it.
+        An interrupted batch wrote this data, but it may not be on disk. Writing it again replaces
+        any zeros that a power cut left, and ensures that the next flush includes it.
         """
         fcntl.fcntl(self._fd, fcntl.F_SETFL, 0)
         try:
@@ -697,7 +696,7 @@ class RotatingFile:
         if saved is not None:
             self._turn, self._undecided = saved.turn, not saved.inode
             if saved.queue != self._queue:
-                self._warn(f"{self.path}: the file was written from another queue, {queue}")
+                self._warn(f"{self.path}: the file contains items from another queue, {queue}")
             self._head, self._end = Head(saved.head, saved.line), (saved.size, saved.tail)
             self._start, self._saved = (saved.start_epoch, saved.start_seq), saved
             self._rotated = saved.rotated
@@ -755,12 +754,14 @@ class RotatingFile:
             return None if self._copy_search().has_complete_copy() else path
         if size > saved.size:
             if rebooted and not saved.synced:
-                self._warn(f"{path}: lines may be duplicated or missing after a power cut")
+                self._warn(
+                    f"{path}: the system restarted and logd had not flushed the file, so lines may "
+                    "be duplicated or missing; set the queue's durability to group to prevent this"
+                )
             else:
                 # After a reboot, resume even if `appending` is false. The write that sets the flag
                 # is not flushed, so a power cut may have undone it.
-                # Also resume if the file's last entry is later than the saved position, as happens
-                # if the checkpoint file was replaced by an older copy.
+                # Also resume if the checkpoint is an old copy that predates the file's last entry.
                 last = self._position_of and line_files.last_position(fd, size, self._position_of)
                 outdated = last is not None and last > self._position
                 self._resuming = writable and (saved.appending or rebooted or outdated)
@@ -769,9 +770,8 @@ class RotatingFile:
     def _write_checkpoint(self, *, intent: bool = False) -> None:
         """Write the checkpoint to the next slot of the checkpoint file.
 
-        If `intent` is true, the write only records that an append is starting. Such a write is not
-        flushed, and the next call overwrites the same slot. The other slot therefore keeps the
-        last complete checkpoint.
+        If `intent` is true, only record that an append is starting, and do not flush. The next call
+        then overwrites the same slot, so the other slot keeps the last complete checkpoint.
         """
         saved = Checkpoint(
             self._turn + 1,

@@ -272,7 +272,7 @@ class _Importer:
             raise exit_codes.UsageError(
                 "--skip cannot be used with this pipe, because `mpqueue get` does not repeat "
                 "imported items, so new items would be skipped. If the input comes from `get`, "
-                "omit --skip; otherwise, redirect it from a file"
+                "omit --skip; otherwise, redirect the input from a file"
             )
         self._skipped += first
         self.done += first

@@ -114,8 +114,8 @@ def refuse_decrypted(descriptor: int) -> None:
     if _locked(descriptor, _DECRYPTED, _PIDS):
         raise UsageError(
             "the input comes from an encrypted queue and would be stored as plaintext; use an "
-            "encrypted queue and --key-file, or pass --allow-plaintext to the writing command. The "
-            "unread items stay in their queue"
+            "encrypted queue and --key-file, or pass --allow-plaintext to the command that reads "
+            "the source queue. The unread items stay in their queue"
         )
 
 
@@ -252,8 +252,9 @@ def _find_lock(descriptor: int, offset: int, length: int) -> int:
 def _problem(written: str, form: str) -> str:
     if form == "file":
         return (
-            "--file must read all of its input before it can store it, so the writer would ack "
-            "its items too early; pass --frame u32 to both commands instead"
+            "--file must read all of its input before it puts the item, so the previous command "
+            "in the pipeline would ack its items too early; pass --frame u32 to both commands "
+            "instead"
         )
     if written == WITHOUT_HEADERS:
         return (

@@ -66,7 +66,7 @@ class Reader:
         # kernel first sets POLLERR on this end, so treat POLLERR as unread output.
         return sys.maxsize if size or _events() & select.POLLERR else 0
 
-    def wait(self, reason: str = "items are acked only after that") -> None:
+    def wait(self, reason: str = "unread items cannot be acked") -> None:
         """Wait until all flushed output is read.
 
         Raise BrokenPipeError if the reader closes its end before it has read all of that output.

@@ -113,7 +113,10 @@ class StdoutRelay(OutputRelay):
             raise self._error
         if self._form is None and now >= self._report_at:
             self._report_at = math.inf
-            self._report("waiting for stdout to be read, because items are acked only after that")
+            self._report(
+                "waiting for stdout to be read, because an item is acked only after its output is "
+                "read"
+            )
         return ()
 
     def announce_stall(self, uuid: str, progress: int) -> None:

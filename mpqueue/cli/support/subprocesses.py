@@ -64,7 +64,9 @@ def check(processes: list[BaseProcess], role: str) -> None:
     """
     for process in processes:
         if process.exitcode:
-            raise exit_codes.WorkerFailed(f"{role} {process.pid} failed ({process.exitcode})")
+            raise exit_codes.WorkerFailed(
+                f"{role} {process.pid} failed with exit code {process.exitcode}"
+            )
 
 
 class StartBarrier:
@@ -101,7 +103,10 @@ class StartBarrier:
             ready = wait([self._arrivals, *(process.sentinel for process in processes)], timeout)
             check(processes, "process")
             if self._arrivals not in ready:
-                raise exit_codes.WorkerFailed("a worker process did not start")
+                raise exit_codes.WorkerFailed(
+                    f"{missing} of {len(processes)} worker processes did not start within "
+                    f"{timeout:g} seconds; try again with fewer processes or on a less busy machine"
+                )
             missing -= len(os.read(self._arrivals, missing))
         os.write(self._go, b"." * len(processes))
 

@@ -74,7 +74,10 @@ class Publisher:
         self._clustered, self._atomic = clustered, clustered and version >= _ATOMIC_VERSION
         reason = retention.find_batch_obstacle(settings, self._subject) if self._atomic else None
         self._one_at_a_time = bool(reason)
-        return reason and f"to keep items in order, they are sent slowly, one at a time: {reason}"
+        return reason and (
+            "forwarding is slow, because items must be sent one at a time to stay in order: "
+            f"{reason}"
+        )
 
     def limit(self, batch: Sequence[Record], offered: Offset) -> Sequence[Record]:
         """Return the leading records that can be sent together.

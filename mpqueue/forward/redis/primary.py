@@ -87,7 +87,10 @@ class Primary:
             master_name, _, database = path.strip("/").partition("/")
             self._master_name, path = unquote(master_name), f"/{database}"
             if not master_name:
-                raise ValueError(f"add the master name, as in {parts.scheme}://HOST/NAME")
+                raise ValueError(
+                    "the sentinel URL has no master name; add the master name, as in "
+                    f"{parts.scheme}://HOST/NAME"
+                )
             for option in ("username", "password"):
                 if value := dict(query).get(f"sentinel_{option}"):
                     self._sentinel_login[option] = value
@@ -101,8 +104,8 @@ class Primary:
                 pair in query and not _OPTIONS.fullmatch("=".join(pair)) for pair in parse_qsl(text)
             ):
                 raise ValueError(
-                    f"option {number} after the URL's ? is unknown or has a bad value; correct or "
-                    "remove it"
+                    f"option {number} in the URL's query string is unknown or has a bad value; "
+                    "correct or remove it"
                 )
         first = f"{scheme}://{parts.netloc}{path}?{urlencode(query)}"
         self._settings: dict[str, Any] = {
@@ -200,7 +203,8 @@ class Primary:
             self._listed, lambda result: isinstance(result, _View) and name in result.names
         )
         self.unverified = [
-            f"which primary the sentinel {host}:{port} names, because it did not answer"
+            f"which server the sentinel {host}:{port} considers the primary, because the sentinel "
+            "did not answer"
             for host, port in self._listed
             if not isinstance(results.get((host, port)), _View)
         ]

@@ -442,7 +442,7 @@ class RedisStream:
         if not self._warned_of_groups:
             self._warned_of_groups = True
             self._options.on_warning(
-                f"{self.name}: it is unknown {subject}; permit that command to have them checked"
+                f"{self.name}: it is unknown {subject}; permit {command} to enable this check"
             )
 
     def _observe(self, stream: dict[str, Any], groups: Any, history: History) -> History:

@@ -185,7 +185,9 @@ static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *err
      * The process that holds the lock may be suspended, and every move would otherwise wait for the
      * full timeout. */
     if (consumer->dead_letters->open_timed_out && open_lock_is_held(queue))
-        return mpq_fail(error, MPQ_TIMEOUT, "%s: the open lock is still held by another process",
+        return mpq_fail(error, MPQ_TIMEOUT,
+                        "%s: cannot open the dead-letter queue, because its open lock is still "
+                        "held by another process; check whether that process is stopped",
                         name);
     struct mpq_open_args args = {.path = name,
                                  .create = true,

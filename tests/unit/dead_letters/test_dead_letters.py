@@ -345,7 +345,7 @@ def test_commands_report_a_corrupt_dead_letter(tmp_path: Path, command: str) -> 
 def test_a_boolean_mask_is_not_a_selection(open_queue: OpenQueue) -> None:
     q = open_queue()
     add_dead_letters(q, b"keep", b"drop")
-    with pytest.raises(TypeError, match="not by False"):
+    with pytest.raises(TypeError, match="select contains False"):
         q.dead.drop([False, True])
     assert len(q.dead) == 2
 

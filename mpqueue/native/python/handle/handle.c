@@ -27,7 +27,8 @@ struct handle *handle_of(struct queue_object *queue)
 {
     if (LIKELY(queue->handle != NULL))
         return queue->handle;
-    error_format(queue->state, MPQ_CLOSED, "this queue was never opened");
+    error_format(queue->state, MPQ_CLOSED,
+                 "this queue was never opened, because Queue.__init__() failed or was not called");
     return NULL;
 }
 

@@ -37,7 +37,8 @@ struct role *role_of(struct consumer_object *consumer)
     struct role *role = consumer->role;
     if (LIKELY(role && !role->closing && !role->handle->closing))
         return role;
-    struct mpq_error error = {.message = "this consumer was never opened", .pid = -1};
+    struct mpq_error error = {.message = "this consumer was never opened; use Queue.consumer()",
+                              .pid = -1};
     if (role)
         (void)role_check(role, &error);
     error_raise(consumer->state, MPQ_CLOSED, &error);

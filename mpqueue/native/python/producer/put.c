@@ -441,7 +441,8 @@ static int batch_init(struct queue_object *self, PyObject *items, PyObject *enco
         return -1;
     Py_ssize_t count = PyTuple_Size(batch->objects);
     if ((uint64_t)count > UINT32_MAX)
-        return FAIL(PyExc_OverflowError, "put_many() takes fewer than 2**32 items");
+        return FAIL(PyExc_OverflowError,
+                    "put_many() accepts at most 2**32 - 1 items; split the batch");
     batch->in = PyMem_Malloc((size_t)count * sizeof *batch->in);
     if (!batch->in)
         return FAIL_NO_MEMORY();

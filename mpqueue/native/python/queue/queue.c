@@ -152,8 +152,10 @@ static PyObject *queue_share(PyObject *object, PyObject *source)
 {
     struct queue_object *self = (struct queue_object *)object;
     if (self->handle || self->decode || !PyObject_TypeCheck(source, self->state->queue_type))
-        return PyErr_Format(PyExc_TypeError,
-                            "only a new Queue can share the handle of another Queue");
+        return PyErr_Format(
+            PyExc_TypeError,
+            "_share() must be called on a Queue that was never opened, with an open Queue as its "
+            "argument; create the new object with Queue.__new__()");
     struct queue_object *other = (struct queue_object *)source;
     self->handle = handle_if_open(other);
     if (!self->handle)
