@@ -69,7 +69,7 @@ SYNC_S = 1.0
 MAX_SPANS = 1 << 16
 """The number of separate ranges of sent items that the ledger keeps. Older ones are merged."""
 
-# The file's list of changes is compacted when it exceeds twice its size after the last compaction,
+# The journal is compacted when it exceeds twice its size after the last compaction,
 # plus this many bytes.
 _REWRITE_BYTES = 1 << 16
 # The fields of `State` whose changes are always flushed to disk at once.
@@ -168,7 +168,7 @@ class StateFile:
         self._name_synced = False
 
     def _replay(self, size: int) -> int:
-        """Load up to `size` bytes of saved changes, and return how many bytes were valid.
+        """Load up to `size` bytes of the journal, and return how many bytes were valid.
 
         Loading stops at the first invalid entry.
         """
@@ -194,7 +194,7 @@ class StateFile:
         return xxh64(_departures_entry(self.departures) + _bases_entry(self.bases)) >> 32 | 1
 
     def _header(self, size: int) -> State:
-        """Return the state to write at the start of the file, ahead of `size` bytes of changes."""
+        """Return the state to write at the start of the file, for a journal of `size` bytes."""
         bases = -1 if self.bases_lost else self._checksum_bases()
         return self.state._replace(size=size, bases=bases)
 
@@ -205,7 +205,7 @@ class StateFile:
         return self._file.fileno()
 
     def apply(self, change: Change) -> None:
-        """Update the list of sent items in memory. The next `save()` writes the change."""
+        """Update the ledger in memory. The next `save()` writes the change."""
         self._pending.append(_entry(change))
         self.ledger.apply(change)
 
@@ -228,7 +228,7 @@ class StateFile:
             self.departures = departures
 
     def annotate(self, notes: str) -> None:
-        """Set the text that is kept for the destination's own use. The next `save()` writes it."""
+        """Set the text that is kept for the sink's own use. The next `save()` writes it."""
         if notes != self.notes:
             self._pending.append(_notes_entry(notes) + _bases_entry(self.bases))
             self.notes = notes
@@ -261,7 +261,7 @@ class StateFile:
         return self._queue.stats().loss_events - self.state.events
 
     def save(self, state: State) -> None:
-        """Write `state` to the file, with any unsaved changes to the list of sent items.
+        """Write `state` to the file, with any unsaved changes to the ledger.
 
         The file is synced if the last sync is at least SYNC_S seconds old. If the file cannot be
         extended, the changes stay in memory, and a later call tries to write them.
@@ -284,8 +284,8 @@ class StateFile:
     def sync_or_discard_journal(self) -> None:
         """Flush the file to disk.
 
-        If a full disk kept a change from being written, the file's list of sent items is out of
-        date. That list is then discarded first.
+        If a full disk kept a change from being written, the journal is out of date. In that case,
+        discard the journal first.
         """
         if self._unsaved:
             self._size = 0
@@ -345,7 +345,7 @@ class StateFile:
             return False
 
     def _rewrite(self) -> None:
-        """Replace the file with one that lists the sent items without the history of changes.
+        """Replace the file with one whose journal has the current ledger, without its history.
 
         Ranges older than the newest MAX_SPANS are summarized first. If the new file cannot be
         written, the old one is kept and no error is raised.

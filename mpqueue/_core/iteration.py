@@ -263,7 +263,8 @@ class _Drain(_Follow[T]):
                             self._path,
                             _DRAIN_FLUSH_S,
                         )
-                    # An interrupted put can leave an item that its producer never flushes.
+                    # Flush here, because an interrupted put can leave an item that its producer
+                    # never flushes.
                     self._consumer.queue.flush()
                     deadline, warned = None, True
             time.sleep(_DRAIN_POLL_S)

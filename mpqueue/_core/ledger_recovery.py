@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 def complete(queue: Queue[Any], file: StateFile) -> None:
-    """Add any missing entries to the list of sent items in `file`, which was just opened.
+    """Add any missing entries to the ledger in `file`, which was just opened.
 
     The next `file.save()` writes the entries to disk.
     """

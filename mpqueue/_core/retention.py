@@ -53,5 +53,5 @@ def forwarder_consumer(queue: Queue[Any], wait: float | None) -> Iterator[Consum
 
 
 def is_forwarding(consumer: Consumer[Any]) -> bool:
-    """Return whether a forwarder is using `consumer`. A forwarder keeps its state file open."""
+    """Return whether a forwarder is using `consumer`, and so has its state file open."""
     return consumer in _forwarding

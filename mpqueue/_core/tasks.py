@@ -64,8 +64,9 @@ PAUSE_AFTER_ITEMS = 256
 PAUSE_AFTER_SECONDS = 2.0
 PAUSE_SECONDS = 0.5
 PAUSE_MAX_SECONDS = 5.0
-# After a pause of get() times out, the next pause must wait for PAUSE_SPACING times its own length.
-# This applies only if the application calls get() and task_done() in different threads.
+# After a pause of get() times out, get() does not pause again for PAUSE_SPACING times the length of
+# the next pause. This applies only if the application calls get() and task_done() in different
+# threads.
 PAUSE_SPACING = 20
 
 TOO_MANY = "task_done() called too many times: no item from get() is unfinished in this process"
@@ -114,7 +115,7 @@ class Tasks(FastTasks):
     def __init__(self, consumer: Any, options: Any, nowait: CodeType | None = None) -> None:
         """Take ownership of `consumer`.
 
-        `nowait` is the code object of get_nowait(). If it is None, get() never runs in C.
+        `nowait` is the code object of get_nowait(). If it is None, the fast path is not used.
         """
         self._nowait = nowait
         self._last_caller: CodeType | None = None  # The function that called get() last.
@@ -306,7 +307,7 @@ class Tasks(FastTasks):
                 problem = f"the lease of item {item.seq} expired while acks were deferred"
                 raise UnfinishedTasks(self._explain(problem))
             # Count the unfinished item first. While the count is nonzero, a signal handler that
-            # calls get() or task_done() cannot switch back to their C implementation.
+            # calls get() or task_done() cannot switch back to the fast path.
             self._count += 1
             self._merge_fast_path()
             thread = get_ident()
@@ -324,16 +325,16 @@ class Tasks(FastTasks):
             self._index(Delivery(item, thread, number))
 
     def _enter_fast_path(self, stack: call_stack.Stack) -> None:
-        """Let the C code handle this thread's next get() and task_done(), if that is safe.
+        """Let the fast path handle this thread's next get() and task_done(), if that is safe.
 
         `stack` belongs to a task_done() call that finished the only item and needed no checks. The
         caller must hold the lock, and must have called _merge_fast_path().
         """
         getter, finisher = self._last_caller, stack.caller
         # In `await to_thread(q.task_done)`, the call runs in an executor's thread. A later call in
-        # that thread may come from a coroutine that has failed, and the C code cannot detect that.
-        # An executor's thread therefore uses the C code only if one function calls both get() and
-        # task_done().
+        # that thread may come from a coroutine that has failed, and the fast path cannot detect the
+        # failure. An executor's thread therefore uses the fast path only if one function calls both
+        # get() and task_done().
         if self.kept.by_seq or (stack.task and getter is not finisher):
             return
         if self._nowait and getter and finisher and self._this_thread.failed_get is None:
@@ -341,12 +342,12 @@ class Tasks(FastTasks):
             self._open_fast_path(self.consumer, get_ident(), seen, getter, finisher, self._nowait)
 
     def _leave_fast_path(self) -> None:
-        if self._nowait and not self._count:  # The C code is not in use while items are tracked.
+        if self._nowait and not self._count:  # The fast path is closed while items are tracked.
             with self._lock:
                 self._merge_fast_path()
 
     def _merge_fast_path(self) -> None:
-        """Stop handling get() and task_done() in C, and copy the C code's state to this object.
+        """Close the fast path, and copy its state to this object.
 
         That state consists of the call counts and the unfinished item, if there is one. The caller
         must hold the lock.
@@ -457,7 +458,7 @@ class Tasks(FastTasks):
         """
         stack = call_stack.capture(2)
         # Keep a failed TaskGroup from making its task look canceled (see `task_groups`). get()
-        # installs the same workaround, but not when it runs in C.
+        # installs the same workaround, but not on the fast path.
         task_groups.repair()
         in_callback, found = unwinding.done_callback(stack)
         found = found or unwinding.current(stack)

@@ -192,7 +192,7 @@ def newest(state: State, copy: bytes, lineage: Container[str]) -> State:
     `state` is the header of the file `forward`, and `copy` is the contents of the file `progress`.
     The totals of sent and lost items never decrease, so `progress` is newer if its totals are
     higher. With equal totals, it is newer if it records a later batch for the same destination. The
-    `running` field of the result then shows that the list of sent items in `forward` is incomplete.
+    `running` field of the result then shows that the ledger in `forward` is incomplete.
 
     `lineage` has the UUIDs of this queue and of the queues that it was restored from. If `progress`
     was written under any other UUID, it was left by the queue that occupied this directory before a

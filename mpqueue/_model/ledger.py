@@ -98,7 +98,7 @@ Sent = Callable[[int, int], Sequence[Span]]
 
 
 class Change(NamedTuple):
-    """An edit to the list of sent items, which replaces the range (after, until] with `spans`."""
+    """An edit to the ledger, which replaces the range (after, until] with `spans`."""
 
     after: Position
     until: Position

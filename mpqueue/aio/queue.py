@@ -262,7 +262,7 @@ class AsyncQueue(Generic[T]):
         The check recognizes only the key that the current thread read last.
         """
         for key in keys:
-            if isinstance(key, bytes):  # `Item.key` is never a str, and the check may encrypt.
+            if isinstance(key, bytes):  # Skip a str, which cannot have come from `Item.key`.
                 self.queue._check_key(key)
 
     async def _claim_in_order(

@@ -88,7 +88,7 @@ class SegmentScan:
         # valid item or a gap. It is -1 until the scan finds such a frame.
         self.first_valid_seq = -1
         self.tail = self._start  # The end offset of the last frame at or after the window start.
-        self.padded = False  # Whether a valid filler frame (FLAG_PAD) starts at `tail`.
+        self.padded = False  # Whether a valid padding frame (FLAG_PAD) starts at `tail`.
 
     def _unflushed_from(self) -> int:
         """Return the offset from which bodies may be unflushed and must always be verified.
@@ -165,7 +165,7 @@ class SegmentScan:
             if not good or not likely:
                 found = self._resync(offset, limit)
                 pads, until = self._pads_before(offset + layout.FRAME_ALIGN, found)
-                if pads:  # Resume at the filler frames that precede the next valid frame.
+                if pads:  # Resume at the padding frames that precede the next valid frame.
                     yield from self._missing(until, hole, pads)
                     hole = pads
                 offset = pads or found or window_at
@@ -461,9 +461,9 @@ class SegmentScan:
         return 0
 
     def _pads_before(self, start: int, end: int) -> tuple[int, int]:
-        """Find consecutive filler frames that begin at or after `start` and end exactly at `end`.
+        """Find consecutive padding frames that begin at or after `start` and end exactly at `end`.
 
-        A filler frame has FLAG_PAD and contains no item. Return the offset and sequence number of
+        A padding frame has FLAG_PAD and contains no item. Return the offset and sequence number of
         the first one, or (0, 0) if there is no such series.
         """
         if start >= end:
@@ -480,7 +480,7 @@ class SegmentScan:
         return 0, 0
 
     def _pad_at(self, offset: int, min_seq: int) -> tuple[int, int]:
-        """Return the size and sequence number of the filler frame (FLAG_PAD) at `offset`.
+        """Return the size and sequence number of the padding frame (FLAG_PAD) at `offset`.
 
         Return (0, 0) if there is no valid one, or if its sequence number is below `min_seq`.
         """

@@ -299,7 +299,8 @@ def _check_files(inspection: Inspection) -> Iterator[Finding]:
         if not (inspection.path / "control").exists():
             text = "does not exist yet, which is normal for a backup; the next open creates it"
         yield Finding("note", "control", -1, -1, text)
-    # A new queue can lack these files if its creation was interrupted, but a backup cannot.
+    # Report a backup that has neither a cursor file nor segments. Any other queue may lack them
+    # merely because its creation was interrupted.
     if meta.previous_uuids and not (
         (inspection.path / "cursor").exists() or list_segments(inspection.path)
     ):

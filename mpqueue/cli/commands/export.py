@@ -94,8 +94,8 @@ def run(args: argparse.Namespace) -> int:
             )
         decryptor = key_file.reader(view, args.key_file)
         encode = export_format.encoder(args.format, framing.locator(view.meta), codec)
-        # u32 frames have no field for the codec. If stdout is a pipe, pass the codec's name to a
-        # `put` or `import` at the other end by other means (see `pipe_format`).
+        # u32 frames have no field for the codec. If stdout is a pipe, use `pipe_format` to announce
+        # the codec's name to a `put` or `import` at the other end.
         name, pipe = codec.removesuffix("+aes"), stdout_pipe.Reader()
         if pipe.is_pipe:
             pipe_format.announce(pipe.descriptor, pipe_format.EXPORT)

@@ -198,7 +198,8 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
     forwarder._reported_after = (exit_codes.Terminated,)
     forwarder._before_reporting = Interrupts.finalize_status
     forwarder._interrupt_at = _interrupt_at
-    # If a sink has no timeout of its own, only the watchdog can end a stalled connection attempt.
+    # Keep notifying systemd's watchdog during a connection attempt only if the sink has a timeout
+    # of its own. For any other sink, only the watchdog can end a stalled attempt.
     if notifier.interval < math.inf and hasattr(forwarder._sink, "write_timeout"):
         forwarder._connecting = lambda: _notifying(notifier)
     try:

@@ -29,7 +29,7 @@ def run(args: argparse.Namespace) -> int:
             raise exit_codes.UsageError(
                 f"{args.path} holds {summary}; pass --yes to purge it anyway"
             )
-        # Without --yes, an item that was put after the check above must not be discarded.
+        # Without --yes, do not purge, because an item may have been put since the check above.
         discarded = queue.purge() if args.yes else 0
         output.report(f"{queue.path}: discarded {count(discarded, 'item')}")
     return exit_codes.OK

@@ -150,7 +150,7 @@ class _BatchWriter:
                     return
                 if not isinstance(error, Full):
                     raise
-                # The batch did not fit, but some of its items might.
+                # The batch did not fit, so put its remaining items one at a time.
                 rest, wait = entries[accepted:], wait and self._drop
             else:
                 for seqs in ranges:

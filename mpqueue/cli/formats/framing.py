@@ -225,7 +225,7 @@ def parse_batches(
 
 
 def put_before(number: int, unit: str = "item") -> str:
-    """Return the end of an error message about item `number`, which is empty for the first item."""
+    """Return the clause that says that the items before item `number` were put, or "" if none."""
     return f"; the {unit}s before it were put" if number > 1 else ""
 
 

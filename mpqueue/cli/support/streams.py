@@ -14,8 +14,10 @@ from typing import Any
 
 
 class _Buffered(io.BufferedWriter):
-    # Waiting in the raw file would be simpler. However, a signal could then raise an exception
-    # before a raw write has returned its count, and the buffer would write the same data again.
+    # This class waits for the descriptor to become writable. Wrapping _Unbuffered, which also
+    # waits, in an ordinary BufferedWriter would be simpler. However, a signal could then raise an
+    # exception before a raw write has returned its count, and the buffer would write the same data
+    # again.
 
     def write(self, data: Any, /) -> int:
         rest = whole = memoryview(data).cast("B")

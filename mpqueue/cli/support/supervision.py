@@ -84,7 +84,8 @@ class ServiceMonitor(Monitor):
     def output_relay(self) -> OutputRelay:
         with contextlib.suppress(OSError, ValueError):  # stdout may have no descriptor.
             reader = stdout_pipe.Reader()
-            # Most programs fail or lose output if they write to a full non-blocking socket.
+            # Relay the output to a non-blocking socket too, because most programs fail or lose
+            # output if they write to one that is full.
             if reader.is_pipe or (reader.exists and not os.get_blocking(reader.descriptor)):
                 return StdoutRelay(reader, self.report)
             # Treat /dev/full as a file on a full disk, so that its errors do not fail the jobs.

@@ -65,7 +65,7 @@ class LastWrite:
         written = entry_offset(entry[1][b"id"]) if entry else None
         if written and found and written[0] == found[0] and written < found:
             if self._source.inherited:
-                return written  # The queue's next items go to another stream.
+                return written  # Extra entries are harmless, as new items go to another stream.
             raise SinkRefused(
                 f"another writer has added {count(found[1] - written[1], 'item')} to "
                 f"{self._stream} under the IDs that the queue's next items need. {_RECOVERY}. If "

@@ -100,7 +100,11 @@ class Receipt(NamedTuple):
         return self.server not in (0, server)
 
     def next_server(self, now: Receipt, server: int, sent_until: int) -> int:
-        """Return the `server` field to save after a check. `sent_until` comes from `Source`."""
+        """Return the `server` field to save after a check.
+
+        `server` is the hash of the current run ID. No item with a sequence number above
+        `sent_until` was sent before this connection.
+        """
         outgrown = self.server == OUTGROWN or sent_until < self.seq <= now.seq
         if outgrown and self.server and not self.may_be_undone(now, server):
             return OUTGROWN

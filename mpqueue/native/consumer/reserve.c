@@ -91,8 +91,9 @@ static bool is_incomplete(const struct mpq_consumer *consumer, const struct mpq_
     return consumer->read_seq < range->end && (consumer->blocked_on_claim || unflushed);
 }
 
-/* Returns the first item that was moved back before the current pass began, or NULL. Also records
- * that the pass has reached those items, so that the next pass does not treat them as overdue. */
+/* Returns the first item that was moved behind the other ready items before the current pass (one
+ * call of drain()) began, or NULL. Also records that the pass has reached those items, so that the
+ * next pass does not treat them as overdue (see I7 in ack/fairness.c). */
 static struct mpq_entry *first_retry_in_pass(struct mpq_consumer *consumer)
 {
     struct mpq_entry *entry;
@@ -396,8 +397,7 @@ static mpq_status reserve_many_guarded(struct mpq_consumer *consumer, struct mpq
     *taken = 0;
     volatile uint64_t bytes = 0;
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
-    /* Check whether delayed items must first be copied out of old segments, because the fast path
-     * does not check. */
+    /* Check here whether compaction is due, because the fast path does not. */
     const bool compact = must_compact(consumer, count);
     if (!continued)
         consumer->fairness.batch_has_retry = false;

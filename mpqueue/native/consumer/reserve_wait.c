@@ -147,9 +147,9 @@ bool mpq_head_orphaned(struct mpq_consumer *consumer, bool map)
     return false;
 }
 
-/* Cancels the put of the next unread item if its producer died before finishing it. Returns true if
- * the caller must flush before the consumer can read on. Returns false if there is no such item, it
- * is already readable, or a live producer is still writing it. */
+/* Turns the next unread frame into a gap if its producer died before publishing it. Returns true if
+ * the caller must flush before the consumer can read on. Returns false if there is no unread frame,
+ * the frame is already readable, or a live producer is still writing it. */
 static bool clear_claim(struct mpq_consumer *consumer)
 {
     struct mpq_queue *queue = consumer->queue;

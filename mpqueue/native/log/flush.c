@@ -104,8 +104,8 @@ static bool is_reclaimed(struct mpq_queue *queue, uint64_t generation)
     return generation < mpq_load(queue->control->oldest_generation);
 }
 
-/* Cancels an unfinished put if its producer has died. Returns true if the producer is dead, in
- * which case the caller must read the item's header again. */
+/* Turns an unpublished frame into a gap if its producer has died. Returns true if the producer is
+ * dead, in which case the caller must read the frame's header again. */
 static bool abandon_dead_claim(struct mpq_queue *queue, struct mpq_segment *segment,
                                uint64_t offset, uint64_t state)
 {
@@ -526,8 +526,7 @@ static mpq_status wait_ticket(struct mpq_queue *queue, uint64_t ticket, const st
             if (leader_deadline == 0)
                 leader_deadline = now + timeout_ns;
             if (now >= leader_deadline)
-                /* The producer that should flush for everyone appears to be stalled, so flush
-                 * here. */
+                /* The leader appears to be stalled, so flush here. */
                 return mpq_flush_now(queue, error);
             struct mpq_waiter waiter = mpq_wait_arm(&control->flush_event[ticket & 1],
                                                     &control->flush_waiting[ticket & 1]);

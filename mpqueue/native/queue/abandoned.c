@@ -58,7 +58,8 @@ static uint64_t search(struct mpq_queue *queue, uint64_t position, uint64_t end,
             if (iter.frame.code != MPQ_GAP &&
                 (header->flags & (MPQ_FLAG_BATCH | MPQ_FLAG_BATCH_LAST)) == MPQ_FLAG_BATCH)
                 batch_next = header->seq + 1;
-            /* The statistics may already count the published part of a batch as delayed. */
+            /* Do not count the published frames of a delayed batch, because the statistics may
+             * already count them as delayed (I1). */
             const bool delayed = (header->flags & MPQ_FLAG_DELAYED) != 0 &&
                                  (header->flags & MPQ_FLAG_BATCH) != 0 &&
                                  iter.frame.code != MPQ_CLAIMED;

@@ -92,8 +92,8 @@ struct copies {
     uint64_t dues[BATCH_ITEMS]; /* in ns since 1970 */
     /* The attempt count of copy i is kept below limits[i], unless that is 0. The limit is set if
      * another item may have caused the item's last failure, because the item must then be delivered
-     * again. A copy does not store who was to blame, so with a count of max_attempts it would be
-     * dead-lettered without that delivery. */
+     * again. A copy does not store whether its last attempt was attributed, so with a count of
+     * max_attempts it would be dead-lettered without that delivery. */
     uint32_t limits[BATCH_ITEMS];
     struct mpq_item_copy *items[BATCH_ITEMS];
     struct mpq_item_in in[BATCH_ITEMS];

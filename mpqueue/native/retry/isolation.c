@@ -39,12 +39,11 @@
 #include "ack/timer.h"
 
 #define ISOLATION_NS (10000 * MPQ_MS)
-/* An item that is retried alone blocks the others twice as long with each further attempt. This
- * caps that time at about 43 minutes. */
+/* The time limit of I2 doubles at most this many times, to about 43 minutes. */
 #define DOUBLINGS_MAX 8u
 #define EXCLUSION_FACTOR 6u
 #define BRIEF_PAUSE_NS (250 * MPQ_MS)
-/* After retrying items alone for this long, the consumer gives other items a turn. */
+/* After delivering suspects for this long, the consumer gives other items a turn (I4). */
 #define TURN_NS (2000 * MPQ_MS)
 
 static bool has_state(struct mpq_consumer *consumer, uint64_t seq, unsigned state)
@@ -153,8 +152,8 @@ static bool others_go_first(struct mpq_consumer *consumer, const struct mpq_entr
         isolation->next_turn_ns = began + 2 * mpq_min64(now - began, ISOLATION_NS);
         isolation->turn_began_ns = 0;
     } else if (mpq_tree_rank(&consumer->ready, entry) >= MPQ_RANK_DEFERRED) {
-        /* This suspect was moved behind the other items earlier, and is now next again. Either
-         * their time is up or none of them is ready, so end their turn. */
+        /* This suspect was deferred, and is now next again. Either the other items have used up
+         * their turn or none of them is ready, so end their turn. */
         isolation->next_turn_ns = 0;
     }
     return !consumer->ordered && now < isolation->next_turn_ns;
@@ -168,8 +167,8 @@ static bool long_job_in_flight(struct mpq_consumer *consumer)
            mpq_token_is_valid(entry, seq, consumer->isolation.long_job_token);
 }
 
-/* Remembers the oldest delivery in flight as a slow job, so that items to be retried alone do not
- * wait for it again (I5). At least one item must be in flight. */
+/* Remembers the oldest delivery in flight as the long job, so that later suspects do not wait for
+ * it again (I5). At least one item must be in flight. */
 static void note_long_job(struct mpq_consumer *consumer)
 {
     struct mpq_isolation *isolation = &consumer->isolation;
@@ -195,7 +194,7 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
     const uint64_t period = EXCLUSION_FACTOR * time_limit(consumer, entry);
     const uint64_t period_end =
         consumer->ordered ? UINT64_MAX : isolation->period_began_ns + period;
-    /* The total time for retrying items alone is used up, so deliver this item normally (I6). */
+    /* The isolation period has ended, so deliver this suspect like any other item (I6). */
     if (mpq_now(consumer) >= period_end) {
         isolation->seq = isolation->wait_end_ns = 0;
         return MPQ_OK;
@@ -205,9 +204,8 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
     if (consumer->in_flight == 0) {
         isolation->wait_end_ns = 0;
     } else if (!long_job_in_flight(consumer)) {
-        /* Before retrying an item alone, wait for the items in flight to finish. All such retries
-         * share one deadline. Otherwise one slow job would pause delivery again for each of
-         * them. */
+        /* Before delivering a suspect, wait for the items in flight to finish. All suspects share
+         * one deadline. Otherwise one slow job would pause delivery again for each of them. */
         if (isolation->wait_end_ns == 0)
             isolation->wait_end_ns = deadline(consumer, ISOLATION_NS);
         if (mpq_now(consumer) < isolation->wait_end_ns) {

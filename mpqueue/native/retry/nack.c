@@ -56,8 +56,8 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
         delay_ns = 0;
     if (!mpq_make_room(consumer, delay_ns != 0))
         return mpq_fail_memory(consumer, error);
-    /* This reads the item's file and can raise SIGBUS, so do it before changing the item's
-     * state. */
+    /* Compute the rank before changing the item's state, because mpq_ready_rank() reads the item's
+     * frame and can raise SIGBUS. */
     const uint64_t rank = mpq_ready_rank(consumer, entry);
     if (!count_attempt)
         mpq_attempts_refund(entry);
@@ -71,7 +71,7 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
     if (!exhausted || cause != MPQ_CAUSE_UNKNOWN)
         entry->attributed = !entry->uncounted || !mpq_attempts_exhausted(consumer, entry->attempts);
     else if (!entry->attributed)
-        /* This item must now be retried alone, so restart the time allowed for such retries. */
+        /* The item is now a suspect, so restart the isolation period (I6 in isolation.c). */
         consumer->isolation.period_began_ns = 0;
     mpq_fairness_note_return(consumer, entry, count_attempt, delay_ns != 0);
     /* Clear the token so that a late ack of this delivery fails as stale, even if the item has been

@@ -34,8 +34,8 @@ class RetrySearch:
     def record(self, items: Items, succeeded: bool) -> int:
         """Return how many earlier commands exited with 75 for this batch, and reset that count.
 
-        Call this when a command ends. Each success allows the search to bisect batches two more
-        times, up to its initial limit.
+        Call this when a command ends. Each success restores two splits to the budget, up to its
+        initial size.
         """
         self._budget = min(self._depth, self._budget + 2 * succeeded)
         return max(self._refusals.pop(item.id, 0) for item in items) if self._refusals else 0
@@ -43,7 +43,7 @@ class RetrySearch:
     def begin(self, items: Items, refusals: int) -> bool:
         """Decide whether to start bisecting a batch whose command has exited with 75.
 
-        `refusals` is the number of times that this has happened. If the result is False, the caller
+        `refusals` counts how often the batch has been refused. If the result is False, the caller
         must retry the whole batch later.
         """
         if len(items) > 1 and not self.batch:

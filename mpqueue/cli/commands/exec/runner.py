@@ -114,8 +114,8 @@ class Runner(Supervisor):
         self._resume_at = math.inf  # The end of a pause in which no command starts, if any.
         self._search = RetrySearch(args.batch or 1)
         self._probe: Command | None = None  # The command that is running a part of the search.
-        # The one command that is checked for exiting with 0 without reading stdin, which causes a
-        # warning. It is the first command or, if that one fails, the next one to start.
+        # The runner warns if this command exits with 0 without reading stdin. Only one command is
+        # watched: the first one or, if it fails, the next one to start.
         self._watched: Command | None = None
 
     def busy(self) -> Collection[Command]:

@@ -73,7 +73,8 @@ static PyObject *settle_on_exit(PyObject *object, PyObject *args)
     } else if (item_ack(self, false) < 0) {
         return NULL;
     } else if (UNLIKELY(self->blocks != 0)) {
-        /* Another thread entered `with item:` during the checks, and its item is now acked. */
+        /* Another thread entered `with item:` during the checks above. Warn, because the item has
+         * been acked while that thread's block is still running. */
         item_report_reentry(self);
     }
     Py_RETURN_FALSE;

@@ -71,7 +71,8 @@ int headers_encode(PyObject *headers, uint8_t **ext, uint16_t *ext_length)
 {
     *ext = NULL;
     *ext_length = 0;
-    /* A mapping's items() method may return a list that another thread can change. */
+    /* Copy the pairs to a tuple, because a mapping's items() method may return a list that another
+     * thread can change. */
     PyObject *list = PyMapping_Items(headers);
     PyObject *pairs = list ? PyList_AsTuple(list) : NULL;
     Py_XDECREF(list);
