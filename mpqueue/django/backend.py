@@ -81,7 +81,8 @@ class Backend(BaseTaskBackend):
 
         Raises:
             InvalidTask: The task uses an unsupported feature, or is not in a `tasks` module.
-            TypeError: An argument has a type that JSON cannot represent.
+            TypeError: The arguments do not match the task's parameters, or one has a type that JSON
+                cannot represent.
             ValueError: An argument has a value that JSON cannot represent, such as NaN.
             ImproperlyConfigured: The backend's settings are invalid.
             Full: The queue is full. The call does not wait for space.
@@ -97,6 +98,7 @@ class Backend(BaseTaskBackend):
                 "into, the tasks module of an application in INSTALLED_APPS, and give its function "
                 "a name that no other task has"
             )
+        discovery.check_arguments(task, args, kwargs)
         result = TaskResult(
             task=task,
             id=uuid.uuid4().hex,

@@ -7,6 +7,8 @@ another callable, so write access to a queue does not allow running arbitrary co
 from __future__ import annotations
 
 import importlib
+import inspect
+from collections.abc import Mapping, Sequence
 
 from django.apps import apps
 from django.tasks import Task
@@ -34,3 +36,16 @@ def find(name: str) -> Task | None:
     if name not in _tasks:
         discover()
     return _tasks.get(name)
+
+
+def check_arguments(task: Task, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
+    """Raise TypeError if the task's function does not accept the arguments."""
+    context = [None] if task.takes_context else []
+    try:
+        # A decorator can supply arguments, so the signature of a wrapped function does not apply.
+        inspect.signature(task.func, follow_wrapped=False).bind(*context, *args, **kwargs)
+    except TypeError as error:
+        raise TypeError(
+            f"the arguments do not match the task {task.module_path}: {error}; correct the call, "
+            "or restart the processes that run an older version of the task"
+        ) from None

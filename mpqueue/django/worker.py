@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import pkgutil
 import socket
+import time
 import traceback
 from collections.abc import Awaitable
 from datetime import datetime
@@ -17,7 +18,7 @@ from django.apps import apps
 from django.conf import settings
 from django.core.cache import close_caches
 from django.db.backends.signals import connection_created
-from django.tasks import TaskContext, TaskResult, TaskResultStatus, task_backends
+from django.tasks import Task, TaskContext, TaskResult, TaskResultStatus, task_backends
 from django.tasks.base import DEFAULT_TASK_PRIORITY, TaskError
 from django.tasks.signals import task_finished, task_started
 from django.utils import timezone
@@ -28,6 +29,9 @@ from mpqueue.django import cleanup, discovery
 from mpqueue.exceptions import Reject, Retry
 
 _FIELDS = {"task": str, "args": list, "kwargs": dict, "id": str, "run_after": float | None}
+# How long a task that may need newer code waits for the pool to be restarted.
+_DEPLOY_SECONDS = 3600
+_DEPLOY_DELAY_MAX = 30  # The maximum seconds between the deliveries of such a task.
 
 
 def close_connections() -> None:
@@ -51,13 +55,13 @@ def load_tasks(initializer: str | None) -> object:
     return None if initializer is None else pkgutil.resolve_name(initializer)()
 
 
-def run_task(alias: str, queue_name: str, message: Any) -> None:
+def run_task(alias: str, queue_name: str, pool_started: float, message: Any) -> None:
     """Run the task that a queue item describes, and clean up as Django does after a request.
 
-    Raise Reject if the item does not describe a task, and LookupError if the task is unknown. An
+    `pool_started` is a Unix timestamp. Raise Reject if the item does not describe a task. An
     exception from the task propagates to the pool.
     """
-    result = _result(alias, queue_name, message)
+    result = _result(alias, queue_name, pool_started, message)
     db.reset_queries()
     db.close_old_connections()
     try:
@@ -70,20 +74,21 @@ def run_task(alias: str, queue_name: str, message: Any) -> None:
         close_caches()
 
 
-def _result(alias: str, queue_name: str, message: Any) -> TaskResult:
+def _result(alias: str, queue_name: str, pool_started: float, message: Any) -> TaskResult:
     if not isinstance(message, dict) or not all(
         isinstance(message.get(name), kind) for name, kind in _FIELDS.items()
     ):
         raise Reject("the item is not a Django task; add items to this queue with Task.enqueue()")
-    task = discovery.find(message["task"])
-    if task is None:
-        # Retry an unknown task instead of rejecting it, because during a deploy the web server can
-        # be newer than the workers.
-        raise LookupError(
-            f"the task {message['task']} is not in the tasks module of any installed application; "
-            "restart the pool if the task is new, or define it again if it was renamed or moved"
-        )
     job, now = current_job(), timezone.now()
+    try:
+        task = _find_task(message)
+    except (LookupError, TypeError) as error:
+        # During a deploy, the web server can run newer code than the pool. If the item is older
+        # than the pool, its task was removed or changed instead, and waiting would not help.
+        age = time.time() - job.enqueued_at
+        if job.enqueued_at > pool_started and age < _DEPLOY_SECONDS:
+            raise Retry(str(error), delay=min(1 + abs(age) / 2, _DEPLOY_DELAY_MAX)) from error
+        raise
     return TaskResult(
         task=task.using(
             backend=alias,
@@ -104,6 +109,17 @@ def _result(alias: str, queue_name: str, message: Any) -> TaskResult:
         # Django derives the attempt number from the length of this list.
         worker_ids=["unknown"] * (job.attempts - 1) + [f"{socket.gethostname()}:{os.getpid()}"],
     )
+
+
+def _find_task(message: dict[str, Any]) -> Task:
+    task = discovery.find(message["task"])
+    if task is None:
+        raise LookupError(
+            f"the task {message['task']} is not in the tasks module of any installed application; "
+            "restart the pool if the task is new, or define it again if it was renamed or moved"
+        )
+    discovery.check_arguments(task, message["args"], message["kwargs"])
+    return task
 
 
 def _datetime(seconds: float | None) -> datetime | None:

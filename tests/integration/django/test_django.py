@@ -203,13 +203,14 @@ def test_a_refused_task_is_not_enqueued(site: Site) -> None:
         attempt(misplaced.enqueue)
         attempt(lambda: echo.using(priority=1))
         attempt(lambda: echo.enqueue(object()))
+        attempt(lambda: save.enqueue(misspelled=1))
         attempt(lambda: echo.using(queue_name="../outside").enqueue())
         attempt(echo.enqueue().refresh)
         attempt(echo.enqueue)
         show(len(backend.get_queue()))
     """)
     assert [error[0] for error in errors] == [
-        *("InvalidTask", "InvalidTask", "TypeError", "ImproperlyConfigured"),
+        *("InvalidTask", "InvalidTask", "TypeError", "TypeError", "ImproperlyConfigured"),
         *("NotImplementedError", "Full", 1),
     ]
     assert "the tasks module of an application" in errors[0][1]
@@ -388,3 +389,14 @@ def test_a_leaked_pool_connection_does_not_disable_the_worker(
     """)
     site.python(f"leak.enqueue({how!r}); run_sql.enqueue('SELECT 7')")
     assert site.work(f"--max-attempts {attempts}") == [[7]]
+
+
+@pytest.mark.extended
+def test_a_task_from_newer_code_keeps_its_attempts(site: Site) -> None:
+    message = {"task": "probe.tasks.echo", "args": [], "kwargs": {"new": 1}, "id": "1"}
+    with site.queue() as q, site.start("python manage.py mpqueue_work -j 1") as pool:
+        q.put(message)
+        assert pool.stdout.readline()
+        for name in ("probe.tasks.added", "probe.tasks.save"):
+            q.put(message | {"task": name})
+            assert "Retry: " in next(line for line in pool.stderr if name in line)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import sys
+import time
 from functools import partial
 from typing import Any
 
@@ -54,5 +55,5 @@ def _run(args: argparse.Namespace) -> int:
             )
         queue = task_backends[args.backend].get_queue(args.queue)
     worker.close_connections()
-    handler = partial(worker.run_task, args.backend, args.queue)
+    handler = partial(worker.run_task, args.backend, args.queue, time.time())
     return work.run_pool(queue, handler, partial(worker.load_tasks, args.initializer), args)
