@@ -25,6 +25,7 @@ from mpqueue._pool import completion, fork_signals, job, output, stray_errors, s
 from mpqueue._pool.channel import Kind, Report, WorkerEnd
 from mpqueue._pool.shutdown import TERMINATING
 from mpqueue._util.signals import keep_exit_statuses
+from mpqueue._util.signatures import signature_of
 from mpqueue.codecs.registry import require_key
 from mpqueue.exceptions import KeyMismatch, Reject, Retry
 
@@ -277,7 +278,7 @@ def _check_handler(handler: Callable[..., Any]) -> None:
     if inspect.isclass(handler) and any("__call__" in vars(base) for base in handler.__mro__):
         raise TypeError("calling a class does not run its __call__() method; use an instance")
     try:
-        signature = inspect.signature(handler, follow_wrapped=False)
+        signature = signature_of(handler)
     except ValueError:  # Some built-in functions have no signature.
         return
     try:

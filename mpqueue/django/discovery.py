@@ -7,12 +7,13 @@ another callable, so write access to a queue does not allow running arbitrary co
 from __future__ import annotations
 
 import importlib
-import inspect
 from collections.abc import Mapping, Sequence
 
 from django.apps import apps
 from django.tasks import Task
 from django.utils.module_loading import module_has_submodule
+
+from mpqueue._util.signatures import signature_of
 
 _tasks: dict[str, Task] = {}
 
@@ -42,8 +43,7 @@ def check_arguments(task: Task, args: Sequence[object], kwargs: Mapping[str, obj
     """Raise TypeError if the task's function does not accept the arguments."""
     context = [None] if task.takes_context else []
     try:
-        # A decorator can supply arguments, so the signature of a wrapped function does not apply.
-        inspect.signature(task.func, follow_wrapped=False).bind(*context, *args, **kwargs)
+        signature_of(task.func).bind(*context, *args, **kwargs)
     except TypeError as error:
         raise TypeError(
             f"the arguments do not match the task {task.module_path}: {error}; correct the call, "

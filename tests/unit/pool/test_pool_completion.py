@@ -1,12 +1,14 @@
 """A job is acked only if the work that it returned or started has succeeded."""
 
 import asyncio
+import functools
 import gc
 import multiprocessing
 import os
 import signal
 import sqlite3
 import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -324,3 +326,12 @@ def test_an_iterator_without_pending_work_is_accepted(rig: Rig) -> None:
     rig.put(*results)
     assert run(rig, lambda value: results[value[2]]).done == 1
     assert "KeyError" in rig.dead()[1].reason
+
+
+@pytest.mark.parametrize("wrap", [lambda f: f, functools.partial, functools.singledispatch])
+def test_an_annotation_may_use_an_undefined_name(rig: Rig, wrap: Any) -> None:
+    # From Python 3.14 on, an annotation needs no quotes, because it is evaluated only on request.
+    annotation = "Missing" if sys.version_info >= (3, 14) else "'Missing'"
+    exec(f"def handle(value: {annotation}): pass", namespace := {})
+    rig.put("job")
+    assert run(rig, wrap(namespace["handle"])).done == 1

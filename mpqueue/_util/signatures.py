@@ -1,0 +1,18 @@
+"""Inspect the parameters of an application's functions."""
+
+import inspect
+import sys
+from collections.abc import Callable
+
+
+def signature_of(function: Callable[..., object]) -> inspect.Signature:
+    """Return the signature that a call must match. Raise ValueError if there is none.
+
+    A decorator can supply arguments, so the signature of a wrapped function does not apply.
+    """
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        # Do not evaluate the annotations, which may use names that only a type checker imports.
+        return inspect.signature(function, follow_wrapped=False, annotation_format=Format.STRING)
+    return inspect.signature(function, follow_wrapped=False)
