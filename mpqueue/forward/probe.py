@@ -303,7 +303,7 @@ class Prober:
         However, in a run that switches to an unused name, records that are gone still count as
         missing (I3).
         """
-        verified: dict[Base, Base] = {}  # The intact bases, with their current receipts.
+        verified: dict[Base, Base] = {}  # The checked bases, with their current receipts.
         abandoned: list[Base] = []
 
         def offset_under(base: Base) -> Position:
@@ -332,8 +332,14 @@ class Prober:
                     raise
                 abandoned.append(base)
                 return 0
+            receipt = getattr(self._sink, "receipt", base.receipt)
             if position >= base.position:
-                verified[base] = base._replace(receipt=getattr(self._sink, "receipt", base.receipt))
+                verified[base] = base._replace(receipt=receipt)
+            elif self._sink_problem and hasattr(self._sink, "_limit_resend"):
+                # The operator has accepted a changed table. If the remaining part of the base kept
+                # the old receipt, the next connection would report the same change again.
+                part = base._replace(position=position, receipt=invalidated(base.receipt))
+                verified[part] = part._replace(receipt=invalidated(receipt))
             gone = base.name and not position and not self._renaming
             if gone and self._acked() == "skip" and self._choice(self._describe_gone(base)):
                 abandoned.append(base)
@@ -490,7 +496,7 @@ class Prober:
         if self._acked() == "resend" and getattr(self._sink, "_resends_everything", False):
             if hasattr(self._sink, "_limit_resend"):
                 verify = partial(history.verified_until, self._queue, self.ledger)
-                records = partial(self._records_between, until=self.ledger.confirmed)
+                records = self._records_between(0, self.ledger.confirmed)
                 after = max(after, self._sink._limit_resend(verify, records))
             self._require_resendable(after)
         return self._choice(self._sink_problem)

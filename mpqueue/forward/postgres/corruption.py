@@ -1,4 +1,4 @@
-"""Detect that the file of mpq_message has been truncated.
+"""Recognize errors that report corruption, and detect that a file of mpq_message was truncated.
 
 The file's size is no evidence, because VACUUM also shortens the file after readers have deleted
 rows. However, VACUUM removes the index entries first. An entry that points past the end of the file
@@ -13,20 +13,38 @@ from uuid import UUID
 
 from psycopg import errors
 
+# VACUUM FULL replaces the free space map, from which older servers keep choosing a missing page.
 CORRUPT = (
     "the database is corrupt, so unread rows may have been lost. Repair it (after a truncated "
-    "file, run REINDEX TABLE mpq_message), and then pass --acked resend"
+    "file, run REINDEX TABLE, delete any unreadable rows and run VACUUM FULL), and then pass "
+    "--acked resend"
 )
 # Force an ordinary index scan, because the other kinds of scan ignore missing pages. Also turn off
 # JIT compilation, which the very high cost estimate of a disabled kind of scan would trigger.
 _DISABLED = "enable_seqscan", "enable_bitmapscan", "enable_indexonlyscan", "jit"
+FORCE_INDEX_SCAN = "; ".join(f"SET LOCAL {setting} = off" for setting in _DISABLED)
+# Payloads above about 2 kB are stored in a separate TOAST file. The upper limit keeps checks fast.
+_IS_TOASTED = "pg_column_size(payload) > 2032 AND octet_length(payload) <= 64 << 20"
+_MAY_READ_PAYLOADS = "SELECT 1 WHERE has_column_privilege('mpq_message', 'payload', 'SELECT')"
+
+
+def is_corruption(error: errors.Error) -> bool:
+    """Return whether the server has found a corrupt or missing file of a table or an index."""
+    # The last two SQLSTATEs have other causes too. PostgreSQL 12 uses XX000 for missing TOAST data.
+    return error.sqlstate in ("XX001", "XX002") or (error.sqlstate, error.diag.source_file) in (
+        ("58P01", "md.c"),
+        ("XX000", "tuptoaster.c"),
+    )
 
 
 def read_newest_row(session: Any, queue: UUID) -> None:
-    """Raise DataCorrupted if the page that holds the queue's newest row is missing."""
+    """Raise if the page with the queue's newest row, or with a recent large payload, is missing."""
+    newest = f"FROM mpq_message WHERE queue = '{queue}' ORDER BY epoch DESC, seq DESC"
     with suppress(errors.InsufficientPrivilege):  # allow_weak accepts a user who cannot read rows.
-        session.execute(
-            "".join(f"SET LOCAL {setting} = off; " for setting in _DISABLED)
-            + f"SELECT FROM mpq_message WHERE queue = '{queue}' "
-            "ORDER BY epoch DESC, seq DESC LIMIT 1"
-        )
+        statements = [FORCE_INDEX_SCAN, f"SELECT {newest} LIMIT 1"]
+        if session.execute(_MAY_READ_PAYLOADS).rowcount:  # Do not fill the server's error log.
+            statements.append(
+                "SELECT substr(payload, length(payload)) IS NULL "
+                f"FROM (SELECT payload {newest} LIMIT 1000) AS recent WHERE {_IS_TOASTED} LIMIT 1"
+            )
+        session.execute("; ".join(statements))

@@ -1,8 +1,9 @@
-"""List the rows that mpq_message still has after it was replaced or rewritten."""
+"""Read the rows that mpq_message still has after it was replaced or rewritten."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import json
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 from uuid import UUID
@@ -10,31 +11,80 @@ from uuid import UUID
 from psycopg import errors
 
 from mpqueue._model.offset import Offset
+from mpqueue._sinks.sql.database import text as as_text
+from mpqueue.forward.postgres.corruption import FORCE_INDEX_SCAN
+from mpqueue.forward.record import Record
+from mpqueue.forward.sink import SinkRefused
 from mpqueue.forward.watchdog import Watchdog
+from mpqueue.pipeline import ONCE_ID
 
 _PAGE = 20_000
+_PAGE_BYTES = 16 << 20
 _OFFSETS = (
-    "SELECT epoch, seq, pg_column_size(payload) FROM mpq_message "
-    "WHERE queue = %s AND (epoch, seq) > (%s, %s) "
+    # Concatenation makes the server read each value. A key alone could come from a stale index, and
+    # a length alone from a pointer into a corrupt TOAST file.
+    "SELECT epoch, seq, octet_length(payload || ''), octet_length(headers::text || '') FROM "
+    "(SELECT epoch, seq, payload, headers, sum(octet_length(payload)) OVER "
+    "(ORDER BY epoch, seq ROWS UNBOUNDED PRECEDING) AS total FROM mpq_message "
+    "WHERE queue = %s AND (epoch, seq) > (%s, %s) AND payload IS NOT NULL "
     # A column that was recreated has lost its values, and has a higher number.
     "AND (SELECT max(attnum) <= 5 FROM pg_attribute "
     "WHERE attrelid = 'mpq_message'::regclass AND attname IN ('headers', 'payload')) "
-    "ORDER BY epoch, seq LIMIT %s"
+    "ORDER BY epoch, seq LIMIT %s) AS page "
+    "WHERE total - octet_length(payload) < %s ORDER BY epoch, seq"
 )
+_IN_RANGE = "FROM mpq_message WHERE queue = %s AND (epoch, seq) BETWEEN (%s, %s) AND (%s, %s)"
+_VALUES = "payload, headers::text, extract(epoch FROM enqueued_at)::float8"
 
 
 def offsets(
     session: Any, queue: UUID, watchdog: Watchdog, heartbeat: Callable[[], object]
 ) -> Iterator[Offset]:
-    """Yield the ascending offsets of a queue's rows. Stop early if the rows cannot be read."""
+    """Yield the ascending offsets of a queue's rows, if the user is permitted to read them."""
     after = 0, 0
-    with suppress(errors.InsufficientPrivilege, errors.DataCorrupted):
+    with suppress(errors.InsufficientPrivilege):
         while True:
-            with watchdog.limit():
-                rows = session.execute(_OFFSETS, [queue, *after, _PAGE]).fetchall()
-            # The size comes from the table, whereas the key alone could come from a stale index.
-            yield from ((epoch, seq) for epoch, seq, size in rows if size)
-            if len(rows) < _PAGE:
+            with watchdog.limit(), session.transaction():
+                # A restored table has no statistics, so the server would sort it for every page.
+                session.execute(FORCE_INDEX_SCAN)
+                rows = session.execute(_OFFSETS, [queue, *after, _PAGE, _PAGE_BYTES]).fetchall()
+            if not rows:
                 return
+            yield from (row[:2] for row in rows)
             after = rows[-1][:2]
             heartbeat()
+
+
+def compare(session: Any, queue: UUID, batch: Sequence[Record]) -> set[Offset]:
+    """Return the offsets in the batch's range that already have a row in mpq_message.
+
+    Raise SinkRefused if a row has the offset of a record in the batch, but has a different body or
+    enqueue time, or lacks one of its headers.
+    """
+    bounds = [queue, *batch[0].offset, *batch[-1].offset]
+    # Read the payloads only if necessary, because the user may lack that privilege.
+    if not session.execute(f"SELECT {_IN_RANGE}", bounds).rowcount:
+        return set()
+    rows = session.execute(f"SELECT epoch, seq, {_VALUES} {_IN_RANGE}", bounds)
+    found = {row[:2]: row[2:] for row in rows}
+    for offset, body, headers, enqueued_at in batch:
+        if offset not in found:
+            continue
+        payload, text, when = found[offset]
+        if isinstance(payload, str):  # allow_weak accepts a text column.
+            payload = payload.encode(session.info.encoding)
+        if payload != body or abs((when or 0) - enqueued_at) > 1e-3 or _lacks(text, headers):
+            raise SinkRefused(
+                f"mpq_message has another item at {offset[0]}:{offset[1]} for queue {queue} (its "
+                "payload, headers or enqueued_at differ); move that queue's rows out of the table"
+            )
+    return set(found)
+
+
+def _lacks(text: str | bytes | None, headers: Mapping[str, str]) -> bool:
+    # A restored queue adds ONCE_ID to items that the original queue sent without it.
+    try:
+        stored = json.loads(as_text(text)) if text else {}
+        return any(stored[name] != value for name, value in headers.items() if name != ONCE_ID)
+    except (ValueError, KeyError, TypeError):
+        return True

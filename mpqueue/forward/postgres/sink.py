@@ -59,7 +59,7 @@ from mpqueue._sinks.sql.database import Postgres, WeakDurability
 from mpqueue._sinks.sql.database import text as as_text
 from mpqueue.forward.postgres import readback, requirements
 from mpqueue.forward.postgres.copy import COLUMNS, EPOCH_S, Copy
-from mpqueue.forward.postgres.corruption import CORRUPT, read_newest_row
+from mpqueue.forward.postgres.corruption import CORRUPT, is_corruption, read_newest_row
 from mpqueue.forward.postgres.hosts import (
     Hosts,
     Server,
@@ -110,7 +110,6 @@ _REWIND = "UPDATE mpq_source SET epoch = %s, next_seq = %s WHERE queue = %s AND 
 _REPAIR = f"WITH rewind AS ({_REWIND}) {_SET_EXTRA}"
 _OMITTED = "(omitted)"
 _COPY = f"COPY {COLUMNS} FROM STDIN (FORMAT BINARY); ".encode()
-_IN_RANGE = "FROM mpq_message WHERE queue = %s AND (epoch, seq) BETWEEN (%s, %s) AND (%s, %s)"
 # This condition is always true. As a side effect, it enables warnings, which are the only sign that
 # a commit did not wait for the synchronous standby.
 _SHOW_WARNINGS = "set_config('client_min_messages', 'warning', true) <> ''"
@@ -246,6 +245,7 @@ class PostgresTables:
         self.receipt = 0
         self._unverified: list[str] = []
         self._server: Server
+        self._table = b""  # The value of _IDENTITY, as last read.
         self._location = b""  # The table's OID and files and the server's start time, as last read.
         self._acked: Callable[[], str | None]
         self._plain = False  # Whether both tables are ordinary, without triggers or partitions.
@@ -337,7 +337,7 @@ class PostgresTables:
         the last stored record, which must have been read before this call.
         """
         nonce = f"(SELECT host FROM mpq_source WHERE queue = '{self._repair_key}')"
-        where = f"concat({_IDENTITY}, {nonce}), {self._location_query()}, {_PARTITIONS}"
+        where = f"{_IDENTITY}, concat({nonce}), {self._location_query()}, {_PARTITIONS}"
         try:
             *found, oldest = self._fetch_in_fixed_format(
                 f"SELECT {where}, "
@@ -347,10 +347,10 @@ class PostgresTables:
         except errors.InsufficientPrivilege:  # allow_weak accepts a user who cannot read the table.
             *found, oldest = self._fetch_in_fixed_format(f"SELECT {where}, 0")
         # A SQL_ASCII database returns text as bytes.
-        identity, self._location, listing = (
+        self._table, repair, self._location, listing = (
             v if isinstance(v, bytes) else v.encode() for v in found
         )
-        identity += self._server.cluster.encode()
+        identity = self._table + repair + self._server.cluster.encode()
         timeline, empty = read_timeline(self._session), oldest is None
         checks = self._count_rows, partial(find_incomplete, self._session)
         receipt, changed = renew(self.receipt, identity, listing, last[1], empty, timeline, *checks)
@@ -412,23 +412,24 @@ class PostgresTables:
         return choice == "resend"
 
     def _limit_resend(
-        self,
-        verify: Callable[[Iterator[Offset]], Position],
-        records_after: Callable[[Position], Iterator[Record]],
+        self, verify: Callable[[Iterator[Offset]], Position], records: Iterator[Record]
     ) -> Position:
         """Pass the offsets of the existing rows to `verify`, and resend only after its result.
 
-        If a later row differs from its record, resend everything, because the rows that can no
-        longer be compared may have changed too.
+        `records` yields the sent records that the queue still stores. The other rows are trusted
+        only if at least one of these records has a row and none differs from its row.
         """
         with self._errors(), suppress(SinkRefused):
             rows = readback.offsets(self._session, self._queue, self._watchdog, self._heartbeat)
             if verified := verify(takewhile(self._doubted.__ge__, rows)):
-                for batch in batches(records_after(verified), _CHUNK, _AHEAD_MAX):
-                    self._stored_offsets(batch)
+                matched = False
+                for batch in batches(records, _CHUNK, _AHEAD_MAX):
+                    stored = self._stored_offsets(batch)
+                    matched |= any(record.offset in stored for record in batch)
                     self._heartbeat()
-                self._resend_from = offset_of(verified + 1)
-                return verified
+                if matched:
+                    self._resend_from = offset_of(verified + 1)
+                    return verified
         return 0
 
     def _claim(self, source: Source) -> uuid.UUID:
@@ -462,27 +463,20 @@ class PostgresTables:
             row = self._session.execute(query, [self._queue, self._source_name]).fetchone()
             epoch, next_seq = row or (0, 0)
             last = epoch, next_seq - 1
-            try:
-                read_newest_row(self._session, self._queue)
-                replaced = self._table_was_replaced(last)
-            except errors.DataCorrupted as error:
-                # This call makes the forwarder remember that rows may be lost, so that it still
-                # requires --acked after the database has been repaired.
-                self._problem = _ROWS_IN_DOUBT
-                self._acked()
-                raise SinkRefused(f"{_line(error)}; {CORRUPT}") from error
+            read_newest_row(self._session, self._queue)
+            replaced = self._table_was_replaced(last)
         if self._in_doubt or (replaced and (epoch or self._has_sent)):
             # _must_resend() may scan the whole queue, so call it outside the watchdog's time limit.
             if resend := bool(epoch and self._must_resend(replaced, last)):
                 epoch, next_seq = self._resend_from
-            location, last = self._location, (epoch, next_seq - 1)
+            before, last = (self._table, self._location), (epoch, next_seq - 1)
             with self._errors(), self._watchdog.limit():
                 extra = self._repair_key, "(repair)", uuid.uuid4().hex
                 self._session.execute(_REPAIR, [epoch, next_seq, self._queue, resend, *extra])
                 # The random value that was just stored is part of the table's identity, so read
                 # that identity again.
                 self._table_was_replaced(last)
-            if resend and epoch and self._location != location:
+            if resend and epoch and (self._table, self._location) != before:
                 raise SinkUnavailable("mpq_message was replaced or rewritten while it was read")
         self._offset, self._in_doubt = (epoch, next_seq), False
         return last if epoch else None
@@ -658,31 +652,8 @@ class PostgresTables:
         return b"".join(parts)
 
     def _stored_offsets(self, batch: Sequence[Record]) -> set[Offset]:
-        """Return the offsets in the batch's range that already have a row in mpq_message.
-
-        Such rows can exist after mpq_source was edited. Raise SinkRefused if a row has the offset
-        of a record in the batch, but a different body or enqueue time.
-        """
-        bounds = [self._queue, *batch[0].offset, *batch[-1].offset]
         with self._watchdog.limit(self.write_timeout):
-            # Read the payloads only if necessary, because the user may lack that privilege.
-            if not self._session.execute(f"SELECT {_IN_RANGE}", bounds).rowcount:
-                return set()
-            rows = self._session.execute(
-                f"SELECT epoch, seq, payload, extract(epoch FROM enqueued_at)::float8 {_IN_RANGE}",
-                bounds,
-            )
-        found = {(epoch, seq): (payload, when) for epoch, seq, payload, when in rows}
-        for offset, body, _, enqueued_at in batch:
-            payload, when = found.get(offset, (body, enqueued_at))
-            if isinstance(payload, str):  # allow_weak accepts a text column.
-                payload = payload.encode(self._session.info.encoding)
-            if payload != body or abs(when - enqueued_at) > 1e-3:
-                raise SinkRefused(
-                    f"mpq_message has another item at {offset[0]}:{offset[1]} for queue "
-                    f"{self._queue}; move that queue's rows out of the table"
-                )
-        return set(found)
+            return readback.compare(self._session, self._queue, batch)
 
     @contextmanager
     def _errors(self, hidden: str = "") -> Iterator[None]:
@@ -698,6 +669,12 @@ class PostgresTables:
         except (errors.ProgrammingError, errors.IntegrityError) as error:
             raise SinkRefused(_line(error)) from error
         except psycopg.Error as error:
+            if is_corruption(error):
+                # This call makes the forwarder remember that rows may be lost, so that it still
+                # requires --acked after the database has been repaired.
+                self._problem, self._resends_everything = _ROWS_IN_DOUBT, False
+                self._acked()
+                raise SinkRefused(f"{_line(error)}; {CORRUPT}") from error
             # After several attempts, psycopg reports the last error and then lists all of them.
             text = _line(error).rpartition("All failures were: - ")[2]
             for word in re.findall(r"(?:^|\s)(?:-c\s*)?(?:[\w.-]+=)?(\S+)", hidden):

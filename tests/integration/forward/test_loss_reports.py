@@ -343,6 +343,7 @@ def test_a_truncated_table_file_is_distinguished_from_a_vacuumed_one(
     assert "REINDEX" in forward_once(broker.url, code=7)
     execute("REINDEX TABLE mpq_message")
     forward_once(broker.url, code=7)
+    execute("VACUUM FULL mpq_message")
     forward_once(broker.url, "--acked=resend")
     assert bodies(broker, q) == items
     execute("DELETE FROM mpq_message", "VACUUM mpq_message")

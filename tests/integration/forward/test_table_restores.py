@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import subprocess
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -12,6 +11,7 @@ import databases
 import mpqueue
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once
+from mpqueue._model.ledger import offset_of
 from test_refusals import Schema, postgres, schema
 
 pytestmark = pytest.mark.extended
@@ -28,7 +28,8 @@ def small_segments(open_queue: OpenQueue) -> mpqueue.Queue:
 def restored(small_segments: mpqueue.Queue, schema: Schema, forward_once: ForwardOnce) -> Schema:
     """Forward 100 items, of which the queue keeps about half. Then dump and restore the tables."""
     (q, url, _), tools = schema, databases.binaries()
-    q.put_many([b"x" * 20_000] * 100, atomic=False)
+    q.put_many([b"x" * 20_000] * 99, atomic=False)
+    q.put(b"x" * 20_000, headers={"a": "b"})
     forward_once(url)
     dump = subprocess.check_output([f"{tools}/pg_dump", "-Fc", f"--schema=of_{q.uuid}", url])
     subprocess.run([f"{tools}/pg_restore", "--clean", "-d", url], input=dump, check=True)
@@ -42,6 +43,7 @@ def test_restored_rows_are_not_counted_as_lost(
 ) -> None:
     _, url, client = restored
     monkeypatch.setattr("mpqueue.forward.postgres.readback._PAGE", 7)
+    monkeypatch.setattr("mpqueue.forward.postgres.readback._PAGE_BYTES", 1 if options else 1 << 20)
     client.execute("DELETE FROM mpq_message WHERE seq = 100")
     assert ", 0 lost" in forward_once(url, "--acked=resend", *options)
     assert client.execute("SELECT count(*) FROM mpq_message").fetchone() == (100,)
@@ -55,7 +57,7 @@ def test_restored_rows_are_not_counted_as_lost(
     [
         ("DELETE FROM mpq_message WHERE seq = 1", 0),
         ("DELETE FROM mpq_message WHERE seq = 61", 60),
-        ("ALTER TABLE mpq_message DROP headers, ADD headers json", 0),
+        ('ALTER TABLE mpq_message DROP headers, ADD headers json DEFAULT \'{"a":"b"}\'', 0),
     ],
 )
 def test_the_loss_in_an_incomplete_table_is_unknown(
@@ -69,27 +71,68 @@ def test_the_loss_in_an_incomplete_table_is_unknown(
     assert "could not be resent (the exact number is unknown)" in text
 
 
-def test_rows_that_are_truncated_after_they_were_read_back_are_counted(
-    restored: Schema, forward_once: ForwardOnce, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    "change",
+    [
+        "TRUNCATE mpq_message",
+        "DELETE FROM mpq_message WHERE seq <> {}; "
+        "ALTER TABLE mpq_message DROP payload, ADD payload bytea",
+    ],
+)
+def test_rows_that_are_lost_after_they_were_read_back_are_counted(
+    restored: Schema, forward_once: ForwardOnce, monkeypatch: pytest.MonkeyPatch, change: str
 ) -> None:
-    from mpqueue.forward.postgres import readback
+    from mpqueue.forward.postgres.sink import PostgresTables
 
-    def read_and_truncate(*arguments: Any) -> Iterator[Any]:
-        if offsets := list(original(*arguments)):
-            client.execute("TRUNCATE mpq_message")
-        return iter(offsets)
+    def read_and_change(*arguments: Any) -> int:
+        if verified := original(*arguments):
+            client.execute(change.format(offset_of(verified)[1]))
+        return verified
 
-    (_, url, client), original = restored, readback.offsets
-    monkeypatch.setattr(readback, "offsets", read_and_truncate)
+    (_, url, client), original = restored, PostgresTables._limit_resend
+    monkeypatch.setattr(PostgresTables, "_limit_resend", read_and_change)
     forward_once(url, "--acked=resend", "--retry-timeout=1m", code=5)
 
 
-@pytest.mark.parametrize("rows", ["true", "seq IN (1, 100)"])
-def test_rows_are_not_trusted_if_a_payload_has_changed(
-    restored: Schema, forward_once: ForwardOnce, rows: str
+def test_rows_are_not_trusted_if_none_can_be_compared(
+    restored: Schema, forward_once: ForwardOnce
+) -> None:
+    q, url, client = restored
+    q.put_many([b"x" * 20_000] * 100, atomic=False)  # The queue reuses its oldest segments.
+    forward_once(url, "--acked=skip")
+    client.execute("DELETE FROM mpq_message WHERE seq > 5")
+    client.execute("ALTER TABLE mpq_message ALTER payload TYPE bytea USING ''")
+    text = forward_once(url, "--acked=resend", code=5)
+    assert f"at most {200 - int(text.split(' resent,')[0].split()[-1])} lost" in text
+
+
+def test_one_resend_is_enough_after_a_change_of_name(
+    restored: Schema, forward_once: ForwardOnce
 ) -> None:
     _, url, client = restored
-    client.execute(f"UPDATE mpq_message SET payload = '' WHERE {rows}")
+    forward_once(url, "--acked=skip")
+    forward_once(url, "--name=b", "--acked=skip")
+    client.execute("VACUUM FULL mpq_message")
+    forward_once(url, "--acked=resend")
+    forward_once(url)
+    client.execute("TRUNCATE mpq_message")
+    forward_once(url, "--acked=resend", code=5)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "payload = ''",
+        "payload = '' WHERE seq < 90",
+        "payload = '' WHERE seq IN (1, 100)",
+        "headers = NULL",
+    ],
+)
+def test_rows_are_not_trusted_if_a_value_has_changed(
+    restored: Schema, forward_once: ForwardOnce, change: str
+) -> None:
+    _, url, client = restored
+    client.execute(f"UPDATE mpq_message SET {change}")
     assert "move that queue's rows out" in forward_once(url, "--acked=resend", code=7)
     client.execute("DELETE FROM mpq_message")
     forward_once(url, "--acked=resend", code=5)
