@@ -12,6 +12,7 @@ Any number of processes can put items. One process at a time consumes them::
 
 import _imp
 import os
+import sys
 from importlib import import_module
 
 # Python runs this file before __main__.py can install its signal handlers. Names are imported on
@@ -48,6 +49,25 @@ if not any(os.path.exists(f"{__path__[0]}/_native{end}") for end in _imp.extensi
     from pkgutil import extend_path
 
     __path__ = extend_path(__path__, __name__)
+
+
+def _keep_imports_eager() -> None:
+    """Exempt the import statements in this package from `python -X lazy_imports=all` (PEP 810).
+
+    A postponed import fails if it runs in a finalizer at exit. It can also deadlock a child that is
+    forked while another thread is running it.
+    """
+    previous = sys.get_lazy_imports_filter()
+
+    def may_be_lazy(importer: str | None, *details: object) -> bool:
+        ours = str(importer).partition(".")[0] == __name__
+        return not ours and (previous is None or previous(importer, *details))
+
+    sys.set_lazy_imports_filter(may_be_lazy)
+
+
+if sys.version_info >= (3, 15) and sys.get_lazy_imports() == "all":
+    _keep_imports_eager()
 
 
 def _load(name: str) -> object:
