@@ -283,7 +283,8 @@ class Repair:
         lost_items: The number of corrupt items.
         lost_bytes: The number of corrupt bytes.
         torn_items: The number of discarded incomplete items that had never been reported durable.
-        quarantined: The number of corrupt byte ranges and files saved in `corrupt/`.
+        quarantined: The number of corrupt byte ranges and files saved in `corrupt/`. In a dry run,
+            this is an estimate.
         cleared_poison: Whether the queue was poisoned by a failed flush and now accepts puts again.
         rebuilt: Whether the `control` file was rebuilt.
     """

@@ -81,9 +81,11 @@ int mpq_cursor_read(struct mpq_queue *queue, int fd, int index, uint8_t *slot)
     struct stat now;
     if (queue->io->fstat(queue->io, fd, &now) != 0)
         return -1;
-    if ((uint64_t)now.st_size < (uint64_t)(index + 1) * bytes)
-        return 1;
-    if (mpq_io_read(queue->io, fd, slot, bytes, (uint64_t)index * bytes) != 0)
+    /* Read a truncated file as if mpq_cursor_open() had already extended it with zeros. */
+    const uint64_t offset = (uint64_t)index * bytes;
+    const uint64_t present = mpq_min64(bytes, mpq_excess((uint64_t)now.st_size, offset));
+    memset(slot + present, 0, bytes - present);
+    if (mpq_io_read(queue->io, fd, slot, present, offset) != 0)
         return -1;
     return head->magic == MPQ_CURSOR_MAGIC && has_valid_size(queue, head) &&
                    memcmp(head->uuid, queue->uuid, 16) == 0 && head->window_start <= MPQ_SEQ_MAX &&

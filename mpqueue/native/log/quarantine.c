@@ -97,5 +97,6 @@ bool mpq_quarantine(struct mpq_queue *queue, const struct mpq_segment *segment, 
         mpq_counter_add(queue->control->corrupt_saved, 1);
     else
         mpq_counter_add(queue->control->corrupt_skipped, 1);
+    mpq_counter_add(queue->quarantined, saved);
     return saved;
 }

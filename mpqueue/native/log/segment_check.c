@@ -55,5 +55,6 @@ bool mpq_segment_quarantine(struct mpq_queue *queue, uint64_t generation)
     if (!mpq_quarantine_mkdir(queue) || io->rename(io, mpq_dir_fd(queue), name, target) != 0)
         return false;
     mpq_counter_add(queue->control->corrupt_saved, 1);
+    mpq_counter_add(queue->quarantined, 1);
     return true;
 }

@@ -145,16 +145,14 @@ static struct mpq_repair_report persist_acks(const struct mpq_open_args *args,
         return found;
     /* If the repair is interrupted, the next open can count only flushed items as lost. */
     (void)mpq_flush_now(queue, NULL);
-    const uint64_t saved = mpq_load(queue->control->corrupt_saved);
     found.torn_items = queue->event_info.torn_items;
-    found.quarantined = found.torn_items != 0 ? saved : 0;
     if (mpq_consumer_open(queue, &now, &consumer, NULL) == MPQ_OK) {
         if (mpq_take_pending_loss(consumer, &loss))
             found.lost_items = loss.lost_items;
-        found.quarantined += mpq_load(queue->control->corrupt_saved) - saved;
         (void)mpq_consumer_close(consumer, NULL);
         mpq_consumer_free(consumer);
     }
+    found.quarantined = mpq_load(queue->quarantined);
     (void)mpq_close(queue, call, NULL);
     mpq_free(queue);
     return found;

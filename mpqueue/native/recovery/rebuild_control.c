@@ -151,8 +151,9 @@ static mpq_status run_rebuild(struct mpq_rebuild_state *r, struct mpq_meta_slot 
         status = check_owner(r, found, error);
     if (status == MPQ_OK)
         status = mpq_rebuild_scan_with_intent(r, found, meta, error);
-    if (status == MPQ_OK && !r->options->dry_run)
-        status = mpq_rebuild_commit(r, meta, found, error);
+    if (status == MPQ_OK)
+        status = r->options->dry_run ? mpq_rebuild_preview(r, found, error)
+                                     : mpq_rebuild_commit(r, meta, found, error);
     r->report->torn_items = r->torn;
     r->report->lost_items = r->lost;
     r->report->lost_bytes = r->lost_bytes;

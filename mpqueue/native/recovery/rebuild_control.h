@@ -164,4 +164,8 @@ mpq_status mpq_rebuild_upgrade(struct mpq_rebuild_state *r, const struct mpq_gen
 mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot *meta,
                               const struct mpq_generations *found, struct mpq_error *error);
 
+/* Completes the report of a dry run with the files that mpq_rebuild_commit() would quarantine. */
+mpq_status mpq_rebuild_preview(struct mpq_rebuild_state *r, const struct mpq_generations *found,
+                               struct mpq_error *error);
+
 #endif

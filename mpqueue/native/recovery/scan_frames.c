@@ -518,7 +518,8 @@ static bool newest_segment_missing(struct mpq_rebuild_state *r, const struct mpq
  * is about to replace them. Only the last flushed segment is examined. */
 static void quarantine_end(struct mpq_rebuild_state *r)
 {
-    const uint64_t generation = MPQ_POSITION_GEN(r->durable);
+    /* If the last segment was truncated, the watermark may be at the start of the next one. */
+    const uint64_t generation = MPQ_POSITION_GEN(mpq_excess(r->durable, 1));
     struct mpq_segment *segment = mpq_rebuild_borrow(r, generation);
     if (segment == NULL || (generation != r->last && !r->options->repair))
         /* remove_unused_segments() quarantines the whole file if it has no readable frame. */

@@ -193,7 +193,7 @@ static void fill_control(struct mpq_rebuild_state *r, const struct mpq_meta_slot
  * missing at the end of the log. An empty file is always deleted.
  *
  * Also quarantines the files between the window start and the last item that cannot be mapped,
- * unless they are empty. */
+ * unless they are empty. A dry run only counts the files that it would quarantine. */
 static void remove_unused_segments(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                                    uint64_t window_generation)
 {
@@ -214,15 +214,11 @@ static void remove_unused_segments(struct mpq_rebuild_state *r, const struct mpq
         bool well_formed =
             segment != NULL && r->missing_end == 0 &&
             mpq_segment_header_check(queue, segment->base, segment->bytes, generation) == MPQ_OK;
-        if (generation <= r->last) {
-            if (segment == NULL && !empty)
-                r->report->quarantined += mpq_segment_quarantine(queue, generation);
-            continue;
-        }
-        if (well_formed || empty)
+        const bool unused = generation > r->last, dry_run = r->options->dry_run;
+        if (!empty && (unused ? !well_formed : segment == NULL))
+            r->report->quarantined += dry_run || mpq_segment_quarantine(queue, generation);
+        else if (unused && !dry_run)
             (void)queue->io->unlink(queue->io, mpq_dir_fd(queue), name);
-        else
-            r->report->quarantined += mpq_segment_quarantine(queue, generation);
     }
     mpq_segments_evict_all(queue);
 }
@@ -341,6 +337,13 @@ static mpq_status replace_cursor(struct mpq_rebuild_state *r, const struct mpq_g
         r->queue->io->close(r->queue->io, r->cursor_fd);
     r->cursor_fd = -1;
     return mpq_cursor_open(r->queue, &r->cursor_fd, error);
+}
+
+mpq_status mpq_rebuild_preview(struct mpq_rebuild_state *r, const struct mpq_generations *found,
+                               struct mpq_error *error)
+{
+    remove_unused_segments(r, found, MPQ_POSITION_GEN(r->window_position));
+    return mpq_rebuild_check(r, error);
 }
 
 mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot *meta,

@@ -134,6 +134,7 @@ struct mpq_queue {
     _Atomic uint32_t active_calls; /* number of blocking calls in progress */
     /* How often the header lock was busy since the last sched_yield(). */
     _Atomic uint32_t lock_contentions;
+    _Atomic uint64_t quarantined; /* the number of files that this handle has saved in corrupt/ */
     bool published; /* this handle has put items, so mpq_close may have to flush them */
     uint64_t last_put_ticket; /* flush ticket of the latest put; protected by `mutex` */
     uint64_t stamp_ns, stamp_ticks; /* cached wall clock time, and the CPU counter at that time */
