@@ -28,6 +28,7 @@ from mpqueue.stores.base import Op
 from mpqueue.stores.entry import KEYS, key_of
 from mpqueue.stores.in_flight import POLL_S
 from mpqueue.stores.item import Delivery, StoreItem
+from mpqueue.stores.peek import peek_after_retry
 from mpqueue.stores.ready import OTHERS_PER_FAILURE
 from mpqueue.stores.settle import SettleMixin
 
@@ -297,13 +298,12 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         and an earlier consumer saved such a limit, that limit is used instead. Otherwise, frequent
         restarts could postpone the item forever. The caller holds the lock.
         """
-        queue = self.queue
         if count >= 2 and self._inherited_turn:
             turn = self._inherited_turn
         elif count >= 2:
             self._returned.shared_turn = max(self._returned.shared_turn, turn)
         self._returned.rank_inherited(seq, count, due_ns)
-        self._returned.let_others_go_first(min(turn, queue._written))
+        self._returned.let_others_go_first(min(turn, self._end_at_open))
         self._return(seq)
 
     def _find_unread(self) -> tuple[int, int]:
@@ -608,6 +608,8 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             try:
                 while len(items) < n and (item := self._next(deliver=False)) is not None:
                     items.append(item)
+                    if (rest := peek_after_retry(self, item.seq)) is not None:
+                        return items + list(islice(rest, min(n, sys.maxsize) - len(items)))
             finally:
                 self._return_all(item.seq for item in items)
         return items

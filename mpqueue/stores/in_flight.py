@@ -56,8 +56,13 @@ class InFlight(Generic[T]):
         self._raised_blocks = 0  # The number of `with item:` blocks that ended with an exception.
         self._reported_reentry = False  # See StoreItem._report_reentry().
         self._returned = ReadyItems(queue._retry_turn)
+        # A Queue loads its retries when a consumer opens. To get the same order, read all repeated
+        # failures and postponed items (whose count is 0) before any item that was moved back.
+        retries = (seq for seq, count in queue._counts.items() if count != 1)
+        self._returned.let_others_go_first(max(retries, default=0) + 1)
         self._oldest_unread: tuple[int, int] | None = None  # See StoreConsumer._find_unread().
         self._inherited_turn = queue._retry_turn  # See StoreConsumer._inherit().
+        self._end_at_open = queue._written  # Later puts do not overtake inherited retries.
         self._round_left = 0  # See _count_postponement().
         self._in_flight: dict[int, Delivery] = {}
         # The deliveries whose lease has expired. Each can still be acked until its item is

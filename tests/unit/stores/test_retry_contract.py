@@ -348,3 +348,38 @@ def test_a_store_redrives_a_dead_letter_that_was_nacked_with_a_delay() -> None:
             dead.reserve().nack(600)
         assert q.dead.redrive() == 1
         assert consumer.take(0).body == b"job"
+
+
+def test_peeking_does_not_let_new_items_overtake_a_retry(open_one: Open) -> None:
+    q = open_one()
+    put(q, 1)
+    with q.consumer() as consumer:
+        for _ in range(2):
+            consumer.reserve().nack(0)
+        q.put(b"delayed", delay=3600)
+        put(q, 2)
+        for count in (2, 9):
+            assert [item.seq for item in consumer.peek_many(count)] == [1, 3, 4][:count]
+        assert [consumer.take().seq for _ in range(3)] == [1, 3, 4]
+
+
+@pytest.mark.extended
+def test_a_put_after_a_reopen_does_not_overtake_a_retry(open_one: Open) -> None:
+    with open_one().consumer() as consumer:
+        seqs = put(consumer.queue, 1)
+        for _ in range(2):
+            consumer.reserve().nack(0)
+    with open_one().consumer() as consumer:
+        seqs += put(consumer.queue, 1)
+        assert [consumer.take().seq for _ in seqs] == seqs
+
+
+@pytest.mark.extended
+def test_a_postponed_retry_follows_the_inherited_ones(open_one: Open) -> None:
+    with open_one(max_attempts=9).consumer() as consumer:
+        put(consumer.queue, 2)
+        for _ in range(4):
+            consumer.reserve().nack(0)
+    with open_one(max_attempts=9).consumer() as consumer:
+        consumer.reserve().release(1e-6)
+        assert [consumer.take().seq for _ in range(2)] == [2, 1]

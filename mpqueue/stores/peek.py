@@ -1,0 +1,47 @@
+"""Peek at the items that follow a retry, without changing the delivery order.
+
+A peek normally advances the consumer's read position. However, an item that has been read goes
+before every retry that was moved back (see ready.py). The items that follow such a retry must
+therefore stay unread. native/consumer/peek.c has the same rule.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import chain, takewhile
+from typing import Any
+
+from mpqueue import stores
+from mpqueue.stores import attempts
+from mpqueue.stores import entry as entries
+from mpqueue.stores.item import StoreItem
+
+
+def peek_after_retry(
+    consumer: stores.StoreConsumer[Any], seq: int
+) -> Iterator[StoreItem[Any]] | None:
+    """Return the remaining ready items if `seq` is the last retry that was moved back, or None.
+
+    The caller holds the reserve lock and has just taken `seq` from the ready items.
+    """
+    ready = consumer._returned
+    with consumer._lock:
+        if not ready.has_rank(seq) or len(ready) > ready.count_deferred():
+            return None
+        deferred = [] if consumer._isolation.has_other_suspect() else list(ready)
+    return _remaining(consumer, deferred)
+
+
+def _remaining(
+    consumer: stores.StoreConsumer[Any], deferred: list[int]
+) -> Iterator[StoreItem[Any]]:
+    queue = consumer.queue
+    stored = entries.scan(queue.store, queue._prefix, consumer._read_seq)
+    unread = takewhile(lambda row: row[0] < queue._written, stored)
+    last = ((seq, queue.store.get(entries.key_of(queue._prefix, seq))) for seq in deferred)
+    for seq, value in chain(unread, last):
+        if value is not None and seq not in queue._delays:
+            entry = entries.unpack(value)
+            count = attempts.count_of(queue, seq, entry)
+            if seq in queue._unattributed or not attempts.exhausted(queue, count):
+                yield StoreItem(consumer, seq, entry, count, None)
