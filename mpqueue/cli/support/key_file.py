@@ -179,7 +179,8 @@ def open_or_create(path: str, key_file: str | None, **defaults: Any) -> mpqueue.
     if key_file is None:
         check(path, options.get("codec", "bytes"), None)
     queue = create(path, key_file, options)
-    output.report(f"{queue.path}: created a new queue")
+    if queue._created:  # Another process may have created it first.
+        output.report(f"{queue.path}: created a new queue")
     return queue
 
 

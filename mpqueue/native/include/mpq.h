@@ -789,12 +789,12 @@ struct mpq_event_info {
 uint32_t mpq_events_take(struct mpq_queue *queue, struct mpq_event_info *info);
 
 const uint8_t *mpq_uuid(const struct mpq_queue *queue); /* returns the queue's 16-byte UUID */
-/* Returns the UUID that a queue shares with its backups. The hashing of deduplication keys and the
- * encryption of items depend on this UUID. */
+/* Returns the UUID that a queue shares with its backups. Deduplication and encryption use it. */
 const uint8_t *mpq_files_uuid(const struct mpq_queue *queue);
 /* Returns the 16-byte UUID in the ids of items put during `epoch`. It is valid until mpq_free. */
 const uint8_t *mpq_item_uuid(const struct mpq_queue *queue, uint64_t epoch);
 uint64_t mpq_incarnation(const struct mpq_queue *queue);
+bool mpq_created(const struct mpq_queue *queue); /* whether this handle created the queue */
 const char *mpq_path(const struct mpq_queue *queue);
 
 #endif

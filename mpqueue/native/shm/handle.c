@@ -65,6 +65,11 @@ const uint8_t *mpq_item_uuid(const struct mpq_queue *queue, uint64_t epoch)
     return queue->own_uuid;
 }
 
+bool mpq_created(const struct mpq_queue *queue)
+{
+    return queue->created;
+}
+
 uint64_t mpq_incarnation(const struct mpq_queue *queue)
 {
     return queue->incarnation;

@@ -109,6 +109,7 @@ struct mpq_queue {
     /* Set for a dead-letter queue, which ignores max_item because its items were already
      * accepted. */
     bool stores_dead_letters;
+    bool created; /* This handle created the queue. */
 
     struct mpq_mutex mutex;
     pthread_mutex_t flush_mutex;

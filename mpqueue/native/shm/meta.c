@@ -217,7 +217,8 @@ mpq_status mpq_meta_create(struct mpq_queue *queue, const struct mpq_options *op
         meta.device = now.st_dev;
         if (write_slots(queue, fd, &meta) != 0 || io->sync(io, fd) != 0)
             status = mpq_fail_errno(error, "%s: cannot write the meta file", queue->path);
-        else if (io->link(io, mpq_dir_fd(queue), name, "meta") != 0 && !mpq_meta_exists(queue))
+        else if (!(queue->created = io->link(io, mpq_dir_fd(queue), name, "meta") == 0) &&
+                 !mpq_meta_exists(queue))
             status =
                 mpq_fail_errno(error, "%s: cannot link the new meta file into place", queue->path);
         else if (io->sync(io, mpq_dir_fd(queue)) != 0)

@@ -314,6 +314,12 @@ static PyObject *queue_get_incarnation(PyObject *object, void *Py_UNUSED(closure
     return handle ? PyLong_FromUnsignedLongLong(mpq_incarnation(handle->queue)) : NULL;
 }
 
+static PyObject *queue_get_created(PyObject *object, void *Py_UNUSED(closure))
+{
+    struct handle *handle = handle_of((struct queue_object *)object);
+    return handle ? PyBool_FromLong(mpq_created(handle->queue)) : NULL;
+}
+
 static PyObject *queue_get_path(PyObject *object, void *Py_UNUSED(closure))
 {
     struct handle *handle = handle_of((struct queue_object *)object);
@@ -599,6 +605,7 @@ static PyGetSetDef queue_attributes[] = {
     {"path", queue_get_path, NULL, "Absolute path of the queue's directory.", NULL},
     {"_incarnation", queue_get_incarnation, NULL,
      "The number assigned to this handle when it joined the queue. It is never reused.", NULL},
+    {"_created", queue_get_created, NULL, "Whether this handle created the queue.", NULL},
     {"_semaphore_name", queue_get_semaphore_name, NULL, "Name of the queue's semaphore.", NULL},
     {"_is_shutdown", queue_get_is_shutdown, NULL, "Whether _shutdown() was called.", NULL},
     {"closed", queue_get_closed, NULL, "Whether this handle has been closed.", NULL},
