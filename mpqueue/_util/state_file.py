@@ -1,16 +1,19 @@
 """Optional files in a queue's directory that keep a restarted program from repeating work.
 
 Losing such a file can cause duplicates but no loss, so it is not flushed and errors are ignored.
-The format is a JSON list, compressed with zlib, whose checksum detects a torn write.
+The format is a JSON list, compressed with zlib, whose checksum detects a torn write. Any bytes
+after the compressed data are ignored.
 """
 
 from __future__ import annotations
 
 import contextlib
 import json
+import os
+import stat
 import zlib
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 from mpqueue._util.descriptors import inherit_access
 from mpqueue._util.queue_files import read_file
@@ -25,11 +28,32 @@ def load(path: Path) -> list[Any]:
         return []
 
 
+def reserve(path: Path, size: int) -> None:
+    """Try to allocate `size` bytes for the file, so that save() works on a full disk."""
+    with contextlib.suppress(OSError), _open(path) as file:
+        os.posix_fallocate(file.fileno(), 0, size)
+
+
 def save(path: Path, rows: list[Any]) -> None:
-    """Replace the file, or delete it if there are no rows."""
-    with contextlib.suppress(MpqueueError, OSError):
-        path.unlink(missing_ok=True)
+    """Overwrite the file in place. Delete it if there are no rows or the write fails."""
+    with contextlib.suppress(OSError):
         if rows:
-            with path.open("xb") as file:
-                inherit_access(file.fileno(), path.with_name("meta").stat())
+            with _open(path) as file:
                 file.write(zlib.compress(json.dumps(rows).encode()))
+            return
+    with contextlib.suppress(OSError):
+        path.unlink()
+
+
+def _open(path: Path) -> BinaryIO:
+    """Open the file for writing. Replace it if it is unwritable, a link or a special file."""
+    with contextlib.suppress(OSError):
+        descriptor = os.open(path, os.O_WRONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+        status = os.fstat(descriptor)
+        if stat.S_ISREG(status.st_mode) and status.st_nlink == 1:
+            return open(descriptor, "wb")
+        os.close(descriptor)
+    path.unlink(missing_ok=True)
+    with path.open("xb") as file:
+        inherit_access(file.fileno(), path.with_name("meta").stat())
+        return open(os.dup(file.fileno()), "wb")

@@ -50,6 +50,7 @@ PAUSE_MAX_S = 5.0
 BATCH_RECORDS = 256
 BATCH_S = 0.05
 BACKLOG_RECORDS = 30_000
+_PROGRESS_BYTES = 16 * BACKLOG_RECORDS  # The disk space that is reserved for the saved progress.
 _NO_SPACE_RETRY_S = 10.0
 _PROBE_ATTRIBUTE_MAX = 1000  # Longer attributes are emptied in a test message.
 # How often a failing record is retried after its handler has accepted a test message. One retry is
@@ -186,6 +187,8 @@ class QueueListener(logging.handlers.QueueListener):
         methods = [getattr(each, "__func__", None) for each in (self.handle, self.prepare)]
         self._is_customized = methods != _STANDARD_METHODS
         self._acks_wait = queue.options.durability == "sync"
+        self._load_progress()
+        state_file.reserve(self._progress_path, _PROGRESS_BYTES)
         self._thread = threading.Thread(target=self._monitor, name="mpqueue-log", daemon=True)
         self._thread.start()
 
@@ -239,7 +242,6 @@ class QueueListener(logging.handlers.QueueListener):
             # eventually dead-lettered. Otherwise, that record would block all later ones forever.
             if self._max_crashes < math.inf:
                 self._consumer._keep_order()
-            self._load_progress()
             listeners[threading.get_ident()] = self._watch
             try:
                 self._listen()

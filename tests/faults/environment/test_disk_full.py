@@ -597,3 +597,27 @@ q.checkpoint()
 assert (len(q), retained()) == (0, 12), retained()
 """
     run(FILL + RETAINED + script, disk / "spool")
+
+
+def test_a_log_listener_saves_its_progress_on_a_full_disk(disk: Path) -> None:
+    script = """
+import logging
+from mpqueue.logging import QueueListener, encode
+
+class Destination(logging.Handler):
+    def emit(self, record):
+        if self.name == down:
+            raise OSError(errno.ENOSPC, "the disk is full")
+        written.append(self.name)
+
+written, down, logging.raiseExceptions = [], "file", False
+handlers = Destination(), Destination()
+handlers[0].name, handlers[1].name = "file", "mail"
+with mpqueue.Queue(args[0], segment_size=65536) as q:
+    q.put(encode(logging.makeLogRecord({"name": "a", "levelno": 40, "msg": "text"})))
+    for down in ("file", "file", None):
+        with QueueListener(q, *handlers):
+            fill()
+assert written == ["mail", "file"], written
+"""
+    run(FILL + script, disk / "spool")

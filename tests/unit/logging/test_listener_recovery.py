@@ -224,7 +224,7 @@ def test_unreliable_progress_loses_nothing(open_queue: OpenQueue, corrupt: bool)
     run(q, "1", *handlers)
     failed.down, progress = False, Path(q.path, "listener")
     if corrupt:
-        progress.write_bytes(progress.read_bytes()[:-1])
+        progress.write_bytes(progress.read_bytes().rstrip(b"\0")[:-1])
     run(q, "", *reversed(handlers))
     assert (failed.messages, len(q), progress.exists()) == (["1"], 0, False)
 
@@ -608,3 +608,14 @@ def test_the_shared_crashes_of_another_consumer_cause_no_dead_letter(
         run_python(script, q.path)
     run(q, "", handler)
     assert handler.messages == list("123")
+
+
+@pytest.mark.parametrize("link", [os.link, os.symlink])
+def test_the_progress_is_not_written_through_a_link(
+    open_queue: OpenQueue, tmp_path: Path, link: Any
+) -> None:
+    q, other = open_queue(), tmp_path / "other"
+    other.write_text("unrelated")
+    link(other, Path(q.path, "listener"))
+    run(q, "1", Destination(down=True))
+    assert other.read_text() == "unrelated"
