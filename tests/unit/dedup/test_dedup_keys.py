@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
+import time
+import timeit
 from pathlib import Path
 
 import pytest
@@ -332,3 +334,20 @@ def test_forked_child_shares_the_keys(spool: Path) -> None:
         if child == 0:
             os._exit(0 if queue.put(b"two", key="k") == first else 1)
         assert os.waitpid(child, 0)[1] == 0
+
+
+@pytest.mark.extended
+def test_a_duplicate_put_does_not_search_the_items_in_flight(open_queue: OpenQueue) -> None:
+    def cost() -> float:
+        return min(timeit.repeat(lambda: q.put(b"", key="0"), timer=time.thread_time, number=50))
+
+    q = open_queue(key_window=65536)
+    for start in range(0, 30_000, 1000):
+        q.put_many([b"x"] * 1000, keys=map(str, range(start, start + 1000)))
+    with q.consumer() as consumer, consumer.reserve():
+        alone = cost()
+        items = consumer.reserve_many(30_000)
+        assert all(item.body for item in items)
+        crowded = cost()
+        consumer.ack_many(items)
+    assert crowded < 10 * alone

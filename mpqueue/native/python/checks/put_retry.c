@@ -109,6 +109,61 @@ int retry_key_refuse(struct handle *handle, PyObject *key, PyObject *stored)
     return result;
 }
 
+/* The hash table handle->reads contains every Item that has a read_id. An Item is listed under its
+ * current and original seqs, because a requeued or redriven item gets a new seq, while its
+ * deduplication key still refers to the original one. */
+#define READ_BUCKETS 16381u
+#define READ_LINKS 3
+
+struct read_link {
+    struct read_link *next, **link; /* `link` is the address of the pointer to this entry. */
+    const struct item_object *item;
+    uint64_t seq;
+};
+
+/* Returns the seq in the item's id if the id belongs to this queue, or else the current seq. */
+static uint64_t first_seq(const struct item_object *item)
+{
+    size_t length;
+    const uint8_t *origin = item_ext_find(item, MPQ_EXT_ORIGIN, &length);
+    if (!origin || length < 32)
+        return item->seq;
+    uint64_t epoch, first;
+    memcpy(&epoch, origin + 16, sizeof epoch);
+    memcpy(&first, origin + 24, sizeof first);
+    const uint8_t *uuid = mpq_item_uuid(item->role->handle->queue, epoch);
+    return memcmp(origin, uuid, 16) == 0 ? first : item->seq;
+}
+
+/* Adds an item to handle->reads. Returns false if memory runs out. */
+static bool index_read(struct item_object *item)
+{
+    struct handle *handle = item->role->handle;
+    if (!handle->reads)
+        handle->reads = PyMem_Calloc(READ_BUCKETS, sizeof(struct read_link *));
+    item->read_links = handle->reads ? PyMem_Calloc(READ_LINKS, sizeof(struct read_link)) : NULL;
+    const uint64_t seqs[READ_LINKS] = {item->seq, item->origin_seq, first_seq(item)};
+    for (int i = 0; item->read_links && i < READ_LINKS; i++) {
+        if (i > 0 && (seqs[i] == 0 || seqs[i] == item->seq))
+            continue;
+        struct read_link *at = &item->read_links[i];
+        struct read_link **bucket = &handle->reads[seqs[i] % READ_BUCKETS];
+        *at = (struct read_link){.next = *bucket, .link = bucket, .item = item, .seq = seqs[i]};
+        if (at->next)
+            at->next->link = &at->next;
+        *bucket = at;
+    }
+    return item->read_links != NULL;
+}
+
+void retry_read_forget(struct item_object *item)
+{
+    for (struct read_link *at = item->read_links; at < item->read_links + READ_LINKS; at++)
+        if (at->link && (*at->link = at->next))
+            at->next->link = at->link;
+    PyMem_Free(item->read_links);
+}
+
 void retry_read_record(struct item_object *item, bool entering)
 {
     size_t length;
@@ -120,29 +175,22 @@ void retry_read_record(struct item_object *item, bool entering)
     const unsigned long long seq = item->seq;
     PyObject *read_id =
         record ? PyObject_CallFunction(record, "y#K", uuid, (Py_ssize_t)16, seq) : NULL;
-    if (read_id)
+    if (!read_id)
+        error_ignore();
+    else if (item->read_id || index_read(item))
         field_replace(&item->read_id, read_id);
     else
-        error_ignore();
+        Py_DECREF(read_id);
 }
 
-/* Returns true if the application is processing `item` and the item's current or original sequence
- * number is `seq`. Both are compared because a requeued or redriven item gets a new seq, while its
- * deduplication key still refers to the original one. */
-static bool is_original(const struct item_object *item, uint64_t seq)
+/* Returns the read_id of the unsettled item whose current or original seq is `seq`, or None. The
+ * reference is borrowed. */
+static PyObject *find_read(const struct handle *handle, uint64_t seq)
 {
-    if (item->settled || !item->read_id)
-        return false;
-    if (item->seq == seq || item->origin_seq == seq)
-        return true;
-    size_t length;
-    const uint8_t *origin = item_ext_find(item, MPQ_EXT_ORIGIN, &length);
-    if (!origin || length < 32)
-        return false;
-    uint64_t epoch, first;
-    memcpy(&epoch, origin + 16, sizeof epoch);
-    memcpy(&first, origin + 24, sizeof first);
-    return first == seq && memcmp(origin, mpq_item_uuid(item->role->handle->queue, epoch), 16) == 0;
+    const struct read_link *at = handle->reads ? handle->reads[seq % READ_BUCKETS] : NULL;
+    while (at && (at->seq != seq || at->item->settled))
+        at = at->next;
+    return at ? at->item->read_id : Py_None;
 }
 
 int retry_duplicate_check(const struct handle *handle, uint64_t seq, bool delayed, bool others_put)
@@ -158,10 +206,7 @@ int retry_duplicate_check(const struct handle *handle, uint64_t seq, bool delaye
     Py_XDECREF(name);
     if (!module)
         return PyErr_Occurred() ? -1 : 0;
-    const struct item_object *item = handle->items;
-    while (item && !is_original(item, seq))
-        item = item->next;
-    PyObject *read_id = Py_NewRef(item ? item->read_id : Py_None);
+    PyObject *read_id = Py_NewRef(find_read(handle, seq));
     const char *path = mpq_path(handle->queue), *uuid = (const char *)mpq_uuid(handle->queue);
     PyObject *refused =
         PyObject_CallMethod(module, "check_duplicate", "Ny#KiO", PyUnicode_DecodeFSDefault(path),

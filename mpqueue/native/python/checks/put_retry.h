@@ -17,5 +17,7 @@ int retry_headers_refuse(PyObject *queue, PyObject *body, PyObject *headers);
  * retry_duplicate_check() can then tell that the application is putting the same item again in
  * order to retry it. Never raises. */
 void retry_read_record(struct item_object *item, bool entering);
+/* Must be called when an item that has a read_id is deallocated. */
+void retry_read_forget(struct item_object *item);
 
 #endif

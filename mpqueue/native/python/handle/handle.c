@@ -20,6 +20,7 @@ void handle_release(struct handle *handle)
     mpq_free(handle->queue);
     PyEval_RestoreThread(thread);
     Py_XDECREF(handle->cipher);
+    PyMem_Free(handle->reads);
     PyMem_Free(handle);
 }
 

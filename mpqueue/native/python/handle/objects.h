@@ -32,6 +32,7 @@ struct handle {
     /* A linked list of all Items, for items_refund(). The list owns no references. */
     struct item_object *items;
     struct reserved_object *batches; /* a similar list of all batches */
+    struct read_link **reads; /* NULL, or the hash table of Items in checks/put_retry.c */
     struct state *state;
 };
 
@@ -100,6 +101,7 @@ struct item_object {
      * _core/retries.py uses it to tell whether a thread or task has since moved on to another
      * item. */
     PyObject *read_id;
+    struct read_link *read_links; /* the item's entries in handle->reads; set with read_id */
     uint64_t seq, epoch, origin_seq, enqueued_at, token;
     uint32_t attempts;
     uint32_t blocks; /* the number of open `with` blocks; only the outermost one acks */

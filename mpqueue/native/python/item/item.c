@@ -14,6 +14,7 @@
 #include "python/handle/handle.h"
 #include "python/handle/role.h"
 #include "python/checks/interrupts.h"
+#include "python/checks/put_retry.h"
 #include "python/checks/shutdown.h"
 #include "python/checks/block_entry.h"
 #include "python/item/ack.h"
@@ -173,6 +174,8 @@ static void item_dealloc(PyObject *object)
     struct item_object *self = (struct item_object *)object;
     struct state *state = self->role->state;
     item_unlink(self);
+    if (UNLIKELY(self->read_id != NULL))
+        retry_read_forget(self);
     if (!self->settled)
         item_dropped(self);
     Py_XDECREF(self->on_drop);
