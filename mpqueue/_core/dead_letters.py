@@ -256,6 +256,9 @@ class DeadLetters(Generic[T]):
         A redriven item is slightly larger than the original, because it also stores its ID. An
         empty queue accepts the item even if the added bytes make it exceed `max_bytes`.
 
+        Each call reads the dead letters from the oldest one on. To move many, select them all in
+        one call.
+
         Args:
             select: A predicate, a collection of sequence numbers and IDs, or None for all dead
                 letters. The selection is made before anything is moved.
