@@ -44,6 +44,12 @@ class Client(BaseClient):
         self._announced_limit = info.get("max_payload", self._announced_limit)
         return super()._process_info(info, initial_connection)
 
+    async def _process_op_err(self, e: Exception) -> None:
+        # The base class tries to flush unsent messages to the broken socket. That fails in a
+        # background task, so asyncio would log a traceback. The sink reports the disconnect itself.
+        with contextlib.suppress(OSError):
+            await super()._process_op_err(e)
+
 
 def parse_url(url: str) -> tuple[str, list[str], Any]:
     """Return the URL without secrets, the URL of each server, and the client's login options."""

@@ -13,7 +13,7 @@ import pytest
 from mpqueue.forward import Source, open_sink
 
 pytest.importorskip("nats")
-from mpqueue.forward.nats import timeout
+from mpqueue.forward.nats import servers, timeout
 
 
 def test_close_does_not_wait_for_a_thread_that_never_started() -> None:
@@ -49,3 +49,16 @@ def test_the_error_of_an_abandoned_request_is_not_logged(
     asyncio.run(interrupt())
     gc.collect()
     assert "never retrieved" not in caplog.text
+
+
+def test_a_disconnect_with_unsent_messages_does_not_fail_a_background_task() -> None:
+    async def disconnect() -> None:
+        client: Any = servers.Client()
+        client.options["allow_reconnect"] = False
+        client._status, client._current_server = client.CONNECTED, mock.Mock()
+        client._transport = mock.Mock(drain=mock.AsyncMock(side_effect=BrokenPipeError))
+        client._pending, client._pending_data_size = [b"x"], 1
+        await client._process_op_err(BrokenPipeError())
+        assert client.is_closed
+
+    asyncio.run(disconnect())
