@@ -13,6 +13,8 @@ from uuid import UUID
 
 from psycopg import errors
 
+from mpqueue._model.offset import Offset
+
 # VACUUM FULL replaces the free space map, from which older servers keep choosing a missing page.
 CORRUPT = (
     "the database is corrupt, so unread rows may have been lost. Repair it (after a truncated "
@@ -37,14 +39,21 @@ def is_corruption(error: errors.Error) -> bool:
     )
 
 
-def read_newest_row(session: Any, queue: UUID) -> None:
-    """Raise if the page with the queue's newest row, or with a recent large payload, is missing."""
+def read_newest_row(session: Any, queue: UUID) -> Offset:
+    """Return the offset of the queue's newest row, or (0, 0) if the user can see no row.
+
+    Raise if the page with that row, or with a recent large payload, is missing.
+    """
     newest = f"FROM mpq_message WHERE queue = '{queue}' ORDER BY epoch DESC, seq DESC"
     with suppress(errors.InsufficientPrivilege):  # allow_weak accepts a user who cannot read rows.
-        statements = [FORCE_INDEX_SCAN, f"SELECT {newest} LIMIT 1"]
+        statements = [FORCE_INDEX_SCAN, f"SELECT epoch, seq {newest} LIMIT 1"]
         if session.execute(_MAY_READ_PAYLOADS).rowcount:  # Do not fill the server's error log.
             statements.append(
                 "SELECT substr(payload, length(payload)) IS NULL "
                 f"FROM (SELECT payload {newest} LIMIT 1000) AS recent WHERE {_IS_TOASTED} LIMIT 1"
             )
-        session.execute("; ".join(statements))
+        cursor = session.execute("; ".join(statements))
+        for _ in _DISABLED:  # Skip the results of the SET statements.
+            cursor.nextset()
+        return cursor.fetchone() or (0, 0)
+    return 0, 0

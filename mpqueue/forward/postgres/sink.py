@@ -251,6 +251,7 @@ class PostgresTables:
         self._plain = False  # Whether both tables are ordinary, without triggers or partitions.
         self._has_triggers = False
         self._offset: Offset = (0, 0)  # The epoch and next sequence number, as in mpq_source.
+        self._newest_row: Offset = (0, 0)  # The highest offset in mpq_message at the last check.
 
     @property
     def unverified(self) -> list[str]:
@@ -463,7 +464,7 @@ class PostgresTables:
             row = self._session.execute(query, [self._queue, self._source_name]).fetchone()
             epoch, next_seq = row or (0, 0)
             last = epoch, next_seq - 1
-            read_newest_row(self._session, self._queue)
+            self._newest_row = read_newest_row(self._session, self._queue)
             replaced = self._table_was_replaced(last)
         if self._in_doubt or (replaced and (epoch or self._has_sent)):
             # _must_resend() may scan the whole queue, so call it outside the watchdog's time limit.
@@ -493,6 +494,9 @@ class PostgresTables:
         self.receipt = after_write(self.receipt)
         stored: set[Offset] | None = None
         with self._errors():
+            # Do not rely on a unique violation, because `pg_restore -t` omits the primary key.
+            if batch[0].offset <= self._newest_row:
+                stored = self._stored_offsets(batch) or None
             while True:
                 try:
                     with self._watchdog.limit(self.write_timeout):

@@ -136,3 +136,14 @@ def test_rows_are_not_trusted_if_a_value_has_changed(
     assert "move that queue's rows out" in forward_once(url, "--acked=resend", code=7)
     client.execute("DELETE FROM mpq_message")
     forward_once(url, "--acked=resend", code=5)
+
+
+def test_a_resend_does_not_duplicate_rows_in_a_table_without_a_key(
+    restored: Schema, forward_once: ForwardOnce
+) -> None:
+    _, url, client = restored
+    client.execute("ALTER TABLE mpq_message DROP CONSTRAINT mpq_message_pkey")  # pg_restore -t
+    client.execute("DELETE FROM mpq_message WHERE seq = 99")
+    forward_once(url, "--acked=resend", "--batch=1")
+    rows = client.execute("SELECT seq FROM mpq_message ORDER BY seq")
+    assert [seq for (seq,) in rows] == list(range(1, 101))
