@@ -27,7 +27,8 @@ _DISABLED = "enable_seqscan", "enable_bitmapscan", "enable_indexonlyscan", "jit"
 FORCE_INDEX_SCAN = "; ".join(f"SET LOCAL {setting} = off" for setting in _DISABLED)
 # Payloads above about 2 kB are stored in a separate TOAST file. The upper limit keeps checks fast.
 _IS_TOASTED = "pg_column_size(payload) > 2032 AND octet_length(payload) <= 64 << 20"
-_MAY_READ_PAYLOADS = "SELECT 1 WHERE has_column_privilege('mpq_message', 'payload', 'SELECT')"
+_MAY_READ_PAYLOADS = "has_column_privilege('mpq_message', 'payload', 'SELECT')"
+_RECENT_ITEMS = 1000
 
 
 def is_corruption(error: errors.Error) -> bool:
@@ -44,16 +45,22 @@ def read_newest_row(session: Any, queue: UUID) -> Offset:
 
     Raise if the page with that row, or with a recent large payload, is missing.
     """
-    newest = f"FROM mpq_message WHERE queue = '{queue}' ORDER BY epoch DESC, seq DESC"
+    rows = f"FROM mpq_message WHERE queue = '{queue}'"
     with suppress(errors.InsufficientPrivilege):  # allow_weak accepts a user who cannot read rows.
-        statements = [FORCE_INDEX_SCAN, f"SELECT epoch, seq {newest} LIMIT 1"]
-        if session.execute(_MAY_READ_PAYLOADS).rowcount:  # Do not fill the server's error log.
-            statements.append(
-                "SELECT substr(payload, length(payload)) IS NULL "
-                f"FROM (SELECT payload {newest} LIMIT 1000) AS recent WHERE {_IS_TOASTED} LIMIT 1"
-            )
-        cursor = session.execute("; ".join(statements))
-        for _ in _DISABLED:  # Skip the results of the SET statements.
-            cursor.nextset()
-        return cursor.fetchone() or (0, 0)
+        if row := _newest(session, f"SELECT epoch, seq, {_MAY_READ_PAYLOADS} {rows}"):
+            epoch, seq, may_read = row
+            if may_read:  # A denied query would be logged by the server at every check.
+                # Limit the range of keys, because the index can have millions of deleted rows.
+                recent = f"epoch = {epoch} AND seq > {seq - _RECENT_ITEMS}"
+                read_end = "substr(payload, length(payload)) IS NULL"
+                _newest(session, f"SELECT {read_end} {rows} AND {recent} AND {_IS_TOASTED}")
+            return epoch, seq
     return 0, 0
+
+
+def _newest(session: Any, query: str) -> Any:
+    """Return the query's row with the highest offset, or None."""
+    cursor = session.execute(f"{FORCE_INDEX_SCAN}; {query} ORDER BY epoch DESC, seq DESC LIMIT 1")
+    for _ in _DISABLED:  # Skip the results of the SET statements.
+        cursor.nextset()
+    return cursor.fetchone()
