@@ -13,6 +13,7 @@ import itertools
 import os
 import random
 import re
+import shutil
 import subprocess
 import threading
 import time
@@ -22,7 +23,8 @@ from pathlib import Path
 import pytest
 
 import mpqueue
-from clusters import CLUSTERS, Cluster
+from clusters import CLUSTERS, Cluster, nats_version
+from databases import absent
 from forward_rig import Forward, bodies, forward, run_server
 
 __all__ = ["forward"]  # a fixture
@@ -44,6 +46,9 @@ sys.exit(main(sys.argv[1:]))
 @pytest.fixture(params=sorted(CLUSTERS))
 def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     topology = CLUSTERS[request.param]
+    if topology.kind == "nats" and shutil.which("nats-server") and nats_version() < (2, 15):
+        # The forwarder refuses older clusters, because a killed replica can lose messages.
+        absent("nats-server is older than 2.15: run .ci/fetch-nats DIR and add DIR to PATH")
     yield from run_server(topology.kind, topology)
 
 
@@ -57,9 +62,7 @@ class Pipeline:
         self.log = ""
         self.codes: list[int] = []
         arguments = ["--create", "--name", "spool", "--timeout", "2s", "--retry-timeout", "10m"]
-        self._start = lambda: forward(
-            cluster.url, *cluster.flags, *arguments, path=q.path, script=SHORT_BACKOFF
-        )
+        self._start = lambda: forward(cluster.url, *arguments, path=q.path, script=SHORT_BACKOFF)
         self._producer = threading.Thread(target=self._produce, daemon=True)
         self._producer.start()
         self.start_forwarder()
