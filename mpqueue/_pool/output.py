@@ -437,10 +437,13 @@ def _is_stateful(kind: type) -> bool:
 def _find_instances(wanted: Callable[[type], bool]) -> list[Any]:
     """Return the objects for whose class `wanted` returns true, unless gc.freeze() hides them."""
     objects = gc.get_objects()
-    # Use id() as the key, because a class may be unhashable.
-    kinds = {id(type(each)): type(each) for each in objects}
-    chosen = {key for key, kind in kinds.items() if wanted(kind)}
-    return [each for each in objects if id(type(each)) in chosen]
+    try:
+        chosen = set(filter(wanted, set(map(type, objects))))
+    except TypeError:  # A metaclass has made a class unhashable. Using id() is much slower.
+        kinds = {id(type(each)): type(each) for each in objects}
+        ids = {key for key, kind in kinds.items() if wanted(kind)}
+        return [each for each in objects if id(type(each)) in ids]
+    return [each for each in objects if type(each) in chosen]
 
 
 def _layers(file: Any) -> list[Any]:
