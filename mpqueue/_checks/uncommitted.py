@@ -10,7 +10,8 @@ asyncio task or, inside `asyncio.to_thread()`, the task that awaits the thread. 
 is the current thread.
 
 After `begin_block()`, the caller is also responsible for the child tasks that it creates. A put
-that a child has left unfinished prevents the ack, unless the child is still running.
+that a child has left unfinished prevents the ack, unless the child is still running. In the same
+way, a thread is responsible for the tasks that it runs with `asyncio.run()`.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ import warnings
 import weakref
 from collections.abc import Callable, Container
 from contextvars import ContextVar
-from threading import get_ident
+from threading import get_ident, local
 from traceback import walk_stack
 from typing import Any, TypeVar, cast
 
@@ -34,6 +35,7 @@ from mpqueue.exceptions import UnsettledItem
 F = TypeVar("F", bound=Callable[..., Any])
 
 _PRUNE_MIN = 16
+_LOOP_PUTS_MAX = 256
 _KEEP_SECONDS = 10.0
 
 _UNCOMMITTED = "appended to a batch that is not committed", "Commit the batch"
@@ -82,6 +84,30 @@ class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
         self.prune_at = 2 * len(self) + _PRUNE_MIN
 
 
+class _LoopPuts(local):
+    """The newest puts of this thread's tasks. The thread takes them over when its loop stops.
+
+    A server's loop never stops, so the number of entries must be limited. The oldest entry is
+    dropped without checking whether it is finished, because that check can query a database.
+    """
+
+    def __init__(self) -> None:
+        self.entries: dict[object, Any] = {}
+
+    def add(self, key: object, *entry: Any) -> None:
+        """Record a put as the newest one. The arguments have the same form as in `_Puts`."""
+        if self.entries.pop(key, None) is None and len(self.entries) >= _LOOP_PUTS_MAX:
+            del self.entries[next(iter(self.entries))]
+        self.entries[key] = entry
+
+    def move_to(self, puts: _Puts) -> None:
+        """Add all entries to `puts`, and remove them here."""
+        for key, entry in list(self.entries.items()):
+            puts.add(key, *entry)
+        self.entries.clear()
+
+
+_loop_puts = _LoopPuts()
 # The puts of the current thread, as (thread ID, puts). A thread can inherit a copy of another
 # thread's context, and the ID reveals that the inherited puts are not its own.
 _thread_puts: ContextVar[tuple[int, _Puts] | None] = ContextVar("mpqueue_puts", default=None)
@@ -102,6 +128,8 @@ def _own_puts() -> _Puts:
         return puts
     if (own := _thread_puts.get()) is None or own[0] != get_ident():
         _thread_puts.set(own := (get_ident(), _Puts()))
+    if _loop_puts.entries and not call_stack.running_loop():
+        _loop_puts.move_to(own[1])
     return own[1]
 
 
@@ -128,12 +156,19 @@ def current_block() -> object:
 
 
 def _share_with_parent(puts: _Puts, key: int) -> None:
-    """Make a child task's unfinished put prevent the ack of its parent task's item.
+    """Make a child task's unfinished put prevent the ack of its parent's item.
 
-    Do nothing if the parent has moved on to another item since it created the child.
+    The parent is the task in whose block the child was created. If there is no such task, it is the
+    thread that runs the event loop. Do nothing if a parent task has moved on to another item.
     """
-    parent, block = _block.get() or (puts, None)
-    if parent is not puts and parent.block is block and (task := call_stack.calling_task()):
+    parent: _Puts | _LoopPuts = _loop_puts
+    if inherited := _block.get():
+        parent, block = inherited
+        if parent is puts or parent.block is not block:
+            return
+    elif not call_stack.running_loop():
+        return
+    if task := call_stack.calling_task():
         number, _, advice = puts[key]
         parent.add((key, weakref.ref(task)), number, lambda: puts.is_unfinished(key), advice)
 

@@ -424,3 +424,73 @@ def test_only_the_callers_append_after_a_commit_prevents_the_ack(
         with ThreadPoolExecutor(1) as pool:
             pool.submit(batch.append, b"result of another job").result()
     assert len(queue) == own
+
+
+@pytest.mark.parametrize("commits", [False, True])
+def test_a_block_is_responsible_for_the_event_loop_that_it_runs(
+    source: Any, out: mpqueue.Queue, commits: bool
+) -> None:
+    async def handle() -> None:
+        batch.append(b"result")
+        if commits:
+            batch.commit()
+
+    queue, reserved = source
+    with suppress(mpqueue.UnsettledItem), out.batch() as batch, reserved:
+        asyncio.run(handle())
+    assert (len(queue), len(out)) == (not commits, commits)
+
+
+def test_a_callback_is_not_responsible_for_the_tasks_of_its_loop(
+    spool: Path, out: mpqueue.Queue
+) -> None:
+    async def unrelated() -> None:
+        batch.append(b"other")
+
+    async def main() -> None:
+        loop = asyncio.get_running_loop()
+        loop.call_soon(q.get)
+        await asyncio.create_task(unrelated())
+        loop.call_soon(q.task_done)
+        await asyncio.sleep(0)
+
+    with mpqueue.Queue(spool) as q, out.batch() as batch:
+        q.put(b"job")
+        asyncio.run(main())
+        assert (len(q), len(q.dead)) == (0, 0)
+
+
+@pytest.mark.parametrize("in_task", [False, True])
+def test_a_block_keeps_the_output_of_an_item_that_was_acked_explicitly(
+    source: Any, out: mpqueue.Queue, in_task: bool
+) -> None:
+    """An error at the end of the block would discard the batch, but could not undo the ack."""
+
+    def handle() -> None:
+        batch.append(b"result")
+        reserved.ack()
+
+    async def main() -> None:
+        handle()
+
+    queue, reserved = source
+    with out.batch() as batch, reserved:
+        asyncio.run(main()) if in_task else handle()
+    assert (len(queue), len(out)) == (0, 1)
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize("awaits", [False, True])
+def test_a_put_under_asyncio_run_must_be_awaited(
+    source: Any, out: mpqueue.Queue, awaits: bool
+) -> None:
+    async def handle() -> None:
+        async with AsyncQueue(mpqueue.Queue(out.path)) as target:
+            put = target.put(b"result")
+            if awaits:
+                await put
+
+    queue, reserved = source
+    with suppress(mpqueue.UnsettledItem), reserved:
+        asyncio.run(handle())
+    assert (len(queue), len(out)) == (not awaits, awaits)
