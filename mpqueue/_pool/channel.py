@@ -56,6 +56,7 @@ Kind = Literal[
     "still_running",  # The job failed only because it left an asyncio task running.
     "skipped",  # The job did not run, because it must not overtake a failed job.
     "retry",
+    "needs_restart",  # The job needs newer code than the pool has loaded.
     "rejected",
     "undecodable",
     "missing_key",

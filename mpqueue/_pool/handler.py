@@ -216,6 +216,8 @@ def _run_jobs(
 def _report(position: int, error: BaseException) -> Report:
     error = completion.unwrap_request(error)
     cause = _summarize(error)
+    if isinstance(error, job.NeedsRestart):
+        return Report("needs_restart", position, cause.partition(": ")[2], delay=error.delay)
     if isinstance(error, Retry):
         return Report(
             "retry", position, cause if any(error.args) else "", delay=getattr(error, "delay", None)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
+from mpqueue.exceptions import Retry
+
 # The stored body, followed by the fields of Job. Jobs are sent to workers as plain tuples, which
 # are much cheaper to pickle than dataclasses.
 JobTuple = tuple[bytes, str, int, dict[str, str], float]
@@ -13,6 +15,14 @@ JobTuple = tuple[bytes, str, int, dict[str, str], float]
 running: JobTuple | None = None
 # The monotonic time at which the running job exceeds the pool's timeout.
 deadline = math.inf
+
+
+class NeedsRestart(Retry):
+    """A job needs newer code than the pool has loaded.
+
+    The job is retried as for `Retry`. However, a pool that runs until its queue is drained stops
+    instead, because it could never finish.
+    """
 
 
 @dataclass(frozen=True)

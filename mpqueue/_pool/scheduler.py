@@ -233,6 +233,12 @@ class Scheduler(Supervisor):
             self.deliveries.fail(item, report.cause, report.reason, report.details)
         elif report.kind == "retry":
             self.deliveries.postpone([item], report.delay, report.cause or None)
+        elif report.kind == "needs_restart":
+            if self.policy.until_empty or self.queue.stats().sealed:
+                self.deliveries.release([item])
+                self.stop(WorkerStartError(f"{report.cause}. Unfinished jobs stay queued"))
+            else:
+                self.deliveries.postpone([item], report.delay, f"Retry: {report.cause}")
         elif report.kind == "skipped":
             self.deliveries.release([item])
             worker.tasks_left += 1

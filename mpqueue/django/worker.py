@@ -24,7 +24,7 @@ from django.tasks.signals import task_finished, task_started
 from django.utils import timezone
 
 from mpqueue._pool import completion
-from mpqueue._pool.job import current_job
+from mpqueue._pool.job import NeedsRestart, current_job
 from mpqueue.django import cleanup, discovery
 from mpqueue.exceptions import Reject, Retry
 
@@ -87,7 +87,8 @@ def _result(alias: str, queue_name: str, pool_started: float, message: Any) -> T
         # than the pool, its task was removed or changed instead, and waiting would not help.
         age = time.time() - job.enqueued_at
         if job.enqueued_at > pool_started and age < _DEPLOY_SECONDS:
-            raise Retry(str(error), delay=min(1 + abs(age) / 2, _DEPLOY_DELAY_MAX)) from error
+            delay = min(1 + abs(age) / 2, _DEPLOY_DELAY_MAX)
+            raise NeedsRestart(str(error), delay=delay) from error
         raise
     return TaskResult(
         task=task.using(

@@ -400,3 +400,38 @@ def test_a_task_from_newer_code_keeps_its_attempts(site: Site) -> None:
         for name in ("probe.tasks.added", "probe.tasks.save"):
             q.put(message | {"task": name})
             assert "Retry: " in next(line for line in pool.stderr if name in line)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("sealed", [False, True])
+def test_a_draining_pool_leaves_a_newer_task_for_the_next_pool(site: Site, sealed: bool) -> None:
+    site.write(
+        "deploy.py",
+        "from django.tasks import default_task_backend\n"
+        "def enqueue():\n"
+        "    q = default_task_backend.get_queue()\n"
+        "    q.put({'task': 'probe.tasks.added', 'args': [], 'kwargs': {}, 'id': '1'})\n"
+        f"    if {sealed}: q.seal()\n",
+    )
+    command = "python manage.py mpqueue_work -j 1 --start-method fork --initializer deploy:enqueue"
+    with site.start(command if sealed else f"{command} --until-empty") as pool:
+        assert "stay queued" in next(line for line in pool.stderr if "restart the pool" in line)
+        assert pool.wait() == 2
+    with site.queue() as q, q.consumer() as consumer, consumer.reserve(0) as item:
+        assert item.attempts == 1
+
+
+def test_an_annotation_can_use_a_name_that_only_type_checkers_import(site: Site) -> None:
+    annotation = "Sequence" if sys.version_info >= (3, 14) else "'Sequence'"
+    site.write(
+        "shop/tasks.py",
+        (site.directory / "shop/tasks.py").read_text() + "from typing import TYPE_CHECKING\n"
+        "if TYPE_CHECKING: from collections.abc import Sequence\n"
+        f"@task\ndef typed(values: {annotation}): print(values)\n",
+    )
+    assert site.python("""
+        from django.core.management import call_command
+        from shop.tasks import typed
+        typed.enqueue([7])
+        call_command("mpqueue_work", "--start-method=fork", jobs=1, until_empty=True)
+    """) == [[7]]
