@@ -11,8 +11,9 @@
 Waiting for an item needs no thread, because the event loop watches `Consumer.fileno()`. `put()` is
 first tried on the loop. It uses a thread only to wait for free space, the header lock or the disk.
 
-Each object belongs to one event loop and one process. In a forked child, `close()` does nothing and
-other calls raise `Closed`. The underlying `Queue` still works there and can be wrapped again.
+Each object belongs to one process, and a consumer also belongs to one event loop. In a forked
+child, `close()` does nothing and other calls raise `Closed`. The underlying `Queue` still works
+there and can be wrapped again.
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ R = TypeVar("R")
 
 
 class AsyncQueue(Generic[T]):
-    """Wraps a `Queue` for use in one asyncio event loop.
+    """Wraps a `Queue` for use with asyncio.
 
     Opening a `Queue` can block, especially after a system crash. Open it before the loop starts, or
     with ``await asyncio.to_thread(mpqueue.Queue, "spool")``.
@@ -56,6 +56,9 @@ class AsyncQueue(Generic[T]):
         self.queue: Queue[T] = queue
         self._threads = ThreadPool(queue.path)
         self._close_job = CloseJob(self._threads, queue.close)
+        # Each event loop has a coordinator, which its unfinished puts keep alive. The most recently
+        # used one is also cached.
+        self._coordinators = weakref.WeakValueDictionary[object, PutCoordinator]()
         self._coordinator: PutCoordinator | None = None
         self._consumers: weakref.WeakSet[AsyncConsumer[T]] = weakref.WeakSet()
 
@@ -329,16 +332,18 @@ class AsyncQueue(Generic[T]):
 
     def _get_coordinator(self) -> PutCoordinator:
         coordinator = self._coordinator
-        if coordinator is None or coordinator.loop is not asyncio.get_running_loop():
-            coordinator = self._coordinator = PutCoordinator(self.queue, self._threads)
+        loop = asyncio.get_running_loop()
+        if coordinator is None or coordinator.loop is not loop:
+            coordinator = self._coordinators.get(loop) or PutCoordinator(self.queue, self._threads)
+            self._coordinator = self._coordinators[loop] = coordinator
         return coordinator
 
     async def _wait_for_earlier_puts(self) -> None:
         """Let the puts that were started earlier write their items, unless they are blocked."""
         self._threads.check_process()
         await asyncio.sleep(0)  # A put that was just passed to create_task() has not run yet.
-        coordinator = self._coordinator
-        if coordinator and coordinator.turns and coordinator.loop is asyncio.get_running_loop():
+        coordinator = self._coordinators.get(asyncio.get_running_loop())
+        if coordinator and coordinator.turns:
             await coordinator.wait_for_writes()
 
     async def flush(self) -> None:

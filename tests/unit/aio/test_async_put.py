@@ -460,3 +460,23 @@ def test_put_many_encrypts_a_str_key_once(open_queue: OpenQueue) -> None:
     encrypt = q._cipher.encrypt_key = Mock(wraps=q._cipher.encrypt_key)
     asyncio.run(AsyncQueue(q).put_many([b"job"], keys=["key"]))
     encrypt.assert_called_once()
+
+
+def test_a_put_in_another_loop_does_not_reorder_waiting_puts(open_queue: OpenQueue) -> None:
+    q = AsyncQueue(open_queue(capacity=3))
+
+    async def main() -> None:
+        await q.put(b"first")
+        batch = asyncio.create_task(q.put_many([b"a", b"b", b"c"]))
+        await asyncio.sleep(0)
+        await asyncio.to_thread(asyncio.run, other_loop())
+        with pytest.raises(mpqueue.Full):
+            await q.put(b"later", 0)
+        batch.cancel()
+        await q.close()
+
+    async def other_loop() -> None:
+        with pytest.raises(mpqueue.Full):
+            await q.put_many([b"x", b"y", b"z"], timeout=0)
+
+    asyncio.run(main())
