@@ -242,7 +242,7 @@ class AsyncQueue(Generic[T]):
         Raises:
             Full: The timeout expired.
             TooLarge: The batch exceeds 4,096 items or half a segment.
-            TypeError: `items` is a single mapping, data frame, str, bytes or bytearray.
+            TypeError: `items` is a mapping, data frame, pydantic model, str, bytes or bytearray.
         """
         self._threads.check_process()
         deadline = deadline_of(timeout)

@@ -168,3 +168,19 @@ def test_a_batch_does_not_ack_a_position_that_maps_to_false(tmp_path: Path, bool
         with pytest.raises(TypeError, match="dict of booleans"), consumer.reserve_buffer(2) as b:
             b.ack({0: boolean(False), 1: boolean(True)})
         assert len(q) == 2
+
+
+@pytest.mark.extended
+def test_put_many_does_not_put_the_fields_of_a_pydantic_model(tmp_path: Path) -> None:
+    from pydantic import RootModel
+
+    class Numbers(RootModel[list[int]]):
+        def __iter__(self) -> Any:
+            return iter(self.root)
+
+    with mpqueue.Queue(tmp_path, codec="json") as q, StoreQueue(MemoryStore(), codec="json") as s:
+        for each in (q, s):
+            with pytest.raises(TypeError, match="iterable of items"):
+                each.put_many(RootModel[list[int]]([1, 2]))
+            each.put_many(Numbers([1, 2]))
+            assert len(each) == 2

@@ -373,14 +373,32 @@ static void batch_release(struct put_batch *batch)
     Py_XDECREF(batch->objects);
 }
 
-/* Returns 1 for a mapping or a data frame, 0 for any other object, or -1 on error. Iterating over
- * either one yields its keys or column names instead of its data. */
+/* Returns 1 if `type` is a pydantic model that does not override __iter__(), and otherwise 0. */
+static int iterates_over_fields(PyObject *type)
+{
+    if (!PyType_HasFeature((PyTypeObject *)type, Py_TPFLAGS_HEAPTYPE))
+        return 0;
+    PyObject *method = PyObject_GetAttrString(type, "__iter__");
+    PyObject *module = method ? PyObject_GetAttrString(method, "__module__") : NULL;
+    if (!module)
+        PyErr_Clear();
+    const int result = module && PyUnicode_Check(module) &&
+                       PyUnicode_CompareWithASCIIString(module, "pydantic.main") == 0;
+    Py_XDECREF(module);
+    Py_XDECREF(method);
+    return result;
+}
+
+/* Returns 1 for a mapping, data frame or pydantic model, 0 for any other object, or -1 on error.
+ * Iterating over these yields keys, column names or (name, value) pairs instead of items. */
 static int iterates_over_keys(PyObject *items)
 {
+    PyObject *type = (PyObject *)Py_TYPE(items);
+    if (iterates_over_fields(type))
+        return 1;
     if (PyList_CheckExact(items) || PyTuple_CheckExact(items) ||
         !PyObject_HasAttrString(items, "keys"))
         return 0;
-    PyObject *type = (PyObject *)Py_TYPE(items);
     if (PyObject_HasAttrString(type, "columns") && PyObject_HasAttrString(type, "ndim"))
         return 1;
     PyObject *module = PyImport_ImportModule("collections.abc");

@@ -499,7 +499,7 @@ static PyMethodDef queue_methods[] = {
      "Raises:\n"
      "    TooLarge: An atomic batch exceeds 4,096 items, half a segment, `capacity` or\n"
      "        `max_bytes`. Nothing is added.\n"
-     "    TypeError: `items` is a single mapping, data frame, str, bytes or bytearray.\n"
+     "    TypeError: `items` is a mapping, data frame, pydantic model, str, bytes or bytearray.\n"
      "    Full: No space became available in time.\n\n"
      "Example::\n\n"
      "    seqs = queue.put_many([b\"first\", b\"second\"])"},
