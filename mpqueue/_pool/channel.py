@@ -60,6 +60,7 @@ Kind = Literal[
     "rejected",
     "undecodable",
     "missing_key",
+    "broken_session",  # The worker must be replaced, because an SQLAlchemy session is unusable.
     "unwritable",  # The pool must stop, because a file that later jobs also use cannot be written.
     # The job is waiting for space in the queue. In this report, `position` is a counter that
     # increases whenever an item enters or leaves the queue.
@@ -125,7 +126,7 @@ class WorkerEnd:
     stdout: Connection | None = None
     delimiter: bytes = b""
     failed: bool = False  # Whether a job of the current batch has failed.
-    unwritable: bool = False  # Whether the worker must skip all further jobs.
+    unusable: bool = False  # Whether the worker must skip all further jobs.
 
     def redirect_stdout(self) -> None:
         """Send stdout to the supervisor, if it collects the output of jobs."""
@@ -179,7 +180,7 @@ class WorkerEnd:
                 batch, ordered = pickle.load(file)
             position, self.failed = 0, False
             while permit == JOB:
-                if self.unwritable or (ordered and self.failed):
+                if self.unusable or (ordered and self.failed):
                     self.end_output()
                     self.send(Report("skipped", position))
                 else:
@@ -208,7 +209,7 @@ class WorkerEnd:
         _exit_if_closed(self.permits.fileno())
         if report.kind in ("failed", "still_running"):
             self.failed = True
-        self.unwritable |= report.kind == "unwritable"
+        self.unusable |= report.kind in ("unwritable", "broken_session")
         self.permits.sendall(json.dumps(report).encode() + b"\n")
 
 

@@ -1,0 +1,49 @@
+"""The SQLAlchemy session of a failed job does not make the worker's other jobs fail."""
+
+import gc
+import os
+from pathlib import Path
+
+import pytest
+
+from pool_rig import Rig
+from pool_rig import rig as rig
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("failure", "workers"), [("flush", 2), ("disconnect", 2), ("leak", 1), ("statement", 1)]
+)
+def test_only_the_bad_job_fails(rig: Rig, tmp_path: Path, failure: str, workers: int) -> None:
+    import sqlalchemy as sa  # The import is too slow for the collection of tests.
+    from sqlalchemy import orm
+
+    class Row(orm.declarative_base()):
+        __tablename__ = "rows"
+        number = sa.Column(sa.Integer, primary_key=True)
+        pid = sa.Column(sa.Integer)
+
+    engine = sa.create_engine(f"sqlite:///{tmp_path}/db?timeout=0", poolclass=sa.NullPool)
+    Row.metadata.create_all(engine)
+    shared = orm.Session(engine)
+
+    def handle(number: int) -> None:
+        gc.disable()  # A chance collection would hide a leak.
+        session = orm.Session(engine) if failure == "leak" else shared
+        if number != 10:
+            session.add(Row(number=number, pid=os.getpid()))
+        elif failure == "flush":
+            session.add(Row(number=0))
+        elif failure == "disconnect":
+            session.connection().connection.driver_connection.close()
+            session.execute(sa.select(Row))
+        else:
+            session.execute(sa.insert(Row).values(number=0))
+        session.commit()
+
+    rig.q.put_many(range(15))
+    summary = rig.run(handle, processes=1, start_method="fork", max_attempts=1)
+    assert (summary.done, summary.failed, summary.unclean_exits) == (14, 1, 0)
+    with shared:
+        pids = shared.scalars(sa.select(Row.pid)).all()
+    assert (len(pids), len(set(pids))) == (14, workers)
