@@ -110,3 +110,19 @@ def test_a_web_application_feeds_a_pool(server: str, tmp_path: Path) -> None:
         assert project.post("/signups", '{"email": "bob@example.com"}') == 503
     done = project.run(project.command("mpqueue work") + " --until-empty")
     assert done.stdout == "Welcome, ada@example.com\n"
+
+
+@pytest.mark.extended
+def test_the_fastapi_application_can_start_twice(tmp_path: Path) -> None:
+    """Each `with TestClient(app):` block runs the lifespan handler in a new event loop."""
+    project = Project("web.md", tmp_path)
+    project.write(
+        "twice.py",
+        "import asyncio\n"
+        "from fastapi_app import app, lifespan\n"
+        "async def main():\n"
+        "    async with lifespan(app) as state:\n"
+        "        return await state['queue'].put({})\n"
+        "print(asyncio.run(main()), asyncio.run(main()))\n",
+    )
+    assert project.run("python twice.py").stdout == "1 2\n"
