@@ -34,10 +34,13 @@ def reserve(path: Path, size: int) -> None:
         os.posix_fallocate(file.fileno(), 0, size)
 
 
-def save(path: Path, rows: list[Any]) -> None:
-    """Overwrite the file in place. Delete it if there are no rows or the write fails."""
+def save(path: Path, rows: list[Any], *, keep_space: bool = False) -> None:
+    """Overwrite the file in place, or delete it if the write fails.
+
+    A file without rows is also deleted, unless `keep_space` is true.
+    """
     with contextlib.suppress(OSError):
-        if rows:
+        if rows or keep_space:
             with _open(path) as file:
                 file.write(zlib.compress(json.dumps(rows).encode()))
             return

@@ -546,7 +546,8 @@ class QueueListener(logging.handlers.QueueListener):
                 for key, write in self._progress.items()
                 if key[0] >= stats.floor
             ]
-            state_file.save(self._progress_path, rows)
+            # Keep the reserved space, because the disk may be full when the next listener starts.
+            state_file.save(self._progress_path, rows, keep_space=True)
 
     def handle(self, record: logging.LogRecord) -> None:
         """Pass a record to each handler.

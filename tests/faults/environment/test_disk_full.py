@@ -599,7 +599,8 @@ assert (len(q), retained()) == (0, 12), retained()
     run(FILL + RETAINED + script, disk / "spool")
 
 
-def test_a_log_listener_saves_its_progress_on_a_full_disk(disk: Path) -> None:
+@pytest.mark.parametrize("when", ["during the run", "between runs"])
+def test_a_log_listener_saves_its_progress_on_a_full_disk(disk: Path, when: str) -> None:
     script = """
 import logging
 from mpqueue.logging import QueueListener, encode
@@ -614,10 +615,14 @@ written, down, logging.raiseExceptions = [], "file", False
 handlers = Destination(), Destination()
 handlers[0].name, handlers[1].name = "file", "mail"
 with mpqueue.Queue(args[0], segment_size=65536) as q:
+    with QueueListener(q, *handlers):
+        pass
     q.put(encode(logging.makeLogRecord({"name": "a", "levelno": 40, "msg": "text"})))
+    if args[1] == b"between runs":
+        fill()
     for down in ("file", "file", None):
         with QueueListener(q, *handlers):
             fill()
 assert written == ["mail", "file"], written
 """
-    run(FILL + script, disk / "spool")
+    run(FILL + script, disk / "spool", when)

@@ -23,6 +23,7 @@ import pytest
 
 from conftest import OpenQueue, RunPython
 from mpqueue import Queue, destroy, inspect
+from mpqueue._util import state_file
 from mpqueue.logging import QueueListener, decode, encode
 from mpqueue.logging import listener as module
 from mpqueue.reader.stats import read_stats
@@ -226,7 +227,7 @@ def test_unreliable_progress_loses_nothing(open_queue: OpenQueue, corrupt: bool)
     if corrupt:
         progress.write_bytes(progress.read_bytes().rstrip(b"\0")[:-1])
     run(q, "", *reversed(handlers))
-    assert (failed.messages, len(q), progress.exists()) == (["1"], 0, False)
+    assert (failed.messages, len(q), state_file.load(progress)) == (["1"], 0, [])
 
 
 def test_destroy_removes_the_progress(spool: Path) -> None:
