@@ -53,6 +53,11 @@ class ProcessReaper:
 
     def __init__(self) -> None:
         """Start the reaper in its own session, out of reach of signals to the consumer's group."""
+        if getattr(sys, "frozen", False):  # sys.executable would start the application again.
+            raise RuntimeError(
+                f"cannot supervise a command, because {sys.executable} is a frozen program and not "
+                "a Python interpreter; use another sink, or run mpqueue with Python"
+            )
         self.run_id = secrets.token_hex(16).encode()
         """A random ID that each subprocess needs in its environment for the helper to find it."""
         variable = RUN_ID_VARIABLE + b"=" + self.run_id
