@@ -518,14 +518,16 @@ static bool newest_segment_missing(struct mpq_rebuild_state *r, const struct mpq
  * is about to replace them. Only the last flushed segment is examined. */
 static void quarantine_end(struct mpq_rebuild_state *r)
 {
+    /* A real repair first saves the control file's position in the cursor, but a dry run cannot. */
+    const uint64_t durable = mpq_max64(r->durable, r->options->dry_run ? r->bounds.position : 0);
     /* If the last segment was truncated, the watermark may be at the start of the next one. */
-    const uint64_t generation = MPQ_POSITION_GEN(mpq_excess(r->durable, 1));
+    const uint64_t generation = MPQ_POSITION_GEN(mpq_excess(durable, 1));
     struct mpq_segment *segment = mpq_rebuild_borrow(r, generation);
     if (segment == NULL || (generation != r->last && !r->options->repair))
         /* remove_unused_segments() quarantines the whole file if it has no readable frame. */
         return;
     const uint64_t start = mpq_max64(r->scanned, MPQ_POSITION(generation, MPQ_SEGMENT_FIRST));
-    const uint64_t end = mpq_min64(r->durable, MPQ_POSITION(generation, segment->bytes));
+    const uint64_t end = mpq_min64(durable, MPQ_POSITION(generation, segment->bytes));
     if (start < end)
         mpq_rebuild_quarantine(r, segment, MPQ_POSITION_OFF(start), MPQ_POSITION_OFF(end));
 }

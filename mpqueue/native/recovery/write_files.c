@@ -188,9 +188,20 @@ static void fill_control(struct mpq_rebuild_state *r, const struct mpq_meta_slot
     }
 }
 
+/* Returns true if the segment is past the end of the log and has only zeros in place of frames. */
+static bool is_blank(const struct mpq_rebuild_state *r, const struct mpq_segment *segment)
+{
+    if (segment->generation <= mpq_max64(r->last, MPQ_POSITION_GEN(r->durable)))
+        return false;
+    for (uint64_t offset = MPQ_SEGMENT_FIRST; offset < segment->bytes; offset++)
+        if (segment->base[offset] != 0)
+            return false;
+    return true;
+}
+
 /* Removes the unused segment files after the last item, except for those in r->held. A file is
  * quarantined instead of deleted if it may contain lost data: its header is invalid, or items are
- * missing at the end of the log. An empty file is always deleted.
+ * missing at the end of the log and the file is not blank. An empty file is always deleted.
  *
  * Also quarantines the files between the window start and the last item that cannot be mapped,
  * unless they are empty. A dry run only counts the files that it would quarantine. */
@@ -212,7 +223,7 @@ static void remove_unused_segments(struct mpq_rebuild_state *r, const struct mpq
                      queue->io->stat(queue->io, mpq_dir_fd(queue), name, &now) == 0 &&
                      S_ISREG(now.st_mode) && now.st_size == 0;
         bool well_formed =
-            segment != NULL && r->missing_end == 0 &&
+            segment != NULL && (r->missing_end == 0 || is_blank(r, segment)) &&
             mpq_segment_header_check(queue, segment->base, segment->bytes, generation) == MPQ_OK;
         const bool unused = generation > r->last, dry_run = r->options->dry_run;
         if (!empty && (unused ? !well_formed : segment == NULL))
