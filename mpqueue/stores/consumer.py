@@ -402,26 +402,27 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
     def _attempt_writes(self, items: list[StoreItem[T]]) -> list[Op]:
         """Return the store operations that record the attempts of items about to be delivered.
 
-        If an item is on its last attempt and no other item is in flight, record that it is to blame
-        for any crash. If a second item is delivered before that attempt ends, either one could
-        cause a crash, so record that the first is no longer to blame. The caller holds the lock.
+        Each attempt is stored with a flag that says whether the item is to blame if the consumer
+        crashes. That is true only while the item is alone in flight on its last attempt. The caller
+        holds the lock.
         """
-        queue, seqs = self.queue, [item.seq for item in items]
-        joined = self._in_flight.get(self._sole_seq)
-        if joined is not None and not joined.committing and self._sole_seq not in seqs:
-            queue._unattributed.add(self._sole_seq)
-            seqs.append(self._sole_seq)
-        self._sole_seq = 0
+        seqs = [item.seq for item in items]
+        # An item that was alone in flight is no longer the only possible cause of a crash.
+        previous_seq, self._sole_seq = self._sole_seq, 0
+        previous = self._in_flight.get(previous_seq)
+        if previous is not None and not previous.committing and previous_seq not in seqs:
+            self._set_attributed(previous_seq, False)
+            seqs.append(previous_seq)
         for item in items:
-            if attempts.exhausted(queue, item.attempts) and len(self._in_flight) == 1:
+            to_blame = len(self._in_flight) == 1 and attempts.exhausted(self.queue, item.attempts)
+            self._set_attributed(item.seq, to_blame)
+            if to_blame:
                 self._sole_seq = item.seq
-            self._set_attributed(item.seq, self._sole_seq == item.seq)
-        self._unstored.difference_update(seqs)
-        if any(item.attempts > 2 for item in items):
-            # An item that failed repeatedly is being retried, so clear the saved limit up to which
-            # unread items go before such items.
-            self._returned.shared_turn = 0
-        return attempts.writes(queue, seqs) + self._turn_writes()
+            if item.attempts > 2:
+                # This item has failed twice, so the wait of such items behind unread ones is over.
+                self._returned.shared_turn = 0
+        self._unstored.difference_update(seqs)  # close() no longer has to store these counts.
+        return attempts.writes(self.queue, seqs) + self._turn_writes()
 
     def _turn_writes(self) -> list[Op]:
         """Return the store operations that save `ReadyItems.shared_turn` if it has changed.
