@@ -70,11 +70,11 @@ from mpqueue.forward.record import Record, Records, Source
 from mpqueue.forward.sink import RecordRefused, SinkChanged, SinkRefused
 from mpqueue.pipeline import ONCE_ID
 
-_RUN = 8  # The number of consecutive records that are compared with the end of a log.
+_COMPARED_RECORDS = 8  # This many consecutive records are compared with the end of a log.
 # The notes in the state file normally hold `LogWriter.style`, the name of the log's line format.
 _MIXED = "mixed"  # Replaces that name if the log may have lines in several formats.
 _SHARED = " shared"  # Is appended to the notes if another queue has also written to the log.
-_ENTRY, _BODY = itemgetter(0, 1), attrgetter("body")
+_OFFSET_AND_BODY, _BODY = itemgetter(0, 1), attrgetter("body")
 
 _UNIDENTIFIED = "that could not be rewritten, because the missing lines cannot be identified"
 _EMPTIED_TWICE = (
@@ -144,7 +144,8 @@ class LogFile:
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`. An OSError such as a full disk is not retried."""
         assert self._file is not None
-        entries = list(map(_ENTRY, takewhile(_BODY, batch)))
+        # Stop before the first record with an empty body, which could not be decoded.
+        entries = list(map(_OFFSET_AND_BODY, takewhile(_BODY, batch)))
         if not entries:
             raise RecordRefused("cannot be decoded")
         before = self._file.position
@@ -289,8 +290,17 @@ class LogWriter(Forwarder):
         if not self._file.stale:
             super()._allow_expiry(reconciler, checked_ns)
 
+    def _is_rewriting(self) -> bool:
+        """Return whether the log has lost confirmed records that are yet to be written again."""
+        return self._state.state.receipt < 0
+
+    def _begin_rewriting(self) -> None:
+        """Note that the log has lost confirmed records. The caller must save the state file."""
+        self._state.state = self._state.state._replace(receipt=-1)
+
     def _attach(self) -> None:
-        ledger, resending = self._state.ledger, self._state.state.receipt < 0
+        """Open the log, and warn if it was restored without some of its older records (I4)."""
+        ledger, resending = self._state.ledger, self._is_rewriting()
         log = self._file.attach(self._resume, self._rewind, self._locate)
         if not log.was_restored and (resending or self._resumed_at >= ledger.confirmed):
             return
@@ -324,62 +334,69 @@ class LogWriter(Forwarder):
         # before. An empty state file and a checkpoint without a position do not count as an earlier
         # run, because they mean that no record was written.
         has_run = self._state_size or (related and (position or self._state_size is None))
-        forgotten = bool(has_run) and not file.state.sink
+        ledger_lost = bool(has_run) and not file.state.sink
         outdated = file.state.sink == address and not ledger.explains(position)
-        if forgotten or (uuid == self._queue.uuid and outdated):
+        if ledger_lost or (uuid == self._queue.uuid and outdated):
             position = self._extend_ledger(position if related else 0)
-        same_path = (forgotten or file.state.sink == address) and ledger.confirmed > 0
+        same_path = (ledger_lost or file.state.sink == address) and ledger.confirmed > 0
         if same_path and not uuid:  # The log's .mark file is missing or corrupt.
-            ends = endings(self._file.address)
-            if (first := next(ends, None)) is None:
-                self._warn(f"{self._file.name}: the log and its .mark file have disappeared")
-                uuid = self._queue.uuid
-            elif file.state.receipt < 0:
-                self._warn(
-                    f"{self._file.name}: the .mark file was lost while missing records were being "
-                    "rewritten, so every record counts as missing"
-                )
-                uuid, position, self.lost_is_exact = self._queue.uuid, 0, False
-            else:
-                self._warn(
-                    f"{self._file.name}: the .mark file is missing or corrupt, so the log is "
-                    "compared with the records in the queue"
-                )
-                # If the current file matches no record, try the next older file. The current one
-                # may contain only a line that another program has written.
-                found = self._find(first) or self._find(next(ends, b"")) or self._rotated_position()
-                uuid, position = self._queue.uuid, min(found, ledger.confirmed)
-                if position < ledger.confirmed:
-                    file.state = file.state._replace(receipt=-1)
-                    self.lost_is_exact &= bool(found)
+            uuid, position = self._queue.uuid, self._position_without_checkpoint(position)
         own = uuid == self._queue.uuid
         related |= own
         recorded = ledger.kind_at(position) is not None
         shared = file.notes.endswith(_SHARED)
         if related and position <= ledger.confirmed:
-            explained = recorded or same_path
+            keep_ledger = recorded or same_path
         elif own and recorded:  # The last batch was written, but not confirmed.
-            explained = True
+            keep_ledger = True
         else:
             # The checkpoint was written by another queue or by a copy of this one, so it does not
             # show which queued items the log has. Resume after the last confirmed record. Keep the
             # ledger if possible, because it is needed to detect a later loss.
-            explained = (related or same_path) and file.state.receipt >= 0
+            keep_ledger = (related or same_path) and not self._is_rewriting()
             position, shared = ledger.confirmed, True
             file.apply(Change(position, ledger.end))
-        if not explained:
+        if not keep_ledger:
             rejected = file.state.rejected
             self._clear_ledger()
             file.state = file.state._replace(rejected=rejected)
-        same_style = not forgotten and file.notes.removesuffix(_SHARED) in ("", self.style)
+        same_style = not ledger_lost and file.notes.removesuffix(_SHARED) in ("", self.style)
         notes = (self.style if same_style else _MIXED) + (_SHARED if shared else "")
         file.annotate(notes if ledger.end else self.style)
         # Save the current paths of the log file and the queue. If either has moved, the reconciler
         # would otherwise treat the file as a different sink.
         file.save(file.state._replace(sink=address, name=name_of(self._queue.path), origin=origin))
         file.sync()
-        self._resumed_at = position if explained else 0
+        self._resumed_at = position if keep_ledger else 0
         return offset_of(self._resumed_at)
+
+    def _position_without_checkpoint(self, default: Position) -> Position:
+        """Return the position of the last record in a log whose .mark file is unusable (I3).
+
+        Return `default` if the log has disappeared too.
+        """
+        confirmed, ends = self._state.ledger.confirmed, endings(self._file.address)
+        if (newest := next(ends, None)) is None:
+            self._warn(f"{self._file.name}: the log and its .mark file have disappeared")
+            return default
+        if self._is_rewriting():
+            self._warn(
+                f"{self._file.name}: the .mark file was lost while missing records were being "
+                "rewritten, so every record counts as missing"
+            )
+            self.lost_is_exact = False
+            return 0
+        self._warn(
+            f"{self._file.name}: the .mark file is missing or corrupt, so the log is compared with "
+            "the records in the queue"
+        )
+        # If the current file matches no record, try the next older file. The current one may
+        # contain only a line that another program has written.
+        found = self._find(newest) or self._find(next(ends, b"")) or self._rotated_position()
+        if found < confirmed:
+            self._begin_rewriting()
+            self.lost_is_exact &= bool(found)
+        return min(found, confirmed)
 
     def _extend_ledger(self, position: Position) -> Position:
         """Add the acked items that a lost or outdated ledger lacks, as possibly written.
@@ -418,10 +435,9 @@ class LogWriter(Forwarder):
 
     def _clear_ledger(self) -> None:
         file = self._state
-        # A negative receipt means that the log has lost records, and that they have not been
-        # written again yet. Only the log's previous checkpoint showed which records those were.
+        # Only the log's previous checkpoint showed which records still have to be written again.
         # Without it, every confirmed record must be counted as lost.
-        lost = self._count_records(0, file.ledger.confirmed) if file.state.receipt < 0 else 0
+        lost = self._count_records(0, file.ledger.confirmed) if self._is_rewriting() else 0
         file.clear()
         self._count_as_lost(lost)
 
@@ -432,40 +448,55 @@ class LogWriter(Forwarder):
         once are counted as lost instead.
         """
         file, end = self._state, position_of(last)
-        # Estimate where the log now ends, assuming one line per record. `counted` is the position
+        # Estimate where the log now ends, assuming one line per record. `estimate` is the position
         # before the lines that the file has lost, and `oldest` is the position before all of its
         # lines.
-        counted = file.ledger.rewind(end, max(0, delta.lines))
+        estimate = file.ledger.rewind(end, max(0, delta.lines))
         oldest = file.ledger.rewind(end, delta.expected)
         start, trailing = self._last_remaining(end, delta)
-        if not start:
-            start = counted if self._count_suffices(counted, end, delta) else oldest
+        # Each case computes `lost`, the number of missing lines that rewriting will not restore.
+        if not start:  # No record was recognized in the log.
+            start = estimate if self._count_suffices(estimate, end, delta) else oldest
             if delta.copytruncate and start > oldest:
                 # The copy may end with lines from another program, which make the loss look
                 # smaller. Go back further by the number of expected lines that are absent.
-                start = file.ledger.rewind(start, self._count_absent(oldest, start, delta)[0])
-            unexplained = delta.lines - self._count_lines(start, end)
+                absent, _ = self._count_absent(oldest, start, delta)
+                start = file.ledger.rewind(start, absent)
+            lost = delta.lines - self._count_lines(start, end)
         elif start == end and (not trailing or (delta.same_tail and not delta.lines)):
-            unexplained = delta.lines
+            # The end of the log is intact, so only earlier lines can be missing.
+            lost = delta.lines
             if delta.copytruncate:  # The copy may lack only the lines of another program.
-                unexplained = min(unexplained, sum(self._count_absent(oldest, end, delta)))
-        elif (unexplained := delta.lines + trailing - self._count_lines(start, end)) > 0:
-            # More lines are gone than the records after `start` account for. The extra lines were
-            # either written by another program or removed from the middle of the log.
-            if counted < start and not self._stores_all(counted - 1, start):
-                start = counted  # A record that is no longer stored may have had the same text.
-            absent = 0 if delta.copytruncate else sum(self._count_absent(oldest, start, delta))
-            if file.notes.endswith(_SHARED) and not delta.copytruncate:
-                # The lines that are gone may have come from another queue that shares the log.
-                absent = max(absent, unexplained - trailing)
-            unexplained = min(unexplained, absent)
-        first, start = start, max(start, min(position_of(delta.repeated), end))
-        if start < file.ledger.confirmed:
-            file.state = file.state._replace(receipt=-1)
-        self._count_as_lost(max(0, unexplained))
-        if start > first:
-            self._count_as_lost(self._count_records(first, start), _EMPTIED_TWICE)
-        return offset_of(start)
+                lost = min(lost, sum(self._count_absent(oldest, end, delta)))
+        else:  # The log was truncated or changed after the record at `start`.
+            lost = delta.lines + trailing - self._count_lines(start, end)
+            if lost > 0:
+                if estimate < start and not self._stores_all(estimate - 1, start):
+                    start = estimate  # A record that is no longer stored may have the same text.
+                lost = self._exclude_foreign_lines(lost, trailing, oldest, start, delta)
+        already_rewritten = min(position_of(delta.repeated), end)
+        resume_after = max(start, already_rewritten)
+        if resume_after < file.ledger.confirmed:
+            self._begin_rewriting()
+        self._count_as_lost(max(0, lost))
+        if resume_after > start:
+            self._count_as_lost(self._count_records(start, resume_after), _EMPTIED_TWICE)
+        return offset_of(resume_after)
+
+    def _exclude_foreign_lines(
+        self, missing: int, trailing: int, after: Position, until: Position, delta: Delta
+    ) -> int:
+        """Return how many of the `missing` lines may have been records in (after, until].
+
+        Another program wrote the rest. `trailing` is the number of lines after the last record.
+        """
+        if delta.copytruncate:
+            return 0
+        absent = sum(self._count_absent(after, until, delta))
+        if self._state.notes.endswith(_SHARED):
+            # The lines that are gone may have come from another queue that shares the log.
+            absent = max(absent, missing - trailing)
+        return min(missing, absent)
 
     def _last_remaining(self, end: Position, delta: Delta) -> tuple[Position, int]:
         """Find the last record that remains in a log that another program has changed.
@@ -566,8 +597,8 @@ class LogWriter(Forwarder):
             return last
         self._warn(f"{self._file.name}: the log was replaced, and no rotated copy is next to it")
         if found < file.ledger.confirmed:
-            file.state = file.state._replace(receipt=-1)
-        self._count_as_lost(0)
+            self._begin_rewriting()
+        self._count_as_lost(0)  # This only syncs the state file.
         return offset_of(found)
 
     def _find(self, ending: bytes) -> Position:
@@ -586,7 +617,7 @@ class LogWriter(Forwarder):
         - The file contains only the matching record.
         """
         ledger, log = self._state.ledger, _Ending(ending)
-        recent: deque[bytes] = deque(maxlen=_RUN)
+        recent: deque[bytes] = deque(maxlen=_COMPARED_RECORDS)
         best, found, convincing = (0, 0), 0, False
         for record in self._stored(0, ledger.end) if ending else ():
             recent.append(record.body)
