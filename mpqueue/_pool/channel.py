@@ -60,7 +60,7 @@ Kind = Literal[
     "rejected",
     "undecodable",
     "missing_key",
-    "broken_session",  # The worker must be replaced, because an SQLAlchemy session is unusable.
+    "broken_connection",  # The worker must be replaced, because a database connection is unusable.
     "unwritable",  # The pool must stop, because a file that later jobs also use cannot be written.
     # The job is waiting for space in the queue. In this report, `position` is a counter that
     # increases whenever an item enters or leaves the queue.
@@ -209,7 +209,7 @@ class WorkerEnd:
         _exit_if_closed(self.permits.fileno())
         if report.kind in ("failed", "still_running"):
             self.failed = True
-        self.unusable |= report.kind in ("unwritable", "broken_session")
+        self.unusable |= report.kind in ("unwritable", "broken_connection")
         self.permits.sendall(json.dumps(report).encode() + b"\n")
 
 

@@ -190,6 +190,10 @@ def _is_work(value: Any, kind: type) -> bool:
         return not value.ready()
     if issubclass(kind, Warning):
         return False
+    if _is_subclass(kind, "werkzeug.local.LocalProxy"):  # The class always defines __await__().
+        with suppress(RuntimeError):  # The proxy is unbound outside its context.
+            return hasattr(value, "__await__")
+        return False
     return issubclass(kind, BaseException | Awaitable | Future | AsyncResult)
 
 

@@ -23,9 +23,9 @@ from mpqueue._checks import uncommitted
 from mpqueue._core import retries, stdlib_compat
 from mpqueue._pool import (
     completion,
+    connections,
     fork_signals,
     job,
-    orm_sessions,
     output,
     stray_errors,
     subprocesses,
@@ -203,7 +203,7 @@ def _run_jobs(
             result = None
             stray_errors.collect_kept_tasks()
             report = _report(position, error)
-            aborted = orm_sessions.aborts_transaction(error)
+            failure = connections.classify(error)
             stream_error = error if output.is_stream_error(error) else None
             # Free the job's local variables, even if a future or log record keeps the exception.
             # Assigning to __traceback__ would fail if the exception is a frozen dataclass.
@@ -216,8 +216,8 @@ def _run_jobs(
             if lasting := files.lasting_error() or stream_error:
                 cause = f"{lasting.strerror}: {lasting.filename or 'an output file'}"
                 report = Report("unwritable", position, cause, errno=lasting.errno)
-            elif not orm_sessions.recover(aborted):
-                end.send(Report("broken_session"))
+            elif not connections.recover(failure):
+                end.send(Report("broken_connection"))
         end.end_output()
         if report is not None:
             end.send(report)

@@ -201,11 +201,12 @@ class Scheduler(Supervisor):
                 worker.compressed_file = report.cause
             elif report.kind == "truncated":
                 self._note_truncation(report.cause)
-            elif report.kind == "broken_session":
+            elif report.kind == "broken_connection":
                 worker.tasks_left = -math.inf
                 self.monitor.report(
-                    f"replacing worker {worker.pid}, because a failed job left an SQLAlchemy "
-                    "session unusable; close or roll back the session at the end of each job"
+                    f"replacing worker {worker.pid}, because a failed job left a database "
+                    "connection or session unusable; to avoid this, roll back or reconnect when a "
+                    "job fails"
                 )
             elif report.kind == "exiting":
                 worker.exit_failure = report.cause

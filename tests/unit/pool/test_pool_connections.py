@@ -1,11 +1,13 @@
-"""The SQLAlchemy session of a failed job does not make the worker's other jobs fail."""
+"""The database connection of a failed job does not make the worker's other jobs fail."""
 
+import functools
 import gc
 import os
 from pathlib import Path
 
 import pytest
 
+from databases import Backend
 from pool_rig import Rig
 from pool_rig import rig as rig
 
@@ -47,3 +49,35 @@ def test_only_the_bad_job_fails(rig: Rig, tmp_path: Path, failure: str, workers:
     with shared:
         pids = shared.scalars(sa.select(Row.pid)).all()
     assert (len(pids), len(set(pids))) == (14, workers)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("statement", "autocommit", "workers"),
+    [
+        ("SELECT 1 / 0", False, 2),
+        ("SELECT 1 / 0", True, 1),
+        ("SELECT pg_terminate_backend(pg_backend_pid())", True, 2),
+    ],
+)
+def test_a_worker_is_replaced_if_its_postgres_connection_is_unusable(
+    rig: Rig, postgres: Backend, statement: str, autocommit: bool, workers: int
+) -> None:
+    shared = functools.cache(lambda: postgres.connect(autocommit=autocommit))
+
+    def handle(number: int) -> None:
+        shared().execute(statement if number == 3 else f"INSERT INTO effects SELECT {os.getpid()}")
+        shared().commit()
+
+    rig.q.put_many(range(8))
+    summary = rig.run(handle, processes=1, start_method="fork", max_attempts=1)
+    assert (summary.done, summary.failed) == (7, 1)
+    assert len(set(postgres.effects())) == workers
+
+
+@pytest.mark.extended
+def test_a_job_can_return_an_unbound_flask_proxy(rig: Rig) -> None:
+    import flask
+
+    rig.q.put(1)
+    assert rig.run(lambda _: flask.g, processes=1, start_method="fork", max_attempts=1).done == 1
