@@ -25,10 +25,16 @@ from mpqueue.forward.watchdog import Watchdog
 # A login costs more than a batch, so checks reuse their session to a standby. The session expires
 # after this time, because the host name may have come to refer to another server.
 _KEEP_SESSION_S = 4.0
-# The connected standbys, without the clients of logical replication.
-_STANDBYS = (
-    "pg_stat_replication WHERE NOT EXISTS "
-    "(SELECT FROM pg_replication_slots WHERE active_pid = pid AND slot_type = 'logical')"
+# The processes that serve replication clients other than standbys: logical subscribers, base
+# backups, and archivers such as pg_receivewal, which store the write-ahead log but never replay it.
+_OTHER_CLIENTS = (
+    "(SELECT pid FROM pg_stat_replication LEFT JOIN pg_replication_slots ON active_pid = pid WHERE "
+    "slot_type = 'logical' OR state = 'backup' OR (write_lsn IS NOT NULL AND replay_lsn IS NULL))"
+)
+_STANDBYS = f"pg_stat_replication WHERE pid NOT IN {_OTHER_CLIENTS}"
+_STANDBY_SLOTS = (
+    "pg_replication_slots WHERE slot_type = 'physical' "
+    f"AND coalesce(active_pid, 0) NOT IN {_OTHER_CLIENTS}"
 )
 
 
@@ -47,8 +53,7 @@ def find_rollback_risk(session: Any, several_hosts: bool) -> str:
         found = session.execute(
             "SELECT 1 WHERE (current_setting('synchronous_standby_names') = '' "
             "OR current_setting('synchronous_commit') IN ('local', 'off')) "
-            f"AND (EXISTS (SELECT FROM {_STANDBYS}) "
-            "OR EXISTS (SELECT FROM pg_replication_slots WHERE slot_type = 'physical') OR %s)",
+            f"AND (EXISTS (SELECT FROM {_STANDBYS} UNION ALL SELECT FROM {_STANDBY_SLOTS}) OR %s)",
             [several_hosts],
         )
     except (psycopg.ProgrammingError, psycopg.NotSupportedError):

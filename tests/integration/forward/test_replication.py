@@ -6,11 +6,14 @@ import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import pytest
 
+import databases
+from brokers import spawn_server
 from clusters import PASSWORD, PostgresPair, RedisSentinel, hosts, poll
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, forward_once, run_server
@@ -250,3 +253,24 @@ def test_a_logical_slot_is_not_a_standby(open_queue: OpenQueue, forward_once: Fo
             client.execute("SELECT pg_create_logical_replication_slot('changes', 'pgoutput')")
         open_queue().put(b"1")
         assert WARNING not in forward_once(server.url, "--create")
+
+
+@pytest.mark.parametrize(
+    "options", [["--synchronous"], pytest.param([], marks=pytest.mark.extended)]
+)
+def test_a_wal_archiver_is_not_a_standby(
+    open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path, options: list[str]
+) -> None:
+    with contextmanager(run_server)("postgres") as node, ExitStack() as stack:
+        client = stack.enter_context(node.client())
+        client.execute("SELECT pg_create_physical_replication_slot('archive')")
+        command = [databases.binaries() / "pg_receivewal", "--slot=archive", *options]
+        command += ["-d", node.server.conninfo, "-D", tmp_path]
+        archiver = stack.enter_context(spawn_server(command, tmp_path / "log"))
+        stack.callback(archiver.kill)
+        reported = "SELECT FROM pg_stat_replication WHERE write_lsn IS NOT NULL"
+        poll(lambda: client.execute(reported).rowcount)
+        open_queue().put(b"1")
+        assert WARNING not in forward_once(node.url, "--create")
+        with_a_stopped_standby = node.url.replace("host=", "host=/nonexistent,")
+        assert "no standby is connected" in forward_once(with_a_stopped_standby)
