@@ -146,8 +146,15 @@ class RedisStream:
 
     def last_offset(self) -> Offset | None:
         """Implement `Sink.last_offset`."""
+        last = self._check_stream()
+        # Ask the sentinels last. If the server was slow to answer, they may have replaced it during
+        # the check, and Redis would later discard the next batches.
+        self._primary.check_elected()
+        self.unverified += self._primary.unverified
+        return last
+
+    def _check_stream(self) -> Offset | None:
         try:
-            self._primary.check_elected()
             self._check_settings()
             self._check_expiry()
             found = self._client.xinfo_stream(self._key)
@@ -738,7 +745,7 @@ class RedisStream:
         elif settings.get("appendfsync") == "everysec":
             self._rollback_risk = "a power cut, because appendfsync is everysec"
         policy = settings.get("maxmemory-policy") or info.get("maxmemory_policy", "")
-        self.unverified = list(self._primary.unverified)
+        self.unverified = []
         if not policy:
             self.unverified.append("whether the server evicts keys, because INFO is not permitted")
         if "appendfsync" not in settings:

@@ -450,6 +450,23 @@ def test_the_forwarder_leaves_a_primary_that_the_sentinels_have_replaced(
     assert [node.run("XLEN", key) for node in (deposed.old, deposed.new)] == [1, 3]
 
 
+def test_a_failover_during_a_check_is_detected_before_the_next_write(
+    deposed: DeposedPrimary, q: mpqueue.Queue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def answer_after_a_failover(client: Any, key: str) -> Any:
+        patch.undo()
+        deposed.sentinel.run("SENTINEL", "REMOVE", "main")
+        deposed.monitor(deposed.new)
+        return client.xinfo_stream(key)
+
+    with monkeypatch.context() as patch:
+        patch.setattr("redis.Redis.xinfo_stream", answer_after_a_failover)
+        sink = open_sink(deposed.url)
+        Forwarder(q, sink, retry_timeout=600, on_warning=lambda text: None).run(once=True)
+    key = f"mpq:spool:{q.uuid}"
+    assert [node.run("XLEN", key) for node in (deposed.old, deposed.new)] == [0, 1]
+
+
 def test_a_sentinel_that_missed_a_failover_is_overruled(
     deposed: DeposedPrimary, q: mpqueue.Queue, forward_once: ForwardOnce
 ) -> None:
