@@ -96,6 +96,7 @@ class Baseline(NamedTuple):
     # The subject's newest message, as the fields of a `gaps.Anchor`. It is empty if an earlier
     # version of mpqueue saved the baseline.
     anchor: Sequence[Any] = ()
+    group: str = ""  # The name of the stream's Raft group, if it is known.
 
     @property
     def findings(self) -> dict[str, Any]:

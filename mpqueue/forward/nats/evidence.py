@@ -79,6 +79,10 @@ class Evidence:
     lowered: str  # The limits that were added or lowered since the previous check.
     # Whether to assume that readers removed missing messages, even after a restart or an election.
     weak: bool
+    # Whether the stream's Raft group has changed. That happens if the stream is scaled down to one
+    # replica and up again. The other servers then delete their copies without restarting, so their
+    # unchanged ids do not rule out a loss.
+    new_group: bool = False
     has_sent: bool = False  # Whether any item was sent to the stream that the receipt describes.
     corrupt: bool = False  # Whether the server cannot read a message that it has not removed.
     lost: bool = False  # Whether the server reports a new loss.
@@ -112,7 +116,7 @@ class Evidence:
     def uninterrupted(self) -> bool:
         """Whether no restart or election can have rolled back the consumers' counters."""
         saved = Receipt.unpack(self.receipt)
-        return not self.elected and saved.has_survivor(self.running)
+        return not (self.elected or self.new_group) and saved.has_survivor(self.running)
 
     @property
     def drained(self) -> bool:
@@ -192,6 +196,8 @@ def _find_fault(seen: Evidence) -> str:
         return seen.earlier_reason or refused
     if seen.lowered:
         return f"the stream was limited to {seen.lowered} after the last check"
+    if seen.new_group:
+        return "the stream was scaled down to one replica, or was rebuilt, after the last check"
     if saved.has_survivor(seen.running):
         return ""
     if len(seen.running) > 1:

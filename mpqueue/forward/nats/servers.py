@@ -146,6 +146,7 @@ class Servers:
         self._inbox = ""
         self._asked_at = -math.inf
         self._denied = False
+        self.group = ""  # The name of the stream's Raft group, if the server reports one.
         self.marker = ""  # Extends a single server's id, to reveal a restore. See `nats.marker`.
 
     @property
@@ -257,6 +258,7 @@ class Servers:
         if cluster is None:
             return
         self._leader, replicas = cluster.leader, cluster.replicas or ()
+        self.group = cluster.raft_group or ""
         self._names = {cluster.leader, *(each.name for each in replicas)}
         self._stalled = {
             each.name: each.lag or 0

@@ -373,7 +373,8 @@ class NatsSubject:
         """Collect the signs of a message loss that are known without asking the server."""
         ids, end = self._running.ids, self._confirmed or NO_OFFSET
         lowered = retention.find_lowered(self._baselines[self._subject].limits, self._limits)
-        return Evidence(self.receipt, end, ids, lowered, self._trusts_removals)
+        new_group = self._baselines[self._subject].group not in ("", self._running.group)
+        return Evidence(self.receipt, end, ids, lowered, self._trusts_removals, new_group)
 
     def _receipt_after(self, earlier: Sequence[int], seq: int, offset: Offset) -> int:
         """Return the receipt that confirms the message with this offset and stream sequence number.
@@ -447,7 +448,7 @@ class NatsSubject:
         leader = "" if gaps or self._leader.endswith(" None") else self._leader
         item = max(end, found or end, self._messages.own_offset(last) or end, self._repair_until)[1]
         baseline = baseline._replace(leader=leader, reason="", replicas=replicas, last_item=item)
-        self._baselines[self._subject] = baseline._replace(anchor=anchor)
+        self._baselines[self._subject] = baseline._replace(anchor=anchor, group=self._running.group)
         self._amend(unreadable=(), corrupt=False)
         if not gaps:
             return found, receipt
@@ -769,16 +770,15 @@ class NatsSubject:
     async def _send(self, batch: Sequence[Record]) -> int:
         """Send records, and return the number of leading ones that the stream has stored."""
         acks = await self._publisher.send(batch, self._predecessors(batch), self.write_timeout)
-        accepted = len(acks)
         await self._check_nothing_discarded(min(ack["seq"] for ack in acks))
         before = self._baselines[self._subject]
         fresh = sum(not ack.get("duplicate") for ack in acks)
         self._baselines[self._subject] = before.after_send(fresh)
-        self._last = self._confirmed = batch[accepted - 1].offset
+        self._last = self._confirmed = batch[len(acks) - 1].offset
         *earlier, seq = (ack["seq"] for ack in acks)
         earlier.append(Receipt.unpack(self.receipt).seq)
         self.receipt = self._receipt_after(earlier, seq, self._last)
-        return accepted
+        return len(acks)
 
     def _predecessors(self, batch: Sequence[Record]) -> list[str]:
         """Return the `Mpq-After` header of each record. See `nats.chain`."""

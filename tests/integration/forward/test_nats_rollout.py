@@ -30,6 +30,7 @@ class Follower:
 
     running = current = True
     now = contact = 0.0
+    group = "first"
 
 
 @pytest.fixture
@@ -43,6 +44,7 @@ def follower(nats: Nats, clustered: None, monkeypatch: pytest.MonkeyPatch) -> Fo
             peer.now += 0.25
             state = {"current": peer.current, "active": int((peer.now - peer.contact) * 1e9)}
             response["cluster"]["replicas"] = [{"name": "follower", **state}]
+            response["cluster"]["raft_group"] = peer.group
             sink._running._replies["follower"] = "id", "2.15.0"
         return response
 
@@ -187,3 +189,18 @@ def test_only_the_applicable_remedy_is_shown(nats: Nats, run: Any) -> None:
     assert "; remove the limit or set discard=new while all replicas are running, or pass" in run(
         code=7
     )
+
+
+def test_running_servers_do_not_rule_out_a_loss_after_scaling_to_one_replica(
+    follower: Follower, nats: Nats, q: mpqueue.Queue, run: Any
+) -> None:
+    run()
+    follower.group = "second"
+    assert " 0 resent" in run()  # No message is missing.
+    nats.call(lambda js: js.purge_stream("mpq", seq=2))
+    assert "cannot verify" in run()  # The group has not changed again.
+    follower.group = "third"
+    nats.call(lambda js: js.purge_stream("mpq"))
+    assert "scaled down to one replica" in run(code=7)
+    assert "5 resent" in run("--acked=resend")
+    run()
