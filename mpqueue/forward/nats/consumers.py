@@ -1,16 +1,22 @@
-"""Compare the counters of a stream's consumers at two checks. `nats.evidence` uses the result.
+"""Infer from a NATS consumer's counters whether it processed messages that are now removed.
 
-A consumer's "position" is the sequence number of the last message that it received or skipped. Its
-"ack floor" is the sequence number up to which it awaits no ack. NATS advances both numbers past
-removed messages. The only proof of consumption is therefore that a check saw the ack floor at or
-above a message while the stream still stored that message.
+NATS keeps no record of what happened to a removed message. Each check of the stream therefore saves
+three counters for every JetStream consumer, and the next check compares them with the new values:
 
-The counters can also show that a message was never delivered. A consumer at position 10 after 7
-deliveries has skipped at least 3 messages. It may have skipped more, because some of the deliveries
-may have been redeliveries. It will also skip every removed message after position 10.
+- The *position* is the sequence number of the last message that the consumer received or skipped.
+- The *ack floor* is the highest sequence number up to which every message is acked or removed.
+- The *delivery count* is the number of deliveries to the consumer, including redeliveries.
 
-In this module, a "consumer" is a JetStream consumer, and sequence numbers are those of the stream.
-"The subject" is the one to which the queue publishes. A "shared" stream also has other subjects.
+The counters can prove two things, which `nats.evidence` uses to decide whether items may be lost:
+
+1. A message was acked. If a check finds an ack floor of 10 while message 8 is still stored, message
+   8 was acked. If message 8 is already gone, the same floor proves nothing, because removing an
+   unacked message also raises the floor.
+2. Messages were never delivered. A consumer that reaches position 10 with only 7 deliveries has
+   skipped at least 3 messages. If message 12 is already gone, the consumer will skip that one too.
+
+In this module, sequence numbers are those of the stream, not those of the queue. "The subject" is
+the subject to which the queue publishes. A stream is *shared* if it also has other subjects.
 """
 
 from __future__ import annotations

@@ -1,7 +1,19 @@
-"""The receipt, which the PostgreSQL sink saves in order to detect that rows may have been lost.
+"""Detect that the table mpq_message was replaced or rewritten between two checks.
 
-A receipt is evidence only about the table that it identifies. If the sink finds any other table, it
-ignores the rest of the receipt and reports a possible loss. This module performs no I/O.
+Readers delete the rows that they have processed, so a missing row does not indicate a loss. The
+sink therefore watches the table itself. Each check produces a *receipt*: an integer that identifies
+the table and its data files. The forwarder saves the receipt in its state file.
+
+At the next check, `renew()` compares the saved receipt with the current table:
+
+- If it is a different table, for example one restored from a dump, rows may have been lost.
+- If it is the same table with different files, for example after TRUNCATE, `postgres.partitions`
+  decides whether rows may have been lost.
+
+A promoted standby has the same table and files as its primary. The rows that a failover loses are
+detected separately, because the offset in mpq_source is rolled back with them.
+
+This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -109,5 +121,5 @@ def is_former_primary(previous: int, receipt: int) -> bool:
 
 
 def after_write(receipt: int) -> int:
-    """Return `receipt` with the flag set that says that the table may have rows of the queue."""
+    """Return `receipt` with `occupied` set, because the table may now have rows of the queue."""
     return Receipt.unpack(receipt)._replace(occupied=1).pack()
