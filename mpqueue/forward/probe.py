@@ -230,7 +230,8 @@ class Prober:
                     f"the sink has item {last[0]}:{last[1]}, which is not in "
                     "the ledger of sent items, so a copy of this queue may have used the sink and "
                     "hidden a loss. Pass --acked resend and use another --name (for a file sink, "
-                    "another file). If the sink has all earlier items, pass --acked skip instead",
+                    "another file). If the sink has all earlier items, or a failover has brought "
+                    "back items that were already counted as lost, pass --acked skip instead",
                 )
             if saved and not saved[-1].uuid and position_of(last) <= end_of(saved):
                 # The operator once passed --acked skip for a sink that lacked the early items. This
