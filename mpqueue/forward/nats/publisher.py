@@ -182,7 +182,9 @@ class Publisher:
             body, fields = batch[number].body, self._headers(batch, number, after, salt)
             reply = f"{inbox}.{number}"
             await self._client.publish(self._subject, body, reply=reply, headers=fields)
-            if number % _CHUNK == _CHUNK - 1:
+            # Do not split a batch for a cluster without atomic batches. A killed NATS 2.9 leader
+            # has been seen to lose exactly one chunk.
+            if number % _CHUNK == _CHUNK - 1 and not self._clustered:
                 await asyncio.sleep(0)
         await self._answered.wait()
         return self._acks
