@@ -129,7 +129,7 @@ def reopen(descriptor: int) -> int:
 
 
 def io_signal(descriptor: int) -> int:
-    """Return the number that set_io_signal() stored for an open file, or 0."""
+    """Return the signal that set_io_signal() chose for an open file, or 0 if none was chosen."""
     return fcntl.fcntl(descriptor, fcntl.F_GETSIG)
 
 

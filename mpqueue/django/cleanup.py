@@ -88,7 +88,8 @@ def recover_pools() -> None:
         elif not (thread.is_alive() or connection.allow_thread_sharing):
             del _borrowers[connection]
             with contextlib.suppress(db.Error):
-                connection._close()  # close() refuses to run in another thread.
+                # Django's public close() raises unless the calling thread created the connection.
+                connection._close()
     for connection in filter(_is_pooled, [*borrowers, *db.connections.all(initialized_only=True)]):
         if connection.pool.get_stats().get("requests_errors"):
             connection.close_pool()

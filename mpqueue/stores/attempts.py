@@ -22,7 +22,7 @@ from mpqueue._model import extension, layout
 from mpqueue.stores.base import Op
 from mpqueue.stores.entry import ATTEMPTS, ITEMS, Entry, key_of, scan
 
-SEPARATE_FROM = 3  # From this attempt on, items that fail together get different delays.
+SEPARATE_FROM = 3  # Items that fail together get different delays after this many attempts.
 # This bit is set in a stored attempt count if a failure of the latest attempt cannot be blamed on
 # the item, as when the consumer crashes with several items in flight.
 _UNATTRIBUTED = 1 << 31
@@ -108,8 +108,8 @@ def backoff(queue: stores.StoreQueue[Any], attempts: int) -> float:
 def separate_backoff(queue: stores.StoreQueue[Any], attempts: int) -> float:
     """Return the retry delay, in seconds, of an item whose failure another item may have caused.
 
-    From attempt SEPARATE_FROM on, the delay is randomly shortened by up to half, so that items that
-    failed together are retried at different times.
+    If the item has had at least SEPARATE_FROM attempts, the delay is randomly shortened by up to
+    half, so that items that failed together are retried at different times.
     """
     return backoff(queue, attempts) * (random.uniform(0.5, 1) if attempts >= SEPARATE_FROM else 1)
 
@@ -117,8 +117,8 @@ def separate_backoff(queue: stores.StoreQueue[Any], attempts: int) -> float:
 def expiry_backoff(queue: stores.StoreQueue[Any], attempts: int) -> float:
     """Return the retry delay, in seconds, of an item whose lease expired together with others.
 
-    The delay is 0 before attempt SEPARATE_FROM. From then on it is the backoff, limited to
-    `lease_timeout` and randomly shortened by up to half.
+    `attempts` includes the expired attempt. If it is below SEPARATE_FROM, the delay is 0. Otherwise
+    the delay is the backoff, limited to `lease_timeout` and randomly shortened by up to half.
     """
     limit = min(backoff(queue, attempts), queue.lease_timeout or 0.0)
     return limit * random.uniform(0.5, 1) if attempts >= SEPARATE_FROM else 0.0

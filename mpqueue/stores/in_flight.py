@@ -152,12 +152,14 @@ class InFlight(Generic[T]):
     def _expire(self, seq: int, delivery: Delivery) -> None:
         """Schedule a redelivery after a lease has expired. The caller holds the lock.
 
-        If only this lease has expired, the first retry is immediate. Later retries wait for the
-        backoff, so that a job that hangs does not soon occupy every worker.
+        If only this lease has expired, the item is ready at once after its first attempt. After a
+        later attempt it waits for the backoff, so that a job that hangs does not soon occupy every
+        worker.
 
-        If several leases expire together, one slow item may have kept the others waiting. Each item
-        is therefore retried alone before it can be dead-lettered. These items wait for a backoff
-        only from their third attempt on.
+        If several leases expire together, each item is ready at once after its first or second
+        attempt, and waits for `expiry_backoff()` after a later one. One slow item may have caused
+        all the expiries, so an item with no attempts left is retried alone before it can be
+        dead-lettered.
         """
         if (due := self._next_expiry(expired=seq)) - delivery.due <= _TOGETHER_S:
             self._shared_expiry = due

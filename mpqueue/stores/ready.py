@@ -13,16 +13,17 @@ when every retry that was ready at its start has been delivered.
 The following rules let other items go before repeated failures. They do not apply in the
 dead-letter queue, or if the queue's `backoff` is empty or ends with a delay of 0.
 
-I1  From an item's second failure on, each failure lets up to OTHERS_PER_FAILURE unread items go
-    before all repeated failures. Repeated postponements do so once per round of retries. A new
-    consumer also lets that many items go first when it reads a repeated failure that is due, or a
-    postponed item that became due after the oldest unread item was put. If the latest attempt ended
-    in a crash, I2 applies instead.
+I1  Each of these events lets up to OTHERS_PER_FAILURE unread items go before all repeated failures:
+    - An item fails for the second or a later time. For a crash, see I2 instead.
+    - An item is postponed for the second or a later time. This counts only once per round.
+    - A new consumer reads a repeated failure that is due.
+    - A new consumer reads a postponed item that became due after the oldest unread item was put.
 I2  If the consumer crashed during an item's second or later attempt, all unread items that are
     already queued go before that item. With `max_attempts`, the item keeps its place instead.
-I3  Repeated failures do not starve each other. Retries are delivered in the order in which they
-    became due. Inherited items that have no due time, as after a crash, form a second group, in
-    which those with fewer attempts go first. Each consumer chooses at random which group is first.
+I3  Repeated failures do not starve each other: they are delivered in the order in which they became
+    due. An inherited item may have no due time, as after a crash. Inherited items therefore form
+    two groups. Items with a due time are sorted by that time, and items without one by their
+    attempts, fewest first. Each consumer picks the first group at random.
 I4  A pass (one call of drain()) delivers repeated failures last, so an application that always
     leaves its loop early would never reach them. They therefore become "overdue" once
     OTHERS_PER_FAILURE items have overtaken them, and the next pass delivers them before any unread

@@ -241,7 +241,10 @@ def _locked(descriptor: int, offset: int, length: int) -> bool:
 
 
 def _find_lock(descriptor: int, offset: int, length: int) -> int:
-    """Return the offset of a lock that another command holds in this range of the pipe, or 0."""
+    """Return the offset of a lock that another command holds in this range of the pipe.
+
+    Return 0 if there is no such lock, or if the locks cannot be queried.
+    """
     try:
         start = linux.find_lock(descriptor, offset, length)
     except OSError:

@@ -2,49 +2,53 @@
  *
  * Ready items are normally delivered in seq order, so a retry goes before every newer item. Retries
  * could therefore take all of the consumer's time, even with backoff. For example, if a dozen items
- * each fail slowly, the first can be due again before the last has failed. And an item that crashes
- * the consumer is never nacked, so it gets no backoff at all.
+ * each fail slowly, the first can be due again before the last has failed.
  *
- * To prevent this, two kinds of items are moved back:
- * - An item that has failed at least twice (a repeated failure).
- * - An item that was postponed at least twice. To postpone an item is to release it with a delay,
- *   which does not count as an attempt. The number of postponements is not stored, so a new
- *   consumer moves back every postponed item that is due.
+ * To prevent this, the consumer "moves back" an item that has failed twice or has been postponed
+ * twice. It gives the item a rank (a sort key in consumer->ready) that is higher than any seq. The
+ * delivery order is then:
  *
- * Such an item is placed behind the other ready items: its rank in consumer->ready is higher than
- * any seq. It gets that rank when it becomes ready again, or when a new consumer finds it. It keeps
- * its normal rank in four cases:
- * - It has reached max_attempts.
- * - This consumer returned it to the queue without a delay, by a release, a rewind or a
- *   supervisor's nack.
- * - An earlier consumer left it without a delay, as in a crash, and max_attempts is set.
- * - It is postponed, and a new consumer finds that it was due before the oldest unread item was
- *   put. Otherwise, a series of short-lived consumers could keep moving it back. A repeated failure
- *   gets no such exception, because its next failure could end each of those consumers.
+ * 1. Ready items that the consumer has already read and has not moved back.
+ * 2. Unread items whose seq is below the limit fairness.others_end.
+ * 3. Moved-back items.
+ * 4. The remaining unread items.
  *
- * I1. Each time that an item fails for the second or a later time, up to OTHERS_PER_FAILURE unread
- *     items are delivered before any item that was moved back. Consumers share that allowance
- *     through control->retry_turn_seq, so frequent restarts do not keep renewing it. Postponements
- *     are usually fast, so they let that many items go first only once per round, in which every
- *     waiting retry is delivered.
- * I2. If max_attempts is not set, a repeated failure that was in flight when the previous consumer
- *     crashed waits longer. All items that are unread when the new consumer finds it are delivered
- *     first.
- * I3. The items that were moved back do not starve each other. They are delivered in the order in
- *     which they became due. Inherited items that have no due time, as after a crash, form a second
- *     group, in which those with fewer attempts go first. Each consumer chooses pseudorandomly
- *     which of the two groups goes first.
- * I4. An application that always releases the first item would never reach the others. Once one
- *     item has been released RELEASE_LOOP times, every released item is therefore placed behind the
- *     other ready items. This state, a release loop, ends when the item that began it is resolved
- *     or delayed.
- * I5. A bad item cannot make the same batch fail forever. A batch of items that were moved back
- *     ends at a position that varies from one attempt to the next.
- * I6. These rules reorder no items after mpq_keep_order(), or if the queue has no backoff.
- * I7. A pass (one call of drain()) delivers the items that were moved back last, so that a program
- *     that stops at its first error still finishes the others. If passes end early, those items
- *     become overdue once OTHERS_PER_FAILURE items have overtaken them. The next pass then delivers
- *     them before any unread item. A pass that ends with a failure restarts the count. */
+ * For example, item 7 fails for the second time when the next unread item is 20, and 5000 items are
+ * queued. The limit becomes 1020, so items 20 to 1019 are delivered before item 7 is retried.
+ *
+ * Terms:
+ * - An unread item is one that this consumer has not yet reached in the log.
+ * - To postpone an item is to release it with a delay, which does not count as an attempt.
+ * - An inherited item is one that an earlier consumer delivered but did not ack.
+ * - A round is one delivery of each retry that is ready.
+ * - A pass is one call of drain().
+ *
+ * An item that qualifies is moved back when its delay or lease ends, when it is nacked without a
+ * delay, or when a new consumer inherits it. A release, a rewind or a supervisor's nack moves the
+ * item back only if it includes a delay (but see I4). is_moved_back() and mpq_fairness_inherit()
+ * explain the other exceptions.
+ *
+ * I1. Each failure of an item, except its first, raises the limit so that up to OTHERS_PER_FAILURE
+ *     unread items go first. Postponements usually take little time, so they raise the limit only
+ *     once per round. A new consumer also sets a limit for inherited items; see inherited_turn().
+ * I2. An item that keeps crashing the consumer does not block the backlog. If the consumer crashes
+ *     during the item's second or later attempt, and max_attempts is not set, the next consumer
+ *     raises the limit to the end of the queue.
+ * I3. Moved-back items do not starve each other: they are delivered in the order in which they
+ *     became due. An inherited item may have no due time, as after a crash. Inherited items
+ *     therefore form two groups. Items with a due time are sorted by that time, and items without
+ *     one by their attempts, fewest first. Each consumer picks the first group pseudorandomly.
+ * I4. An application that always releases the first item still reaches the later items. Once one
+ *     item has been released RELEASE_LOOP times, the consumer moves back every released item. This
+ *     state, a release loop, ends when the item that began it is resolved or delayed.
+ * I5. A bad item cannot make the same batch fail forever. A batch of moved-back items ends at a
+ *     position that varies from one attempt to the next.
+ * I6. No item is moved back after mpq_keep_order(), or if `backoff` is empty or ends with 0.
+ * I7. A pass ignores the limit and delivers moved-back items last, so that a program that stops at
+ *     its first error has finished the healthy items by then. However, a program that always leaves
+ *     its loop early would never reach the moved-back items. They therefore become "overdue" once
+ *     OTHERS_PER_FAILURE items have overtaken them, and the next pass delivers them before any
+ *     unread item. If the last item of a pass fails, the count of overtaking items is reset. */
 #include "ack/fairness.h"
 
 #include "base/checksum.h"
@@ -70,8 +74,8 @@ static bool may_reorder(const struct mpq_consumer *consumer)
     return steps != 0 && mpq_load(control->backoff_ns[steps - 1]) != 0;
 }
 
-/* An item that has reached max_attempts keeps its normal rank, so that it is dead-lettered or
- * isolated without first waiting behind other items. */
+/* Returns true if an item qualifies for being moved back. An item that has reached max_attempts
+ * does not, because it should be dead-lettered or isolated without waiting behind other items. */
 static bool is_moved_back(const struct mpq_consumer *consumer, uint16_t attempts, bool postponed)
 {
     return MPQ_UNLIKELY(attempts >= 2 || postponed) && may_reorder(consumer) &&
@@ -95,8 +99,9 @@ void mpq_fairness_open(struct mpq_consumer *consumer)
     const struct mpq_control *control = consumer->queue->control;
     consumer->fairness.inherited_turn_seq = mpq_load(control->retry_turn_seq);
     consumer->fairness.next_pass_turn_seq = consumer->fairness.inherited_turn_seq;
-    /* Choose pseudorandomly which kind of retry goes first. With strict alternation, a program that
-     * opens two consumers per run would make the same choice for each of them in every run. */
+    /* Choose which group of inherited items goes first (I3). Alternating between the groups would
+     * not work: if a program opens two consumers per run, its first consumer would always get the
+     * same group. */
     const uint64_t state[] = {mpq_load(control->consumer_opens), control->epoch, 0};
     consumer->fairness.undelayed_first = mpq_xxh64_24(state, 0) & 1;
 }
@@ -132,8 +137,11 @@ void mpq_fairness_begin_pass(struct mpq_consumer *consumer)
         fairness->next_pass_turn_seq = consumer->read_seq + OTHERS_PER_FAILURE;
 }
 
-/* Decides how long an item from an earlier consumer must wait (I1 and I2). Unread items whose seqs
- * are below the result are delivered first. */
+/* Returns the limit for an inherited item: unread items with a lower seq go before it (I1 and I2).
+ *
+ * If the item has failed at least twice, the limit is saved in control->retry_turn_seq, and later
+ * consumers reuse it. If each consumer chose a new limit, frequent restarts could keep the item
+ * waiting forever. */
 static uint64_t inherited_turn(struct mpq_consumer *consumer, const struct mpq_scan_result *item)
 {
     struct mpq_control *control = consumer->queue->control;
@@ -152,6 +160,7 @@ uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_sc
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const struct mpq_frame *header = &item->frame.header;
+    /* The number of postponements is not stored, so one is enough for an inherited item. */
     if (!is_moved_back(consumer, item->attempts, mpq_is_postponed(item)))
         return 0;
     /* Ignore the due time of a delayed put, because it does not advance with each retry. */
@@ -160,6 +169,10 @@ uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_sc
      * so it cannot starve the others and need not be moved back. */
     if (due == 0 && mpq_attempts_limit(consumer) != 0)
         return 0;
+    /* A postponed item keeps its place if it became due before the oldest unread item was put.
+     * Otherwise, each of a series of short-lived consumers could move it back again. An item that
+     * has failed twice is moved back regardless: if it went first, its failure could stop every
+     * consumer before any other item is delivered. */
     if (item->attempts < 2 && due <= consumer->fairness.oldest_unread_at)
         return 0;
     let_others_go_first(consumer, inherited_turn(consumer, item));
@@ -193,8 +206,9 @@ bool mpq_fairness_ends_batch(struct mpq_consumer *consumer, const struct mpq_sca
         seq >= consumer->read_seq || !is_moved_back(consumer, next->attempts, false) ||
         mpq_tree_min(&consumer->ready) < MPQ_RANK_INHERITED)
         return false;
-    /* Half of the batches that begin with ordinary items take no retries. Among the retries, every
-     * position is equally likely to be the end, so a long backlog still fills most batches. */
+    /* End the batch here with a probability of 1 / choices. Before the first retry in the batch,
+     * the probability is 1/2. After that, the batch is equally likely to end before any of the
+     * ready items, so most batches are still full if many retries are waiting. */
     const uint64_t choices = consumer->fairness.batch_has_retry ? consumer->ready.count + 1 : 2;
     /* Use a hash instead of a random number, because the calls that fill one batch must agree on
      * where it ends. */
@@ -230,10 +244,10 @@ uint64_t mpq_fairness_note_release(struct mpq_consumer *consumer, struct mpq_ent
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_releases *releases = &consumer->releases;
     const struct mpq_entry *watched = mpq_entry_of(consumer, releases->seq);
-    /* To detect a release loop, count the releases of one item, `watched`. An application that
-     * loops over n items releases `watched` once in every n releases. So if other items are
-     * released more times in a row than there are items ready or in flight, `watched` is not in a
-     * loop. Watch this item instead. */
+    /* To detect a release loop (I4), count the releases of one item, `watched`. In a loop over n
+     * items, `watched` is released once in every n releases, and n is at most the number of items
+     * that are ready or in flight. If more than n releases in a row are of other items, `watched`
+     * is not part of a loop, so start to watch `entry` instead. */
     if (entry->seq == releases->seq) {
         releases->count++;
         releases->others = 0;

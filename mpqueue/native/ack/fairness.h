@@ -20,21 +20,24 @@
 /* Items that fail together are retried apart once they have had this many attempts. */
 #define MPQ_SEPARATE_ATTEMPTS 3u
 
-/* Called when a consumer opens, before it loads any item. */
+/* Initializes consumer->fairness. Call this before the new consumer loads any item. */
 void mpq_fairness_open(struct mpq_consumer *consumer);
 
-/* Called when a drain() begins (see I7 in fairness.c). */
+/* Records which moved-back items a new drain() may deliver, and the seq from which they count as
+ * overdue (see I7 in fairness.c). */
 void mpq_fairness_begin_pass(struct mpq_consumer *consumer);
 
 /* Discards the count of items that have overtaken the waiting retries, so that neither the next
  * pass nor the next consumer finds those retries overdue. */
 void mpq_fairness_restart_wait(struct mpq_consumer *consumer);
 
-/* Called when a consumer closes. */
+/* Calls mpq_fairness_restart_wait() if the last item that drain() delivered has failed, or is still
+ * in flight with its attempt counted. Call this when the consumer closes. */
 void mpq_fairness_close(struct mpq_consumer *consumer);
 
-/* Called for each redelivery. From the third attempt on, clears retry_turn_seq, so that the next
- * consumer again lets unread items go before the retries (see I1 in fairness.c). */
+/* Records the start of a redelivery. If `attempt` is 3 or more, an item that failed repeatedly has
+ * finished waiting, so the saved limit retry_turn_seq is cleared. The next consumer then chooses a
+ * new limit (see inherited_turn() in fairness.c). */
 static inline void mpq_fairness_note_redelivery(struct mpq_consumer *consumer, uint32_t attempt)
 {
     if (attempt > 2)
@@ -63,9 +66,9 @@ bool mpq_fairness_ends_batch(struct mpq_consumer *consumer, const struct mpq_sca
 void mpq_fairness_note_return(struct mpq_consumer *consumer, struct mpq_entry *entry, bool failed,
                               bool delayed);
 
-/* Called when the application returns an item to the queue unprocessed. Normally returns 0. If the
- * application keeps returning one item (see I4 in fairness.c), the result is that item's sequence
- * number, and the item just returned goes behind the other ready items. */
+/* Counts a release of `entry`, to detect a release loop (see I4 in fairness.c). Returns the seq of
+ * the item that began the loop, or 0 if there is no loop. During a loop, also moves `entry` back,
+ * unless reordering is disabled (I6). */
 uint64_t mpq_fairness_note_release(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
 /* Returns true if the next unread item should be delivered before the ready item that has this

@@ -91,9 +91,9 @@ static bool is_incomplete(const struct mpq_consumer *consumer, const struct mpq_
     return consumer->read_seq < range->end && (consumer->blocked_on_claim || unflushed);
 }
 
-/* Returns the first item that was moved behind the other ready items before the current pass (one
- * call of drain()) began, or NULL. Also records that the pass has reached those items, so that the
- * next pass does not treat them as overdue (see I7 in ack/fairness.c). */
+/* Returns the first moved-back item (see ack/fairness.c). Returns NULL if there is none, or if the
+ * item was moved back during the current drain(). Also records that this drain() has reached the
+ * moved-back items, so that the next drain() does not treat them as overdue (I7 in that file). */
 static struct mpq_entry *first_retry_in_pass(struct mpq_consumer *consumer)
 {
     struct mpq_entry *entry;

@@ -19,11 +19,13 @@ struct mpq_loss_bounds {
     uint64_t first_seq, end_seq, skipped_from, skipped_to;
 };
 
-/* Returns how many accepted items are at or after both `next` and the window start.
+/* Estimates how many accepted items are at or after both `next` and the window start.
  *
- * The count is derived from sequence numbers. Every rebuild skips some numbers, but only those of
- * the last rebuild are known. If more than `window` numbers precede that rebuild, some of them may
- * never have been items, so all of them together count as one item. */
+ * The estimate counts sequence numbers. Every rebuild skips a range of numbers, but only the range
+ * that the last rebuild skipped is known. The numbers are therefore counted in two parts:
+ * - Each number after the skipped range counts as one item.
+ * - Each number before the range also counts as one item, if there are at most `window` of them. A
+ *   longer series may include a range that an older rebuild skipped, so it adds only 1 in total. */
 uint64_t mpq_loss_bounds_items_from(const struct mpq_loss_bounds *bounds, uint64_t next,
                                     uint64_t window);
 
@@ -38,15 +40,17 @@ mpq_status mpq_loss_bounds_load_acks(struct mpq_queue *queue, const struct mpq_m
                                      const char *boot_id, struct mpq_loss_bounds *bounds,
                                      struct mpq_error *error);
 
-/* Handles a queue that was restored by writing an earlier copy of its files over the directory.
- * Segment files that the copy lacks are then left over. This function quarantines them and removes
- * them from `found`. Otherwise a rebuild would take items and deduplication keys from those
- * segments, and would count the sequence numbers between them and the restored tail as lost.
+/* Quarantines leftover segments and removes them from `found`. A dry run only updates `found`.
  *
- * If the copy is an mpqueue backup, the leftover segments are those at or above
- * generation_high_water, and those without the backup's tag. If it was made in another way, such as
- * with cp, they are the segments that lie beyond the restored tail and belong to another epoch. A
- * dry run only removes the segments from `found`. */
+ * If a queue is restored by writing an earlier copy over its directory, the segment files that the
+ * copy lacks are left over. A rebuild must not take items or deduplication keys from leftover
+ * segments, or count the sequence numbers between them and the restored tail as lost.
+ *
+ * How a leftover segment is recognized depends on the kind of copy:
+ * - For an mpqueue backup, the segment is at or above generation_high_water, or lacks the backup's
+ *   tag.
+ * - For any other copy, such as one made with cp, the segment lies beyond the restored tail and
+ *   belongs to another epoch. */
 mpq_status mpq_quarantine_abandoned(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
                                     struct mpq_generations *found, bool dry_run,
                                     struct mpq_error *error);

@@ -6,8 +6,8 @@
  * ack/attempts.c). A suspect is delivered again with no other item in flight, and becomes a dead
  * letter only if it fails while it is still alone.
  *
- * An item that has to wait because of I3 or I4 is "deferred". It stays ready, but is ranked behind
- * all other items.
+ * A "deferred" item is one that waits for a suspect to finish (I3), or a suspect that waits for its
+ * turn (I4). It stays ready, but is ranked behind all other items.
  *
  * I1. A suspect in flight blocks the delivery of other items only for a limited time. Otherwise the
  *     queue would stall if the suspect is slow, or if the application needs a second item before it
@@ -16,9 +16,9 @@
  * I2. The time limit doubles with each attempt beyond max_attempts, up to a maximum. If a suspect
  *     runs for a long time and then crashes the consumer, the limit thus grows until the crash
  *     happens while the suspect is still alone.
- * I3. Items that were in flight during a crash are kept apart from a suspect for longer: up to
- *     EXCLUSION_FACTOR times the limit of I2. One of them may crash the consumer again, and the
- *     cause would then still be unknown.
+ * I3. The time limit does not apply to other items that were in flight during a crash. They wait
+ *     until the suspect is settled or isolation ends (I6). If one of them ran alongside the suspect
+ *     and the consumer crashed again, the cause would still be unknown.
  * I4. Suspects and other items take turns at being delivered, so that the time for which other
  *     items wait does not grow with the number of suspects. The turn of the suspects begins early
  *     if no other item is ready.

@@ -37,8 +37,9 @@ static mpq_status expire_leases(struct mpq_consumer *consumer, struct mpq_error 
         if (mpq_heap_second(&consumer->leases) - deadline <= TOGETHER_NS)
             consumer->shared_expiry = mpq_heap_second(&consumer->leases);
         const uint32_t token = entry->token;
-        /* Apply the backoff from the second attempt on. If the job hangs, each redelivery blocks
-         * another thread, so immediate redeliveries would soon block all of them. */
+        /* Apply the backoff if the expired attempt was the second or a later one. If the job hangs,
+         * each redelivery blocks another thread, so immediate redeliveries would soon block every
+         * thread. */
         const uint64_t delay =
             entry->attempts >= 2 && token != 0 ? mpq_backoff(consumer->queue, entry->attempts) : 0;
         const mpq_status status =

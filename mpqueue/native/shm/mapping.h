@@ -28,8 +28,8 @@ struct mpq_segment {
     /* The frames that already existed when this handle mapped the file end at or before this
      * offset. The first flush writes them again if they are not yet durable. */
     uint64_t inherited_end;
-    uint64_t prefetched; /* offset up to which the scan has requested pages */
-    uint64_t read_ahead; /* offset at which the scan requests more pages */
+    uint64_t prefetched; /* The consumer has asked the kernel to read ahead up to this offset. */
+    uint64_t read_ahead; /* The consumer asks for more pages when it reaches this offset. */
     /* The value of queue->map_clock when this mapping was last looked up, or 0 if its pages have
      * since been removed from the process's resident set. */
     uint64_t used_at;

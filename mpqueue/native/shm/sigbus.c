@@ -3,12 +3,14 @@
  * A guard is a jump target that a call sets up on its stack before it accesses a segment. The
  * signal handler jumps to the thread's innermost guard.
  *
- * The control file is also accessed without a guard. The handler therefore maps private memory
- * (the replacement mapping) over its truncated part. It then sets `control_truncated` and
- * `fault`, which make later calls fail.
- *
- * Any fault that occurs under a guard makes the handler jump. Without a guard, a fault outside the
- * control file is passed to the previous handler, as is any SIGBUS that another process sends.
+ * The handler's action depends on the cause of the signal:
+ * - For a fault in the control file, it maps private memory (the replacement mapping) over the
+ *   truncated part, because the control file is also accessed without a guard. It sets
+ *   `control_truncated` and `fault`, which make later calls fail. It then jumps if the thread has a
+ *   guard. Otherwise it returns, and the access continues in the replacement mapping.
+ * - For any other fault, it jumps if the thread has a guard. Otherwise it calls the previous SIGBUS
+ *   handler.
+ * - For a signal that another process sent, it calls the previous handler.
  *
  * Other libraries can install handlers at any time, so ours is reinstalled on open and on slow
  * paths. Each installation uses a separate handler function, which forwards signals only to the
