@@ -245,9 +245,9 @@ class Channel:
     def refuse_put(self, progress: int) -> None:
         """Make the worker's put, which is waiting for space, raise Full.
 
-        `progress` is the value that the worker reported for a counter that increases whenever an
-        item enters or leaves the queue. If the counter has changed since, there may be space, so
-        the worker ignores the refusal.
+        The supervisor calls this method. A counter increases whenever an item enters or leaves the
+        queue, and `progress` is its value in the worker's report. If the counter has changed since,
+        there may be space, so the worker ignores the refusal.
 
         The refusal is written into the shared file that holds the batch. Overwriting the batch is
         safe, because the worker has already loaded it.

@@ -78,7 +78,8 @@ class Zstd(Base, Generic[T]):
         size = len(plain)
         if size > self._max:
             raise ValueError(
-                f"the item has {size} bytes before compression, but max_size is {self._max}"
+                f"the item has {size} bytes before compression, but max_size is {self._max}; "
+                "split the item, or increase max_size in the producers and the consumer"
             )
         if not hasattr(self._local, "compressor"):
             self._local.compressor = self._zstd.ZstdCompressor(level=self._level)

@@ -353,7 +353,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                 self._returned.rank_deferred(seq)
                 self._return(seq)
             elif (delay := self._isolation.admit(seq, count - queue.max_attempts)) is not None:
-                self._postpone(seq, delay)
+                self._delay_item(seq, delay)
             else:
                 return False
         return True

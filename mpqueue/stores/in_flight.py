@@ -169,7 +169,7 @@ class InFlight(Generic[T]):
         backoff = attempts.expiry_backoff if shared else attempts.backoff
         repeated = delivery.attempts >= 2 and delivery.received
         if (shared or repeated) and (delay := backoff(self.queue, delivery.attempts)):
-            self._postpone(seq, delay)
+            self._delay_item(seq, delay)
         else:
             self._rank_retry(seq)
             self._return(seq)
@@ -279,7 +279,7 @@ class InFlight(Generic[T]):
                 self._round_left = len(self._returned)
                 self._let_others_go_first()
 
-    def _postpone(self, seq: int, delay: float) -> None:
+    def _delay_item(self, seq: int, delay: float) -> None:
         """Make an item in flight ready after `delay` seconds. The caller holds the lock."""
         if delay:
             self.queue._delays.add(seq, time.monotonic() + float(delay))
@@ -294,7 +294,7 @@ class InFlight(Generic[T]):
         """
         if delay := attempts.separate_backoff(self.queue, count):
             self._unstored_due[seq] = time.time_ns() + int(delay * 1e9)
-        self._postpone(seq, delay)
+        self._delay_item(seq, delay)
 
     def _begin_commit(self, seqs: Iterable[int]) -> None:
         """Protect items from lease expiry and rewind() while their outcome is being committed.

@@ -285,7 +285,7 @@ class SettleMixin(InFlight[T], Generic[T]):
             elif move_back and attempts.may_reorder(queue):
                 self._let_others_go_first()
                 self._returned.rank_retry(item.seq)
-            self._postpone(item.seq, delay)
+            self._delay_item(item.seq, delay)
         item._settled = True
         if counted:
             self._retire_if_exhausted(item)
@@ -327,7 +327,7 @@ class SettleMixin(InFlight[T], Generic[T]):
         except NoSpace as error:
             item._settled = True
             with self._lock:
-                self._postpone(item.seq, _DEAD_LETTER_RETRY_S)
+                self._delay_item(item.seq, _DEAD_LETTER_RETRY_S)
                 reported, self._move_failed = self._move_failed, True
             if not reported:
                 warn(
@@ -391,7 +391,7 @@ class SettleMixin(InFlight[T], Generic[T]):
                 self._fail(seq, cause_known=False)
                 excess = self._in_flight[seq].attempts - blame.RELEASE_LOOP
                 looping |= excess >= 0
-                self._postpone(seq, attempts.backoff(self.queue, excess) if excess > 0 else 0)
+                self._delay_item(seq, attempts.backoff(self.queue, excess) if excess > 0 else 0)
         if looping:  # Sleep to avoid a busy loop, because the backoff may be zero.
             time.sleep(_BUSY_LOOP_PAUSE_S)
         return len(seqs), size

@@ -31,7 +31,7 @@ def removed_until(stream: dict[str, Any]) -> tuple[int, int]:
 
 
 def seq_of(entry_id: bytes) -> int:
-    """Return the sequence number of the item that an entry ID stands for, or 0."""
+    """Return the sequence number of the item with this entry ID, or 0 if the ID ends in -0."""
     return (entry_offset(entry_id) or (0, 0))[1]
 
 

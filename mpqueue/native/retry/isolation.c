@@ -103,8 +103,8 @@ static uint64_t deadline(struct mpq_consumer *consumer, uint64_t ns)
     return consumer->ordered ? UINT64_MAX : mpq_deadline_after(consumer, ns);
 }
 
-static mpq_status postpone(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t ns,
-                           struct mpq_error *error)
+static mpq_status delay_item(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t ns,
+                             struct mpq_error *error)
 {
     if (!mpq_heap_reserve(consumer->queue->io, &consumer->delays))
         return mpq_fail_memory(consumer, error);
@@ -221,7 +221,7 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
      * others finish. */
     if (!alone && entry->seq == isolation->seq && entry->attempts > isolation->attempts) {
         isolation->seq = isolation->wait_end_ns = 0;
-        return postpone(consumer, entry, time_limit(consumer, entry), error);
+        return delay_item(consumer, entry, time_limit(consumer, entry), error);
     }
     if (isolation->turn_began_ns == 0)
         isolation->turn_began_ns = mpq_now(consumer);
