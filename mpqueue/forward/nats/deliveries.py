@@ -45,6 +45,7 @@ class Stream(NamedTuple):
     times: tuple[float, float]  # The result of `retention.message_times()`.
     max_payload: int
     new_leader: bool  # Whether the leader differs from the one in the receipt.
+    missed_election: bool  # Whether there was an election while the forwarder was not checking.
     valid_receipt: bool  # Whether the receipt describes this stream and records no loss.
 
     @property
@@ -92,7 +93,10 @@ class DeliveryCheck:
         stream, settings = self.stream, self._effective_settings(before)
         # Removals are expected if the operator has accepted a setting that discards messages.
         weak = retention.may_discard(settings, stream.version)
-        seen.elected = changed and stream.new_leader and not (weak or seen.suspect)
+        if changed and not (weak or seen.suspect):
+            if stream.missed_election and saved.seq and settings["subjects"] != [stream.subject]:
+                seen.may_be_rebuilt = not await self.messages.get(seq=saved.seq)
+            seen.elected = stream.new_leader or seen.may_be_rebuilt
 
         before, counts = await self._count_subject(before)
         if (listed := await self.list_consumers(seen.elected)) is None:

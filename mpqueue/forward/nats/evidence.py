@@ -66,6 +66,11 @@ def classify(seen: Evidence) -> tuple[Verdict, str]:
             f"(the consumer {name} missed at least {missed}). A consumer that was reset or is no "
             "longer used can also cause this error, so delete any unused consumer"
         )
+    if seen.may_be_rebuilt:
+        return Verdict.POSSIBLY_LOST, (
+            "the stream elected a leader while the forwarder was stopped or disconnected, and the "
+            "last confirmed message has disappeared"
+        )
     return Verdict.UNVERIFIED, _describe_doubt(unproven, seen.elected)
 
 
@@ -93,6 +98,11 @@ class Evidence:
     # Whether the leader has changed and messages have disappeared since the previous check. It is
     # not set if a loss is already suspected, or if the stream's settings explain the removals.
     elected: bool = False
+    # Whether the forwarder missed an election of a shared stream, and its last confirmed message is
+    # gone. If the set of replicas changed meanwhile, the stream may have started again from empty
+    # storage without any change to the server ids. The consumers' counters do not rule that out,
+    # because other publishers may have reused the sequence numbers.
+    may_be_rebuilt: bool = False
     consumers: Sequence[Finding] = ()
     skipped: range = range(0)  # Consumers have newly skipped stored messages in this range.
     # Whether messages that were sent but not confirmed may have been removed before a consumer

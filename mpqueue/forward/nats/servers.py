@@ -131,6 +131,12 @@ async def disconnect(client: Any, timeout_s: float) -> None:
     await asyncio.gather(*others, return_exceptions=True)
 
 
+def leader_of(stream_info: Any) -> str:
+    """Return the name of the stream's leader and the time of its election."""
+    cluster = stream_info.get("cluster") or {}
+    return f"{cluster.get('leader')} {cluster.get('leader_since')}"
+
+
 class Servers:
     """The running servers that store a stream, as seen through one connection."""
 

@@ -52,7 +52,7 @@ from mpqueue.forward.nats.receipt import (
     without_survivor,
 )
 from mpqueue.forward.nats.rollout import Rollout
-from mpqueue.forward.nats.servers import Client, Servers, connect, disconnect, parse_url
+from mpqueue.forward.nats.servers import Client, Servers, connect, disconnect, leader_of, parse_url
 from mpqueue.forward.nats.timeout import unless_server_gone, unless_stalled
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (
@@ -67,6 +67,7 @@ from mpqueue.forward.sink import (
 T = TypeVar("T")
 
 _HEARTBEAT_S = 0.25
+_FAILOVER_S = 60.0  # A longer time between two checks can hide more than an ordinary failover.
 
 
 class NatsSubject:
@@ -102,6 +103,7 @@ class NatsSubject:
         self._rollout = Rollout(0 if options.allow_weak else options.timeout_s / 2)
         self._removals = losses.Removals(self._request)
         self._baselines: dict[str, Baseline] = {}  # The last check's observations, by subject.
+        self._checked_at: dict[str, float] = {}  # When this sink last checked each subject.
         self._repair_until: Offset = NO_OFFSET  # Messages before this offset may be missing.
         self._reordered = 0  # The sequence number of the newest message that filled a gap.
         self._offered: Offset = NO_OFFSET
@@ -153,6 +155,7 @@ class NatsSubject:
         self._last = found or NO_OFFSET
         self._confirmed, self._offset_read, self._in_doubt = found, True, False
         self._notes, self._saved_findings = json.dumps(self._baselines), {}
+        self._checked_at[self._subject] = monotonic()
         return found
 
     def write(self, batch: Sequence[Record]) -> int:
@@ -350,7 +353,7 @@ class NatsSubject:
         response = await self._request("STREAM.INFO", **arguments)
         # The client modifies the response when it parses it.
         raw = {part: dict(response[part]) for part in ("config", "state")}
-        created, leader = hash_created(response["created"]), _leader_of(response)
+        created, leader = hash_created(response["created"]), leader_of(response)
         check_leader(response)
         self._times = retention.message_times(response)
         return api.StreamInfo.from_response(response), created, leader, raw
@@ -358,7 +361,7 @@ class NatsSubject:
     async def _check_same_leader(self) -> None:
         """Raise if the stream has elected a leader since this connection was opened."""
         response = await self._request("STREAM.INFO") if self._clustered else {}
-        if (response.get("cluster") or {}).get("leader") and _leader_of(response) != self._leader:
+        if (response.get("cluster") or {}).get("leader") and leader_of(response) != self._leader:
             raise SinkUnavailable(f"the stream {self._stream} has a new leader")
 
     def _receipt_for(self, seq: int, offset: Offset) -> int:
@@ -517,6 +520,8 @@ class NatsSubject:
 
     async def _examine_consumers(self, saved: Receipt, seen: Evidence, changed: bool) -> Baseline:
         """Record in `seen` whether the stream's consumers received the newly removed messages."""
+        before, first_check = self._baselines[self._subject], not self._offset_read
+        absent = monotonic() - self._checked_at.get(self._subject, float("-inf")) > _FAILOVER_S
         stream = Stream(
             self._subject,
             self._state,
@@ -526,6 +531,7 @@ class NatsSubject:
             self._times,
             self._client.max_payload,
             new_leader=self._clustered and not saved.has_leader(self._running.ids[:1]),
+            missed_election=self._clustered and absent and before.leader not in ("", self._leader),
             valid_receipt=self.receipt > 0,
         )
         check = DeliveryCheck(
@@ -537,7 +543,6 @@ class NatsSubject:
             self._read_state,
             self._warn_once,
         )
-        before, first_check = self._baselines[self._subject], not self._offset_read
         return await check.run(before, saved, seen, changed=changed, first_check=first_check)
 
     async def _list_consumers(self, required: bool) -> Any:
@@ -790,11 +795,6 @@ class NatsSubject:
             bounds = [0] * len(batch)  # The server may keep earlier copies of these records.
         pairs = zip(offsets, bounds, strict=True)
         return [f"{epoch}:{seq}:{bound}" for (epoch, seq), bound in pairs]
-
-
-def _leader_of(stream_info: Any) -> str:
-    cluster = stream_info.get("cluster") or {}
-    return f"{cluster.get('leader')} {cluster.get('leader_since')}"
 
 
 make = NatsSubject

@@ -14,7 +14,7 @@ import mpqueue
 from brokers import Nats
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, forward_once
-from mpqueue.forward import Forwarder, SinkUnavailable, open_sink
+from mpqueue.forward import Forwarder, SinkRefused, SinkUnavailable, open_sink
 from mpqueue.forward.reconcile import Reconciler
 from test_nats_removals import FIVE, clustered, create_stream, nats, restart_without, server
 
@@ -31,6 +31,7 @@ class Follower:
     running = current = True
     now = contact = 0.0
     group = "first"
+    elected: str | None = None
 
 
 @pytest.fixture
@@ -45,6 +46,7 @@ def follower(nats: Nats, clustered: None, monkeypatch: pytest.MonkeyPatch) -> Fo
             state = {"current": peer.current, "active": int((peer.now - peer.contact) * 1e9)}
             response["cluster"]["replicas"] = [{"name": "follower", **state}]
             response["cluster"]["raft_group"] = peer.group
+            response["cluster"]["leader_since"] = peer.elected
             sink._running._replies["follower"] = "id", "2.15.0"
         return response
 
@@ -204,3 +206,35 @@ def test_running_servers_do_not_rule_out_a_loss_after_scaling_to_one_replica(
     assert "scaled down to one replica" in run(code=7)
     assert "5 resent" in run("--acked=resend")
     run()
+
+
+@pytest.mark.parametrize(
+    "case", ["stopped", "disconnected", "running", "no election", "newest kept", "acks seen"]
+)
+def test_consumer_counters_do_not_rule_out_a_loss_after_a_missed_election(
+    follower: Follower, nats: Nats, q: mpqueue.Queue, run: Any, case: str
+) -> None:
+    async def read(js: Any) -> None:
+        reader = await js.pull_subscribe("mpq.>", "reader")
+        for _ in FIVE:
+            await (await reader.fetch(timeout=60))[0].ack_sync(60)
+
+    follower.elected, sink = "2026-01-01T00:00:00Z", open_sink(nats.url)
+    Forwarder(q, sink).run(once=True)
+    nats.call(read)
+    if case == "acks seen":
+        run()
+    nats.call(lambda js: js.purge_stream("mpq", seq=5 if case == "newest kept" else 6))
+    if case != "no election":
+        follower.elected = "2026-01-02T00:00:00Z"
+    if case == "stopped":
+        assert "while the forwarder was stopped" in run(code=7)
+        assert "5 resent" in run("--acked=resend")
+    elif case == "disconnected":
+        follower.now += 61
+        with pytest.raises(SinkRefused, match="stopped or disconnected"):
+            Forwarder(q, sink).run(once=True)
+        run("--acked=skip")
+    elif case == "running":
+        Forwarder(q, sink).run(once=True)
+    assert " 0 resent" in run()
