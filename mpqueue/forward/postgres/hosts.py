@@ -47,14 +47,14 @@ class Server(NamedTuple):
     hostaddr: str  # Distinguishes servers that the URL lists under one name and port.
 
 
-def find_rollback_risk(session: Any, several_hosts: bool) -> str:
+def find_rollback_risk(session: Any, expects_standby: bool) -> str:
     """Describe the event in which the server can lose its newest commits, or return ""."""
     try:
         found = session.execute(
             "SELECT 1 WHERE (current_setting('synchronous_standby_names') = '' "
             "OR current_setting('synchronous_commit') IN ('local', 'off')) "
             f"AND (EXISTS (SELECT FROM {_STANDBYS} UNION ALL SELECT FROM {_STANDBY_SLOTS}) OR %s)",
-            [several_hosts],
+            [expects_standby],
         )
     except (psycopg.ProgrammingError, psycopg.NotSupportedError):
         return "a failover, because the replication status cannot be read"
@@ -81,6 +81,9 @@ def await_standbys(session: Any, seconds: float, listed: int) -> str:
         if current == connected < listed:
             return f"the URL lists {listed} standbys, but the primary replicates to {connected}"
         if current == connected:
+            unused = f"SELECT FROM {_STANDBY_SLOTS} AND NOT active AND restart_lsn IS NOT NULL"
+            if slots := session.execute(unused).rowcount:
+                return f"no standby is connected to {count(slots, 'replication slot')}"
             return ""
         if time.monotonic() >= deadline:
             return f"{count(connected - current, 'standby')} did not confirm them"

@@ -216,6 +216,7 @@ class PostgresTables:
     """A `Sink` that copies records into a PostgreSQL table."""
 
     _checking = False  # True while Forwarder.check() runs.
+    _rollback_risk = ""
 
     def __init__(self, url: str, options: SinkOptions) -> None:
         given = _parse(url)
@@ -294,7 +295,9 @@ class PostgresTables:
             self._server, self._unverified = identify(self._session), []
             if self._checking:
                 self._unverified += requirements.check_writable(self._session)
-            self._rollback_risk = find_rollback_risk(self._session, self._hosts.standbys > 0)
+            # A primary forgets a disconnected standby unless the standby has a replication slot.
+            expects_standby = bool(self._hosts.standbys or self._rollback_risk)
+            self._rollback_risk = find_rollback_risk(self._session, expects_standby)
             if not self._server.cluster:
                 self._unverified.append(
                     "whether the cluster was replaced, because pg_control_system() is not permitted"

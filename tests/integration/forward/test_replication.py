@@ -274,3 +274,22 @@ def test_a_wal_archiver_is_not_a_standby(
         assert WARNING not in forward_once(node.url, "--create")
         with_a_stopped_standby = node.url.replace("host=", "host=/nonexistent,")
         assert "no standby is connected" in forward_once(with_a_stopped_standby)
+
+
+def test_a_disconnected_standby_is_reported_even_if_the_url_omits_it(
+    postgres: Any, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    def disconnect() -> None:
+        postgres.nodes[0].kill()
+        poll(lambda: not postgres._value(leader, "SELECT count(*) FROM pg_stat_replication"))
+
+    q, leader = open_queue(), postgres.leader()
+    url = f"postgresql://tester:{PASSWORD}@{hosts([leader])}/postgres"
+    with replica_wait(3600):
+        postgres._value(leader, "SELECT pg_create_physical_replication_slot('other', true)")
+        assert "connected to 1 replication slot" in forward_once(url, "--create")
+        postgres._value(leader, "SELECT pg_drop_replication_slot('other')")
+        assert WARNING not in forward_once(url)
+    q.put(b"1")
+    with after_the_first_batch(disconnect, terminate=True):
+        assert "no standby is connected" in forward_once(url, code=143)
