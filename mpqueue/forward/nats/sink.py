@@ -78,7 +78,7 @@ class NatsSubject:
     _offset_is_exact = True  # False if messages after the reported offset may have been delivered.
 
     def __init__(self, url: str, options: SinkOptions) -> None:
-        self.name, self._servers, self._login = parse_url(url)
+        self.name, self._urls, self._login = parse_url(url)
         self.receipt = 0
         self._options = options
         self.write_timeout = options.timeout_s
@@ -227,8 +227,8 @@ class NatsSubject:
         self._optional = OptionalChecks(self._request)
         self._running = Servers(self._client, self._options.timeout_s)
         options = {"closed_cb": stop_waiting, "name": self._subject, **self._login}
-        await connect(self._client, self._servers, self._options.timeout_s, on_error, **options)
-        await self._running.check_topology(self._servers)
+        live = await connect(self._client, self._urls, self._options.timeout_s, on_error, **options)
+        await self._running.check_topology(live)
         self._js = self._client.jetstream(timeout=self._options.timeout_s)
         try:
             self._stream = await self._js.find_stream_name_by_subject(self._subject)

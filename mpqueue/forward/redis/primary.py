@@ -33,6 +33,7 @@ FAILURES = (errors.RedisError, errors.RedisClusterException)
 IS_SENTINEL = "the server is a Redis sentinel; use redis+sentinel://HOST:PORT/MASTER_NAME"
 IS_CLUSTER = "the server is a Redis Cluster node; use redis+cluster://HOST:PORT"
 
+_NODES_ASKED = 3
 _WRONG_PORT = "^Connection closed by server|^Timeout (connecting|reading)|WRONG_VERSION_NUMBER"
 _CLUSTER_DOWN = (
     "the cluster is down because a slot has no primary; if no failover is in progress, run "
@@ -66,6 +67,14 @@ class _View(NamedTuple):
     is_up: bool = False
     is_leaving: bool = False  # Whether a failover is about to replace `primary`.
     replicas: int = 0
+
+
+class _Shard(NamedTuple):
+    """What one cluster node reports about the stream's slot."""
+
+    primary: Address
+    replicas: int
+    nodes: list[Address]  # All nodes of the cluster.
 
 
 class Primary:
@@ -140,6 +149,7 @@ class Primary:
         self._elected: Address = ("", 0)  # The primary that the sentinels named at connect().
         self.timeout_s: float = self._settings["socket_timeout"]  # The URL can set its own timeout.
         self._sentinels = Peers(self._ask_sentinel, self.timeout_s)
+        self._nodes = Peers(self._ask_node, self.timeout_s)
         self.unverified: list[str] = []  # Describes the sentinels that did not answer.
 
     def connect(self, key: str) -> Any:
@@ -233,30 +243,42 @@ class Primary:
         ]
         raise combine(failures, "no sentinel can be reached")
 
-    def _ask_cluster(self, key: str) -> Address:
+    def _ask_node(self, request: tuple[Address, int]) -> _Shard:
+        address, slot = request
         settings = self._discovery_settings()
         settings.update({name: self._settings.get(name) for name in ("username", "password")})
         del settings["retry"]  # NodesManager does not retry, and some versions reject this option.
-        # Ask one node at a time, because the client reports only the last node's error. The order
-        # is random, so that a node with an outdated view is not asked first on every attempt.
-        addresses = list({*self._listed, *self._discovered})
-        random.shuffle(addresses)
+        # RedisCluster() would also connect to the first shard, and fail if that is down.
+        nodes = [ClusterNode(*address)]  # type: ignore[no-untyped-call]
+        cluster: Any = NodesManager(nodes, require_full_coverage=False, **settings)
+        with closing(cluster):
+            known = [(node.host, node.port) for node in cluster.nodes_cache.values()]
+            owner = cluster.get_node_from_slot(slot)
+            return _Shard((owner.host, owner.port), len(cluster.slots_cache[slot]) - 1, known)
+
+    def _ask_cluster(self, key: str) -> Address:
+        """Ask a few random nodes for the primary, and return the most common answer.
+
+        One node is not enough, because an isolated node either does not answer or is out of date.
+        """
+        requests = [(each, key_slot(key.encode())) for each in {*self._listed, *self._discovered}]
+        random.shuffle(requests)
         failures: list[SinkError] = []
-        for host, port in addresses:
-            try:
-                # RedisCluster() would also connect to the first shard, and fail if that is down.
-                nodes = [ClusterNode(host, port)]  # type: ignore[no-untyped-call]
-                cluster: Any = NodesManager(nodes, require_full_coverage=False, **settings)
-                with closing(cluster):
-                    known = cluster.nodes_cache.values()
-                    self._discovered = [(node.host, node.port) for node in known]
-                    node = cluster.get_node_from_slot(slot := key_slot(key.encode()))
-                    self.replicas = len(cluster.slots_cache[slot]) - 1
-                    return node.host, node.port
-            except IndexError:  # The client raises this if no slot has been assigned.
-                failures.append(SinkUnavailable(_CLUSTER_DOWN))
-            except FAILURES as error:
-                failures.append(sink_error(error, self.reached))
+        for start in range(0, len(requests), _NODES_ASKED):
+            chosen = requests[start : start + _NODES_ASKED]
+            results = self._nodes.ask(chosen, lambda result: isinstance(result, _Shard)).values()
+            if shards := [result for result in results if isinstance(result, _Shard)]:
+                votes = [shard.primary for shard in shards]
+                best = max(shards, key=lambda shard: votes.count(shard.primary))
+                self.replicas, self._discovered = best.replicas, best.nodes
+                return best.primary
+            for error in results:
+                if isinstance(error, IndexError):  # The client raises it if no slot is assigned.
+                    failures.append(SinkUnavailable(_CLUSTER_DOWN))
+                elif isinstance(error, FAILURES):
+                    failures.append(sink_error(error, self.reached))
+                elif isinstance(error, Exception):
+                    raise error
         raise combine(failures, "no cluster node reported which primary stores the stream")
 
 

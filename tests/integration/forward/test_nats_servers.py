@@ -218,3 +218,21 @@ def test_an_item_above_the_payload_limit_of_an_account_is_dead_lettered(
     url = limited.url.replace("//", "//u:p@")
     assert "max_payload, 999" in forward_once(url, "--create", "--retry-timeout=0s", code=9)
     assert (bodies(limited, q), len(q), len(q.dead)) == ([b"1", b"3"], 0, 1)
+
+
+def test_a_server_that_does_not_respond_is_tried_last(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    from nats.aio.transport import TcpTransport
+
+    open_queue().put(b"1")
+    with (
+        mock.patch("mpqueue.forward.nats.servers._GREETING_S", 600),
+        mock.patch("random.sample", lambda urls, _: urls),
+        mock.patch("nats.aio.client.shuffle"),
+        mock.patch.object(
+            TcpTransport, "connect", autospec=True, side_effect=TcpTransport.connect
+        ) as connect,
+    ):
+        forward_once(f"nats://127.0.0.1:1,{nats.url}", "--create")
+    assert {call.args[1].geturl() for call in connect.call_args_list} == {nats.url}

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
+from unittest import mock
 
 import pytest
 from hypothesis import given
@@ -481,3 +482,22 @@ def test_a_sentinel_that_missed_a_failover_is_overruled(
     forward_once(deposed.url.replace("/main", f",{hosts([newer])}/main"))
     key = f"mpq:spool:{q.uuid}"
     assert [node.run("XLEN", key) for node in (deposed.old, deposed.new)] == [0, 1]
+
+
+@pytest.mark.extended
+def test_one_isolated_cluster_node_does_not_choose_the_primary() -> None:
+    from mpqueue.forward.redis import primary
+
+    def ask(nodes: Any, **_: object) -> Any:
+        view = mock.MagicMock()
+        host = "isolated" if nodes[0].host == "isolated" else "promoted"
+        view.get_node_from_slot.return_value = mock.Mock(host=host, port=6379)
+        return view
+
+    with (
+        mock.patch.object(primary, "NodesManager", ask),
+        mock.patch("random.shuffle", list.sort),
+        mock.patch("mpqueue.forward.background._ANSWER_WAIT_S", 600),
+    ):
+        cluster = primary.Primary("redis+cluster://isolated,other,promoted", 600)
+        assert cluster._ask_cluster("key") == ("promoted", 6379)
