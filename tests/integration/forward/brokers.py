@@ -469,6 +469,9 @@ class Proxy:
 
     def close(self) -> None:
         """Stop accepting connections."""
+        # End the pending accept(), which a signal could otherwise restart on a reused descriptor.
+        with contextlib.suppress(OSError):
+            self._listener.shutdown(socket.SHUT_RDWR)
         self._listener.close()
 
     def _serve(self) -> None:
