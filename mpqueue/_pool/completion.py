@@ -98,7 +98,7 @@ def finish(
         )
     if not _find_work(result):
         return result
-    return run(_wait_with_tasks(result, shared_loop) if tasks else _wait(result))
+    return run(_wait_with_tasks(result, shared_loop) if tasks else _wait_without_tasks(result))
 
 
 def _find_work(result: object) -> list[object]:
@@ -244,6 +244,12 @@ def _result_or_error(get: Callable[[], object]) -> object:
         # Return the exception instead of raising it, because an asyncio future rejects some
         # exception types, such as StopIteration.
         return error
+
+
+async def _wait_without_tasks(result: object) -> object:
+    """Wait only for `result`. The puts of the tasks that it starts do not belong to a later job."""
+    uncommitted.begin_block()
+    return await _wait(result)
 
 
 async def _wait_with_tasks(result: object, shared_loop: bool) -> object:

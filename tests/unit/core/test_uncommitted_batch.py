@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import atexit
 import copy
 import inspect
 import sqlite3
@@ -494,3 +495,30 @@ def test_a_put_under_asyncio_run_must_be_awaited(
     with suppress(mpqueue.UnsettledItem), reserved:
         asyncio.run(handle())
     assert (len(queue), len(out)) == (not awaits, awaits)
+
+
+@pytest.mark.extended
+def test_a_job_is_not_responsible_for_the_initializers_tasks(
+    spool: Path, out: mpqueue.Queue
+) -> None:
+    job_started, tasks = asyncio.Event(), []
+
+    async def record_metric() -> None:
+        await job_started.wait()
+        batch = out.batch()
+        atexit.register(batch.commit)
+        batch.append(b"metric")
+
+    async def initialize() -> None:
+        tasks.append(asyncio.create_task(record_metric()))
+
+    async def handle(_: bytes) -> None:
+        job_started.set()
+        await asyncio.wait(tasks)
+
+    with mpqueue.Queue(spool) as q:
+        q.put(b"job")
+        pool = mpqueue.WorkerPool(
+            q, handle, initializer=initialize, processes=1, start_method="fork"
+        )
+        assert (pool.run(until_empty=True).failed, len(out)) == (0, 1)
