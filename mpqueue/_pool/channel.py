@@ -60,7 +60,7 @@ Kind = Literal[
     "rejected",
     "undecodable",
     "missing_key",
-    "broken_connection",  # The worker must be replaced, because a database connection is unusable.
+    "broken_connection",  # The job needs a new worker, because a database connection is unusable.
     "unwritable",  # The pool must stop, because a file that later jobs also use cannot be written.
     # The job is waiting for space in the queue. In this report, `position` is a counter that
     # increases whenever an item enters or leaves the queue.

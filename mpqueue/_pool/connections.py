@@ -5,75 +5,65 @@ discarded SQLAlchemy session holds its locks until it is garbage collected. A se
 connection that jobs share refuses all work after a disconnect or an aborted transaction.
 
 The worker cannot safely roll back a connection, which may belong to another thread or event loop.
-The pool replaces the worker instead. It does so only if the uncommitted changes are already lost.
+The pool replaces the worker instead, but only after a connection has refused a later job. Many
+handlers reconnect by themselves, and a new worker's initializer would fail during an outage.
 """
 
 from __future__ import annotations
 
-import contextlib
 import gc
 import sys
-from enum import Enum, auto
+import weakref
 from typing import Any
 
-from mpqueue._pool.output import find_instances
+_ERRORS = "psycopg.Error", "psycopg2.Error", "sqlalchemy.exc.SQLAlchemyError"
+_IN_FAILED_TRANSACTION = "25P02"  # An SQLSTATE of PostgreSQL.
+# psycopg and psycopg2 have no error code or exception class for a closed connection.
+_CLOSED = (
+    "the connection is closed",
+    "the connection is lost",
+    "connection already closed",
+    "cursor already closed",
+)
 
-_IN_ERROR = 3  # PQTRANS_INERROR in libpq
-
-
-class Failure(Enum):
-    """What a job's exception implies about the worker's database connections."""
-
-    UNRELATED = auto()
-    SESSION_ABORTED = auto()  # The transaction of an SQLAlchemy session was aborted.
-    PSYCOPG_ERROR = auto()  # A connection that the job used directly may be unusable.
-
-
-def classify(error: BaseException) -> Failure:
-    """Classify a job's exception by its own type, or by that of the exception that led to it."""
-    causes: tuple[Any, ...] = (error, error.__context__)
-    for each in causes:
-        kind = type(each)
-        if issubclass(kind, _loaded("django.db.Error")):  # See mpqueue.django.cleanup.
-            break
-        if issubclass(kind, _loaded("sqlalchemy.exc.PendingRollbackError")):
-            return Failure.SESSION_ABORTED
-        if issubclass(kind, _loaded("sqlalchemy.exc.DBAPIError")):
-            # In PostgreSQL, every failed statement aborts the transaction.
-            from_postgres = hasattr(each.orig, "pgcode") or hasattr(each.orig, "pgresult")
-            aborted = from_postgres or each.connection_invalidated
-            return Failure.SESSION_ABORTED if aborted else Failure.UNRELATED
-        if issubclass(kind, (_loaded("psycopg.Error"), _loaded("psycopg2.Error"))):
-            return Failure.PSYCOPG_ERROR
-    return Failure.UNRELATED
+_kept_sessions: weakref.WeakSet[Any] = weakref.WeakSet()  # These have survived a collection.
 
 
-def recover(failure: Failure) -> bool:
-    """Free the discarded connections and sessions, and return whether the others are usable.
+def was_unusable(error: BaseException) -> bool:
+    """Return whether a job failed because its connection or session was already unusable."""
+    first = _first_database_error(error)
+    return (
+        isinstance(first, _loaded("sqlalchemy.exc.PendingRollbackError"))
+        or getattr(first, "sqlstate", getattr(first, "pgcode", None)) == _IN_FAILED_TRANSACTION
+        or str(first) in _CLOSED
+    )
 
-    Free the job's exception first, because its traceback can keep a discarded connection alive.
+
+def _first_database_error(error: BaseException | None) -> object:
+    """Return the earliest database error in a chain of exceptions, or None.
+
+    Later errors are only consequences, as when rollback() fails after a disconnect.
     """
-    if not _open_sessions() and _are_usable(failure):
-        return True
-    gc.collect()
-    return _are_usable(failure)
+    first, seen, kinds = None, set(), tuple(map(_loaded, _ERRORS))
+    while error is not None and id(error) not in seen:
+        if issubclass(type(error), _loaded("django.db.Error")):  # See mpqueue.django.cleanup.
+            return None
+        if issubclass(type(error), kinds):
+            first = getattr(error, "orig", error)  # SQLAlchemy wraps the driver's exception.
+        seen.add(id(error))
+        error = error.__context__
+    return first
 
 
-def _are_usable(failure: Failure) -> bool:
-    if failure is Failure.PSYCOPG_ERROR:
-        kinds = _loaded("psycopg.BaseConnection"), _loaded("psycopg2.extensions.connection")
-        if any(map(_is_broken, find_instances(lambda kind: issubclass(kind, kinds)))):
-            return False
-    aborted = failure is Failure.SESSION_ABORTED
-    return all(session.is_active and not aborted for session in _open_sessions())
+def free_discarded_sessions() -> None:
+    """Free the SQLAlchemy sessions that a failed job has discarded in a transaction.
 
-
-def _is_broken(connection: Any) -> bool:
-    """Return whether a psycopg connection was disconnected or is in an aborted transaction."""
-    with contextlib.suppress(Exception):  # The connection may have failed to open.
-        disconnected = getattr(connection, "broken", connection.closed == 2)  # 2 is from psycopg2.
-        return bool(disconnected or connection.info.transaction_status == _IN_ERROR)
-    return False
+    Free the job's exception first, because its traceback can keep a session alive.
+    """
+    # A collection is slow, so do not repeat it for a session that jobs share.
+    if any(session not in _kept_sessions for session in _open_sessions()):
+        gc.collect()
+        _kept_sessions.update(_open_sessions())
 
 
 def _open_sessions() -> list[Any]:

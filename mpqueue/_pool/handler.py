@@ -157,6 +157,7 @@ def _run_jobs(
 ) -> None:
     queue = application.queue
     pid, reported, codec = os.getpid(), "", queue._bound_codec
+    has_failed = False
     for position, fields in end.jobs(loop.run_until_readable):
         value = fields[0]
         if codec is not None:
@@ -203,7 +204,10 @@ def _run_jobs(
             result = None
             stray_errors.collect_kept_tasks()
             report = _report(position, error)
-            failure = connections.classify(error)
+            # A worker's first failure always counts, so that no job can be retried forever.
+            if has_failed and connections.was_unusable(error):
+                report = Report("broken_connection", position)
+            has_failed = True
             stream_error = error if output.is_stream_error(error) else None
             # Free the job's local variables, even if a future or log record keeps the exception.
             # Assigning to __traceback__ would fail if the exception is a frozen dataclass.
@@ -216,8 +220,7 @@ def _run_jobs(
             if lasting := files.lasting_error() or stream_error:
                 cause = f"{lasting.strerror}: {lasting.filename or 'an output file'}"
                 report = Report("unwritable", position, cause, errno=lasting.errno)
-            elif not connections.recover(failure):
-                end.send(Report("broken_connection"))
+            connections.free_discarded_sessions()
         end.end_output()
         if report is not None:
             end.send(report)

@@ -119,7 +119,7 @@ def truncated_files() -> set[str]:
 def _compressed_files() -> Files:
     """Return the compressed output files and their wrappers, outermost first."""
     found = []
-    for file in find_instances(lambda kind: kind in _WRAPPERS or bool(compressed.format_of(kind))):
+    for file in _find_instances(lambda kind: kind in _WRAPPERS or bool(compressed.format_of(kind))):
         with contextlib.suppress(Exception):  # The object may be closed, detached or incomplete.
             descriptor = compressed.descriptor_of((layers := _layers(file))[-1])
             if descriptor and _is_output_descriptor(descriptor) and os.fstat(descriptor).st_nlink:
@@ -434,7 +434,7 @@ def _is_stateful(kind: type) -> bool:
     return hasattr(kind, "close") and not _STATEFUL.isdisjoint(modules)
 
 
-def find_instances(wanted: Callable[[type], bool]) -> list[Any]:
+def _find_instances(wanted: Callable[[type], bool]) -> list[Any]:
     """Return the objects for whose class `wanted` returns true, unless gc.freeze() hides them."""
     objects = gc.get_objects()
     try:
@@ -513,7 +513,7 @@ def before_fork() -> tuple[Files, list[Any]]:
     with contextlib.suppress(OSError):
         linux.flush_c_stdout()
     flushed, shared = [], []
-    for file in find_instances(lambda kind: issubclass(kind, _FILE) or _is_stateful(kind)):
+    for file in _find_instances(lambda kind: issubclass(kind, _FILE) or _is_stateful(kind)):
         with contextlib.suppress(Exception):  # The object may be closed, detached or incomplete.
             if _is_stateful(type(_layers(file)[-1])):
                 shared.append(file)
@@ -595,7 +595,7 @@ def _run_finalizers(needed: object) -> list[str]:
     """
     seen: set[int] = set()
     _inner_first([needed, sys.stderr], seen)
-    found = find_instances(lambda kind: hasattr(kind, "__del__"))
+    found = _find_instances(lambda kind: hasattr(kind, "__del__"))
     # Objects in one reference cycle are finalized in the order of `found`. A GzipFile is in a cycle
     # with its buffers and must be closed before them, so move buffers and other private objects to
     # the end.

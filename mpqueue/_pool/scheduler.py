@@ -201,13 +201,6 @@ class Scheduler(Supervisor):
                 worker.compressed_file = report.cause
             elif report.kind == "truncated":
                 self._note_truncation(report.cause)
-            elif report.kind == "broken_connection":
-                worker.tasks_left = -math.inf
-                self.monitor.report(
-                    f"replacing worker {worker.pid}, because a failed job left a database "
-                    "connection or session unusable; to avoid this, roll back or reconnect when a "
-                    "job fails"
-                )
             elif report.kind == "exiting":
                 worker.exit_failure = report.cause
             elif report.kind == "blocked":
@@ -250,6 +243,13 @@ class Scheduler(Supervisor):
             self.deliveries.release([item])
             worker.tasks_left += 1
             self._batch_size = 1
+        elif report.kind == "broken_connection":
+            self.deliveries.release([item])
+            worker.tasks_left = -math.inf
+            self.monitor.report(
+                f"replacing worker {worker.pid}, because a failed job left a database connection "
+                "or session unusable; to avoid this, roll back or reconnect when a job fails"
+            )
         elif report.kind == "missing_key":
             self.deliveries.release([item])
             self.stop(KeyMismatch(report.cause))

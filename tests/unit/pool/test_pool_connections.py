@@ -3,11 +3,14 @@
 import functools
 import gc
 import os
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+import mpqueue
 from databases import Backend
+from mpqueue._pool.connections import was_unusable
 from pool_rig import Rig
 from pool_rig import rig as rig
 
@@ -73,6 +76,70 @@ def test_a_worker_is_replaced_if_its_postgres_connection_is_unusable(
     summary = rig.run(handle, processes=1, start_method="fork", max_attempts=1)
     assert (summary.done, summary.failed) == (7, 1)
     assert len(set(postgres.effects())) == workers
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("shares_cursor", [False, True])
+def test_each_message_for_a_closed_connection_is_recognized(
+    postgres: Backend, shares_cursor: bool
+) -> None:
+    recognized = []
+    with closing(postgres.connect()) as shared:
+        cursor = functools.cache(shared.cursor) if shares_cursor else shared.cursor
+        for _ in range(2):
+            with pytest.raises(shared.Error) as caught:
+                cursor().execute("SELECT pg_terminate_backend(pg_backend_pid())")
+            recognized.append(was_unusable(caught.value))
+    assert recognized == [False, True]
+
+
+@pytest.mark.extended
+def test_a_worker_that_reconnects_is_not_replaced(rig: Rig, postgres: Backend) -> None:
+    """During an outage, the initializer of a new worker would fail and stop the pool."""
+    shared = functools.cache(lambda: postgres.connect(autocommit=True))
+
+    def handle(number: int) -> None:
+        if shared().closed:
+            shared.cache_clear()
+        try:
+            if number % 2:
+                shared().execute("SELECT pg_terminate_backend(pg_backend_pid())")
+        finally:
+            shared().execute(f"INSERT INTO effects SELECT {os.getpid()}")
+
+    rig.q.put_many(range(5))
+    summary = rig.run(handle, processes=1, start_method="fork", max_attempts=1)
+    assert (summary.done, summary.failed, len(set(postgres.effects()))) == (3, 2, 1)
+
+
+@pytest.mark.extended
+def test_a_job_that_closes_its_connection_runs_out_of_attempts(rig: Rig, postgres: Backend) -> None:
+    def handle(_: int) -> None:
+        connection = postgres.connect()
+        connection.close()
+        connection.execute("SELECT 1")
+
+    rig.q.put_many(range(2))
+    assert rig.run(handle, processes=1, start_method="fork", max_attempts=1).failed == 2
+
+
+@pytest.mark.extended
+def test_a_shared_session_does_not_cause_a_collection_after_each_failure(rig: Rig) -> None:
+    from sqlalchemy import orm
+
+    shared, collections = orm.Session(), set()
+
+    def handle(number: int) -> None:
+        gc.disable()
+        collections.add(gc.get_stats()[-1]["collections"])
+        if number == 0:
+            shared.begin()
+        if number < 3:
+            raise mpqueue.Reject("invalid")
+        assert len(collections) <= 2
+
+    rig.q.put_many(range(4))
+    assert rig.run(handle, processes=1, start_method="fork", max_attempts=1).done == 1
 
 
 @pytest.mark.extended
