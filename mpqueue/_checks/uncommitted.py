@@ -35,7 +35,7 @@ from mpqueue.exceptions import UnsettledItem
 F = TypeVar("F", bound=Callable[..., Any])
 
 _PRUNE_MIN = 16
-_LOOP_PUTS_MAX = 256
+_LOOP_TASKS_MAX = 256
 _KEEP_SECONDS = 10.0
 
 _UNCOMMITTED = "appended to a batch that is not committed", "Commit the batch"
@@ -76,6 +76,11 @@ class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
             self.prune()
         self[key] = entry
 
+    def add_from_child(self, task: weakref.ref[Any], puts: _Puts, key: int) -> None:
+        """Record the put that has this key in the `puts` of a child task."""
+        if entry := puts.get(key):
+            self.add((key, task), entry[0], lambda: puts.is_unfinished(key), entry[2])
+
     def prune(self) -> None:
         """Forget the finished puts."""
         for key, (_, is_unfinished, _) in list(self.items()):
@@ -85,26 +90,36 @@ class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
 
 
 class _LoopPuts(local):
-    """The newest puts of this thread's tasks. The thread takes them over when its loop stops.
+    """The puts of this thread's newest tasks. The thread takes them over when its loop stops.
 
-    A server's loop never stops, so the number of entries must be limited. The oldest entry is
-    dropped without checking whether it is finished, because that check can query a database.
+    A server's loop never stops, so the number of tasks must be limited. The oldest task is dropped
+    without checking whether its puts are finished, because that check can query a database.
     """
 
     def __init__(self) -> None:
-        self.entries: dict[object, Any] = {}
+        # Each entry has a task, its puts, and the serial number of the first put to take over. The
+        # key is the id() of the puts.
+        self.entries: dict[int, tuple[weakref.ref[Any], _Puts, int]] = {}
 
-    def add(self, key: object, *entry: Any) -> None:
-        """Record a put as the newest one. The arguments have the same form as in `_Puts`."""
-        if self.entries.pop(key, None) is None and len(self.entries) >= _LOOP_PUTS_MAX:
+    def add(self, task: Any, puts: _Puts, first: int) -> None:
+        """Track the puts of a task, starting with the one whose serial number is `first`."""
+        if len(self.entries) >= _LOOP_TASKS_MAX:
             del self.entries[next(iter(self.entries))]
-        self.entries[key] = entry
+        reference = weakref.ref(task)
+        hash(reference)  # Cache the hash, which cannot be computed after the task is freed.
+        self.entries[id(puts)] = reference, puts, first
 
-    def move_to(self, puts: _Puts) -> None:
-        """Add all entries to `puts`, and remove them here."""
-        for key, entry in list(self.entries.items()):
-            puts.add(key, *entry)
-        self.entries.clear()
+    def move_to(self, parent: _Puts) -> None:
+        """Add the tracked puts to `parent`, oldest first, and stop tracking their tasks."""
+        entries, self.entries = self.entries, {}
+        by_number = {
+            number: (task, puts, key)
+            for task, puts, first in entries.values()
+            for key, (number, _, _) in list(puts.items())
+            if number >= first and isinstance(key, int)
+        }
+        for number in sorted(by_number):
+            parent.add_from_child(*by_number[number])
 
 
 _loop_puts = _LoopPuts()
@@ -161,16 +176,14 @@ def _share_with_parent(puts: _Puts, key: int) -> None:
     The parent is the task in whose block the child was created. If there is no such task, it is the
     thread that runs the event loop. Do nothing if a parent task has moved on to another item.
     """
-    parent: _Puts | _LoopPuts = _loop_puts
     if inherited := _block.get():
         parent, block = inherited
-        if parent is puts or parent.block is not block:
-            return
-    elif not call_stack.running_loop():
-        return
-    if task := call_stack.calling_task():
-        number, _, advice = puts[key]
-        parent.add((key, weakref.ref(task)), number, lambda: puts.is_unfinished(key), advice)
+        if parent is not puts and parent.block is block and (task := call_stack.calling_task()):
+            parent.add_from_child(weakref.ref(task), puts, key)
+    elif id(puts) not in _loop_puts.entries and (
+        task := call_stack.running_loop() and call_stack.calling_task()
+    ):
+        _loop_puts.add(task, puts, puts[key][0])
 
 
 def record_append(entries: list[Any], committed: list[int]) -> None:

@@ -522,3 +522,16 @@ def test_a_job_is_not_responsible_for_the_initializers_tasks(
             q, handle, initializer=initialize, processes=1, start_method="fork"
         )
         assert (pool.run(until_empty=True).failed, len(out)) == (0, 1)
+
+
+@pytest.mark.extended
+def test_later_puts_under_asyncio_run_do_not_hide_an_append(
+    source: Any, out: mpqueue.Queue
+) -> None:
+    async def handle() -> None:
+        batch.append(b"result")
+        async with AsyncQueue(mpqueue.Queue(out.path)) as target:
+            await asyncio.gather(*(target.put(b"other") for _ in range(300)))
+
+    with pytest.raises(mpqueue.UnsettledItem), out.batch() as batch, source[1]:
+        asyncio.run(handle())
