@@ -24,6 +24,8 @@ from mpqueue._model import layout
 # Shells start background jobs with SIGINT ignored, and subprocesses would inherit that setting.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+# Subprocesses would also inherit blocked signals. For example, `perf record` blocks SIGWINCH.
+signal.pthread_sigmask(signal.SIG_SETMASK, ())
 
 # Otherwise every process that imports NumPy starts threads that spin while they wait for work.
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
