@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import mpqueue
 from mpqueue import reader
 from mpqueue._model import forward_file
-from mpqueue._model.stats import NATIVE_NAMES, Histogram
+from mpqueue._model.stats import NATIVE_NAMES, Histogram, buckets
 from mpqueue._util.extras import library
 from mpqueue._util.paths import absolute
 from mpqueue.reader.stats import read_stats
@@ -321,7 +321,7 @@ def _samples(family: Family, queue: str, value: object) -> Iterator[Sample]:
     labels: tuple[tuple[str, str], ...] = (("queue", queue), *family.labels)
     if isinstance(value, Histogram):
         total = 0
-        for bound, count in zip(value.bounds, value.counts, strict=True):
+        for bound, count in buckets(value):
             total += count
             yield Sample("_bucket", (*labels, ("le", _number(bound))), total)
         # Report the sum of the buckets as the count, because value.count can disagree with the

@@ -7,7 +7,7 @@ from typing import Any
 from mpqueue._model import layout
 from mpqueue._model.options import DURABILITIES, Durability
 
-SYNC_BOUNDS: tuple[float, ...] = (*(16e-6 * 2**i for i in range(19)), float("inf"))
+SYNC_BOUNDS: tuple[float, ...] = tuple(16e-6 * 2**i for i in range(19))
 """The upper bounds, in seconds, of the buckets of `Stats.sync_duration_seconds`."""
 
 
@@ -16,7 +16,8 @@ class Histogram:
     """A distribution of durations.
 
     Attributes:
-        bounds: The upper bound of each bucket in seconds. The last bound is infinite.
+        bounds: The upper bound of each bucket in seconds. The last bucket has no upper bound, so
+            `bounds` has one element fewer than `counts`.
         counts: The number of observations in each bucket. The counts are not cumulative.
         count: The total number of observations.
         sum: The total duration in seconds.
@@ -28,6 +29,11 @@ class Histogram:
     counts: tuple[int, ...]
     count: int
     sum: float
+
+
+def buckets(histogram: Histogram) -> list[tuple[float, int]]:
+    """Return the upper bound and the count of each bucket. The last bound is infinity."""
+    return list(zip((*histogram.bounds, float("inf")), histogram.counts, strict=True))
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -23,7 +23,7 @@ class Counters(defaultdict[str, int]):
 
     def __init__(self) -> None:
         super().__init__(int)
-        self._flushes = [0] * len(SYNC_BOUNDS)
+        self._flushes = [0] * (len(SYNC_BOUNDS) + 1)
 
     def flushed(self, seconds: float) -> None:
         """Record the duration of a durable commit."""

@@ -59,7 +59,7 @@ def test_histogram_keys_are_the_exact_bucket_bounds() -> None:
         bounds=mpqueue._model.stats.SYNC_BOUNDS, counts=(0,) * 20, count=0, sum=0
     )
     keys = list(histogram_json(histogram)["buckets"])
-    assert [float(key) for key in keys] == list(mpqueue._model.stats.SYNC_BOUNDS)
+    assert [float(key) for key in keys] == [*mpqueue._model.stats.SYNC_BOUNDS, float("inf")]
     assert "1.048576" in keys
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import mpqueue
 from mpqueue._model import sizing
+from mpqueue._model.stats import buckets
 from mpqueue._util.display import human_time
 from mpqueue.cli.monitor import history, sampling
 from mpqueue.cli.support import output
@@ -162,7 +163,7 @@ def _flushes(stats: mpqueue.Stats) -> Iterator[str]:
     yield f"<p>p50 {p50}, p99 {p99}, total {human_time(found.sum)}</p>"
     step, height, high = _WIDTH / len(found.counts), 120, max(found.counts)
     yield f'<svg viewBox="0 0 {_WIDTH} {height + 18}" role="img" aria-label="flush times">'
-    for index, (bound, count) in enumerate(zip(found.bounds, found.counts, strict=True)):
+    for index, (bound, count) in enumerate(buckets(found)):
         bar = max(1.0, height * count / high) if count else 0.0
         yield (
             f'<rect x="{index * step + 2:.1f}" y="{height - bar:.1f}" width="{step - 4:.1f}" '

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import mpqueue
 from mpqueue import metrics, reader
+from mpqueue._model.stats import buckets
 from mpqueue._util.display import human_time
 from mpqueue._util.plural import count
 from mpqueue._util.queue_files import has_queue
@@ -155,13 +156,16 @@ def _subtract(old: mpqueue.Histogram, new: mpqueue.Histogram) -> mpqueue.Histogr
 def quantile(histogram: mpqueue.Histogram, fraction: float) -> float:
     """Return the upper bound of the bucket containing the quantile, or 0 if there is no data."""
     totals = list(accumulate(histogram.counts))
-    return histogram.bounds[bisect_left(totals, fraction * totals[-1])] if any(totals) else 0.0
+    if not any(totals):
+        return 0.0
+    bound, _ = buckets(histogram)[bisect_left(totals, fraction * totals[-1])]
+    return bound
 
 
 def histogram_json(histogram: mpqueue.Histogram) -> dict[str, Any]:
     """Convert a histogram for JSON output. Buckets are keyed by their upper bound in seconds."""
-    buckets = dict(zip(map(str, histogram.bounds), histogram.counts, strict=True))
-    return {"count": histogram.count, "sum": histogram.sum, "buckets": buckets}
+    counts = {str(bound): number for bound, number in buckets(histogram)}
+    return {"count": histogram.count, "sum": histogram.sum, "buckets": counts}
 
 
 def stats_json(stats: mpqueue.Stats) -> dict[str, Any]:

@@ -6,6 +6,7 @@ compared with the independent recount by `verify`. The last tests check logged w
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import logging
 import os
@@ -197,13 +198,19 @@ def test_each_operation_changes_only_the_expected_fields(open_queue: OpenQueue) 
     assert now.epoch == tracker.last.epoch
 
 
+def test_statistics_can_be_encoded_as_standard_json(open_queue: OpenQueue) -> None:
+    """Web frameworks refuse to encode infinity, as does the JSON codec."""
+    encoded = json.dumps(dataclasses.asdict(open_queue().stats()), allow_nan=False)
+    assert json.loads(encoded)["items_acked"] == 0
+
+
 def test_flushes_are_counted_and_timed(open_queue: OpenQueue) -> None:
     q = open_queue(durability="sync")
     for number in range(1, 6):
         q.put(b"x")
         took = q.stats().sync_duration_seconds
         assert took.count == sum(took.counts) == number
-        assert len(took.bounds) == len(took.counts)
+        assert len(took.bounds) + 1 == len(took.counts)
         assert took.sum > 0
         assert q.stats().unsynced_items == 0
     with q.consumer() as c:

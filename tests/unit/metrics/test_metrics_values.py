@@ -53,7 +53,7 @@ def expected(stats: mpqueue.Stats, label: str) -> dict[Key, float]:
     for field, value in vars(stats).items():
         if isinstance(value, mpqueue.Histogram):
             name, total = f"mpqueue_{field}", 0
-            for bound, count in zip(value.bounds, value.counts, strict=True):
+            for bound, count in zip((*value.bounds, float("inf")), value.counts, strict=True):
                 total += count
                 text = "+Inf" if bound == float("inf") else repr(bound)
                 result[f"{name}_bucket", (("le", text), queue)] = total
