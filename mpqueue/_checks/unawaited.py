@@ -79,6 +79,14 @@ def _discarded_callee(code: CodeType, offset: int) -> dis.Instruction | None:
     return loads[-1] if loads else None
 
 
+@code_cache
+def statement_name(code: CodeType, offset: int) -> str | None:
+    """Return "f" if the call in progress at `offset` is the statement `f(...)` or `x.f(...)`."""
+    following = next((each for each in dis.get_instructions(code) if each.offset > offset), None)
+    callee = following and _discarded_callee(code, following.offset)
+    return callee.argval if callee else None
+
+
 def refuse_unawaited(before: int) -> None:
     """Raise UnsettledItem if a caller has discarded a coroutine since it received its item.
 

@@ -24,6 +24,7 @@ from collections.abc import Callable, Container
 from contextvars import ContextVar
 from threading import get_ident, local
 from traceback import walk_stack
+from types import FrameType
 from typing import Any, TypeVar, cast
 
 from mpqueue._checks import call_stack, executors, task_groups, unawaited
@@ -35,8 +36,9 @@ from mpqueue.exceptions import UnsettledItem
 F = TypeVar("F", bound=Callable[..., Any])
 
 _PRUNE_MIN = 16
-_LOOP_TASKS_MAX = 256
+_ENDED_TASKS_MAX = 256
 _KEEP_SECONDS = 10.0
+_DISCARDED = 1  # The key of a put that _refuse_discarded() rejected. Such a put never finishes.
 
 _UNCOMMITTED = "appended to a batch that is not committed", "Commit the batch"
 _IN_TRANSACTION = "called Outbox.add() in a transaction that is still open", "Commit it"
@@ -90,11 +92,9 @@ class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
 
 
 class _LoopPuts(local):
-    """The puts of this thread's newest tasks. The thread takes them over when its loop stops.
+    """The puts of this thread's tasks. The thread takes them over when its loop stops."""
 
-    A server's loop never stops, so the number of tasks must be limited. The oldest task is dropped
-    without checking whether its puts are finished, because that check can query a database.
-    """
+    prune_at = _PRUNE_MIN
 
     def __init__(self) -> None:
         # Each entry has a task, its puts, and the serial number of the first put to take over. The
@@ -103,11 +103,30 @@ class _LoopPuts(local):
 
     def add(self, task: Any, puts: _Puts, first: int) -> None:
         """Track the puts of a task, starting with the one whose serial number is `first`."""
-        if len(self.entries) >= _LOOP_TASKS_MAX:
-            del self.entries[next(iter(self.entries))]
+        if len(self.entries) >= self.prune_at:
+            self.prune()
         reference = weakref.ref(task)
         hash(reference)  # Cache the hash, which cannot be computed after the task is freed.
         self.entries[id(puts)] = reference, puts, first
+
+    def prune(self) -> None:
+        """Forget the tasks that have ended, except the newest ones that may have unfinished puts.
+
+        The limit is necessary because a server's loop never stops. An outbox row is assumed to be
+        uncommitted, because checking it can query a database.
+        """
+        kept = 0
+        for key, (reference, puts, _) in reversed(list(self.entries.items())):
+            if (task := reference()) and not task.done():
+                continue
+            if kept < _ENDED_TASKS_MAX and any(
+                advice is _IN_TRANSACTION or is_unfinished()
+                for _, is_unfinished, advice in list(puts.values())
+            ):
+                kept += 1
+            else:
+                del self.entries[key]
+        self.prune_at = 2 * len(self.entries) + _PRUNE_MIN
 
     def move_to(self, parent: _Puts) -> None:
         """Add the tracked puts to `parent`, oldest first, and stop tracking their tasks."""
@@ -231,6 +250,19 @@ def _warn_if_exiting() -> None:
         )
 
 
+def _refuse_discarded(caller: FrameType | None, name: str) -> None:
+    """Raise TypeError if `caller` will discard the coroutine of the put method with this name.
+
+    A producer has no ack to refuse, and would otherwise continue as if its item were in the queue.
+    """
+    if caller and unawaited.statement_name(caller.f_code, caller.f_lasti) == name:
+        _record(_DISCARDED, object, _NOT_AWAITED)  # Prevent an ack even if the error is caught.
+        raise TypeError(
+            f"AsyncQueue.{name}() was called without `await`, so nothing was added to the queue. "
+            f"Write `await q.{name}(...)`, or `q.queue.{name}(...)` in synchronous code"
+        )
+
+
 def recorded(function: F) -> F:
     """Decorate an async put method, so that each call counts as an unfinished put.
 
@@ -280,6 +312,7 @@ def recorded(function: F) -> F:
 
     @functools.wraps(function)
     def start(*args: Any, **options: Any) -> Any:
+        _refuse_discarded(sys._getframe().f_back, function.__name__)
         puts, number = _own_puts(), count_put()
         # Negate the key, so that it cannot collide with the id() of a batch or a connection.
         puts[-number] = number, object, _NOT_AWAITED
@@ -322,6 +355,11 @@ def _is_canceled(number: int) -> bool:
     return False
 
 
+def _source(key: Any) -> Any:
+    """Return the integer part of a key of `_Puts`."""
+    return key[0] if isinstance(key, tuple) else key
+
+
 def record_unchecked_ack() -> None:
     """Record an ack that did not go through refuse_uncommitted().
 
@@ -331,7 +369,9 @@ def record_unchecked_ack() -> None:
     would be lost.
     """
     if puts_started() and not (puts := _own_puts()).checks_suspended():
-        unfinished = (key for key, (_, is_unfinished, _) in list(puts.items()) if is_unfinished())
+        unfinished = (
+            key for key in list(puts) if _source(key) != _DISCARDED and puts.is_unfinished(key)
+        )
         puts.unfinished_at_ack = next(unfinished, 0)
 
 
@@ -357,8 +397,8 @@ def refuse_uncommitted(before: int, exempt: Container[int] = ()) -> None:
     for key, (number, is_unfinished, (cause, remedy)) in reversed(list(puts.items())):
         if number <= before:
             break
-        source, child = (key[0], key[1]()) if isinstance(key, tuple) else (key, None)
-        if source in exempt or (child and not child.done()):
+        child = key[1]() if isinstance(key, tuple) else None
+        if _source(key) in exempt or (child and not child.done()):
             continue
         if is_unfinished() and not (cause == _NOT_AWAITED[0] and _is_canceled(number)):
             raise UnsettledItem(

@@ -114,6 +114,7 @@ class AsyncQueue(Generic[T]):
             Full: The timeout expired. Also raised to end a deadlock in which every ``with item:``
                 block of this queue's consumer is waiting for space. See `Queue.put` for the other
                 exceptions.
+            TypeError: The call is a statement of its own, without ``await``.
         """
         self._threads.check_process()
         deadline = deadline_of(timeout)
@@ -243,6 +244,7 @@ class AsyncQueue(Generic[T]):
             Full: The timeout expired.
             TooLarge: The batch exceeds 4,096 items or half a segment.
             TypeError: `items` is a mapping, data frame, pydantic model, str, bytes or bytearray.
+                Also raised if the call is a statement of its own, without ``await``.
         """
         self._threads.check_process()
         deadline = deadline_of(timeout)

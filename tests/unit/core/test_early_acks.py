@@ -16,6 +16,7 @@ import pytest
 import mpqueue
 from conftest import OpenQueue, RunPython
 from mpqueue import pipeline
+from mpqueue._checks import uncommitted
 from mpqueue._core import retries
 from mpqueue.aio import AsyncQueue
 from mpqueue.inbox import Inbox
@@ -76,6 +77,45 @@ def test_a_call_without_await_is_not_acked(open_queue: OpenQueue, style: str) ->
     q = open_queue()
     q.put(b"job")
     asyncio.run(consume(handle))
+
+
+def test_a_producer_that_discards_an_async_put_gets_an_error(open_queue: OpenQueue) -> None:
+    q = AsyncQueue(open_queue())
+    for _ in range(100):  # The interpreter specializes a call that runs repeatedly.
+        with pytest.raises(TypeError, match=r"put\(\) was called without `await`"):
+            q.put(b"discarded")
+        with pytest.raises(TypeError, match=r"q\.queue\.put_many"):
+            q.put_many([b"discarded"], timeout=1)
+
+    puts = [q.put(b"stored")]
+    puts.append(q.put(b"passed on"))
+    puts.extend(map(q.put, [b"called from C"]))
+    assert [asyncio.run(put) for put in puts] == [1, 2, 3]
+    asyncio.run(q.close())
+
+
+def test_catching_the_error_of_a_discarded_put_does_not_ack(open_queue: OpenQueue) -> None:
+    q = open_queue()
+    q.put(b"job")
+    with (
+        q.consumer() as consumer,
+        pytest.raises(mpqueue.UnsettledItem, match="Await the put"),
+        consumer.reserve(),
+        suppress(TypeError),
+    ):
+        AsyncQueue(q).put(b"result")
+    assert len(q) == 1
+
+
+def test_a_discarded_put_does_not_disable_later_checks(open_queue: OpenQueue) -> None:
+    q = open_queue()
+    q.put(b"job")
+    with q.consumer() as consumer:
+        with suppress(TypeError):
+            AsyncQueue(q).put(b"discarded")
+        uncommitted.record_unchecked_ack()
+        with pytest.raises(mpqueue.UnsettledItem), q.batch() as batch, consumer.reserve():
+            batch.append(b"result")
 
 
 def test_a_synchronous_block_refuses_a_coroutine_and_keeps_its_warning(q: Any) -> None:

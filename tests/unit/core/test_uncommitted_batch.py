@@ -535,3 +535,24 @@ def test_later_puts_under_asyncio_run_do_not_hide_an_append(
 
     with pytest.raises(mpqueue.UnsettledItem), out.batch() as batch, source[1]:
         asyncio.run(handle())
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("in_child", [False, True])
+def test_many_tasks_under_asyncio_run_do_not_hide_an_append(
+    source: Any, out: mpqueue.Queue, in_child: bool
+) -> None:
+    async def append() -> None:
+        batch.append(b"result")
+
+    async def put(target: AsyncQueue) -> None:
+        await target.put(b"other")
+
+    async def handle() -> None:
+        await (asyncio.create_task(append()) if in_child else append())
+        async with AsyncQueue(mpqueue.Queue(out.path)) as target:
+            for _ in range(3):
+                await asyncio.gather(*(put(target) for _ in range(300)))
+
+    with pytest.raises(mpqueue.UnsettledItem), out.batch() as batch, source[1]:
+        asyncio.run(handle())
