@@ -1,10 +1,10 @@
 """Find the items that make a batch exit with status 75, so that the other items can proceed.
 
-A batch is "refused" if its command exits with 75 (try again later). The cause may be one item, or
-an outage that affects all items. Bisecting the whole batch during an outage would run two commands
-per item, so the number of splits is limited by a budget. The budget is enough to find one item (10
-splits for 1,000 items), and each successful command restores two splits. When the search ends, the
-refused parts are delayed together, so that they form one batch again.
+A batch is "refused" if its command exits with status 75 (try again later). The cause may be one
+item, or an outage that affects all items. Bisecting the whole batch during an outage would run two
+commands per item, so the number of splits is limited by a budget. The budget is enough to find one
+item (10 splits for 1,000 items), and each successful command restores two splits. When the search
+ends, the refused parts are delayed together, so that they form one batch again.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class RetrySearch:
 
     def __init__(self, batch_size: int) -> None:
         self._budget = self._depth = (batch_size - 1).bit_length()
-        # How often each postponed batch has exited with 75, by the ID of its first item.
+        # How often each postponed batch has exited with status 75, by the ID of its first item.
         self._refusals: dict[str, int] = {}
         self.batch: Items = ()
         """The batch that is being searched, if any."""
@@ -32,7 +32,7 @@ class RetrySearch:
         """The items to postpone when the search ends."""
 
     def record(self, items: Items, succeeded: bool) -> int:
-        """Return how many earlier commands exited with 75 for this batch, and reset that count.
+        """Return how many times this batch was refused before, and reset that count.
 
         Call this when a command ends. Each success restores two splits to the budget, up to its
         initial size.
@@ -41,7 +41,7 @@ class RetrySearch:
         return max(self._refusals.pop(item.id, 0) for item in items) if self._refusals else 0
 
     def begin(self, items: Items, refusals: int) -> bool:
-        """Decide whether to start bisecting a batch whose command has exited with 75.
+        """Decide whether to start bisecting a batch whose command has exited with status 75.
 
         `refusals` counts how often the batch has been refused. If the result is False, the caller
         must retry the whole batch later.

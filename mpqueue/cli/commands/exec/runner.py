@@ -114,8 +114,8 @@ class Runner(Supervisor):
         self._resume_at = math.inf  # The end of a pause in which no command starts, if any.
         self._search = RetrySearch(args.batch or 1)
         self._probe: Command | None = None  # The command that is running a part of the search.
-        # The runner warns if this command exits with 0 without reading stdin. Only one command is
-        # watched: the first one or, if it fails, the next one to start.
+        # The runner warns if this command exits with status 0 without reading stdin. Only one
+        # command is watched: the first one or, if it fails, the next one to start.
         self._watched: Command | None = None
 
     def busy(self) -> Collection[Command]:
@@ -326,8 +326,8 @@ class Runner(Supervisor):
     def _settle(self, command: Command, code: int) -> None:
         items, cause = command.items, self.describe_exit(command, code)
         outputs = command.stdout.finish() if command.stdout else []
-        # Fail the job if its put was refused, even if it exited with 0. By default, a shell script
-        # continues after a command fails.
+        # Fail the job if its put was refused, even if it exited with status 0. By default, a shell
+        # script continues after a command fails.
         if code == 0 and command.put_refused:
             code, cause = 1, "its put into the full queue was refused"
         if command.used_terminal:
@@ -421,7 +421,7 @@ class Runner(Supervisor):
 
 
 def _is_unrunnable(program: str, command: Command) -> bool:
-    """Return whether a command that exited with 126 or 127 would do so for every item.
+    """Return whether a command that exited with status 126 or 127 would do so for every item.
 
     The status alone does not prove that, because an item can name the program to run. Either the
     interpreter must be missing, or the command must have left its item unread. In the second case,
