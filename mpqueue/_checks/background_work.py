@@ -37,7 +37,7 @@ _BOOKKEEPING = {
     *("debug", "info", "warning", "error", "format"),
     *("len", "str", "int", "bytes", "loads", "decode", "Path", "partial"),
 }
-# These are bookkeeping only if they apply to the starter's result, as in `tasks.add(task)`.
+# These calls are bookkeeping only if they use the starter's result, as in `tasks.add(task)`.
 _TRACKING = {"append", "add", "add_done_callback", "start"}
 _MAY_WAIT = (ast.Await, ast.AsyncFor, ast.AsyncWith, ast.With, ast.While, ast.Yield, ast.YieldFrom)
 

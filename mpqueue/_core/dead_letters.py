@@ -159,7 +159,10 @@ class DeadLetters(Generic[T]):
         return owner._dead
 
     def _exists(self) -> bool:
-        """Return whether the dead-letter queue exists, even if it has lost its `meta` file."""
+        """Return whether the dead-letter queue exists, even if it has lost its `meta` file.
+
+        Raise QueueRemoved if the main queue has had dead letters and is no longer at its path.
+        """
         if isinstance(self._queue, mpqueue.Queue):
             with suppress(Closed):
                 # Raise if another queue is now at this path, because the dead letters there would

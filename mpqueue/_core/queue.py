@@ -342,7 +342,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
     def _init_tasks(self, auto_ack: bool) -> None:
         super()._init_tasks(auto_ack)
-        # These are keyed by pid. See _temporary_consumer().
+        # Both dictionaries are keyed by pid. See _temporary_consumer().
         self._temporary = weakref.WeakValueDictionary[int, Any]()
         self._temporary_locks: dict[int, threading.RLock] = {}
 

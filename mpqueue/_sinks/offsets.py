@@ -36,9 +36,10 @@ _NO_OFFSET: Offset = (0, 0)
 
 
 class Offsets:
-    """Find the epoch and sequence number under which each item is forwarded.
+    """Finds the epoch and sequence number under which each item is forwarded.
 
-    An item that was moved keeps its old ID, so its current epoch is read from the segment files.
+    The epoch normally comes from the item's ID. An item that was imported or moved to the tail
+    keeps its old ID, so its epoch is read from the segment files.
     """
 
     def __init__(self, queue: Queue[Any]) -> None:
@@ -57,7 +58,7 @@ class Offsets:
         return (int(item.id.split(":")[1]) if self.is_own(item) else self._epoch_at(seq)), seq
 
     def is_own(self, item: Item[Any]) -> bool:
-        """Return whether the item was put into this queue and has never been moved."""
+        """Return whether the item was put into this queue and was never moved to the tail."""
         return item.id.startswith(self._uuid) and item.id.endswith(f":{item.seq}")
 
     def _epoch_at(self, seq: int) -> int:
@@ -75,7 +76,7 @@ class Offsets:
 
 
 class Sequencer:
-    """Pass a consumer's items to a sink in ascending offset order."""
+    """Passes a consumer's items to a sink in ascending offset order."""
 
     def __init__(
         self,

@@ -181,7 +181,10 @@ class Descriptor:
         return self._fd
 
     def lock(self, wait: bool = False) -> bool:
-        """Lock the file exclusively, or return False. A forked child does not inherit the lock."""
+        """Lock the file exclusively. Return False if it is locked elsewhere and `wait` is false.
+
+        A forked child does not inherit the lock.
+        """
         _LOCKED.add(self)
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))

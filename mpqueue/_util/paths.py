@@ -35,7 +35,7 @@ def absolute(path: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> str:
 
 
 def lexists(path: str | os.PathLike[str]) -> bool:
-    """Like `os.path.lexists()`, but do not mistake an I/O error for a missing file."""
+    """Return whether the path exists. Unlike `os.path.lexists()`, propagate I/O errors."""
     try:
         os.lstat(path)
     except (FileNotFoundError, NotADirectoryError):

@@ -194,7 +194,7 @@ class KeyRing(_Unpicklable):
 
 
 class ProducerKey:
-    """Choose the key for a queue's new items, so that a retired key is not used.
+    """Chooses the key for a queue's new items, so that a retired key is not used.
 
     A key is retired by removing it from the key file. A process may have no key file, or be unable
     to read it after dropping privileges. Such a process switches to the queue's newest key instead.

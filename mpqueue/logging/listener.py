@@ -585,8 +585,7 @@ def _pause(failures: int) -> float:
 
 def _is_caused_by_record(error: BaseException, output: Output, record: Any) -> bool:
     """Return whether the record cannot be formatted or encoded, or is too long."""
-    # These errors point to this record only if the handler is not flushed in batches. Otherwise, an
-    # earlier record in the handler's buffer may have caused them.
+    # If the handler is flushed in batches, an earlier buffered record may have caused the error.
     if output.policy != "batch" and (
         isinstance(error, UnicodeEncodeError)
         or (isinstance(error, OSError) and error.errno == errno.EMSGSIZE)

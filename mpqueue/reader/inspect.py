@@ -272,8 +272,8 @@ class Inspection:
         for number in range(_MOVE_PASSES):
             with Inspection(self.path) as later:
                 # Stop if the previous pass cannot have missed an item. A miss requires that an item
-                # was moved and its old segment was reclaimed. That pass began at segment
-                # `generation`, which is not reclaimed until the window start has passed it.
+                # was moved to the tail and its old segment was reclaimed. That pass began at
+                # segment `generation`, which is not reclaimed until the window start has passed it.
                 if (
                     later.counters.get("moved_items", 0) == before.counters.get("moved_items", 0)
                     or layout.position_parts(later.acks.window_position)[0] <= generation

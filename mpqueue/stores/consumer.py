@@ -461,7 +461,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                 expiry = next(leases, math.inf)
             delay = max(0.0, min(self.queue._delays.next_due(), expiry) - time.monotonic())
             if self._returned or (paused and self._read_seq < self.queue._written):
-                # These items are waiting for the suspect in flight.
+                # Items are ready but withheld so that a suspect can be retried alone.
                 return min(delay, _ISOLATION_POLL_S)
             return delay if delay < math.inf else None
 

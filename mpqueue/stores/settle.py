@@ -175,7 +175,11 @@ class SettleMixin(InFlight[T], Generic[T]):
         return ops
 
     def _index_if_moved(self, item: StoreItem[T]) -> None:
-        """Let a duplicate put find a moved item that has its key. The caller holds the lock."""
+        """Map the seq stored with the item's deduplication key to its current seq, if they differ.
+
+        This lets a duplicate put find an item that was moved to the tail. The caller holds the
+        lock.
+        """
         dedup = self.queue._dedup
         if item._extension and len(dedup) and (key := item._metadata().get(layout.EXT_KEY)):
             first = dedup.seq_of(hash_of(key))

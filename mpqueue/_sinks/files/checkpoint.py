@@ -91,7 +91,7 @@ class CheckpointFile:
         self._written: tuple[int, bytes] | None = None  # The last slot's offset and contents.
 
     def lock(self) -> None:
-        """Lock the file. The kernel releases the lock when the process exits."""
+        """Lock the file, or raise BlockingIOError if it is still in use after `_LOCK_WAIT_S`."""
         end = monotonic() + _LOCK_WAIT_S
         while not self.file.lock():
             if monotonic() >= end:

@@ -46,7 +46,7 @@ class FileVanished(Exception):
 
 
 class Audit:
-    """Detect that entries (the lines of items) are missing before the output's last entry.
+    """Detects missing entries (the lines of items) before the output's last entry.
 
     Attributes:
         checking: Whether `forward --check` is running. If the output file has disappeared, the
