@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import json
 import math
+import sqlite3
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -175,6 +176,7 @@ class Outbox:
         Raises:
             TransactionError: The connection is in a transaction.
             ValueError: The name is invalid, or the SQLite table is missing or cannot be watched.
+                Also raised if SQLite is older than 3.26.
         """
         watched = self._database.table(table, max_length=63)  # PostgreSQL truncates longer names.
         with self._database.transaction():
@@ -262,6 +264,11 @@ class Outbox:
         return statements
 
     def _sqlite_triggers(self, table: str, prefix: str) -> list[str]:
+        if sqlite3.sqlite_version_info < (3, 26):  # That version added PRAGMA table_xinfo.
+            raise ValueError(
+                f"cannot watch {table} with SQLite {sqlite3.sqlite_version}; upgrade to SQLite "
+                "3.26 or later, or call Outbox.add() instead"
+            )
         columns = [
             _database.text(row[1])
             for row in self._database.read(f'PRAGMA main.table_xinfo("{table}")')

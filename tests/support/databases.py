@@ -44,6 +44,12 @@ def absent(reason: str) -> None:
     pytest.skip(reason)
 
 
+def require_sqlite(*version: int) -> None:
+    """Skip a test whose own SQL needs a newer SQLite than the one that Python uses."""
+    if sqlite3.sqlite_version_info < version:
+        absent(f"SQLite {sqlite3.sqlite_version} is older than {'.'.join(map(str, version))}")
+
+
 def _user() -> dict[str, Any]:
     """Return the `subprocess` options that select the user who runs PostgreSQL."""
     if os.geteuid() != 0:

@@ -18,8 +18,14 @@ _SORT_ORDER = re.compile(r"\b(ASC|DESC)\s*$", re.IGNORECASE)
 
 def row_key(database: Database, table: str, columns: list[str]) -> list[str]:
     """Return the SQL names of the columns that identify a row: the rowid or the primary key."""
-    if primary := database.read(f'PRAGMA main.index_info("{table}")'):  # WITHOUT ROWID
-        return [_database.identifier(_database.text(row[2])) for row in primary]
+    primary = database.read(
+        "SELECT part.name, cid, key FROM pragma_index_list(?, 'main') AS list, "
+        "pragma_index_xinfo(list.name, 'main') AS part WHERE origin = 'pk' ORDER BY seqno",
+        [table],
+    )
+    # The primary key's index includes the rowid (cid -1), except in a WITHOUT ROWID table.
+    if primary and all(cid != -1 for _, cid, _ in primary):
+        return [_database.identifier(_database.text(name)) for name, _, key in primary if key]
     for alias in ("_rowid_", "rowid", "oid"):
         if alias not in map(str.lower, columns):
             return [alias]

@@ -20,7 +20,7 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue, roll_back
-from databases import Backend
+from databases import Backend, require_sqlite
 from mpqueue import inbox as module
 from mpqueue.aio import AsyncQueue
 from mpqueue.inbox import Inbox, TransactionError
@@ -143,6 +143,7 @@ def test_existing_transaction_is_rejected_and_left_open(backend: Backend, q: mpq
 
 
 def test_an_unfinished_statement_is_not_reported_as_a_commit(q: mpqueue.Queue) -> None:
+    require_sqlite(3, 35)  # RETURNING
     q.put(b"1")
     connection = sqlite3.connect(":memory:")
     connection.execute("CREATE TABLE effects (n)")

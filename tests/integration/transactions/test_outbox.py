@@ -20,7 +20,7 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue
-from databases import Backend
+from databases import Backend, require_sqlite
 from mpqueue._core import stall
 from mpqueue._sinks.sql import database
 from mpqueue.inbox import Inbox
@@ -549,10 +549,12 @@ def test_watched_changes_reproduce_the_table(sqlite: Backend, schema: str, recur
     connection = sqlite.connect()
     connection.executescript(f"PRAGMA recursive_triggers = {recursive}; CREATE TABLE t {schema}")
     Outbox(connection).watch("t")
+    # Before SQLite 3.35, DO UPDATE must name the conflicting columns.
+    action = "UPDATE SET c = c" if sqlite3.sqlite_version_info >= (3, 35) else "NOTHING"
     statements = [
         "REPLACE INTO t VALUES (?, ?, ?)",
         "INSERT OR IGNORE INTO t VALUES (?, ?, ?)",
-        "INSERT INTO t VALUES (?, ?, ?) ON CONFLICT DO UPDATE SET c = c",
+        f"INSERT INTO t VALUES (?, ?, ?) ON CONFLICT DO {action}",
         "UPDATE OR REPLACE t SET a = ?, b = ? WHERE c = ?",
         "UPDATE OR IGNORE t SET a = ?, b = ? WHERE c = ?",
         "DELETE FROM t WHERE a = ? AND b > ? AND c > ?",
@@ -645,6 +647,7 @@ def test_a_renamed_table_reports_each_change_once_and_in_full(
 
 
 def test_the_guide_drops_a_column_without_missing_a_change(tmp_path: Path) -> None:
+    require_sqlite(3, 35)  # DROP COLUMN
     guide = (Path(__file__).parents[3] / "docs/howto/transactions.md").read_text()
     (script,) = (part for part in guide.split("```") if "DROP COLUMN note" in part)
     writes = "INSERT INTO orders VALUES (2)", "UPDATE orders SET id = -id", "DELETE FROM orders"

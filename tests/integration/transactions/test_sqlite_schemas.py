@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from databases import require_sqlite
 from mpqueue.outbox import Outbox
 
 INDEX = "; CREATE UNIQUE INDEX i ON t "
@@ -39,6 +40,8 @@ SCHEMAS = [
 
 @pytest.mark.parametrize("schema", SCHEMAS)
 def test_replaced_rows_are_reported(tmp_path: Path, schema: str) -> None:
+    if "STRICT" in schema:
+        require_sqlite(3, 37)
     table = schema.split()[0]
     with contextlib.closing(sqlite3.connect(tmp_path / "database")) as connection:
         connection.executescript(f"PRAGMA journal_mode=WAL; CREATE TABLE {schema}")

@@ -17,7 +17,7 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue
-from databases import Backend, Server
+from databases import Backend, Server, require_sqlite
 from forked_cli import run_cli
 from mpqueue.cli import main
 from mpqueue.cli.support import exit_codes
@@ -34,6 +34,7 @@ def _relayed_row(connection: Any, q: mpqueue.Queue, **options: Any) -> dict[str,
 
 @pytest.mark.parametrize("encoding", ["UTF-8", "UTF-16"])
 def test_sqlite_values(tmp_path: Path, open_queue: OpenQueue, encoding: str, seed: int) -> None:
+    require_sqlite(3, 31)  # Generated columns
     floats = struct.unpack("1000d", random.Random(seed).randbytes(8000))
     values = [2**63 - 1, -(2**63), None, "", 'a\0"\\\n\u20ac', "Inf", 1.0, 5e-324, 0.1 + 0.2]
     values += [math.inf, -math.inf, *filter(math.isfinite, floats)]
