@@ -25,12 +25,13 @@ _COROUTINE_STARTERS = {"create_task", "ensure_future", "run_coroutine_threadsafe
 _STARTERS = _COROUTINE_STARTERS | {
     *("submit", "apply_async", "map_async", "starmap_async", "run_in_executor"),
     *("start_soon", "Thread", "Process"),
+    *("deferToThread", "deferToThreadPool", "callInThread", "spawn_callback", "add_callback"),
 }
 # A starter must be defined in one of these packages. Elsewhere, a method such as Celery's
 # apply_async() may store the job durably before it returns.
 _PACKAGES = {
     *("concurrent", "multiprocessing", "threading"),
-    *("asyncio", "trio", "anyio"),
+    *("asyncio", "trio", "anyio", "twisted", "tornado", "distributed"),
 }
 # The names of the calls that neither process an item nor wait for a result.
 _BOOKKEEPING = {
@@ -38,7 +39,10 @@ _BOOKKEEPING = {
     *("len", "str", "int", "bytes", "loads", "decode", "Path", "partial"),
 }
 # These calls are bookkeeping only if they use the starter's result, as in `tasks.add(task)`.
-_TRACKING = {"append", "add", "add_done_callback", "start"}
+_TRACKING = {
+    *("append", "add", "add_done_callback", "start"),
+    *("addCallback", "addCallbacks", "addErrback", "addBoth"),
+}
 _MAY_WAIT = (ast.Await, ast.AsyncFor, ast.AsyncWith, ast.With, ast.While, ast.Yield, ast.YieldFrom)
 
 

@@ -136,3 +136,26 @@ def test_the_check_does_not_change_the_lifetime_of_variables(tmp_path, traced):
             sys.settrace(previous)
         assert submit is len
         assert traced or resource is None  # A trace function makes Python copy the variables again.
+
+
+@pytest.mark.parametrize(
+    ("module", "name", "suffix"),
+    [
+        ("twisted.internet.threads", "deferToThread", ""),
+        ("twisted.internet.threads", "deferToThreadPool", ".addCallback(id).addErrback(print)"),
+        ("twisted.internet.base", "callInThread", ""),
+        ("tornado.ioloop", "spawn_callback", ""),
+        ("tornado.ioloop", "run_in_executor", ""),
+        ("tornado.platform.asyncio", "add_callback", ""),
+        ("distributed.client", "submit", ""),
+    ],
+)
+def test_the_check_covers_twisted_tornado_and_dask(tmp_path, module, name, suffix):
+    script = tmp_path / "program.py"
+    script.write_text(f"def {name}(*args): pass\nwith item: {name}(print, item.value){suffix}")
+    with StoreQueue(MemoryStore()) as q, q.consumer() as consumer:
+        q.put(b"1")
+        code = compile(script.read_text(), script, "exec")
+        with pytest.raises(mpqueue.UnsettledItem, match="without waiting for the result"):
+            exec(code, {"__name__": module, "item": consumer.reserve()})
+        assert len(q) == 1
