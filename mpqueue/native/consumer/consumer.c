@@ -68,8 +68,15 @@ static mpq_status fail_busy(struct mpq_queue *queue, struct mpq_error *error)
     if (holder == queue->incarnation)
         mpq_fail(error, MPQ_CONSUMER_BUSY,
                  "%s: this handle already has a consumer, opened by consumer() or get(); a queue "
-                 "allows only one consumer, so use that one or close it first",
+                 "allows only one consumer, so use that one or close it first. If you no longer "
+                 "have a reference to it, close the Queue and open it again",
                  queue->path);
+    else if (pid > 0 && mpq_member_is_local(queue, holder))
+        mpq_fail(error, MPQ_CONSUMER_BUSY,
+                 "%s: another handle in this process (%s) is already consuming this queue; a queue "
+                 "allows only one consumer, so use that handle or close it first. In code that "
+                 "runs repeatedly, such as a notebook cell, open the Queue in a `with` statement",
+                 queue->path, owner);
     else
         mpq_fail(error, MPQ_CONSUMER_BUSY,
                  "%s: %s is already consuming this queue; a queue allows only one consumer, so "

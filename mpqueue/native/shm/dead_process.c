@@ -35,6 +35,14 @@ int64_t mpq_member_pid(struct mpq_queue *queue, uint64_t incarnation)
     return member == NULL ? -1 : (int64_t)mpq_load(member->pid);
 }
 
+bool mpq_member_is_local(struct mpq_queue *queue, uint64_t incarnation)
+{
+    struct mpq_member *member = member_find(queue, incarnation);
+    struct mpq_member *own = member_find(queue, queue->incarnation);
+    return member != NULL && own != NULL && mpq_load(member->pid) == mpq_load(own->pid) &&
+           mpq_load(member->pid_namespace) == mpq_load(own->pid_namespace);
+}
+
 /* A weak lock is a file lock that a stray close() can release (see file_lock.c), so its absence
  * does not prove that the member has died. Returns true if the member uses a weak lock and,
  * according to /proc, its process may still be running. A process in another PID namespace cannot

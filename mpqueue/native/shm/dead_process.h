@@ -15,4 +15,7 @@ bool mpq_member_is_dead(struct mpq_queue *queue, uint64_t incarnation);
 /* Returns the member's process id, or -1 if it is unknown. */
 int64_t mpq_member_pid(struct mpq_queue *queue, uint64_t incarnation);
 
+/* Returns true if the member appears to belong to this process. Use it only for messages. */
+bool mpq_member_is_local(struct mpq_queue *queue, uint64_t incarnation);
+
 #endif
