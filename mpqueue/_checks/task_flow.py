@@ -22,7 +22,7 @@ from types import CodeType, FrameType
 from mpqueue._checks.call_stack import is_application
 from mpqueue._checks.code_cache import code_cache
 from mpqueue._checks.control_flow import ControlFlow
-from mpqueue._checks.yield_check import follows_yield
+from mpqueue._checks.yield_check import COROUTINE_ADVICE, follows_yield
 from mpqueue.exceptions import UnsettledItem
 
 _GENERATOR = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
@@ -88,7 +88,8 @@ class TaskFlow:
                         f"{code.co_qualname}() can yield between get() and the task_done() call at "
                         f"{code.co_filename}:{frame.f_lineno}, which would ack as soon as the next "
                         "value is requested, even if the previous one has not been processed. "
-                        "Nothing was acked. Call task_done() in the code that processes the value"
+                        "Nothing was acked. Call task_done() in the code that processes the value. "
+                        + COROUTINE_ADVICE
                     )
                 verdict = Verdict.FINISHED
             worst = max(worst, verdict)

@@ -16,6 +16,10 @@ from mpqueue._checks.code_cache import code_cache
 from mpqueue._checks.control_flow import ControlFlow
 from mpqueue.exceptions import UnsettledItem
 
+COROUTINE_ADVICE = (
+    "If the function uses `yield` to wait, as with Twisted's inlineCallbacks or Tornado's "
+    "gen.coroutine, use `async def` and `await` instead"
+)
 _ENTER = ("__enter__", "__aenter__")
 # The instructions between the call to __aenter__ and the body of an `async with` block.
 _AWAIT = ("SEND", "YIELD_VALUE", "RESUME", "JUMP_BACKWARD_NO_INTERRUPT", "END_SEND")
@@ -44,7 +48,8 @@ def refuse_yield(depth: int = 0) -> None:
                 f"{code.co_qualname}() yields inside the `with` block at {code.co_filename}:"
                 f"{frame.f_lineno}, which would ack as soon as the next value is requested, "
                 "even if the previous one has not been processed. Nothing was acked. Yield "
-                "the item itself, and use `with item:` in the code that processes it"
+                "the item itself, and use `with item:` in the code that processes it. "
+                + COROUTINE_ADVICE
             )
         frame = caller
 

@@ -367,7 +367,7 @@ def test_backoff_applies_to_a_block_that_yields(filled: Filled, block: str) -> N
             with item if block == "item" else inbox.once(item):
                 yield item.value
 
-        with pytest.raises(mpqueue.UnsettledItem, match="yields inside"):
+        with pytest.raises(mpqueue.UnsettledItem, match=r"yields inside.*`async def`"):
             list(values())
     assert (c.reserve(0), q.stats().reserved_items, len(q)) == (None, 0, 1)
 

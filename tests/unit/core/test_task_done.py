@@ -581,7 +581,7 @@ def test_a_generator_cannot_ack_because_it_was_resumed(opener: Open) -> None:
         q.task_done()
         q.put_many(jobs(10))
         for generator in (plain, named_in_finally, batched):
-            with pytest.raises(mpqueue.UnsettledItem, match="can yield between"):
+            with pytest.raises(mpqueue.UnsettledItem, match=r"can yield between.*`async def`"):
                 list(generator())
         assert (len(q), len(q.dead)) == (10, 0)
 
