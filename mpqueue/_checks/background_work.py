@@ -13,6 +13,7 @@ from __future__ import annotations
 import ast
 import inspect
 import linecache
+import sys
 from collections.abc import Callable, Sequence
 from math import inf
 from types import CodeType, FrameType, FunctionType
@@ -33,6 +34,8 @@ _PACKAGES = {
     *("concurrent", "multiprocessing", "threading"),
     *("asyncio", "trio", "anyio", "twisted", "tornado", "distributed"),
 }
+# The calls that return the current event loop. Its methods need no lookup in _PACKAGES.
+_LOOP_GETTERS = "get_running_loop()", "get_event_loop()", "IOLoop.current()"
 # The names of the calls that neither process an item nor wait for a result.
 _BOOKKEEPING = {
     *("debug", "info", "warning", "error", "format"),
@@ -121,6 +124,8 @@ def _only_starters(block: ast.With) -> list[str]:
             case ast.Call(func=ast.Attribute(_, "exception")):
                 # Future.exception() waits for the result, whereas Logger.exception() has a message.
                 return bool(node.args) and not uses_result(node.func)
+            case ast.Call() if _gets_loop(node):
+                return True
             case ast.Call():
                 name = _name(node)
                 return name in _BOOKKEEPING or (name in _TRACKING and uses_result(node))
@@ -141,8 +146,26 @@ def _only_starters(block: ast.With) -> list[str]:
 
     others = (node for node in nodes if node not in starters and node not in coroutines)
     if any(map(uses_item, starters)) and all(map(is_bookkeeping, others)):
-        return [ast.unparse(call.func) for call in starters]
+        return [_dotted_name(call, nodes) for call in starters]
     return []
+
+
+def _gets_loop(node: ast.AST) -> bool:
+    return isinstance(node, ast.Call) and ast.unparse(node).endswith(_LOOP_GETTERS)
+
+
+def _dotted_name(call: ast.Call, nodes: list[ast.AST]) -> str:
+    """Return the name of the function that `call` calls, in a form that is valid before the block.
+
+    After `loop = get_event_loop()` in `nodes`, for example, "loop.f" becomes "get_event_loop().f".
+    """
+    name = ast.unparse(call.func)
+    owner, _, method = name.rpartition(".")
+    for node in nodes:
+        match node:
+            case ast.Assign([ast.Name(variable)], value) if variable == owner and _gets_loop(value):
+                return f"{ast.unparse(value)}.{method}"
+    return name
 
 
 def _dependency_test(
@@ -180,7 +203,12 @@ def _is_variable(target: ast.expr) -> bool:
 
 
 def _is_starter(frame: FrameType, name: str) -> bool:
-    """Return whether a dotted name refers to code in _PACKAGES. This runs no application code."""
+    """Return whether a dotted name refers to a method of an event loop or to code in _PACKAGES.
+
+    The lookup runs no application code.
+    """
+    if name.rpartition(".")[0].endswith(_LOOP_GETTERS):
+        return True
     first, *attributes = name.split(".")
     variables, code = frame.f_locals, frame.f_code
     value = variables.get(first, frame.f_globals.get(first))
@@ -193,8 +221,11 @@ def _is_starter(frame: FrameType, name: str) -> bool:
         # does not keep an object such as a file alive after the application has dropped it.
         for variable in code.co_varnames + code.co_cellvars + code.co_freevars:
             variables.pop(variable, None)
+    owner = None
     for attribute in attributes:
-        value = inspect.getattr_static(value, attribute, None)
+        owner, value = value, inspect.getattr_static(value, attribute, None)
+    if issubclass(type(owner), getattr(sys.modules.get("asyncio"), "AbstractEventLoop", ())):
+        return True
     # OpenTelemetry instruments functions with this class from wrapt, which some tools also vendor.
     while type(value).__name__ in ("FunctionWrapper", "BoundFunctionWrapper"):
         value = getattr(value, "__wrapped__", None)

@@ -41,6 +41,8 @@ REFUSED = [
     "with item: v = item.value; print(v); pool.apply_async(work, [v]); count += 1",
     "with item:\n for part in item.value:\n  executor.submit(work, part)",
     "with item: task = asyncio.create_task(async_work(item)); task.add_done_callback(id)",
+    "with item: asyncio.get_running_loop().run_in_executor(None, work, item.value)",
+    "with item: loop = asyncio.get_event_loop(); loop.create_task(async_work(item.value))",
     "with item: group.create_task(async_work(item.value))",
     "with item: threading.Thread(target=work, args=[item.value]).start()",
     "with item: executor.submit(work, item.headers.get('a')); self.count += 1",
@@ -68,6 +70,8 @@ ACCEPTED = [
     "with item: executor.submit(work, item.value).result()",
     "with item: wait([executor.submit(work, item.value)])",
     "with item: await asyncio.create_task(async_work(item.value))",
+    "with item: await asyncio.get_running_loop().run_in_executor(None, work, item.value)",
+    "with item: loop = asyncio.get_event_loop(); cluster.submit(work, item.value)",
     "with item, executor: executor.submit(work, item.value)",
     "with item:\n with executor: executor.submit(work, item.value)",
     "with item: work(item.value); executor.submit(id, item)",
@@ -159,3 +163,18 @@ def test_the_check_covers_twisted_tornado_and_dask(tmp_path, module, name, suffi
         with pytest.raises(mpqueue.UnsettledItem, match="without waiting for the result"):
             exec(code, {"__name__": module, "item": consumer.reserve()})
         assert len(q) == 1
+
+
+def test_a_method_of_a_compiled_event_loop_is_recognized(open_queue):
+    class Loop(asyncio.AbstractEventLoop):
+        run_in_executor = print  # Like the methods of uvloop, this is not a Python function.
+
+    async def consume(item):
+        loop = Loop()
+        with item:
+            loop.run_in_executor(None, len, item.value)
+
+    q = open_queue()
+    q.put(b"1")
+    with q.consumer() as consumer, pytest.raises(mpqueue.UnsettledItem, match="without waiting"):
+        asyncio.run(consume(consumer.reserve()))
