@@ -344,10 +344,11 @@ class Reject(MpqueueError):
 
 
 class WorkerStartError(MpqueueError):
-    """A worker process could not start, so its pool stopped. The worker had not run any job.
+    """A worker process could not start, so its pool stopped. Unfinished jobs stay queued.
 
     The process could not be created, could not load its handler or run its initializer, or died
-    while it was starting.
+    while it was starting. A pool that runs until its queue is empty also stops with this error if a
+    Django task needs newer code than the workers have loaded.
     """
 
 

@@ -6,7 +6,7 @@ connection that jobs share refuses all work after a disconnect or an aborted tra
 
 The worker cannot safely roll back a connection, which may belong to another thread or event loop.
 The pool replaces the worker instead, but only after a connection has refused a later job. Many
-handlers reconnect by themselves, and a new worker's initializer would fail during an outage.
+handlers reconnect by themselves, and a new worker may be unable to start during an outage.
 """
 
 from __future__ import annotations

@@ -14,6 +14,7 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import errno
 import math
 import pickle
 import select
@@ -29,7 +30,9 @@ from mpqueue._pool.monitor import Monitor
 from mpqueue._pool.policy import Policy
 from mpqueue._pool.shutdown import Shutdown
 from mpqueue._pool.supervisor import PollTarget, Supervisor
-from mpqueue._pool.worker import Worker
+from mpqueue._pool.worker import Slot, Worker
+from mpqueue._util.display import human_time
+from mpqueue._util.plural import count
 from mpqueue.exceptions import KeyMismatch, WorkerStartError
 
 BATCH_SECONDS = 0.025
@@ -37,9 +40,10 @@ RECALL_SECONDS = 0.06
 BATCH_BYTES = 1 << 20
 QUIT_SECONDS = 5.0  # The time that a worker gets to exit, even if less of the grace period is left.
 LINGER_POLL_SECONDS = 0.05
-# The pool stops if too many workers in a row are killed during startup. The limit is this number
-# times the number of processes.
+# A starting pool stops if this many workers in a row are killed in one slot before they are ready.
 KILLED_STARTS = 10
+# The seconds to wait after each consecutive failure to replace a worker. The last value repeats.
+START_DELAYS = (0, 1, 2, 4, 8, 16, 30)
 
 _SLOW_EXIT = (
     "it was killed because it did not exit in time; check its threads and atexit functions, or "
@@ -74,10 +78,10 @@ class Scheduler(Supervisor):
         super().__init__(application.queue, policy, monitor, shutdown)
         self._application = application
         self._options = options
+        self._slots = [Slot() for _ in range(options.processes)]
         self._workers: list[Worker] = []
         self._active: dict[Worker, None] = {}  # The workers that have reported or exited.
         self._batch_size = 1
-        self._killed_starts = 0
         self._truncations: dict[str, int] = {}  # How many workers have truncated each file.
 
     def busy(self) -> list[Worker]:
@@ -103,10 +107,9 @@ class Scheduler(Supervisor):
                 yield from worker.stdout.poll_targets()
 
     def next_deadline(self) -> float:
-        if len(self._workers) < self._options.processes and not self.stopping:
-            return 0.0
+        start = math.inf if self.stopping else min(slot.start_at for slot in self._slots)
         recalls = (each.sent_at + RECALL_SECONDS for each in self.busy() if not each.recalled)
-        return min(super().next_deadline(), self._next_exit_check(), *recalls)
+        return min(super().next_deadline(), self._next_exit_check(), start, *recalls)
 
     # ---- distributing jobs
 
@@ -174,8 +177,9 @@ class Scheduler(Supervisor):
                 self._quit(worker)
         # Start at most one worker per step of the event loop. Starting many at once would keep the
         # loop from enforcing timeouts.
-        if len(self._workers) < self._options.processes and not self.stopping:
-            self._start_worker()
+        slot = min(self._slots, key=lambda each: each.start_at)
+        if slot.start_at <= now and not self.stopping:
+            self._start_worker(slot)
 
     def _note_truncation(self, path: str) -> None:
         # If several workers truncate the same file, warn instead of stopping the pool. The file's
@@ -190,13 +194,13 @@ class Scheduler(Supervisor):
     def _receive(self, worker: Worker) -> None:
         for report in worker.channel.receive():
             if report.kind == "ready":
-                worker.ready, self._killed_starts = True, 0
-                self.output.submit((), worker.outputs(1))
+                self._started(worker)
             elif report.kind == "start_failed":
-                error = WorkerStartError(report.cause)
-                if report.details:
-                    error.add_note(report.details.rstrip())
-                self.stop(error)
+                worker.start_failure = report.cause, report.details
+                if worker.slot.has_started:
+                    worker.quit(QUIT_SECONDS)  # _remove() then schedules the next start.
+                else:
+                    self._start_failed(worker.slot, *worker.start_failure)
             elif report.kind == "compressing":
                 worker.compressed_file = report.cause
             elif report.kind == "truncated":
@@ -205,7 +209,7 @@ class Scheduler(Supervisor):
                 worker.exit_failure = report.cause
             elif report.kind == "blocked":
                 worker.blocked_at = report.position
-                if self.must_refuse_put(self._options.processes):
+                if self.must_refuse_put(self._usable_slots()):
                     worker.channel.refuse_put(report.position)
             elif report.kind == "finished":
                 self._finish_batch(worker)
@@ -234,7 +238,7 @@ class Scheduler(Supervisor):
         elif report.kind == "retry":
             self.deliveries.postpone([item], report.delay, report.cause or None)
         elif report.kind == "needs_restart":
-            if self.policy.until_empty or self.queue.stats().sealed:
+            if self._is_draining():
                 self.deliveries.release([item])
                 self.stop(WorkerStartError(f"{report.cause}. Unfinished jobs stay queued"))
             else:
@@ -273,12 +277,13 @@ class Scheduler(Supervisor):
 
     # ---- starting and ending workers
 
-    def _start_worker(self) -> None:
-        options = self._options
+    def _start_worker(self, slot: Slot) -> None:
+        options, captures = self._options, self.output.captures
         try:
             self._workers.append(
-                Worker(options.context, self._application, options.max_tasks, self.output.captures)
+                Worker(slot, options.context, self._application, options.max_tasks, captures)
             )
+            slot.start_at = math.inf
         except (pickle.PicklingError, AttributeError, TypeError) as error:
             self.stop(
                 WorkerStartError(
@@ -288,7 +293,57 @@ class Scheduler(Supervisor):
                 )
             )
         except OSError as error:
-            self.stop(WorkerStartError(f"cannot start a worker process: {error}"))
+            cause = f"cannot start a worker process: {error}"
+            if error.errno in (errno.EAGAIN, errno.ENOMEM):
+                self._start_failed(slot, cause)
+            else:  # Other causes, such as a deleted working directory, require a restart.
+                self.stop(WorkerStartError(cause))
+
+    def _started(self, worker: Worker) -> None:
+        slot = worker.slot
+        if slot.has_started and slot.failures:
+            failures = count(slot.failures, "failure")
+            self.monitor.report(f"worker {worker.pid} started after {failures}")
+        worker.ready, slot.has_started, slot.failures = True, True, 0
+        self.output.submit((), worker.outputs(1))
+
+    def _start_failed(
+        self, slot: Slot, cause: str, details: str = "", killed: bool = False
+    ) -> None:
+        """Schedule another start in `slot`, or stop the pool.
+
+        If the first worker of a slot fails, the application is probably misconfigured. If a later
+        one fails, the cause is probably temporary, such as a database outage.
+        """
+        slot.failures += 1
+        error = WorkerStartError(cause)
+        if details:
+            error.add_note(details.rstrip())
+        if not slot.has_started:
+            # A SIGKILL or SIGTERM may be unrelated to the application, unless it recurs, as it does
+            # when loading the application exhausts the memory.
+            if not killed or slot.failures >= KILLED_STARTS:
+                self.stop(error)
+            return
+        draining = self._is_draining()
+        if draining and self.has_role and len(self.queue) <= self.deliveries.left_in_place:
+            self.stop()  # dispatch() cannot detect an empty queue without an idle worker.
+        elif draining and not self._usable_slots():
+            self.stop(error)
+        else:
+            delay = START_DELAYS[min(slot.failures, len(START_DELAYS)) - 1]
+            slot.start_at = time.monotonic() + delay
+            when = f" in {human_time(delay)}" if delay else ""
+            text = f"{cause}; starting another worker{when}"
+            self.monitor.report(text, details if slot.failures == 1 else "")
+
+    def _usable_slots(self) -> int:
+        """Return the number of slots, except those that still fail after all START_DELAYS."""
+        return sum(slot.failures <= len(START_DELAYS) for slot in self._slots)
+
+    def _is_draining(self) -> bool:
+        """Return whether the pool is expected to exit when the queue is empty."""
+        return self.policy.until_empty or self.queue.stats().sealed
 
     def _remove(self, worker: Worker, failure: str = "") -> None:
         """Kill what is left of a worker's process group, and settle the worker's jobs.
@@ -300,12 +355,13 @@ class Scheduler(Supervisor):
         warning.
         """
         self._workers.remove(worker)
+        worker.slot.start_at = 0.0
         with contextlib.closing(worker):
             code = worker.reap()
             self.groups.add(worker.pid)
             self._receive(worker)
             cause = self.describe_exit(worker, code)
-            if failure := _lost_output(worker, code, cause, failure):
+            if worker.ready and (failure := _lost_output(worker, code, cause, failure)):
                 self.summary.unclean_exits += 1
                 self.monitor.report(f"worker {worker.pid} may have lost output: {failure}")
             if worker.working:
@@ -318,9 +374,11 @@ class Scheduler(Supervisor):
                         cause += " (to ack the item, the handler must return instead of exiting)"
                     self.deliveries.fail(worker.items[0], cause, cause)
             elif not (worker.ready or self.stopping):
-                self._start_failed(code, cause)
+                died = f"a worker process died while it was starting ({cause}); see its output"
+                killed = code in (-signal.SIGKILL, -signal.SIGTERM)
+                self._start_failed(worker.slot, *(worker.start_failure or (died, "")), killed)
             rest = worker.stdout.finish() if worker.stdout else []
-            if worker.quitting and not failure:
+            if worker.ready and worker.quitting and not failure:
                 self.output.submit((), rest)
                 if worker.stdout:
                     worker.stdout.close(self.output.adopt)
@@ -354,16 +412,6 @@ class Scheduler(Supervisor):
                 self._remove(worker)
             elif kill or time.monotonic() >= worker.quit_by:
                 self._remove(worker, _SLOW_SUBPROCESSES if worker.lingering else _SLOW_EXIT)
-
-    def _start_failed(self, code: int, cause: str) -> None:
-        # Replace a worker that received SIGKILL or SIGTERM, because the signal may be unrelated to
-        # the application. Stop the pool after any other exit, or if workers are killed repeatedly,
-        # as happens when loading the application exhausts the memory.
-        self._killed_starts += 1
-        limit = KILLED_STARTS * self._options.processes
-        if code not in (-signal.SIGKILL, -signal.SIGTERM) or self._killed_starts >= limit:
-            text = f"a worker process died while it was starting ({cause}); see its output"
-            self.stop(WorkerStartError(text))
 
     def close(self) -> None:
         self.stopping = True

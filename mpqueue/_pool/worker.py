@@ -10,6 +10,7 @@ import select
 import signal
 import time
 import weakref
+from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from typing import Any
 
@@ -36,18 +37,33 @@ def _forget_workers() -> None:
 os.register_at_fork(after_in_child=_forget_workers)
 
 
+@dataclass
+class Slot:
+    """A place for one worker, which is refilled whenever that worker ends."""
+
+    has_started: bool = False  # Whether any worker in this slot has become ready.
+    failures: int = 0  # The number of consecutive workers that failed to start.
+    start_at: float = 0.0  # When to start the next worker, or infinity while the slot has one.
+
+
 class Worker(Child):
     """A long-lived process and the batch of jobs that it was last given."""
 
     items: list[Item[Any]]
 
     def __init__(
-        self, context: Any, application: handler.Application, tasks: float, capture: bool
+        self,
+        slot: Slot,
+        context: Any,
+        application: handler.Application,
+        tasks: float,
+        capture: bool,
     ) -> None:
         """Start a worker that the pool replaces after `tasks` jobs.
 
         If `capture` is true, the supervisor collects the worker's stdout.
         """
+        self.slot = slot
         self.channel = Channel()
         self.stdout: Capture | None = None
         end = self.channel.worker_end
@@ -86,6 +102,8 @@ class Worker(Child):
         self._exited = False
         self.ready = False
         """Whether the process has loaded the application."""
+        self.start_failure: tuple[str, str] | None = None
+        """The cause and the traceback, if the process could not load the application."""
         self.quitting = False
         """Whether the process has been told to quit."""
         self.exit_failure: str | None = None

@@ -95,7 +95,6 @@ def test_each_message_for_a_closed_connection_is_recognized(
 
 @pytest.mark.extended
 def test_a_worker_that_reconnects_is_not_replaced(rig: Rig, postgres: Backend) -> None:
-    """During an outage, the initializer of a new worker would fail and stop the pool."""
     shared = functools.cache(lambda: postgres.connect(autocommit=True))
 
     def handle(number: int) -> None:

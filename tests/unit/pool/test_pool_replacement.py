@@ -1,0 +1,114 @@
+"""A running pool survives a period in which it cannot start replacement workers."""
+
+import atexit
+import errno
+import itertools
+import os
+import threading
+import time
+from collections.abc import Callable, Container
+from typing import Any
+
+import pytest
+
+import mpqueue
+from mpqueue._pool import scheduler
+from pool_rig import Rig
+from pool_rig import rig as rig
+
+DELAYS = (0, 0.1)
+ALL_REPLACEMENTS = range(1, 1000)
+
+
+@pytest.fixture(autouse=True)
+def short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scheduler, "START_DELAYS", DELAYS)
+
+
+def refuse() -> None:
+    raise ConnectionError("no database")
+
+
+def make_pool(
+    rig: Rig, failing: Container[int], fail: Callable[[], object] = refuse, **options: Any
+) -> mpqueue.WorkerPool:
+    """Return a pool whose workers call `fail` if their serial number is in `failing`."""
+
+    def initialize() -> None:
+        with (rig.directory / "starts").open("ab", buffering=0) as file:
+            size = file.write(b"%20f\n" % time.monotonic())
+            if file.tell() // size - 1 in failing:
+                fail()
+
+    options = {"handler": "pool_jobs:handle", "processes": 1, "max_tasks_per_worker": 1, **options}
+    return mpqueue.WorkerPool(rig.q, initializer=initialize, start_method="fork", **options)
+
+
+def test_a_pool_retries_with_a_backoff(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+    def handle(is_last: bool) -> None:
+        assert mpqueue.current_job().attempts == 1
+        if is_last:
+            rig.q.seal()
+
+    rig.q.put_many([False, True])
+    assert make_pool(rig, {1, 2, 3}, handler=handle).run() == mpqueue.Summary(done=2)
+    starts = list(map(float, (rig.directory / "starts").read_text().split()))
+    assert starts[4] - starts[2] >= 2 * DELAYS[-1]
+    assert caplog.text.count("no database; starting another worker") == 3
+    assert caplog.text.count("Traceback") == 1
+    assert "started after 3 failures" in caplog.text
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("how", ["exit", "thread", "atexit"])
+def test_a_failed_start_is_not_an_unclean_exit(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch, how: str
+) -> None:
+    def fail() -> None:
+        if how == "exit":
+            os._exit(7)
+        elif how == "thread":
+            threading.Thread(target=threading.Event().wait).start()
+        atexit.register(refuse)
+        refuse()
+
+    monkeypatch.setattr(scheduler, "QUIT_SECONDS", 0.1)
+    rig.put("ok", "ok")
+    assert make_pool(rig, {1}, fail).run(until_empty=True) == mpqueue.Summary(done=2)
+
+
+@pytest.mark.extended
+def test_a_pool_survives_a_failed_fork(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    calls, original = itertools.count(), os.fork
+
+    def fork() -> int:
+        if next(calls) == 1:
+            raise OSError(errno.EAGAIN, "too many processes")
+        return original()
+
+    monkeypatch.setattr(os, "fork", fork)
+    rig.put("ok", "ok")
+    assert make_pool(rig, ()).run(until_empty=True).done == 2
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("sealed", [False, True])
+def test_a_draining_pool_gives_up(rig: Rig, sealed: bool) -> None:
+    rig.put("ok", "ok")
+    if sealed:
+        rig.q.seal()
+    with pytest.raises(mpqueue.WorkerStartError, match="no database"):
+        make_pool(rig, ALL_REPLACEMENTS).run(until_empty=not sealed)
+    assert rig.charged() == {1: 0}
+
+
+@pytest.mark.extended
+def test_a_drained_pool_needs_no_replacement(rig: Rig) -> None:
+    rig.put("ok")
+    assert make_pool(rig, ALL_REPLACEMENTS).run(until_empty=True).done == 1
+
+
+@pytest.mark.extended
+def test_one_failure_among_the_first_workers_stops_the_pool(rig: Rig) -> None:
+    with pytest.raises(mpqueue.WorkerStartError, match="no database"):
+        make_pool(rig, {1}, processes=2).run()
