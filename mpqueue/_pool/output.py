@@ -439,7 +439,7 @@ def _find_instances(wanted: Callable[[type], bool]) -> list[Any]:
     objects = gc.get_objects()
     try:
         chosen = set(filter(wanted, set(map(type, objects))))
-    except TypeError:  # A metaclass has made a class unhashable. Using id() is much slower.
+    except Exception:  # A metaclass has made a class unhashable. Using id() is much slower.
         kinds = {id(type(each)): type(each) for each in objects}
         ids = {key for key, kind in kinds.items() if wanted(kind)}
         return [each for each in objects if id(type(each)) in ids]

@@ -2,12 +2,17 @@
 
 from pathlib import Path
 
+import pytest
+
 import mpqueue
 
 
-def test_an_unhashable_class_does_not_hide_an_open_file(spool: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("method", [None, lambda kind: hash(kind.table)], ids=["none", "failing"])
+def test_an_unhashable_class_does_not_hide_an_open_file(
+    spool: Path, tmp_path: Path, method: object
+) -> None:
     class Unhashable(type):
-        __hash__ = None
+        __hash__ = method
 
     _instance = Unhashable("Model", (), {})()
     with mpqueue.Queue(spool) as q, (tmp_path / "out").open("ab") as out:
