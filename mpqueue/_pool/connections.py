@@ -31,7 +31,7 @@ _kept_sessions: weakref.WeakSet[Any] = weakref.WeakSet()  # These have survived 
 
 def was_unusable(error: BaseException) -> bool:
     """Return whether a job failed because its connection or session was already unusable."""
-    first = _first_database_error(error)
+    first = _first_database_error(error, set())
     return (
         isinstance(first, _loaded("sqlalchemy.exc.PendingRollbackError"))
         or getattr(first, "sqlstate", getattr(first, "pgcode", None)) == _IN_FAILED_TRANSACTION
@@ -39,19 +39,23 @@ def was_unusable(error: BaseException) -> bool:
     )
 
 
-def _first_database_error(error: BaseException | None) -> object:
+def _first_database_error(error: BaseException | None, seen: set[int]) -> object:
     """Return the earliest database error in a chain of exceptions, or None.
 
-    Later errors are only consequences, as when rollback() fails after a disconnect.
+    Later errors are only consequences, as when rollback() fails after a disconnect. `seen`
+    collects the id() of each visited exception, because a chain can have a cycle.
     """
-    first, seen, kinds = None, set(), tuple(map(_loaded, _ERRORS))
+    first, kinds = None, tuple(map(_loaded, _ERRORS))
     while error is not None and id(error) not in seen:
         if issubclass(type(error), _loaded("django.db.Error")):  # See mpqueue.django.cleanup.
             return None
         if issubclass(type(error), kinds):
             first = getattr(error, "orig", error)  # SQLAlchemy wraps the driver's exception.
         seen.add(id(error))
-        error = error.__context__
+        if isinstance(error, BaseExceptionGroup):  # A task group lists its earliest error first.
+            members = (_first_database_error(each, seen) for each in error.exceptions)
+            first = next(filter(None, members), first)
+        error = error.__cause__ if error.__context__ is None else error.__context__
     return first
 
 

@@ -147,3 +147,16 @@ def test_a_job_can_return_an_unbound_flask_proxy(rig: Rig) -> None:
 
     rig.q.put(1)
     assert rig.run(lambda _: flask.g, processes=1, start_method="fork", max_attempts=1).done == 1
+
+
+@pytest.mark.extended
+def test_a_wrapped_error_is_recognized() -> None:
+    from psycopg import errors
+
+    refusal, wrapper = errors.InFailedSqlTransaction(), RuntimeError()
+    wrapper.__cause__ = refusal  # A retry decorator raises its error outside the `except` clause.
+    assert was_unusable(wrapper)
+    refusal.__context__ = group = ExceptionGroup("tasks", [ValueError(), refusal])
+    assert was_unusable(group)
+    # In this case, another task of the same job has aborted the transaction.
+    assert not was_unusable(ExceptionGroup("tasks", [errors.DivisionByZero(), refusal]))
