@@ -77,16 +77,37 @@ def test_a_failed_start_is_not_an_unclean_exit(
     assert make_pool(rig, {1}, fail).run(until_empty=True) == mpqueue.Summary(done=2)
 
 
-@pytest.mark.extended
-def test_a_pool_survives_a_failed_fork(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+def fail_forks(monkeypatch: pytest.MonkeyPatch, failing: Container[int]) -> None:
     calls, original = itertools.count(), os.fork
 
     def fork() -> int:
-        if next(calls) == 1:
+        if next(calls) in failing:
             raise OSError(errno.EAGAIN, "too many processes")
         return original()
 
     monkeypatch.setattr(os, "fork", fork)
+
+
+@pytest.mark.extended
+def test_a_put_does_not_wait_forever_for_a_worker(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def handle(action: str) -> None:
+        if action == "crash":
+            os._exit(1)
+        while action == "fill":
+            rig.q.put("ok")
+
+    fail_forks(monkeypatch, range(2, 10**6))
+    rig.q.set_options(capacity=2)
+    rig.q.put_many(["crash", "fill"])
+    summary = rig.run(handle, start_method="fork", max_attempts=1)
+    assert (summary.done, summary.failed) == (1, 2)
+
+
+@pytest.mark.extended
+def test_a_pool_survives_a_failed_fork(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    fail_forks(monkeypatch, {1})
     rig.put("ok", "ok")
     assert make_pool(rig, ()).run(until_empty=True).done == 2
 
