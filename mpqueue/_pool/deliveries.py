@@ -23,6 +23,7 @@ from typing import Any
 
 from mpqueue._core.consumer import Consumer, Item
 from mpqueue._core.queue import _is_dead_letter_queue
+from mpqueue._model.options import from_native
 from mpqueue._pool.capture import JobOutput
 from mpqueue._pool.monitor import Monitor, OutputRelay
 from mpqueue._pool.policy import ATTEMPTS, Policy
@@ -73,7 +74,8 @@ class Deliveries:
         self._summary = summary
         self._stop = stop
         self._output = output
-        self._options = consumer.queue.options
+        self._stored_options = consumer.queue._options()
+        self._options = from_native(self._stored_options)
         # The dead-letter reason of each rejected item that could not be moved for lack of space, by
         # item ID.
         self._rejected: dict[str, str] = {}
@@ -116,7 +118,9 @@ class Deliveries:
         return not any(self._options.backoff if chosen is None else chosen)
 
     def _load_options(self) -> None:
-        self._options = self.consumer.queue.options
+        # This runs for every batch, so convert the options only if they have changed.
+        if (stored := self.consumer.queue._options()) != self._stored_options:
+            self._stored_options, self._options = stored, from_native(stored)
         self.consumer._supervise(0 if self._in_place else self.max_attempts)
 
     def has_attempts_left(self, item: Item[Any]) -> bool:

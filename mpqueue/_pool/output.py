@@ -30,6 +30,7 @@ from collections.abc import Callable, Iterable
 from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType, ModuleType
 from typing import Any, TypeGuard
 
+from mpqueue._native import has_value
 from mpqueue._pool import compressed, stray_errors
 from mpqueue._pool.deleted_files import DeletionCheck
 from mpqueue._util import linux
@@ -184,9 +185,10 @@ class OpenFiles:
                     raw = _layers(stream)[-1]
                     raw.write = functools.partial(_write_standard_stream, raw, unbuffered)
         original, recording = builtins.open, _RecordingOpen(self._record)
-        # Some modules, such as tarfile, keep their own reference to open().
+        # Some modules, such as tarfile, keep their own reference to open(). Skip the others with
+        # has_value(), because a forked worker copies every page on which a reference count changes.
         for name, module in list(sys.modules.items()):
-            if name != "_io" and type(module) is ModuleType:
+            if name != "_io" and type(module) is ModuleType and has_value(vars(module), original):
                 names = [key for key, value in vars(module).copy().items() if value is original]
                 vars(module).update(dict.fromkeys(names, recording))
         if (3, 12) <= sys.version_info < (3, 13, 3):

@@ -113,6 +113,22 @@ static PyObject *module_pidfd_open(PyObject *Py_UNUSED(module), PyObject *args)
     return fd >= 0 ? PyLong_FromLong(fd) : PyErr_SetFromErrno(PyExc_OSError);
 }
 
+static PyObject *module_has_value(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    PyObject *dict, *wanted, *value;
+    if (!PyArg_ParseTuple(args, "O!O:has_value", &PyDict_Type, &dict, &wanted))
+        return NULL;
+    /* Without a GIL, another thread could resize the dict during the search. */
+    PyObject *stable = FREE_THREADED ? PyDict_Copy(dict) : Py_NewRef(dict);
+    if (!stable)
+        return NULL;
+    bool found = false;
+    for (Py_ssize_t position = 0; !found && PyDict_Next(stable, &position, NULL, &value);)
+        found = value == wanted;
+    Py_DECREF(stable);
+    return PyBool_FromLong(found);
+}
+
 static PyObject *module_file_status(PyObject *Py_UNUSED(module), PyObject *file)
 {
     const int fd = PyObject_AsFileDescriptor(file);
@@ -173,6 +189,9 @@ static PyMethodDef functions[] = {
     {"getpid", module_getpid, METH_NOARGS, "Return the process ID without a system call."},
     {"pidfd_open", module_pidfd_open, METH_VARARGS,
      "Like os.pidfd_open(), which some builds of Python lack, such as those of conda-forge."},
+    {"has_value", module_has_value, METH_VARARGS,
+     "Return whether an object is one of the values of a dict, comparing by identity.\n"
+     "Unlike a loop in Python, this does not write to the reference counts of the values."},
     {"file_status", module_file_status, METH_O,
      "Return (st_dev, st_ino, st_nlink) for a descriptor.\n"
      "Unlike os.fstat(), this does not read the timestamps, which would slow the next write."},

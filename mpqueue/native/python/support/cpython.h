@@ -61,8 +61,12 @@ static inline void object_free(PyObject *object)
 /* Formats a UUID as 32 hex digits and returns `text`. */
 static inline const char *uuid_text(const uint8_t *uuid, char text[33])
 {
-    for (int i = 0; i < 16; i++)
-        (void)snprintf(text + 2 * i, 3, "%02x", uuid[i]);
+    static const char digits[] = "0123456789abcdef";
+    for (int i = 0; i < 16; i++) {
+        text[2 * i] = digits[uuid[i] >> 4];
+        text[2 * i + 1] = digits[uuid[i] & 15];
+    }
+    text[32] = '\0';
     return text;
 }
 
