@@ -65,7 +65,7 @@ def boot_id() -> str:
     if override := os.environb.get(b"MPQ_BOOT_ID"):
         return override[:39].decode("ascii", "replace")
     try:
-        return Path("/proc/sys/kernel/random/boot_id").read_text("ascii").strip()
+        return Path("/proc/sys/kernel/random/boot_id").read_text("utf-8").strip()
     except (FileNotFoundError, PermissionError):
         return ""
 
