@@ -73,9 +73,9 @@ static int open_and_lock(struct mpq_queue *queue, uint64_t offset, uint64_t byte
 /* Records an acquired lock in the handle for MPQ_ASSERT_FILE_LOCKED, and returns 0. */
 static int record_held(struct mpq_queue *queue, uint64_t offset, struct mpq_file_lock *file_lock)
 {
-    file_lock->kind = (offset == MPQ_BYTE_OPEN ? MPQ_LOCKED_OPEN : 0) |
-                      (offset == MPQ_BYTE_META ? MPQ_LOCKED_META : 0) |
-                      (offset == MPQ_BYTE_MEMBERS ? MPQ_LOCKED_EXCLUSIVE : 0);
+    file_lock->kind = (offset == MPQ_BYTE_OPEN ? MPQ_LOCKED_OPEN : 0u) |
+                      (offset == MPQ_BYTE_META ? MPQ_LOCKED_META : 0u) |
+                      (offset == MPQ_BYTE_MEMBERS ? MPQ_LOCKED_EXCLUSIVE : 0u);
     atomic_fetch_or(&queue->file_locks, file_lock->kind);
     return 0;
 }
