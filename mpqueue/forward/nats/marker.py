@@ -1,12 +1,12 @@
-"""Detect that a snapshot was restored into a running NATS server.
+"""Detect that a stream was restored while its NATS server kept running.
 
-Restoring a snapshot discards the messages that were stored after the snapshot was taken. Before
-NATS 2.15, the server's id and the stream's creation time can both stay the same, so they do not
-reveal the restore. If other publishers then reuse the lost sequence numbers and a reader purges the
-stream, the lost messages appear to have been consumed.
+An operator can restore a snapshot, or disable JetStream with a configuration reload and replace its
+files. Both discard the messages that were stored after the backup. The server's id and the stream's
+creation time can stay the same, so they do not reveal the restore. If other publishers then reuse
+the lost sequence numbers and a reader purges the stream, the lost messages appear to be consumed.
 
 To detect a restore, the sink creates the *restore marker*, an idle NATS consumer that the server
-keeps only in memory. Snapshots omit it, and a stream must be deleted before it is restored, so the
+keeps only in memory. Backups omit it, and a stream must be closed before it is restored, so the
 marker never survives a restore. The sink appends the marker's creation time to the server's id. A
 new marker therefore changes that id, and the sink checks the stream as it does after a restart. All
 queues that use the stream share one marker, which is created before they send any message.
@@ -20,19 +20,16 @@ from typing import Any
 NAME = "mpqueue-restore-marker"
 UNVERIFIED = "whether the stream was restored from a snapshot"
 
-# The oldest version that was tested to give a restored stream a new creation time.
-_REVEALS_RESTORES = (2, 15)
 
-
-def is_needed(settings: Any, subject: str, version: tuple[int, ...]) -> bool:
+def is_needed(settings: Any, subject: str) -> bool:
     """Return whether a stream on a single server needs the marker.
 
-    The marker is needed if the server is older than 2.15 and the stream also accepts subjects other
-    than `subject`. An extra consumer would interfere with `workqueue` or `interest` retention, so a
-    stream with either policy gets no marker, and requires --allow-weak instead.
+    The marker is needed if the stream also accepts subjects other than `subject`. An extra consumer
+    would interfere with `workqueue` or `interest` retention, so a stream with either policy gets no
+    marker, and requires --allow-weak instead.
     """
     shared = settings["subjects"] != [subject]
-    return shared and settings["retention"] == "limits" and version < _REVEALS_RESTORES
+    return shared and settings["retention"] == "limits"
 
 
 def config_for(settings: Any) -> dict[str, Any]:
@@ -44,5 +41,6 @@ def config_for(settings: Any) -> dict[str, Any]:
         "filter_subject": next(unused, ""),
         "deliver_policy": "new",
         "ack_policy": "explicit",
+        "max_ack_pending": 1,  # NATS refuses to lower consumer_limits below this value.
         "mem_storage": True,
     }

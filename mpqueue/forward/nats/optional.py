@@ -91,8 +91,11 @@ class OptionalChecks:
         found = next((each for each in listed if each["name"] == marker.NAME), None)
         create = partial(self._request, _CREATE, consumer=marker.NAME, stream_name=stream)
         try:
-            # The request is idempotent, so several forwarders can send it at once.
-            found = found or await self._unless_denied(_CREATE, partial(create, config=config))
+            if (settings.get("consumer_limits") or {}).get("inactive_threshold"):
+                # A new marker would expire, and each expiry would be mistaken for a restore.
+                cause = "the stream's consumer_limits has an inactive_threshold"
+            elif not found:  # The request is idempotent, so several forwarders can send it at once.
+                found = await self._unless_denied(_CREATE, partial(create, config=config))
         except (NotFoundError, ServiceUnavailableError):
             raise
         except APIError as error:
@@ -104,7 +107,7 @@ class OptionalChecks:
         raise SinkRefused(
             f"a restore of the stream {stream} could go unnoticed, because the in-memory consumer "
             f"{marker.NAME} cannot be created ({'it is stored on disk' if found else cause}); "
-            "correct this, upgrade to NATS 2.15, or pass --allow-weak"
+            "correct this, give the queue its own stream, or pass --allow-weak"
         )
 
     async def free_bytes(self, js: Any, replicas: int) -> float:

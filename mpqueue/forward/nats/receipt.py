@@ -18,7 +18,7 @@ message. The sink then compares the stream with an earlier check, which is safe.
 ignores `undrained` unless the receipt's `offset` matches the last confirmed message, so an old
 receipt cannot hide the loss of a later message.
 
-A snapshot that is restored into a running server counts as a restart (see `nats.marker`).
+A backup that is restored into a running server counts as a restart (see `nats.marker`).
 """
 
 from __future__ import annotations

@@ -471,7 +471,7 @@ class NatsSubject:
     async def _read_marker(self) -> str:
         """Return the creation time of the stream's restore marker, or "" if it cannot have one."""
         settings, weak = self._settings, self._options.allow_weak
-        if not marker.is_needed(settings, self._subject, self._running.version):
+        if not marker.is_needed(settings, self._subject):
             return ""
         created = "" if self._clustered else await self._optional.ensure_marker(settings, weak)
         if not created and marker.UNVERIFIED not in self.unverified:
