@@ -228,3 +228,17 @@ def test_an_ordinary_response_does_not_confirm_a_batch(
     network.on_commit = ignore_batch
     assert "the whole batch" in forward_once(nats.url, "--create", *NO_RETRY, code=74)
     assert len(q) == len(ITEMS)
+
+
+def test_a_cluster_without_atomic_batches_receives_each_batch_in_one_write(
+    nats: Nats, clustered: None, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    from nats.aio.transport import TcpTransport
+
+    open_queue().put_many([b"(item)"] * 300)
+    with mock.patch.object(
+        TcpTransport, "writelines", autospec=True, side_effect=TcpTransport.writelines
+    ) as write:
+        forward_once(nats.url, "--create")
+    sizes = [b"".join(call.args[1]).count(b"(item)") for call in write.call_args_list]
+    assert list(filter(None, sizes)) == [299, 1]  # The last record is always sent separately.
