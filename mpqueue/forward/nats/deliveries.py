@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Any, NamedTuple
 
 from mpqueue._model.ledger import count_certain
@@ -28,6 +29,7 @@ from mpqueue.forward.nats import consumers, retention
 from mpqueue.forward.nats.chain import locate_removal
 from mpqueue.forward.nats.consumers import Baseline, Consumers, Snapshot
 from mpqueue.forward.nats.evidence import UNLISTED, Evidence
+from mpqueue.forward.nats.gaps import Anchor
 from mpqueue.forward.nats.losses import Removals
 from mpqueue.forward.nats.messages import Messages
 from mpqueue.forward.nats.receipt import REMOVED_MODULUS, Receipt, hash_offset
@@ -95,7 +97,7 @@ class DeliveryCheck:
         weak = retention.may_discard(settings, stream.version)
         if changed and not (weak or seen.suspect):
             if stream.missed_election and saved.seq and settings["subjects"] != [stream.subject]:
-                seen.may_be_rebuilt = not await self.messages.get(seq=saved.seq)
+                seen.may_be_rebuilt = not await self._has_same_history(before, saved.seq)
             seen.elected = stream.new_leader or seen.may_be_rebuilt
 
         before, counts = await self._count_subject(before)
@@ -137,6 +139,17 @@ class DeliveryCheck:
             stored=0 if snapshot.deleted is None else stream.stored,
             removed_end=snapshot.removed_end,
         )
+
+    async def _has_same_history(self, before: Baseline, seq: int) -> bool:
+        """Return whether the stream has the confirmed message `seq`, or shows that it had it."""
+        state = self.stream.state
+        if before.anchor and not state.messages:
+            # An empty stream still reports the number and time of its last message. A rebuilt
+            # stream can reach the same number, but not at the same time.
+            anchor = Anchor(*before.anchor)
+            if anchor.time and anchor.seq == seq == state.last_seq:
+                return datetime.fromisoformat(anchor.time).timestamp() == self.stream.times[0]
+        return bool(await self.messages.get(seq=seq))
 
     def _effective_settings(self, before: Baseline) -> dict[str, Any]:
         """Return the settings without the limits that cannot have been reached since `before`."""

@@ -209,18 +209,21 @@ def test_running_servers_do_not_rule_out_a_loss_after_scaling_to_one_replica(
 
 
 @pytest.mark.parametrize(
-    "case", ["stopped", "disconnected", "running", "no election", "newest kept", "acks seen"]
+    "case",
+    ["stopped", "disconnected", "running", "no election", "newest kept", "acks seen", "same end"],
 )
 def test_consumer_counters_do_not_rule_out_a_loss_after_a_missed_election(
     follower: Follower, nats: Nats, q: mpqueue.Queue, run: Any, case: str
 ) -> None:
     async def read(js: Any) -> None:
         reader = await js.pull_subscribe("mpq.>", "reader")
-        for _ in FIVE:
+        for _ in range((await js.stream_info("mpq")).state.messages):
             await (await reader.fetch(timeout=60))[0].ack_sync(60)
 
     follower.elected, sink = "2026-01-01T00:00:00Z", open_sink(nats.url)
     Forwarder(q, sink).run(once=True)
+    if case != "same end":
+        nats.call(lambda js: js.publish("mpq.other", b""))
     nats.call(read)
     if case == "acks seen":
         run()
@@ -238,3 +241,25 @@ def test_consumer_counters_do_not_rule_out_a_loss_after_a_missed_election(
     elif case == "running":
         Forwarder(q, sink).run(once=True)
     assert " 0 resent" in run()
+
+
+@pytest.mark.extended
+def test_reused_sequence_numbers_do_not_hide_a_loss_after_a_missed_election(
+    follower: Follower, nats: Nats, run: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def rebuild(js: Any) -> None:
+        await js.delete_stream("mpq")
+        await js.add_stream(name="mpq", subjects=["mpq.>"])
+        reader = await js.pull_subscribe("mpq.>", "reader")
+        for _ in FIVE:
+            await js.publish("mpq.other", b"")
+            await (await reader.fetch(timeout=60))[0].ack_sync(60)
+        await js.purge_stream("mpq")
+
+    # A cluster keeps the stream's creation time when the replicas lose their files.
+    monkeypatch.setattr("mpqueue.forward.nats.sink.hash_created", lambda text: 1)
+    follower.elected = "2026-01-01T00:00:00Z"
+    run()
+    nats.call(rebuild)
+    follower.elected = "2026-01-02T00:00:00Z"
+    assert "while the forwarder was stopped" in run(code=7)
