@@ -29,6 +29,9 @@ UNVERIFIED_IN_CLUSTER = (
 )
 UNLISTED = "whether removed messages were delivered, because the consumers could not be listed"
 
+_STEP_DOWN_S = 10.0
+_FAILOVER_S = 60.0
+
 
 class Verdict(Enum):
     """What happened to the missing messages."""
@@ -187,6 +190,15 @@ class Evidence:
             "missing items, pass --acked skip. Otherwise, pass --acked resend to send the acked "
             "items again and count those that the queue no longer stores as lost"
         )
+
+
+def election_allowance(saved: Receipt, running: Sequence[str]) -> float:
+    """Return the longest time between two checks, in seconds, that an ordinary election explains.
+
+    Replacing a failed leader is slow, but a leader that keeps running steps down at once. A longer
+    outage without a restart can mean that JetStream was disabled in order to restore its files.
+    """
+    return _STEP_DOWN_S if saved.has_leader(running) else _FAILOVER_S
 
 
 def _find_fault(seen: Evidence) -> str:

@@ -67,7 +67,6 @@ from mpqueue.forward.sink import (
 T = TypeVar("T")
 
 _HEARTBEAT_S = 0.25
-_FAILOVER_S = 60.0  # A longer time between two checks can hide more than an ordinary failover.
 
 
 class NatsSubject:
@@ -521,7 +520,8 @@ class NatsSubject:
     async def _examine_consumers(self, saved: Receipt, seen: Evidence, changed: bool) -> Baseline:
         """Record in `seen` whether the stream's consumers received the newly removed messages."""
         before, first_check = self._baselines[self._subject], not self._offset_read
-        absent = monotonic() - self._checked_at.get(self._subject, float("-inf")) > _FAILOVER_S
+        allowed_s = evidence.election_allowance(saved, self._running.ids)
+        absent = monotonic() - self._checked_at.get(self._subject, float("-inf")) > allowed_s
         stream = Stream(
             self._subject,
             self._state,

@@ -210,10 +210,18 @@ def test_running_servers_do_not_rule_out_a_loss_after_scaling_to_one_replica(
 
 @pytest.mark.parametrize(
     "case",
-    ["stopped", "disconnected", "running", "no election", "newest kept", "acks seen", "same end"],
+    [
+        *("stopped", "disconnected", "running", "no election", "newest kept", "acks seen"),
+        *("same end", "reloaded", "leader failed"),
+    ],
 )
 def test_consumer_counters_do_not_rule_out_a_loss_after_a_missed_election(
-    follower: Follower, nats: Nats, q: mpqueue.Queue, run: Any, case: str
+    follower: Follower,
+    nats: Nats,
+    q: mpqueue.Queue,
+    run: Any,
+    case: str,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def read(js: Any) -> None:
         reader = await js.pull_subscribe("mpq.>", "reader")
@@ -230,15 +238,18 @@ def test_consumer_counters_do_not_rule_out_a_loss_after_a_missed_election(
     nats.call(lambda js: js.purge_stream("mpq", seq=5 if case == "newest kept" else 6))
     if case != "no election":
         follower.elected = "2026-01-02T00:00:00Z"
+    if case in ("disconnected", "leader failed"):
+        monkeypatch.setattr("mpqueue.forward.nats.receipt.Receipt.has_leader", lambda *_: False)
     if case == "stopped":
         assert "while the forwarder was stopped" in run(code=7)
         assert "5 resent" in run("--acked=resend")
-    elif case == "disconnected":
-        follower.now += 61
+    elif case in ("disconnected", "reloaded"):
+        follower.now += 61 if case == "disconnected" else 11
         with pytest.raises(SinkRefused, match="stopped or disconnected"):
             Forwarder(q, sink).run(once=True)
         run("--acked=skip")
-    elif case == "running":
+    elif case in ("running", "leader failed"):
+        follower.now += 5 if case == "running" else 50
         Forwarder(q, sink).run(once=True)
     assert " 0 resent" in run()
 
