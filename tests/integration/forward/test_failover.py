@@ -14,6 +14,7 @@ import os
 import random
 import re
 import shutil
+import signal
 import subprocess
 import threading
 import time
@@ -23,11 +24,13 @@ from pathlib import Path
 import pytest
 
 import mpqueue
-from clusters import CLUSTERS, Cluster, nats_version
+from brokers import Nats, spawn_server
+from clusters import CLUSTERS, Cluster, nats_version, poll
+from conftest import OpenQueue
 from databases import absent
-from forward_rig import Forward, bodies, forward, run_server
+from forward_rig import Forward, ForwardOnce, bodies, forward, forward_once, run_server
 
-__all__ = ["forward"]  # a fixture
+__all__ = ["forward", "forward_once"]  # fixtures
 
 KILLS = int(os.environ.get("MPQ_FAILOVER_KILLS", 3))
 LAG = 2000  # These items fill more segments than a queue keeps without `retain`.
@@ -43,12 +46,17 @@ sys.exit(main(sys.argv[1:]))
 """
 
 
+def require_recent_nats() -> None:
+    if shutil.which("nats-server") and nats_version() < (2, 15):
+        absent("nats-server is older than 2.15: run .ci/fetch-nats DIR and add DIR to PATH")
+
+
 @pytest.fixture(params=sorted(CLUSTERS))
 def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     topology = CLUSTERS[request.param]
-    if topology.kind == "nats" and shutil.which("nats-server") and nats_version() < (2, 15):
+    if topology.kind == "nats":
         # The forwarder refuses older clusters, because a killed replica can lose messages.
-        absent("nats-server is older than 2.15: run .ci/fetch-nats DIR and add DIR to PATH")
+        require_recent_nats()
     yield from run_server(topology.kind, topology)
 
 
@@ -185,3 +193,53 @@ def test_items_are_delivered_once_or_counted_as_lost_when_the_leader_is_killed(
         f"{KILLS} kills; with retain: {len(safe.accepted)} items, {safe.total('resent')} resent; "
         f"without: {len(lossy.accepted)} items, {len(missing)} lost and counted"
     )
+
+
+class Reloadable(Nats):
+    """A server whose configuration file can disable JetStream."""
+
+    def start(self) -> None:
+        self._configure(enabled=True)
+        arguments = ["-a", "127.0.0.1", "-p", "-1", "--ports_file_dir", self.directory]
+        self.process = spawn_server(["nats-server", *arguments, "-c", self._file], self.log)
+        self._wait_until_ready()
+
+    def _configure(self, enabled: bool) -> None:
+        self._file = self.directory / "settings"
+        jetstream = f"{{store_dir: '{self.directory}/data', enabled: {enabled}}}"
+        self._file.write_text(f"jetstream {jetstream}")
+
+    def reload(self, enabled: bool) -> None:
+        def reloads() -> int:
+            return self.log.read_text().count("Reloaded server configuration")
+
+        before = reloads()
+        self._configure(enabled)
+        self.process.send_signal(signal.SIGHUP)
+        poll(lambda: reloads() > before)
+
+
+@pytest.mark.exhaustive
+def test_other_queues_and_a_purge_do_not_hide_a_restore_during_a_nats_reload(
+    open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    require_recent_nats()  # NATS 2.9 does not reopen its streams after a reload.
+    q = open_queue()
+    with contextlib.contextmanager(run_server)("nats", Reloadable) as own:
+        q.put(b"1")
+        forward_once(own.url, "--create")
+        data = own.directory / "data"
+        backup = shutil.copytree(data, own.directory / "backup")
+        q.put(b"2")
+        forward_once(own.url)
+        own.reload(enabled=False)
+        shutil.rmtree(data)
+        backup.rename(data)
+        own.reload(enabled=True)
+        for _ in range(3):
+            own.call(lambda js: js.publish("mpq.other", b""))
+        own.call(lambda js: js.purge_stream("mpq"))
+        assert "restored" in forward_once(own.url, code=7)
+        assert "2 resent, 0 lost" in forward_once(own.url, "--acked=resend")
+        own.call(lambda js: js.purge_stream("mpq"))
+        assert "0 resent, 0 lost" in forward_once(own.url)

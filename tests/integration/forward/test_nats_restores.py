@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
-import signal
 from collections.abc import Callable
-from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
@@ -15,8 +13,7 @@ from unittest import mock
 import pytest
 
 import mpqueue
-from brokers import Nats, spawn_server
-from clusters import poll
+from brokers import Nats
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, forward_once, run_server, snapshot_before_an_ack
 from mpqueue.cli import main
@@ -182,56 +179,6 @@ def test_a_stream_is_refused_if_a_restore_would_go_unnoticed(
         url = own.url.replace("//", f"//{obstacle}:x@")
         assert obstacle in forward_once(url, "--timeout=1h", code=7)
         assert "1 sent" in forward_once(url, "--timeout=1h", "--allow-weak")
-
-
-class Reloadable(Nats):
-    """A server whose configuration file can disable JetStream."""
-
-    def start(self) -> None:
-        self._configure(enabled=True)
-        arguments = ["-a", "127.0.0.1", "-p", "-1", "--ports_file_dir", self.directory]
-        self.process = spawn_server(["nats-server", *arguments, "-c", self._file], self.log)
-        self._wait_until_ready()
-
-    def _configure(self, enabled: bool) -> None:
-        self._file = self.directory / "settings"
-        jetstream = f"{{store_dir: '{self.directory}/data', enabled: {enabled}}}"
-        self._file.write_text(f"jetstream {jetstream}")
-
-    def reload(self, enabled: bool) -> None:
-        def reloads() -> int:
-            return self.log.read_text().count("Reloaded server configuration")
-
-        before = reloads()
-        self._configure(enabled)
-        self.process.send_signal(signal.SIGHUP)
-        poll(lambda: reloads() > before)
-
-
-@pytest.mark.extended
-def test_other_queues_and_a_purge_do_not_hide_a_restore_during_a_reload(
-    open_queue: OpenQueue, forward_once: ForwardOnce, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("mpqueue.forward.nats.servers.Servers.version", (2, 15))
-    q = open_queue()
-    with contextmanager(run_server)("nats", Reloadable) as own:
-        q.put(b"1")
-        forward_once(own.url, "--create")
-        data = own.directory / "data"
-        backup = shutil.copytree(data, own.directory / "backup")
-        q.put(b"2")
-        forward_once(own.url)
-        own.reload(enabled=False)
-        shutil.rmtree(data)
-        backup.rename(data)
-        own.reload(enabled=True)
-        for _ in range(3):
-            own.call(lambda js: js.publish("mpq.other", b""))
-        own.call(lambda js: js.purge_stream("mpq"))
-        assert "restored" in forward_once(own.url, code=7)
-        assert "2 resent, 0 lost" in forward_once(own.url, "--acked=resend")
-        own.call(lambda js: js.purge_stream("mpq"))
-        assert "0 resent, 0 lost" in forward_once(own.url)
 
 
 @pytest.mark.extended
