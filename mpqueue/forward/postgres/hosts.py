@@ -112,7 +112,7 @@ def identify(session: Any) -> Server:
 
 
 def connect(url: str, timeout_s: float, **settings: Any) -> Any:
-    """Open a session. It prepares no statements, because a pooler can share it between clients."""
+    """Open a session in which psycopg prepares no statements. See `postgres.prepared`."""
     timeout = math.ceil(timeout_s)
     return psycopg.connect(
         url, autocommit=True, prepare_threshold=None, connect_timeout=timeout, **settings

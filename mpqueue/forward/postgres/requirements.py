@@ -30,7 +30,7 @@ from mpqueue.forward.sink import SinkRefused
 
 PLAIN = (
     b"NOT EXISTS (SELECT FROM pg_class "
-    b"WHERE oid IN ('mpq_message'::regclass, 'mpq_source'::regclass) "
+    b"WHERE oid IN ('mpq_message'::text::regclass, 'mpq_source'::text::regclass) "
     b"AND (relhastriggers OR relhasrules OR relhassubclass OR relkind <> 'r' "
     b"OR relpersistence <> 'p' OR relam <> 2))"
 )

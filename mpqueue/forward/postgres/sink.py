@@ -69,6 +69,7 @@ from mpqueue.forward.postgres.hosts import (
     read_timeline,
 )
 from mpqueue.forward.postgres.partitions import check_hash_partitions, find_incomplete, has_dropped
+from mpqueue.forward.postgres.prepared import Statements
 from mpqueue.forward.postgres.receipt import (
     ROWS_LIMIT,
     Receipt,
@@ -113,11 +114,14 @@ _COPY = f"COPY {COLUMNS} FROM STDIN (FORMAT BINARY); ".encode()
 # This condition is always true. As a side effect, it enables warnings, which are the only sign that
 # a commit did not wait for the synchronous standby.
 _SHOW_WARNINGS = "set_config('client_min_messages', 'warning', true) <> ''"
-_MOVE = (
+_BEFORE_COPY = (
     # At this isolation level, the checks see every change that was made before the lock was taken.
     b"SET TRANSACTION ISOLATION LEVEL READ COMMITTED; LOCK ONLY mpq_message IN ROW EXCLUSIVE MODE; "
-    b"UPDATE mpq_source SET epoch = %d, next_seq = %d "
-    b"WHERE epoch = %d AND next_seq = %d AND queue = '%b' AND name = %b AND %b; NOTIFY %b, %b; "
+    b"%b; NOTIFY %b, %b; "
+)
+_MOVE = (
+    "UPDATE mpq_source SET epoch = %b, next_seq = %b "
+    f"WHERE epoch = %b AND next_seq = %b AND queue = %b AND name = %b AND {_SHOW_WARNINGS}"
 )
 # Terminates this queue's leftover transactions. Recent ones are spared, because a connection pooler
 # may just be handing their session to another client.
@@ -174,7 +178,7 @@ _IDENTITY = (
 # check would find the queue's last row. A connection pooler can also switch to another server
 # between transactions.
 _LOCATION = (
-    "concat_ws(' ', 'mpq_message'::regclass::oid, %s, "
+    "concat_ws(' ', 'mpq_message'::text::regclass::oid, %s, "
     "extract(epoch FROM pg_postmaster_start_time()))"
 )
 _PLAIN_FILE = "pg_relation_filenode('mpq_message')"  # Identifies an unpartitioned table's file.
@@ -217,6 +221,7 @@ class PostgresTables:
 
     _checking = False  # True while Forwarder.check() runs.
     _rollback_risk = ""
+    _may_prepare = True  # False once a session has lost a prepared statement.
 
     def __init__(self, url: str, options: SinkOptions) -> None:
         given = _parse(url)
@@ -280,6 +285,7 @@ class PostgresTables:
         with self._errors(), self._watchdog.limit():
             self._end_abandoned_sessions(prefix)
             self._quoted = sql.Literal(source.name).as_bytes(self._session)
+            self._statements = Statements(self._session, self._may_prepare)
             database = Postgres(self._session)
             for table, columns in _TABLES.items():
                 if self._options.create:
@@ -590,6 +596,9 @@ class PostgresTables:
                 verify = requirements.verification(self._queue, batch, stored, self._has_triggers)
         try:
             absent = len(new) - self._send(offset, new, verify)
+        except errors.InvalidSqlStatementName as error:
+            self._may_prepare = False
+            raise SinkUnavailable(f"{_line(error)}, so statements will not be prepared") from error
         except psycopg.Error as error:
             if error.sqlstate == requirements.TABLE_ALTERED or _MOVED in str(error):
                 requirements.check_tables(self._session, self._options.allow_weak)
@@ -619,13 +628,14 @@ class PostgresTables:
 
         The statement `verify` runs last, and rolls everything back if it fails.
         """
-        key, name = self._queue.hex.encode(), self._quoted
-        condition = b"%b = '%b'" % (self._location_query().encode(), self._location)
-        condition += b" AND " + _SHOW_WARNINGS.encode()
+        template = f"{_MOVE} AND {self._location_query()} = %b".encode()
         if self._plain:
-            condition += b" AND " + requirements.PLAIN
-        move = _MOVE % (*offset, *self._offset, key, name, condition, CHANNEL.encode(), name)
-        copy = Copy(self._session.pgconn, move + _COPY + verify)
+            template += b" AND " + requirements.PLAIN
+        numbers = (b"%d" % number for number in (*offset, *self._offset))
+        key, name = b"'%b'" % self._queue.hex.encode(), self._quoted
+        move = self._statements.bind(template, *numbers, key, name, b"'%b'" % self._location)
+        request = _BEFORE_COPY % (move, CHANNEL.encode(), name) + _COPY + verify
+        copy = Copy(self._session.pgconn, request)
         (head, rows), self._encoded = self._encoded, ((), b"")
         if head is not batch:
             rows = self._rows(head := batch[:_CHUNK])

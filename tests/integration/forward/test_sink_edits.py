@@ -313,16 +313,27 @@ def test_new_storage_requires_a_choice_even_with_the_first_and_last_rows(
     forward_once(postgres.url)
 
 
-def test_no_statement_is_prepared_because_a_pooler_can_share_the_session(
-    postgres: Any, open_queue: OpenQueue
+@pytest.mark.parametrize("pooler", ["none", "detected", "undetected"])
+def test_a_statement_is_prepared_unless_a_pooler_can_share_the_session(
+    postgres: Any, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, pooler: str
 ) -> None:
     def check() -> None:
-        for _ in range(6):
-            sink.last_offset()
-        assert not sink._session.execute("SELECT name FROM pg_prepared_statements").fetchall()
+        if sink._session and not len(q):
+            for _ in range(6):  # By default, psycopg prepares a query after five executions.
+                sink.last_offset()
+            prepared.add(sink._session.execute("SELECT FROM pg_prepared_statements").rowcount)
+        elif sink._session and pooler == "undetected":
+            sink._session.execute("DEALLOCATE ALL")
 
+    if pooler == "detected":
+        monkeypatch.setattr("psycopg.ConnectionInfo.backend_pid", -1)
+    q, prepared = open_queue(), set[int]()
+    q.put_many([b"1", b"2", b"3"])
     sink: Any = open_sink(postgres.url, create=True)
-    Forwarder(open_queue(), sink).run(once=True, heartbeat=check)
+    Forwarder(q, sink, batch=1, on_warning=print).run(once=True, heartbeat=check)
+    assert max(prepared) == (pooler == "none")
+    with postgres.client() as client:
+        assert client.execute("SELECT FROM mpq_message WHERE queue = %s", [q.uuid]).rowcount == 3
 
 
 @pytest.mark.parametrize("moment", ["between batches", "during a batch"])
