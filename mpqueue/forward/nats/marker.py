@@ -29,7 +29,7 @@ def is_needed(settings: Any, subject: str) -> bool:
     marker, and requires --allow-weak instead.
     """
     shared = settings["subjects"] != [subject]
-    return shared and settings["retention"] == "limits"
+    return bool(shared and settings["retention"] == "limits")
 
 
 def config_for(settings: Any) -> dict[str, Any]:
