@@ -82,8 +82,9 @@ def _discarded_callee(code: CodeType, offset: int) -> dis.Instruction | None:
 @code_cache
 def statement_name(code: CodeType, offset: int) -> str | None:
     """Return "f" if the call in progress at `offset` is the statement `f(...)` or `x.f(...)`."""
-    following = next((each for each in dis.get_instructions(code) if each.offset > offset), None)
-    callee = following and _discarded_callee(code, following.offset)
+    # Find the next instruction without `dis`, which is slow. Inline caches consist of zero bytes.
+    rest = code.co_code[offset + 2 :].lstrip(b"\0")
+    callee = _discarded_callee(code, len(code.co_code) - len(rest)) if rest else None
     return callee.argval if callee else None
 
 

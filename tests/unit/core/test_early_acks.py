@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -92,6 +93,17 @@ def test_a_producer_that_discards_an_async_put_gets_an_error(open_queue: OpenQue
     puts.extend(map(q.put, [b"called from C"]))
     assert [asyncio.run(put) for put in puts] == [1, 2, 3]
     asyncio.run(q.close())
+
+
+def test_an_awaited_put_does_not_disassemble_its_caller(open_queue: OpenQueue) -> None:
+    """Disassembling a long function for each of its puts would block the event loop."""
+
+    async def produce() -> None:
+        async with AsyncQueue(open_queue()) as q:
+            with mock.patch("dis.get_instructions", side_effect=AssertionError):
+                await q.put(b"job")
+
+    asyncio.run(produce())
 
 
 def test_catching_the_error_of_a_discarded_put_does_not_ack(open_queue: OpenQueue) -> None:
