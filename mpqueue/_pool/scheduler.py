@@ -33,7 +33,8 @@ from mpqueue._pool.supervisor import PollTarget, Supervisor
 from mpqueue._pool.worker import Slot, Worker
 from mpqueue._util.display import human_time
 from mpqueue._util.plural import count
-from mpqueue.exceptions import KeyMismatch, WorkerStartError
+from mpqueue._util.queue_files import has_queue
+from mpqueue.exceptions import KeyMismatch, QueueRemoved, WorkerStartError
 
 BATCH_SECONDS = 0.025
 RECALL_SECONDS = 0.06
@@ -328,7 +329,7 @@ class Scheduler(Supervisor):
         draining = self._is_draining()
         if draining and self.has_role and len(self.queue) <= self.deliveries.left_in_place:
             self.stop()  # dispatch() cannot detect an empty queue without an idle worker.
-        elif draining and not self._usable_slots():
+        elif self._queue_is_gone() or (draining and not self._usable_slots()):
             self.stop(error)
         else:
             delay = START_DELAYS[min(slot.failures, len(START_DELAYS)) - 1]
@@ -340,6 +341,14 @@ class Scheduler(Supervisor):
     def _usable_slots(self) -> int:
         """Return the number of slots, except those that still fail after all START_DELAYS."""
         return sum(slot.failures <= len(START_DELAYS) for slot in self._slots)
+
+    def _queue_is_gone(self) -> bool:
+        """Return whether a new worker can no longer open the queue by its path."""
+        try:
+            self.queue._check_path()
+        except QueueRemoved:
+            return True
+        return not has_queue(self.queue.path)
 
     def _is_draining(self) -> bool:
         """Return whether the pool is expected to exit when the queue is empty."""

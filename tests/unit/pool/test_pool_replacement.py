@@ -124,6 +124,21 @@ def test_a_draining_pool_gives_up(rig: Rig, sealed: bool) -> None:
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("replaced", [False, True])
+def test_a_pool_gives_up_if_its_queue_is_gone(rig: Rig, replaced: bool) -> None:
+    def fail() -> None:
+        os.rename(rig.q.path, rig.directory / "renamed")
+        if replaced:
+            mpqueue.Queue(rig.q.path).close()
+        raise LookupError("cannot open the queue")
+
+    rig.put("ok", "ok")
+    with pytest.raises(mpqueue.WorkerStartError, match="cannot open the queue"):
+        make_pool(rig, {1}, fail).run(until_empty=True)
+    assert len(rig.q) == 1
+
+
+@pytest.mark.extended
 def test_a_drained_pool_needs_no_replacement(rig: Rig) -> None:
     rig.put("ok")
     assert make_pool(rig, ALL_REPLACEMENTS).run(until_empty=True).done == 1
