@@ -165,9 +165,8 @@ class WorkerPool(Generic[T]):
 
         Raises:
             WorkerStartError: The handler cannot be loaded, or the initializer failed, in one of the
-                first workers. A replacement worker is retried with a backoff instead. With
-                `until_empty` or a sealed queue, those retries end after about a minute without any
-                worker.
+                first workers. A replacement worker is retried with a backoff instead, until the
+                pool has had no worker for about a minute.
             KeyMismatch: An item needs a newer encryption key. The item stays queued.
             ConsumerBusy: Another consumer still held the role after `wait` seconds.
             MpqueueError: The queue failed, for example because the disk is full. Unfinished jobs

@@ -329,8 +329,8 @@ class Scheduler(Supervisor):
         draining = self._is_draining()
         if draining and self.has_role and len(self.queue) <= self.deliveries.left_in_place:
             self.stop()  # dispatch() cannot detect an empty queue without an idle worker.
-        elif self._queue_is_gone() or (draining and not self._usable_slots()):
-            self.stop(error)
+        elif self._queue_is_gone() or not self._usable_slots():
+            self.stop(error)  # A restart may help, and a standby pool can take the consumer role.
         else:
             delay = START_DELAYS[min(slot.failures, len(START_DELAYS)) - 1]
             slot.start_at = time.monotonic() + delay

@@ -16,7 +16,7 @@ from mpqueue._pool import scheduler
 from pool_rig import Rig
 from pool_rig import rig as rig
 
-DELAYS = (0, 0.1)
+DELAYS = (0, 0.1, 0.1)
 ALL_REPLACEMENTS = range(1, 1000)
 
 
@@ -113,13 +113,11 @@ def test_a_pool_survives_a_failed_fork(rig: Rig, monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("sealed", [False, True])
-def test_a_draining_pool_gives_up(rig: Rig, sealed: bool) -> None:
+@pytest.mark.parametrize("until_empty", [False, True])
+def test_a_pool_without_any_worker_gives_up(rig: Rig, until_empty: bool) -> None:
     rig.put("ok", "ok")
-    if sealed:
-        rig.q.seal()
     with pytest.raises(mpqueue.WorkerStartError, match="no database"):
-        make_pool(rig, ALL_REPLACEMENTS).run(until_empty=not sealed)
+        make_pool(rig, ALL_REPLACEMENTS).run(until_empty=until_empty)
     assert rig.charged() == {1: 0}
 
 
