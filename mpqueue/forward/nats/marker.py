@@ -20,6 +20,9 @@ from typing import Any
 NAME = "mpqueue-restore-marker"
 UNVERIFIED = "whether the stream was restored from a snapshot"
 
+# The oldest version that was tested to accept a filter that matches none of the stream's subjects.
+_ACCEPTS_ANY_FILTER = (2, 15)
+
 
 def is_needed(settings: Any, subject: str) -> bool:
     """Return whether a stream on a single server needs the marker.
@@ -32,13 +35,16 @@ def is_needed(settings: Any, subject: str) -> bool:
     return bool(shared and settings["retention"] == "limits")
 
 
-def config_for(settings: Any) -> dict[str, Any]:
-    """Return the marker's configuration. If possible, its filter matches no queue's messages."""
+def config_for(settings: Any, version: tuple[int, ...]) -> dict[str, Any]:
+    """Return the marker's configuration. If possible, its filter matches no queue's messages.
+
+    If the retention later changes to `interest`, the stream keeps every message that matches.
+    """
     unused = (re.sub("[*>]", "_", each) for each in settings["subjects"] if {*"*>"} & {*each})
     return {
         "durable_name": NAME,
         "description": "Lets mpqueue detect a restore of this stream. Do not delete it.",
-        "filter_subject": next(unused, ""),
+        "filter_subject": next(unused, NAME if version >= _ACCEPTS_ANY_FILTER else ""),
         "deliver_policy": "new",
         "ack_policy": "explicit",
         "max_ack_pending": 1,  # NATS refuses to lower consumer_limits below this value.

@@ -80,12 +80,12 @@ class OptionalChecks:
             )
         return found.get("consumers") or ()
 
-    async def ensure_marker(self, settings: Any, allow_weak: bool) -> str:
+    async def ensure_marker(self, settings: Any, version: tuple[int, ...], allow_weak: bool) -> str:
         """Create the restore marker unless it exists, and return its creation time.
 
         If it cannot be created, raise SinkRefused, or return "" if `allow_weak` is true.
         """
-        stream, config = settings["name"], marker.config_for(settings)
+        stream, config = settings["name"], marker.config_for(settings, version)
         cause = f"the user has no permission to publish to $JS.API.{_CREATE}.{stream}.{marker.NAME}"
         listed = (await self._unless_denied(_CONSUMERS, self._list_all)).get("consumers") or ()
         found = next((each for each in listed if each["name"] == marker.NAME), None)
@@ -94,6 +94,8 @@ class OptionalChecks:
             if (settings.get("consumer_limits") or {}).get("inactive_threshold"):
                 # A new marker would expire, and each expiry would be mistaken for a restore.
                 cause = "the stream's consumer_limits has an inactive_threshold"
+            elif settings["max_consumers"] == 1:
+                cause = "max_consumers is 1, so no reader could have a consumer"
             elif not found:  # The request is idempotent, so several forwarders can send it at once.
                 found = await self._unless_denied(_CREATE, partial(create, config=config))
         except (NotFoundError, ServiceUnavailableError):
@@ -107,7 +109,7 @@ class OptionalChecks:
         raise SinkRefused(
             f"a restore of the stream {stream} could go unnoticed, because the in-memory consumer "
             f"{marker.NAME} cannot be created ({'it is stored on disk' if found else cause}); "
-            "correct this, give the queue its own stream, or pass --allow-weak"
+            "correct this, use a stream with only the queue's subject, or pass --allow-weak"
         )
 
     async def free_bytes(self, js: Any, replicas: int) -> float:

@@ -469,10 +469,10 @@ class NatsSubject:
 
     async def _read_marker(self) -> str:
         """Return the creation time of the stream's restore marker, or "" if it cannot have one."""
-        settings, weak = self._settings, self._options.allow_weak
-        if not marker.is_needed(settings, self._subject):
+        if not marker.is_needed(self._settings, self._subject):
             return ""
-        created = "" if self._clustered else await self._optional.ensure_marker(settings, weak)
+        arguments = self._settings, self._running.version, self._options.allow_weak
+        created = "" if self._clustered else await self._optional.ensure_marker(*arguments)
         if not created and marker.UNVERIFIED not in self.unverified:
             self.unverified += (marker.UNVERIFIED,)
         return created

@@ -243,3 +243,18 @@ def test_other_queues_and_a_purge_do_not_hide_a_restore_during_a_nats_reload(
         assert "2 resent, 0 lost" in forward_once(own.url, "--acked=resend")
         own.call(lambda js: js.purge_stream("mpq"))
         assert "0 resent, 0 lost" in forward_once(own.url)
+
+
+@pytest.mark.exhaustive
+def test_the_marker_keeps_no_nats_messages_after_a_change_to_interest_retention(
+    open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    require_recent_nats()  # NATS 2.9 cannot change a stream's retention.
+    subjects = [f"mpq.spool.{open_queue().uuid}", "other"]
+    with contextlib.contextmanager(run_server)("nats") as own:
+        own.call(lambda js: js.add_stream(name="mpq", subjects=subjects))
+        forward_once(own.url)
+        own.call(lambda js: js.update_stream(name="mpq", subjects=subjects, retention="interest"))
+        own.call(lambda js: js.publish("other", b""))
+        state = own.call(lambda js: js.stream_info("mpq")).state
+        assert (state.consumer_count, state.messages) == (1, 0)

@@ -174,11 +174,23 @@ def test_a_stream_is_refused_if_a_restore_would_go_unnoticed(
     monkeypatch.setattr(Nats, "credentials", "limit:x")
     open_queue().put(b"1")
     for own in run_server("nats"):
-        create_stream(own, max_consumers=1)
+        create_stream(own, max_consumers=2)
         own.call(lambda js: js.add_consumer("mpq", durable_name="reader"))
+        own.call(lambda js: js.add_consumer("mpq", durable_name="auditor"))
         url = own.url.replace("//", f"//{obstacle}:x@")
         assert obstacle in forward_once(url, "--timeout=1h", code=7)
         assert "1 sent" in forward_once(url, "--timeout=1h", "--allow-weak")
+
+
+@pytest.mark.extended
+def test_the_marker_leaves_the_only_allowed_consumer_to_a_reader(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    open_queue().put(b"1")
+    create_stream(nats, max_consumers=1)
+    assert "max_consumers is 1" in forward_once(nats.url, code=7)
+    assert "1 sent" in forward_once(nats.url, "--allow-weak")
+    nats.call(lambda js: js.add_consumer("mpq", durable_name="reader"))
 
 
 @pytest.mark.extended
