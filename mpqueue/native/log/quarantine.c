@@ -85,7 +85,8 @@ bool mpq_quarantine(struct mpq_queue *queue, const struct mpq_segment *segment, 
         if (fd >= 0) {
             saved = io->chmod(io, fd, mpq_file_mode(queue)) == 0 &&
                     mpq_io_write(io, fd, segment->base + from, bytes, 0) == 0 &&
-                    io->datasync(io, fd) == 0 && io->sync(io, dirfd) == 0;
+                    io->datasync(io, fd) == 0 && io->sync(io, dirfd) == 0 &&
+                    io->sync(io, mpq_dir_fd(queue)) == 0; /* corrupt/ itself may be new. */
             io->close(io, fd);
             if (!saved)
                 (void)io->unlink(io, dirfd, name);

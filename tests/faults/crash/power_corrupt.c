@@ -4,6 +4,7 @@
  * An intact item that recovery discards with its batch is counted as torn and quarantined.
  * Items that may be copied are left out, because they have more than one position. */
 #include <fcntl.h>
+#include <glob.h>
 #include <stdio.h>
 #include <string.h>
 #include <unistd.h>
@@ -67,6 +68,17 @@ bool corrupt_flip(const struct run *run, int state, const char *image)
     return true;
 }
 
+/* Looks at the directory, because the file may be from a recovery that a power cut interrupted. */
+static bool has_quarantined_file(const char *path)
+{
+    char pattern[512];
+    snprintf(pattern, sizeof pattern, "%.400s/corrupt/*", path);
+    glob_t found = {0};
+    const bool exists = glob(pattern, 0, NULL, &found) == 0;
+    globfree(&found);
+    return exists;
+}
+
 uint64_t corrupt_check_torn(const struct run *run, int state, struct mpq_queue *queue,
                             const uint8_t *seen)
 {
@@ -76,7 +88,7 @@ uint64_t corrupt_check_torn(const struct run *run, int state, struct mpq_queue *
     const uint64_t torn = mpq_load(queue->control->torn_items);
     if (torn < discarded)
         fail(run, state, "discarded items are not counted as torn", discarded, torn);
-    if (discarded != 0 && mpq_load(queue->control->corrupt_saved) == 0)
+    if (discarded != 0 && !has_quarantined_file(queue->path))
         fail(run, state, "discarded items are not quarantined", discarded, 0);
     return discarded;
 }

@@ -331,7 +331,7 @@ BUGS = (
         "recovery/write_files.c",
         "        int rc = queue->io->msync(queue->io, segment->base, segment->bytes);",
         "        int rc = 0;",
-        power_from(207),
+        ("power", "207", "300", "20"),
     ),
     Bug(
         "the generation is absent from the hash seed",
@@ -406,6 +406,13 @@ BUGS = (
         "    if (io->sync(io, parent) != 0)",
         "    if (0)",
         power_from(86),
+    ),
+    Bug(
+        "the name of corrupt/ is not synced",
+        "log/quarantine.c",
+        "io->sync(io, mpq_dir_fd(queue)) == 0;",
+        "true;",
+        ("power", "164", "300", "20"),
     ),
     Bug(
         "a delivery is not counted",

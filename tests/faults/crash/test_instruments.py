@@ -54,6 +54,10 @@ def _count(pattern: str, text: str) -> int:
     return int(found.group(1))
 
 
+def test_quarantined_items_survive_a_power_cut_during_recovery(built: Path) -> None:
+    assert _count(r"(\d+) intact items quarantined", run(built / "power", 164, 1, 20)) > 0
+
+
 def test_power_cuts_preserve_durable_items_and_acks(built: Path) -> None:
     out = run(built / "power", 1, POWER_SEEDS, 20)
     assert _count(r"(\d+) crash states", out) >= POWER_STATES
