@@ -22,7 +22,7 @@
 #include "shm/sigbus.h"
 #include "shm/wait.h"
 #include "log/segment.h"
-#include "log/segment_check.h"
+#include "log/quarantine.h"
 #include "log/segment_delete.h"
 #include "producer/dedup_file.h"
 #include "ack/inflight.h"

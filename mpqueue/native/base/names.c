@@ -61,5 +61,10 @@ enum mpq_name_kind mpq_name_kind(const char *name)
 bool mpq_name_is_quarantined(const char *name)
 {
     return matches(name, "####################-segment-############") ||
-           matches(name, "####################-segment-############-offset-##########");
+           mpq_name_is_quarantined_range(name);
+}
+
+bool mpq_name_is_quarantined_range(const char *name)
+{
+    return matches(name, "####################-segment-############-offset-##########");
 }

@@ -21,4 +21,7 @@ enum mpq_name_kind mpq_name_kind(const char *name);
 /* Returns true if `name` has the form that the core uses for the files it saves in corrupt/. */
 bool mpq_name_is_quarantined(const char *name);
 
+/* Returns true if `name` is that of a byte range in corrupt/, as opposed to a whole segment. */
+bool mpq_name_is_quarantined_range(const char *name);
+
 #endif

@@ -1,31 +1,37 @@
 /* quarantine.c - Save corrupt data in corrupt/ before it is skipped.
  *
- * I1. Before a byte range is saved, the oldest files are deleted to keep the directory within
- *     SAVED_FILES_MAX and SAVED_BYTES_MAX. Moving a whole segment file into the directory (see
- *     segment_check.c) does not check these limits.
+ * The directory contains copies of byte ranges, and whole segment files that were moved there.
+ *
+ * I1. Before a range is saved, the oldest ranges are deleted to keep all ranges together within
+ *     SAVED_FILES_MAX and SAVED_BYTES_MAX. Whole segments are neither counted nor deleted, because
+ *     they can contain the only copy of many intact items.
  * I2. Only files with names that mpqueue generates are counted, written or deleted. Symbolic
  *     links are never followed. */
 #include "log/quarantine.h"
 
+#include <errno.h>
 #include <fcntl.h>
 #include <stdio.h>
 #include <string.h>
 
 #include "base/names.h"
 #include "shm/handle.h"
+#include "log/segment.h"
 
 #define SAVED_FILES_MAX 64
 #define SAVED_BYTES_MAX (64u << 20)
 
-bool mpq_quarantine_mkdir(struct mpq_queue *queue)
+/* Creates corrupt/ if necessary, makes its name durable and opens it. Returns -1 on failure. */
+static int open_directory(struct mpq_queue *queue)
 {
     mpq_io *io = queue->io;
     struct stat now;
-    if (io->stat(io, mpq_dir_fd(queue), MPQ_QUARANTINE_DIR, &now) == 0)
-        return S_ISDIR(now.st_mode);
-    (void)io->mkdir(io, mpq_dir_fd(queue), MPQ_QUARANTINE_DIR,
-                    mpq_directory_mode(mpq_file_mode(queue)));
-    return io->stat(io, mpq_dir_fd(queue), MPQ_QUARANTINE_DIR, &now) == 0 && S_ISDIR(now.st_mode);
+    if (io->stat(io, mpq_dir_fd(queue), MPQ_QUARANTINE_DIR, &now) != 0)
+        (void)io->mkdir(io, mpq_dir_fd(queue), MPQ_QUARANTINE_DIR,
+                        mpq_directory_mode(mpq_file_mode(queue)));
+    if (io->sync(io, mpq_dir_fd(queue)) != 0)
+        return -1;
+    return io->open(io, mpq_dir_fd(queue), MPQ_QUARANTINE_DIR, O_RDONLY | O_DIRECTORY, 0);
 }
 
 struct usage {
@@ -40,7 +46,7 @@ static int add_file(void *argument, const char *name)
 {
     struct usage *usage = argument;
     struct stat now;
-    if (!mpq_name_is_quarantined(name) || strlen(name) >= sizeof usage->oldest ||
+    if (!mpq_name_is_quarantined_range(name) || strlen(name) >= sizeof usage->oldest ||
         usage->io->stat(usage->io, usage->dirfd, name, &now) != 0)
         return 0;
     usage->files++;
@@ -73,9 +79,7 @@ bool mpq_quarantine(struct mpq_queue *queue, const struct mpq_segment *segment, 
         return false;
     const uint64_t bytes = to - from;
     bool saved = false;
-    int dirfd = -1;
-    if (mpq_quarantine_mkdir(queue))
-        dirfd = io->open(io, mpq_dir_fd(queue), MPQ_QUARANTINE_DIR, O_RDONLY | O_DIRECTORY, 0);
+    const int dirfd = open_directory(queue);
     if (dirfd >= 0 && bytes <= SAVED_BYTES_MAX && evict_oldest(queue, dirfd, bytes)) {
         char name[96];
         snprintf(name, sizeof name, "%020llu-segment-%012llu-offset-%010llu",
@@ -85,8 +89,7 @@ bool mpq_quarantine(struct mpq_queue *queue, const struct mpq_segment *segment, 
         if (fd >= 0) {
             saved = io->chmod(io, fd, mpq_file_mode(queue)) == 0 &&
                     mpq_io_write(io, fd, segment->base + from, bytes, 0) == 0 &&
-                    io->datasync(io, fd) == 0 && io->sync(io, dirfd) == 0 &&
-                    io->sync(io, mpq_dir_fd(queue)) == 0; /* corrupt/ itself may be new. */
+                    io->datasync(io, fd) == 0 && io->sync(io, dirfd) == 0;
             io->close(io, fd);
             if (!saved)
                 (void)io->unlink(io, dirfd, name);
@@ -100,4 +103,31 @@ bool mpq_quarantine(struct mpq_queue *queue, const struct mpq_segment *segment, 
         mpq_counter_add(queue->control->corrupt_skipped, 1);
     mpq_counter_add(queue->quarantined, saved);
     return saved;
+}
+
+bool mpq_segment_quarantine(struct mpq_queue *queue, uint64_t generation)
+{
+    mpq_io *io = queue->io;
+    char name[MPQ_NAME_MAX], target[96];
+    struct stat now;
+    mpq_segment_name(generation, name);
+    const bool known = io->stat(io, mpq_dir_fd(queue), name, &now) == 0;
+    if (!known && errno == ENOENT)
+        return true;
+    if (known && S_ISREG(now.st_mode) && now.st_size == 0)
+        return io->unlink(io, mpq_dir_fd(queue), name) == 0;
+    snprintf(target, sizeof target, MPQ_QUARANTINE_DIR "/%020llu-%s",
+             (unsigned long long)io->wall_ns(io), name);
+    const int dirfd = open_directory(queue);
+    if (dirfd < 0)
+        return false;
+    const bool moved = io->rename(io, mpq_dir_fd(queue), name, target) == 0;
+    /* The next sync of the queue's directory makes the removal of the old name durable, so the new
+     * name must be durable first. */
+    if (moved)
+        (void)io->sync(io, dirfd);
+    io->close(io, dirfd);
+    mpq_counter_add(queue->control->corrupt_saved, moved);
+    mpq_counter_add(queue->quarantined, moved);
+    return moved;
 }

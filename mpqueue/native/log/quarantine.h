@@ -4,7 +4,7 @@
 
 #include "include/mpq.h"
 
-/* Copies the segment's bytes [from, to) into corrupt/. Older files there may be deleted to make
+/* Copies the segment's bytes [from, to) into corrupt/. Older ranges there may be deleted to make
  * space. If the range is larger than 64 MiB or cannot be saved, increments corrupt_skipped.
  * Returns true if the bytes were saved. */
 bool mpq_quarantine(struct mpq_queue *queue, const struct mpq_segment *segment, uint64_t from,
@@ -12,7 +12,8 @@ bool mpq_quarantine(struct mpq_queue *queue, const struct mpq_segment *segment, 
 
 #define MPQ_QUARANTINE_DIR "corrupt"
 
-/* Creates corrupt/ if necessary. Returns true if it exists and is a directory. */
-bool mpq_quarantine_mkdir(struct mpq_queue *queue);
+/* Moves the segment file to corrupt/, or deletes it if its size is zero. Returns true if no file
+ * with the segment's name remains. */
+bool mpq_segment_quarantine(struct mpq_queue *queue, uint64_t generation);
 
 #endif

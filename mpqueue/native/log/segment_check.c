@@ -1,19 +1,14 @@
-/* segment_check.c - Detect and quarantine preallocated segment files that were truncated,
+/* segment_check.c - Detect preallocated segment files that were truncated,
  * overwritten or replaced before their first use.
  *
  * Such a file contains no items. A process that opens an otherwise unused queue removes the file,
  * so that it is created again. While the queue is open, producers skip the segment instead (see
- * producer/claim.c), because other processes may already have mapped the file.
- *
- * I1. Only zero-length files are deleted. All others are moved to corrupt/. */
+ * producer/claim.c), because other processes may already have mapped the file. */
 #include "log/segment_check.h"
 
-#include <errno.h>
 #include <fcntl.h>
-#include <stdio.h>
 
 #include "shm/handle.h"
-#include "log/quarantine.h"
 #include "log/segment.h"
 
 enum mpq_intact mpq_segment_intact(struct mpq_queue *queue, uint64_t generation)
@@ -37,24 +32,4 @@ enum mpq_intact mpq_segment_intact(struct mpq_queue *queue, uint64_t generation)
                      : MPQ_INTACT_NO;
     io->close(io, fd);
     return intact;
-}
-
-bool mpq_segment_quarantine(struct mpq_queue *queue, uint64_t generation)
-{
-    mpq_io *io = queue->io;
-    char name[MPQ_NAME_MAX], target[96];
-    struct stat now;
-    mpq_segment_name(generation, name);
-    const bool known = io->stat(io, mpq_dir_fd(queue), name, &now) == 0;
-    if (!known && errno == ENOENT)
-        return true;
-    if (known && S_ISREG(now.st_mode) && now.st_size == 0)
-        return io->unlink(io, mpq_dir_fd(queue), name) == 0;
-    snprintf(target, sizeof target, MPQ_QUARANTINE_DIR "/%020llu-%s",
-             (unsigned long long)io->wall_ns(io), name);
-    if (!mpq_quarantine_mkdir(queue) || io->rename(io, mpq_dir_fd(queue), name, target) != 0)
-        return false;
-    mpq_counter_add(queue->control->corrupt_saved, 1);
-    mpq_counter_add(queue->quarantined, 1);
-    return true;
 }

@@ -16,7 +16,7 @@
 #include "shm/handle.h"
 #include "shm/meta.h"
 #include "log/segment.h"
-#include "log/segment_check.h"
+#include "log/quarantine.h"
 #include "log/generations.h"
 
 static bool tail_is_valid(const struct mpq_tail *half)

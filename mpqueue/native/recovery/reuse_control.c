@@ -24,6 +24,7 @@
 #include "log/flush.h"
 #include "log/frame.h"
 #include "log/segment.h"
+#include "log/quarantine.h"
 #include "log/segment_check.h"
 #include "producer/dedup_file.h"
 #include "ack/cursor.h"

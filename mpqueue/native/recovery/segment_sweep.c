@@ -10,7 +10,7 @@
 
 #include "shm/handle.h"
 #include "log/segment.h"
-#include "log/segment_check.h"
+#include "log/quarantine.h"
 
 void mpq_sweep_segments(struct mpq_queue *queue, const struct mpq_generations *found,
                         const struct mpq_generations *held, uint64_t oldest, uint32_t keep)

@@ -14,7 +14,7 @@
 #include "shm/meta.h"
 #include "log/flush.h"
 #include "log/segment.h"
-#include "log/segment_check.h"
+#include "log/quarantine.h"
 #include "ack/cursor.h"
 #include "log/generations.h"
 #include "recovery/rebuild_control.h"

@@ -100,7 +100,7 @@ static void wipe(const char *name, char path[256])
 
 /* ---- Item bodies, derived from the seed and the item id */
 
-static uint32_t length_of(uint64_t seed, uint32_t item)
+uint32_t length_of(uint64_t seed, uint32_t item)
 {
     uint64_t mix = (seed * 31 + item) * 0x9E3779B97F4A7C15ULL;
     uint32_t kind = (uint32_t)(mix >> 60);
@@ -350,9 +350,9 @@ static void play(struct run *run)
             if (status != MPQ_OK)
                 fail(run, -1, error.message, status, 0);
             mpq_free(run->producers[which]);
-            if (run->last_item[which] > run->closed_item)
-                run->closed_item = run->last_item[which];
-            all_durable(&run->oracle, (uint32_t)(run->closed_item + 1));
+            if (run->last_item[which] > run->flip_item)
+                run->flip_item = run->last_item[which];
+            all_durable(&run->oracle, (uint32_t)(run->flip_item + 1));
             run->producers[which] = attach(world, &run->options, 1, &status, &error);
             if (status != MPQ_OK)
                 fail(run, -1, error.message, status, 0);
@@ -452,7 +452,7 @@ static uint64_t deliver_ready(const struct run *run, struct shadow *after, int s
         if (status == MPQ_EMPTY)
             return acks;
         /* Reporting the item takes the place of delivering it. */
-        if (status == MPQ_CORRUPT && run->flipped && seen[run->closed_item]++ == 0) {
+        if (status == MPQ_CORRUPT && run->flipped && seen[run->flip_item]++ == 0) {
             counted.sum[FLIPPED]++;
             continue;
         }
@@ -680,7 +680,7 @@ static void run_seed(uint64_t seed)
     shadow_adopt(world);
     run->world = world;
     run->seed = seed;
-    run->last_item[0] = run->last_item[1] = run->closed_item = -1;
+    run->last_item[0] = run->last_item[1] = run->flip_item = -1;
     mpq_options_default(&run->options);
     run->options.segment_size = 65536;
     run->options.max_segments = 4 + (uint32_t)(shadow_random(world) % 6);
@@ -709,7 +709,7 @@ static void run_seed(uint64_t seed)
         alarm(120);
         wipe("state", image);
         count_distinct(run, shadow_crash(world, image, percent, unit));
-        run->flipped = state == images && corrupt_flip(run, state, image);
+        run->flipped = state == images && corrupt_flip(run, state, image, percent == 100);
         if (verbose)
             fprintf(stderr, "seed %llu state %d policy %u percent %u unit %u items %u calls %llu\n",
                     (unsigned long long)seed, state, run->durability, percent, unit,

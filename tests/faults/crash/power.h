@@ -59,8 +59,8 @@ struct run {
     struct mpq_options options;
     uint64_t seed;
     int last_item[2]; /* put by each open producer, or -1 */
-    int closed_item; /* the last item of a producer that closed cleanly, or -1 */
-    bool flipped; /* closed_item is corrupt in the current crash state */
+    int flip_item; /* the last item that recovery must know to be flushed, or -1 */
+    bool flipped; /* flip_item is corrupt in the current crash state */
     bool intact[ITEMS_MAX]; /* unsynced items of batches that reached the current crash state */
     bool has_dead_letters;
     bool has_moves;
@@ -82,6 +82,7 @@ static const struct mpq_call no_timeout = {UINT64_MAX, NULL, NULL};
 __attribute__((noreturn)) void fail(const struct run *run, int state, const char *what, uint64_t a,
                                     uint64_t b);
 uint32_t id_of(const struct mpq_item *item);
+uint32_t length_of(uint64_t seed, uint32_t item);
 int body_matches(uint64_t seed, uint32_t item, const uint8_t *body, uint32_t length);
 /* Opens a handle, or returns NULL. */
 struct mpq_queue *attach(struct shadow *world, const struct mpq_options *options, int create,
@@ -95,8 +96,9 @@ bool put_one(const struct run *run, int state, struct mpq_queue *queue,
 /* power_corrupt.c */
 /* Fills run->intact from a crash state that has not been opened yet. */
 void corrupt_note_intact(struct run *run, const char *image);
-/* Flips a bit in run->closed_item. Returns false if there is no such unacked item. */
-bool corrupt_flip(const struct run *run, int state, const char *image);
+/* Flips a bit in run->flip_item. Returns false if there is no such unacked item. `complete` means
+ * that the image contains every write, synced or not. */
+bool corrupt_flip(struct run *run, int state, const char *image, bool complete);
 /* Checks and returns the number of intact items that recovery discarded. */
 uint64_t corrupt_check_torn(const struct run *run, int state, struct mpq_queue *queue,
                             const uint8_t *seen);

@@ -1,6 +1,7 @@
 /* power_corrupt.c - Check that recovery distinguishes corruption from torn writes.
  *
  * A flipped bit in an item whose producer closed cleanly costs exactly that item and is reported.
+ * If every write reached the disk, the same is true of every flushed item.
  * An intact item that recovery discards with its batch is counted as torn and quarantined.
  * Items that may be copied are left out, because they have more than one position. */
 #include <fcntl.h>
@@ -52,13 +53,16 @@ void corrupt_note_intact(struct run *run, const char *image)
                           is_intact(run, image, id);
 }
 
-bool corrupt_flip(const struct run *run, int state, const char *image)
+bool corrupt_flip(struct run *run, int state, const char *image, bool complete)
 {
-    const int fd = run->closed_item < 0 ? -1 : open_segment(run, image, (uint32_t)run->closed_item);
+    for (uint32_t id = 0; complete && id < run->oracle.items; id++)
+        if (run->oracle.put[id] == DURABLE)
+            run->flip_item = (int)id;
+    const int fd = run->flip_item < 0 ? -1 : open_segment(run, image, (uint32_t)run->flip_item);
     if (fd < 0)
         return false;
     const off_t at =
-        (off_t)MPQ_POSITION_OFF(run->oracle.position[run->closed_item]) + MPQ_FRAME_HEADER;
+        (off_t)MPQ_POSITION_OFF(run->oracle.position[run->flip_item]) + MPQ_FRAME_HEADER;
     uint8_t byte = 0;
     const ssize_t got = pread(fd, &byte, 1, at);
     byte ^= 1;
@@ -68,27 +72,42 @@ bool corrupt_flip(const struct run *run, int state, const char *image)
     return true;
 }
 
-/* Looks at the directory, because the file may be from a recovery that a power cut interrupted. */
-static bool has_quarantined_file(const char *path)
+/* Searches the files in corrupt/ for the body of an item. A counter would not do, because the file
+ * may be from a recovery that a power cut interrupted. */
+static bool is_quarantined(const struct run *run, const char *path, uint32_t id)
 {
+    static uint8_t data[1 << 18]; /* larger than any segment */
+    const uint32_t length = length_of(run->seed, id);
     char pattern[512];
     snprintf(pattern, sizeof pattern, "%.400s/corrupt/*", path);
-    glob_t found = {0};
-    const bool exists = glob(pattern, 0, NULL, &found) == 0;
-    globfree(&found);
-    return exists;
+    glob_t files = {0};
+    bool found = false;
+    (void)glob(pattern, 0, NULL, &files);
+    for (size_t i = 0; i < files.gl_pathc && !found; i++) {
+        const int fd = open(files.gl_pathv[i], O_RDONLY);
+        const ssize_t size = read(fd, data, sizeof data);
+        close(fd);
+        for (ssize_t at = 0; at + (ssize_t)length <= size && !found; at++)
+            found = memcmp(data + at, &id, sizeof id) == 0 &&
+                    body_matches(run->seed, id, data + at, length);
+    }
+    globfree(&files);
+    return found;
 }
 
 uint64_t corrupt_check_torn(const struct run *run, int state, struct mpq_queue *queue,
                             const uint8_t *seen)
 {
     uint64_t discarded = 0;
-    for (uint32_t id = 0; id < run->oracle.items; id++)
-        discarded += run->intact[id] && !seen[id];
+    for (uint32_t id = 0; id < run->oracle.items; id++) {
+        if (!run->intact[id] || seen[id])
+            continue;
+        discarded++;
+        if (!is_quarantined(run, queue->path, id))
+            fail(run, state, "a discarded item is not quarantined", id, run->oracle.seq[id]);
+    }
     const uint64_t torn = mpq_load(queue->control->torn_items);
     if (torn < discarded)
         fail(run, state, "discarded items are not counted as torn", discarded, torn);
-    if (discarded != 0 && !has_quarantined_file(queue->path))
-        fail(run, state, "discarded items are not quarantined", discarded, 0);
     return discarded;
 }

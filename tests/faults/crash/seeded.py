@@ -317,7 +317,7 @@ BUGS = (
         "log/flush.c",
         "    (void)mpq_watermark_write(queue, false);\n",
         "",
-        BITS,
+        POWER,
     ),
     Bug(
         "the intact items of a torn batch are not counted",
@@ -410,8 +410,8 @@ BUGS = (
     Bug(
         "the name of corrupt/ is not synced",
         "log/quarantine.c",
-        "io->sync(io, mpq_dir_fd(queue)) == 0;",
-        "true;",
+        "io->sync(io, mpq_dir_fd(queue)) != 0",
+        "false",
         ("power", "164", "300", "20"),
     ),
     Bug(
