@@ -256,6 +256,10 @@ mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, cons
                        struct mpq_error *error)
 {
     MPQ_ASSERT_FILE_LOCKED(queue, MPQ_LOCKED_EXCLUSIVE);
+    /* The queue's creator may have died before it synced the name of meta. If a power cut kept only
+     * the other files, the directory could be neither opened nor used for a new queue. */
+    if (meta->epoch == 0 && !queue->created && queue->io->sync(queue->io, mpq_dir_fd(queue)) != 0)
+        return mpq_fail_errno(error, "%s: cannot sync the directory", queue->path);
     mpq_status status = attempt_rebuild(queue, meta, boot_id, options, false, report, error);
     if (status != MPQ_NO_SPACE)
         return status;

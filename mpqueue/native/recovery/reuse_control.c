@@ -329,6 +329,24 @@ static void check_preallocated(struct mpq_queue *queue, const struct mpq_generat
     }
 }
 
+/* Syncs the changes that a killed process made but did not sync, because this process is about to
+ * rely on them. A power cut could otherwise remove a segment that contains flushed items. */
+static void sync_interrupted_changes(struct mpq_queue *queue, const struct mpq_generations *found)
+{
+    mpq_io *io = queue->io;
+    const uint64_t active = MPQ_POSITION_GEN(mpq_tail_read(queue->control).position);
+    /* The stamp is 0 until a rebuild or a write to meta has been synced. */
+    bool interrupted = mpq_load(queue->control->files_stamp) == 0;
+    for (uint32_t i = 0; i < found->count; i++)
+        interrupted |= found->list[i] > active && !mpq_ring_ready(queue, found->list[i]);
+    if (!interrupted)
+        return;
+    if (io->datasync(io, mpq_meta_fd(queue)) != 0)
+        mpq_poison(queue, errno, MPQ_STAGE_META);
+    else if (io->sync(io, mpq_dir_fd(queue)) != 0)
+        mpq_poison(queue, errno, MPQ_STAGE_DIRECTORY);
+}
+
 static mpq_status reuse_control(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
                                 const struct mpq_generations *found, bool active_gone,
                                 struct mpq_error *error)
@@ -347,6 +365,7 @@ static mpq_status reuse_control(struct mpq_queue *queue, const struct mpq_meta_s
         queue->io->free(queue->io, held.list);
         return status;
     }
+    sync_interrupted_changes(queue, found);
     mpq_count_detached(queue, &held, oldest);
     mpq_store(control->files_stamp, mpq_files_stamp(queue));
     mpq_store(control->owner, 0);

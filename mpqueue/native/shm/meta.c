@@ -101,6 +101,17 @@ static int write_slots(struct mpq_queue *queue, int fd, struct mpq_meta_slot *me
     return 0;
 }
 
+/* If the two slots differ, the previous writer may have died before it synced the newer one. Syncs
+ * that slot, so that the other one can be overwritten (I2). */
+static int sync_interrupted_write(mpq_io *io, int fd)
+{
+    const uint64_t at = offsetof(struct mpq_meta_slot, number);
+    uint64_t a, b;
+    const bool equal = mpq_io_read(io, fd, &a, sizeof a, at) == 0 &&
+                       mpq_io_read(io, fd, &b, sizeof b, MPQ_PAGE + at) == 0 && a == b;
+    return equal ? 0 : io->datasync(io, fd);
+}
+
 /* The stamp combines the meta file's ctime with the control file's inode, so that it detects both
  * common ways to restore a queue. cp overwrites meta, which changes its ctime. rsync may skip an
  * unchanged meta, but gives the control file a new inode. */
@@ -121,7 +132,8 @@ mpq_status mpq_meta_write(struct mpq_queue *queue, struct mpq_meta_slot *meta,
      * from a copy. */
     if (queue->control != NULL)
         mpq_store(queue->control->files_stamp, 0);
-    if (write_slots(queue, mpq_meta_fd(queue), meta) == 0) {
+    const int fd = mpq_meta_fd(queue);
+    if (sync_interrupted_write(queue->io, fd) == 0 && write_slots(queue, fd, meta) == 0) {
         if (queue->control != NULL)
             mpq_store(queue->control->files_stamp, mpq_files_stamp(queue));
         return MPQ_OK;

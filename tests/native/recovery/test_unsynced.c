@@ -1,0 +1,117 @@
+/* test_unsynced.c - Check that nothing relies on a change before that change is synced.
+ *
+ * A process can be killed between a change and its sync. Its successor sees the change, although a
+ * power cut could still undo it. */
+#include <signal.h>
+#include <sys/mman.h>
+#include <sys/wait.h>
+
+#include "fixture.h"
+
+static struct fixture fixture;
+static struct mpq_io table;
+static int syncs_left;
+static struct {
+    bool link; /* the name of meta or of a segment */
+    bool meta[2]; /* each slot */
+} *unsynced; /* shared with the killed process */
+
+static bool is_file(int fd, const char *name)
+{
+    char path[128];
+    struct stat a, b;
+    snprintf(path, sizeof path, "%s/%s", fixture.path, name);
+    return fstat(fd, &a) == 0 && stat(path, &b) == 0 && a.st_ino == b.st_ino;
+}
+
+static int tracked_sync(mpq_io *io, int fd)
+{
+    (void)io;
+    if (--syncs_left == 0)
+        raise(SIGKILL);
+    if (is_file(fd, "."))
+        unsynced->link = false;
+    if (is_file(fd, "meta"))
+        unsynced->meta[0] = unsynced->meta[1] = false;
+    return 0;
+}
+
+static int tracked_link(mpq_io *io, int dirfd, const char *from, const char *to)
+{
+    unsynced->link = true;
+    return mpq_io_system.link(io, dirfd, from, to);
+}
+
+static ssize_t tracked_pwrite(mpq_io *io, int fd, const void *data, size_t bytes, uint64_t offset)
+{
+    if (is_file(fd, "meta"))
+        unsynced->meta[offset != 0] = true;
+    CHECK(!(unsynced->meta[0] && unsynced->meta[1])); /* A power cut could tear both slots. */
+    CHECK(!unsynced->link);
+    return mpq_io_system.pwrite(io, fd, data, bytes, offset);
+}
+
+static struct mpq_queue *open_tracked(void)
+{
+    struct mpq_open_args args = fixture_args(&fixture, MPQ_DURABILITY_GROUP);
+    args.io = &table;
+    return open_queue(&args);
+}
+
+/* Creates the queue and puts an item in a process that is killed before the given sync. Returns
+ * whether the process was killed. */
+static bool put_is_killed(int sync)
+{
+    const pid_t child = fork();
+    CHECK(child >= 0);
+    if (child == 0) {
+        syncs_left = sync;
+        put_ok(open_tracked(), "first", 5);
+        _exit(0);
+    }
+    int status;
+    CHECK(waitpid(child, &status, 0) == child);
+    CHECK(status == 0 || (WIFSIGNALED(status) && WTERMSIG(status) == SIGKILL));
+    return status != 0;
+}
+
+static void test_a_put_does_not_rely_on_the_unsynced_changes_of_a_killed_process(void)
+{
+    for (int sync = 1, killed = true; killed; sync++) {
+        fixture_make(&fixture);
+        killed = put_is_killed(sync);
+        CHECK(killed || sync > 10);
+        struct mpq_queue *queue = open_tracked();
+        put_ok(queue, "second", 6);
+        CHECK(!unsynced->link);
+        CHECK(!unsynced->meta[0] && !unsynced->meta[1]);
+        close_queue(queue);
+        fixture_remove(&fixture);
+    }
+}
+
+static void test_an_open_after_a_clean_close_syncs_no_file(void)
+{
+    fixture_make(&fixture);
+    struct mpq_queue *queue = open_tracked();
+    put_ok(queue, "first", 5);
+    close_queue(queue);
+    const int before = syncs_left;
+    close_queue(open_tracked());
+    CHECK(syncs_left == before);
+    fixture_remove(&fixture);
+}
+
+int main(void)
+{
+    unsynced =
+        mmap(NULL, sizeof *unsynced, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+    CHECK(unsynced != MAP_FAILED);
+    table = mpq_io_system;
+    table.sync = table.datasync = tracked_sync;
+    table.link = tracked_link;
+    table.pwrite = tracked_pwrite;
+    RUN(test_a_put_does_not_rely_on_the_unsynced_changes_of_a_killed_process);
+    RUN(test_an_open_after_a_clean_close_syncs_no_file);
+    return 0;
+}
