@@ -104,7 +104,7 @@ def main() -> None:
     arguments = parser.parse_args()
     data = harness.run(arguments, measure)
     workload = "One producer process, one consumer process, one item per call."
-    plot.bar_chart(
+    plot.chart(
         arguments.json.with_suffix(".svg"),
         harness.from_json(data),
         f"{workload}\n{harness.describe(data['machine'])}",

@@ -74,7 +74,7 @@ def render(path: Path) -> None:
         report for report in reports if any(m.key.startswith("growth/") for m in report.metrics)
     ]
     if scaling:
-        plot.bar_chart(path.with_name("growth.svg"), scaling, caption)
+        plot.chart(path.with_name("growth.svg"), scaling, caption)
 
 
 def main() -> None:
