@@ -170,7 +170,7 @@ class LinesFile:
         """If the files may have been restored, check that they have all items up to `position`.
 
         If items are absent, apply --acked, or raise SinkRefused if that option does not apply.
-        Then update the receipt.
+        Then store the files' identity in the receipt, so that a later restore is detected.
         """
         skipped, identity = divmod(self.receipt, _IDENTITIES)
         # The files may have been restored if their identity differs from the one in the receipt. A

@@ -338,7 +338,9 @@ class Reconciler(Prober):
         return hidden if choice == "resend" else 0
 
     def verify(self) -> None:
-        """Run the sink's checks, compare its offset with the ledger, and save the receipt.
+        """Run the sink's checks, and verify that its last item is the one that the ledger expects.
+
+        Then save the sink's receipt, a value that the sink uses to detect a later loss.
 
         Raises:
             SinkUnavailable: The sink has changed. The next connection resends what it has lost.

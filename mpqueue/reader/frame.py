@@ -115,7 +115,8 @@ class Source(NamedTuple):
     def torn(self, position: int) -> bool:
         """Return whether a power cut before a flush can explain bad data at `position`.
 
-        The result is always false if the control file is current.
+        If the control file is valid and was built since the last boot, recovery has already removed
+        any torn writes, so the result is false.
         """
         if self.control is not None:
             return False

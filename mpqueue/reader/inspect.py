@@ -245,7 +245,7 @@ class Inspection:
         scan = self.scan(resolved=not unacked_only)
         for record in self._records(scan, from_seq or 0, unacked_only):
             if record.state == "ready":
-                # Without a current control file, the scan does not know where the queue ended. It
+                # If the queue awaits recovery, the scan does not know where the queue ended. It
                 # can then meet an item twice if a consumer starts and moves it to the end.
                 if record.epoch > self.meta.epoch and not self.trusted:
                     earlier = earlier or set(seen)

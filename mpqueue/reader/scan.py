@@ -18,7 +18,8 @@ W3  After an invalid header, the scan searches in 32-byte steps for an item, a v
 W4  Missing sequence numbers count as lost only if there are unreadable bytes where their frames
     would be. If numbers are missing between two adjacent frames, a repair has already resolved
     those items and replaced them with padding.
-W5  If the control file is current, the scan ends at its tail position.
+W5  If the control file is current (valid and built since the last boot), the scan ends at its tail
+    position.
 W6  If the control file is not current, a frame above the durable watermark that is not an item may
     be an abandoned claim with a wrong length. If a valid item starts within that length, the scan
     ignores the outer frame and continues at the item.

@@ -1,4 +1,4 @@
-"""Find the items missing between segments, as recovery does without a current control file.
+"""Find the items missing between segments, as recovery does when it rebuilds the control file.
 
 Each segment's header has a roll record, which states where the previous segment ended. If the scan
 found fewer items than that, the missing items are classified as torn (never flushed before a power

@@ -58,7 +58,7 @@ class SegmentState(NamedTuple):
 
 
 def read_stats(view: Inspection) -> stats.Stats | None:
-    """Return the statistics, or None if the control file is not current.
+    """Return the statistics, or None if the control file must be rebuilt first.
 
     That is the case if the file is missing or corrupt, or if the queue has not been opened since a
     reboot or since it was copied.
@@ -178,7 +178,7 @@ def _free_in_segments(control: Control, average: int) -> int:
 def read_members(view: Inspection) -> list[stats.Member]:
     """Return the handles that are open or whose process died, like `Queue.members()`.
 
-    The list is empty if the control file is not current.
+    The list is empty if the queue awaits recovery, for example after a reboot.
     """
     members = []
     for entry in member_entries(view.source.control):
@@ -197,7 +197,7 @@ def read_members(view: Inspection) -> list[stats.Member]:
 def read_segments(view: Inspection) -> list[SegmentState]:
     """Return the live segments, oldest first, followed by those that are kept for reuse.
 
-    The list is empty if the control file is not current.
+    The list is empty if the queue awaits recovery, for example after a reboot.
     """
     control = view.source.control
     if control is None:

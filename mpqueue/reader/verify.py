@@ -405,7 +405,7 @@ def _is_resolved(finding: Finding, later: Acks, needed: Container[int]) -> bool:
 
 
 def _control_counters(inspection: Inspection) -> dict[str, int]:
-    """Return the depth and backlog size from the control file, or {} if it is not current."""
+    """Return the control file's depth and backlog size, or {} if the queue awaits recovery."""
     control = inspection.source.control
     if control is None:
         return {}

@@ -345,7 +345,10 @@ class InFlight(Generic[T]):
             self._raise_stale(item)
 
     def _raise_stale(self, item: StoreItem[T]) -> NoReturn:
-        cause = "was nacked, or was redelivered or moved after its lease expired"
+        cause = (
+            "was nacked, released or dead-lettered, "
+            "or was redelivered or moved after its lease expired"
+        )
         if not self._owns(item):
             cause = "belongs to another consumer"
         elif item._acked:

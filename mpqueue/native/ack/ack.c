@@ -195,8 +195,9 @@ mpq_status mpq_fail_stale(struct mpq_consumer *consumer, uint64_t seq, bool acke
                         consumer->queue->path, (unsigned long long)seq);
     return mpq_fail(
         error, MPQ_STALE,
-        "%s: this delivery of item %llu is stale because the item was nacked, or was redelivered "
-        "or moved after its lease expired; this item was not changed. Use the newer delivery",
+        "%s: this delivery of item %llu is stale because the item was nacked, released or "
+        "dead-lettered, or was redelivered or moved after its lease expired; this item was not "
+        "changed. Use the newer delivery, if there is one",
         consumer->queue->path, (unsigned long long)seq);
 }
 

@@ -317,11 +317,11 @@ static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *er
     if (mpq_io_write(io, fd, consumer->cursor_buffer, bytes, (uint64_t)slot * slot_bytes(queue)) !=
         0)
         return keep_dirty(
-            consumer,
-            mpq_fail_errno(error,
-                           "%s: writing the cursor failed (recent acks will not survive a "
-                           "reboot until a later write succeeds)",
-                           queue->path));
+            consumer, mpq_fail_errno(
+                          error,
+                          "%s: cannot save acks in the cursor file (recent acks will not survive a "
+                          "reboot until a later write succeeds)",
+                          queue->path));
     if (io->datasync(io, fd) != 0) {
         const int failed = errno;
         mpq_poison(queue, failed, MPQ_STAGE_CURSOR);

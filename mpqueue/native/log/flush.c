@@ -580,7 +580,7 @@ static mpq_status sync_watermark(struct mpq_queue *queue, struct mpq_error *erro
         return MPQ_OK;
     mpq_poison(queue, failed, MPQ_STAGE_SEGMENT);
     mpq_fail(error, MPQ_FLUSH_FAILED,
-             "%s: syncing the durable watermark failed: %s. This handle's items were already "
+             "%s: the final flush during close failed: %s. This handle's items were already "
              "flushed. Check the disk, close the queue in every process and open it again",
              queue->path, strerror(failed));
     error->os_errno = failed;

@@ -114,7 +114,7 @@ static mpq_status acquire_exclusive(struct exclusive *exclusive, const struct mp
         return status;
     int rc = mpq_file_lock_try(exclusive->queue, MPQ_BYTE_MEMBERS, 0, &exclusive->members_lock);
     if (rc < 0)
-        return mpq_fail_errno(error, "%s: cannot lock the meta file to check for other members",
+        return mpq_fail_errno(error, "%s: cannot lock the meta file to check for open handles",
                               args->path);
     return rc == 0 ? MPQ_OK : fail_attached(exclusive->queue, action, error);
 }

@@ -355,7 +355,7 @@ static mpq_status attach(struct mpq_queue *queue, const struct mpq_call *call,
         return status;
     int lock_result = mpq_file_lock_try(queue, MPQ_BYTE_MEMBERS, 0, &members_lock);
     if (lock_result < 0) {
-        status = mpq_fail_errno(error, "%s: cannot lock the meta file to check for other members",
+        status = mpq_fail_errno(error, "%s: cannot lock the meta file to check for open handles",
                                 queue->path);
     } else if (lock_result == 0) {
         status = mpq_recover(queue, error);

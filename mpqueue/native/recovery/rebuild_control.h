@@ -151,7 +151,8 @@ mpq_status mpq_rebuild_clear_intent(struct mpq_rebuild_state *r, struct mpq_meta
                                     struct mpq_error *error);
 
 /* If the newest cursor slot has format 1, loads the items' attempt counts into the attempts table.
- * If the previous control file is current, also copies its acks into the in-memory slot. */
+ * If the previous control file is valid for this boot, also copies its acks into the in-memory
+ * slot. */
 mpq_status mpq_rebuild_load_format_1(struct mpq_rebuild_state *r, const char *boot_id,
                                      struct mpq_error *error);
 

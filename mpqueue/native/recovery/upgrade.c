@@ -91,7 +91,7 @@ static void update_slot(struct mpq_rebuild_state *r, const struct mpq_control *o
     memset((void *)queue->window, 0, queue->window_words * sizeof *queue->window);
 }
 
-/* Loads the acks and attempts from the previous control file, if that file is current. */
+/* Loads the acks and attempts from the previous control file, if it is valid for this boot. */
 static mpq_status load_control(struct mpq_rebuild_state *r, const char *boot_id,
                                struct mpq_error *error)
 {

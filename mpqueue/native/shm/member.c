@@ -154,7 +154,7 @@ mpq_status mpq_join(struct mpq_queue *queue, struct mpq_error *error)
     uint64_t incarnation = atomic_fetch_add(&control->next_incarnation, 1) + 1;
     if (incarnation > MPQ_INCARNATION_MAX)
         return mpq_fail(error, MPQ_INTERNAL,
-                        "%s: the member id counter in the control file has overflowed; close the "
+                        "%s: the handle counter in the control file has overflowed; close the "
                         "queue in every process, then open it again",
                         queue->path);
     int rc = mpq_file_lock_try(queue, MPQ_BYTE_MEMBERS + incarnation, 1, &queue->member_lock);
@@ -170,7 +170,8 @@ mpq_status mpq_join(struct mpq_queue *queue, struct mpq_error *error)
                 error->os_errno = ENOLCK;
             return MPQ_FILESYSTEM;
         }
-        return mpq_fail_errno(error, "%s: cannot acquire the membership lock on meta", queue->path);
+        return mpq_fail_errno(error, "%s: cannot lock the meta file to register this handle",
+                              queue->path);
     }
     queue->incarnation = incarnation;
     queue->weak_lock = queue->member_lock.file.number >= 0;

@@ -310,7 +310,7 @@ mpq_status mpq_fail_acks_unsynced(struct mpq_queue *queue, int failed_errno,
                                   struct mpq_error *error)
 {
     mpq_fail(error, MPQ_FLUSH_FAILED,
-             "%s: flushing the cursor failed: %s. Recently acked items may be delivered again "
+             "%s: flushing acks to disk failed: %s. Recently acked items may be delivered again "
              "after a power cut. Close the queue in every process, then open it again",
              queue->path, strerror(failed_errno));
     if (error != NULL)

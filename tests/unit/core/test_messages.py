@@ -28,7 +28,7 @@ def test_stale_nack_reports_whether_the_item_was_acked_or_returned(open_queue: O
         with pytest.raises(mpqueue.StaleItem, match="item 1 was already acked"):
             c.nack(one)
         c.nack(three)
-        with pytest.raises(mpqueue.StaleItem, match="was nacked, or was redelivered"):
+        with pytest.raises(mpqueue.StaleItem, match="was nacked, released or dead-lettered"):
             c.nack(three)
         assert c.take(0).body == b"3"
     assert len(q) == 0
