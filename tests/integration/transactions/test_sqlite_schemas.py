@@ -61,3 +61,29 @@ def test_names_that_hide_a_changed_row_are_refused(tmp_path: Path, schema: str) 
         connection.executescript(f"PRAGMA journal_mode=WAL; CREATE TABLE {schema}")
         with pytest.raises(ValueError, match="rename"):
             Outbox(connection).watch(schema.split()[0])
+
+
+def test_a_table_without_rowid_is_watched_as_in_sqlite_3_26(tmp_path: Path) -> None:
+    def authorize(action: int, name: str | None, argument: str | None, *_: object) -> int:
+        # Before SQLite 3.30, these pragmas return no rows if they are given the name of a table.
+        describes_index = action == sqlite3.SQLITE_PRAGMA and name in ("index_info", "index_xinfo")
+        return sqlite3.SQLITE_IGNORE if describes_index and argument == "t" else sqlite3.SQLITE_OK
+
+    with contextlib.closing(sqlite3.connect(tmp_path / "database")) as connection:
+        connection.execute("PRAGMA journal_mode=WAL")
+        connection.execute("CREATE TABLE t (a PRIMARY KEY, b) WITHOUT ROWID")
+        connection.set_authorizer(authorize)
+        Outbox(connection).watch("t")
+        connection.executemany("REPLACE INTO t VALUES (1, ?)", [(1,), (2,)])
+        rows = connection.execute("SELECT body FROM mpqueue_outbox ORDER BY id")
+        assert [json.loads(body)["op"] for (body,) in rows] == ["insert", "delete", "insert"]
+
+
+def test_watch_requires_sqlite_3_26(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with contextlib.closing(sqlite3.connect(tmp_path / "database")) as connection:
+        connection.executescript("PRAGMA journal_mode=WAL; CREATE TABLE t (a)")
+        monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 25, 3))
+        with pytest.raises(ValueError, match=r"upgrade to SQLite 3\.26"):
+            Outbox(connection).watch("t")
+        monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 26, 0))
+        Outbox(connection).watch("t")
