@@ -1,6 +1,7 @@
 """Arguments of an unusual type keep their meaning or are refused."""
 
 import asyncio
+import ctypes
 import sqlite3
 import time
 from collections import ChainMap
@@ -14,7 +15,7 @@ import pytest
 
 import mpqueue
 from mpqueue.aio.executor import deadline_of
-from mpqueue.codecs import Msgspec
+from mpqueue.codecs import Bytes, Msgspec
 from mpqueue.inbox import Inbox
 from mpqueue.stores import MemoryStore, StoreQueue
 
@@ -184,3 +185,18 @@ def test_put_many_does_not_put_the_fields_of_a_pydantic_model(tmp_path: Path) ->
                 each.put_many(RootModel[list[int]]([1, 2]))
             each.put_many(Numbers([1, 2]))
             assert len(each) == 2
+
+
+def test_a_buffer_that_lacks_part_of_its_value_is_refused(queue: Any) -> None:
+    class Record(ctypes.Structure):
+        _fields_ = (("name", ctypes.c_wchar_p), ("size", ctypes.c_double))
+
+    masked = np.ma.masked_array([1, 2], [False, True], "u1")
+    pointers = ctypes.c_char_p(b"a"), ctypes.c_wchar_p("a"), ctypes.pointer(ctypes.c_int())
+    for put in (queue.put, lambda value: queue.put_many([value]), Bytes().encode):
+        for value in (masked, np.ma.masked, *pointers, Record("a")):
+            with pytest.raises(TypeError, match=r"mask|pointers"):
+                put(value)
+    plain = [np.zeros(1, kind) for kind in ("F", "D", "G", [("z", "i8")])]
+    queue.put_many([*plain, masked.filled(0), masked.toflex().view(np.recarray)])
+    assert len(queue) == 6

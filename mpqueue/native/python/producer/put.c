@@ -8,6 +8,8 @@
  *     queue. */
 #include "python/producer/put.h"
 
+#include <string.h>
+
 #include "python/support/arguments.h"
 #include "python/support/error.h"
 #include "python/support/free_threading.h"
@@ -26,9 +28,10 @@
 
 /* ---- bodies ---------------------------------------------------------------------------------- */
 
-/* Detects arrays of Python objects, whose bytes are pointers that a consumer cannot use. In a
- * PEP 3118 format, 'O' denotes an object except in a field name, which is enclosed in colons. */
-static bool holds_objects(PyObject *object)
+/* Detects buffers that contain pointers, which a consumer cannot use. In a PEP 3118 format, 'O'
+ * denotes an object and '&' a pointer, except in a field name, which is enclosed in colons. ctypes
+ * adds 'z' and 'Z' for string pointers, but 'Z' before a floating-point type means "complex". */
+static bool holds_pointers(PyObject *object)
 {
     Py_buffer view;
     bool found = false, name = false;
@@ -45,10 +48,27 @@ static bool holds_objects(PyObject *object)
     }
     for (const char *at = view.format; at && *at && !found; at++) {
         name ^= *at == ':';
-        found = *at == 'O' && !name;
+        found = !name && (strchr("O&z", *at) || (*at == 'Z' && !strspn(at + 1, "efdg")));
     }
     PyBuffer_Release(&view);
     return found;
+}
+
+/* Raises TypeError for a NumPy masked array, whose buffer does not include the mask. */
+static int refuse_masked(PyObject *object)
+{
+    /* MaskedArray is defined in Python, so built-in types such as bytearray need no lookup. */
+    if (!PyType_HasFeature(Py_TYPE(object), Py_TPFLAGS_HEAPTYPE))
+        return 0;
+    PyObject *module = PyDict_GetItemString(PyImport_GetModuleDict(), "numpy.ma");
+    if (!module || !PyModule_Check(module))
+        return 0;
+    PyObject *type = PyDict_GetItemString(PyModule_GetDict(module), "MaskedArray");
+    if (!type || !PyType_Check(type) || !PyObject_TypeCheck(object, (PyTypeObject *)type))
+        return 0;
+    return FAIL(PyExc_TypeError,
+                "a MaskedArray cannot be stored as bytes without losing its mask; replace the "
+                "masked values with filled(), or keep the mask with toflex()");
 }
 
 /* Like PyObject_GetBuffer, but raises TypeError if the object cannot be used as a body. */
@@ -57,9 +77,9 @@ static int body_get_buffer(PyObject *object, Py_buffer *view, int flags)
     /* Reject a str even if it has a buffer. A numpy.str_ would otherwise be stored as UTF-32. */
     const bool buffer = PyObject_CheckBuffer(object) && !PyUnicode_Check(object);
     if (buffer) {
-        if (PyObject_GetBuffer(object, view, flags) < 0)
+        if (refuse_masked(object) < 0 || PyObject_GetBuffer(object, view, flags) < 0)
             return -1;
-        if (view->itemsize < (Py_ssize_t)sizeof(PyObject *) || !holds_objects(object))
+        if (view->itemsize < (Py_ssize_t)sizeof(PyObject *) || !holds_pointers(object))
             return 0;
         PyBuffer_Release(view);
     }
@@ -68,7 +88,7 @@ static int body_get_buffer(PyObject *object, Py_buffer *view, int flags)
         PyErr_Format(PyExc_TypeError,
                      "an item must be a bytes-like object, not %U%s; encode it first, or give the "
                      "queue a codec",
-                     name, buffer ? " that contains Python objects" : "");
+                     name, buffer ? " that contains Python objects or pointers" : "");
     Py_XDECREF(name);
     return -1;
 }
