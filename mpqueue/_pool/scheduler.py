@@ -293,6 +293,9 @@ class Scheduler(Supervisor):
                     "top level of a module"
                 )
             )
+        except (EOFError, ConnectionError) as error:  # A fork server exits if fork() fails.
+            cause = f"a new worker process or its fork server died ({error}); see its output"
+            self._start_failed(slot, cause)
         except OSError as error:
             cause = f"cannot start a worker process: {error}"
             if error.errno in (errno.EAGAIN, errno.ENOMEM):

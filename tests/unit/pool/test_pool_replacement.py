@@ -7,11 +7,13 @@ import os
 import threading
 import time
 from collections.abc import Callable, Container
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 import mpqueue
+from conftest import RunPython
 from mpqueue._pool import scheduler
 from pool_rig import Rig
 from pool_rig import rig as rig
@@ -110,6 +112,38 @@ def test_a_pool_survives_a_failed_fork(rig: Rig, monkeypatch: pytest.MonkeyPatch
     fail_forks(monkeypatch, {1})
     rig.put("ok", "ok")
     assert make_pool(rig, ()).run(until_empty=True).done == 2
+
+
+@pytest.mark.extended
+def test_a_failed_fork_leaks_no_descriptors(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    def pipes() -> set[Path]:
+        return {each.readlink() for each in Path("/proc/self/fd").iterdir() if each.is_fifo()}
+
+    fail_forks(monkeypatch, {0})
+    before = pipes()
+    with pytest.raises(mpqueue.WorkerStartError, match="too many processes"):
+        make_pool(rig, ()).run()
+    assert pipes() <= before
+
+
+@pytest.mark.extended
+def test_a_pool_survives_a_failed_fork_in_the_fork_server(rig: Rig, run_python: RunPython) -> None:
+    preload = """
+import os
+forks = [os.fork]
+os.fork = lambda: forks.pop()()  # The second fork of each server fails.
+"""
+    script = """
+        import multiprocessing, os, sys, mpqueue
+        os.environ["PYTHONPATH"] = sys.argv[2]
+        multiprocessing.set_forkserver_preload(["one_fork"])
+        with mpqueue.Queue(sys.argv[1]) as q:
+            options = dict(processes=1, max_tasks_per_worker=1, start_method="forkserver")
+            print(mpqueue.WorkerPool(q, len, **options).run(until_empty=True).done)
+    """
+    (rig.directory / "one_fork.py").write_text(preload)
+    rig.put("ok", "ok")
+    assert run_python(script, rig.q.path, rig.directory) == "2\n"
 
 
 @pytest.mark.extended
