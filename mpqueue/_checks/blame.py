@@ -9,6 +9,7 @@ sys.exit() or an expired lease.
 from __future__ import annotations
 
 import sys
+import time
 from typing import Any
 from weakref import WeakSet
 
@@ -18,6 +19,7 @@ from mpqueue._native import interrupts, is_shutdown, signals_handled
 from mpqueue._util import log
 
 RELEASE_LOOP = 1000  # Releasing one item this many times in a row causes a warning.
+_RETRY_PAUSE_S = 0.01
 _EXIT_STACKS = ("ExitStack.__exit__", "AsyncExitStack.__aexit__")
 # The event loops that are canceling several tasks in their current iteration. Listing all tasks for
 # each canceled one would take quadratic time.
@@ -123,6 +125,21 @@ def report_reentry(path: str, seq: int) -> None:
         path,
         seq,
     )
+
+
+def throttle_retry(path: str, seq: int) -> None:
+    """Log a warning and pause, because the same `with` block has raised StaleItem before.
+
+    A retry decorator hides that exception, and may retry forever without a delay.
+    """
+    log.warn_rarely(
+        "%s: the `with` block of item %d is being retried, but it cannot run again because the "
+        "delivery has ended. A block that raises returns its item to the queue. Move the retries "
+        "inside the block, or remove them and let the queue redeliver the item",
+        path,
+        seq,
+    )
+    time.sleep(_RETRY_PAUSE_S)
 
 
 def report_suspect(path: str, seq: int) -> None:

@@ -120,6 +120,7 @@ struct item_object {
     char lost; /* this delivery is known to have ended because its lease expired */
     /* Acks are refused because the item's Inbox.once() transaction is still open. */
     char ack_refused;
+    char entry_refused; /* see block_throttle_retry() */
 };
 
 /* Returns the value of the item's extension entry of the given type, or NULL if it has none. */

@@ -25,6 +25,18 @@ void item_report_reentry(const struct item_object *item)
     error_ignore();
 }
 
+int block_throttle_retry(const struct role *role, uint64_t seq, char *refused)
+{
+    if (!*refused) {
+        *refused = 1;
+        return 0;
+    }
+    PyObject *path = PyUnicode_DecodeFSDefault(mpq_path(role->handle->queue));
+    Py_XDECREF(UNLOCKED(function_call("mpqueue._checks.blame", "throttle_retry", "(NK)", path,
+                                      (unsigned long long)seq)));
+    return PyErr_Occurred() ? -1 : 0;
+}
+
 static PyObject *settle_on_exit(PyObject *object, PyObject *args)
 {
     struct item_object *self = (struct item_object *)object;

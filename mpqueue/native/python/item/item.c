@@ -136,7 +136,7 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     self->settled = peeked;
     self->acked = self->ack_refused = self->lost = self->single = 0;
     self->ext = self->headers = self->on_drop = self->outputs = self->read_id = NULL;
-    self->rejected = self->started = 0;
+    self->rejected = self->started = self->entry_refused = 0;
     self->blocks = 0;
     self->entered = (struct block_events){.interrupts = interrupts_count(), .puts = puts_started};
     self->signals = atomic_load(&signals_handled);
@@ -272,10 +272,12 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
         return block_fail(object, item_exit);
     }
     item_report_reentry(self);
+    if (block_throttle_retry(self->role, self->seq, &self->entry_refused) < 0)
+        return NULL;
     struct mpq_error error = {.pid = -1};
     (void)snprintf(error.message, sizeof error.message,
                    "%s: cannot enter item %llu because it is %s; use `with item:` once, on an item "
-                   "that is still reserved",
+                   "that is still reserved, and put any retries inside the block",
                    mpq_path(self->role->handle->queue), (unsigned long long)self->seq,
                    self->acked  ? "already acked"
                    : self->lost ? "no longer in flight (its lease expired)"

@@ -16,6 +16,7 @@
 #include "python/checks/shutdown.h"
 #include "python/checks/block_entry.h"
 #include "python/item/body.h"
+#include "python/item/exit.h"
 #include "python/item/lease.h"
 #include "python/item/nack.h"
 
@@ -327,16 +328,22 @@ static size_t count_in_flight(const struct reserved_object *self, bool any)
     return held;
 }
 
-/* If the batch has items and none of them is in flight, raises StaleItem (ConsumerGone if the
- * consumer is closed) and returns true. Does not raise if one of the deliveries ended because its
- * lease expired. */
-static bool refuse_settled(const struct reserved_object *self, const char *action)
+/* Returns true if the batch has items, and none of them is in flight or has lost its lease. */
+static bool is_stale(const struct reserved_object *self)
 {
     if (self->count == 0 || count_in_flight(self, true))
         return false;
     for (size_t i = 0; i < self->count; i++)
         if (is_lost(self, i))
             return false;
+    return true;
+}
+
+/* If the batch is stale, raises StaleItem (ConsumerGone after a close) and returns true. */
+static bool refuse_settled(const struct reserved_object *self, const char *action)
+{
+    if (!is_stale(self))
+        return false;
     struct mpq_error error = {.pid = -1};
     (void)snprintf(
         error.message, sizeof error.message,
@@ -488,6 +495,9 @@ static PyObject *reserved_nack(PyObject *object, PyObject *args, PyObject *kwarg
 static PyObject *reserved_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct reserved_object *self = (struct reserved_object *)object;
+    if (is_stale(self) &&
+        block_throttle_retry(self->role, seq_of(self, 0), &self->entry_refused) < 0)
+        return NULL;
     if (refuse_settled(self, "enter") || block_entry_check(self->role->state) < 0)
         return NULL;
     if (self->blocks++ == 0)
