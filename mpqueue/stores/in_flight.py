@@ -14,6 +14,7 @@ import math
 import os
 import threading
 import time
+import weakref
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import replace
@@ -45,6 +46,8 @@ BUSY_POLL_S = 0.001  # The polling interval while another thread loads or settle
 
 class InFlight(Generic[T]):
     """The base of `StoreConsumer`. None of its methods calls the store."""
+
+    __slots__ = ("__dict__", "__weakref__", "_twin")
 
     def __init__(self, queue: stores.StoreQueue[T]) -> None:
         """Do not call this directly. Use `StoreQueue.consumer()`."""
@@ -101,6 +104,18 @@ class InFlight(Generic[T]):
         self._state_lock: Any = queue._state_lock
         self._guard = queue._guard
         self._reserve_lock: Any = threading.RLock()
+        # Items and the queue refer to a second object with the same attributes. The application's
+        # object can thus be freed while settled items still exist. `_twin` is a slot, because it
+        # would form a reference cycle in the shared dict.
+        self._public = weakref.ref(self)
+        self._twin: Any = object.__new__(type(self))
+        self._twin.__dict__ = self.__dict__
+
+    def _close_if_dropped(self) -> None:
+        """Close the consumer if only settled items refer to it. The caller holds the lock."""
+        if not self.closed and self._public() is None:
+            self._check()
+            self.closed = not (self._in_flight or self._expired)
 
     @property
     def _lock(self) -> Any:
@@ -221,7 +236,7 @@ class InFlight(Generic[T]):
         return item._delivery is not None and self._in_flight.get(item.seq) is item._delivery
 
     def _owns(self, item: StoreItem[T]) -> bool:
-        return item._consumer is self
+        return item._consumer._public is self._public
 
     @defer_signals()
     def _holds(self, item: StoreItem[T]) -> bool:

@@ -65,7 +65,7 @@ class StoreItem(Generic[T]):
         attempts: int,
         delivery: Delivery | None,
     ) -> None:
-        self._consumer = consumer
+        self._consumer: stores.StoreConsumer[T] = getattr(consumer, "_twin", consumer)
         self._entry = entry
         self._delivery = delivery
         self._settled = delivery is None  # A peeked item needs no ack or nack.

@@ -262,13 +262,14 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
                 self._items.wait(min(left, POLL_S))
                 self._check()
             consumer = StoreConsumer(self)
-            self._consumer_ref = ref(consumer)
+            self._consumer_ref = ref(consumer._twin)
             return consumer
 
     def _role_wait(self, deadline: float) -> float | None:
         """Return the seconds to wait for the previous consumer, or None if it has finished."""
         if (previous := self._consumer_ref()) is None:
             return None
+        previous._close_if_dropped()
         if not previous.closed:
             return time_left(deadline)
         # A closed consumer may still be deleting or rewriting items in another thread.

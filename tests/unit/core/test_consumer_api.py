@@ -312,8 +312,8 @@ def test_views_outlive_ack_consumer_queue_and_files(open_queue: OpenQueue, spool
 def test_consumer_busy_explains_how_to_rerun_a_notebook_cell(open_queue: OpenQueue) -> None:
     q, other = open_queue(), open_queue()
     q.put(b"job")
-    for item in q.consumer().drain():  # The loop variable keeps the consumer open.
-        item.ack()
+    item = q.consumer().reserve()
+    assert not item.settled  # The item keeps the consumer open.
     with pytest.raises(mpqueue.ConsumerBusy, match="close the Queue and open it again"):
         q.consumer()
     with pytest.raises(mpqueue.ConsumerBusy, match="another handle in this process"):

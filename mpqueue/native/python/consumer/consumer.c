@@ -17,6 +17,7 @@
 #include "python/checks/interrupts.h"
 #include "python/item/item.h"
 #include "python/item/refund.h"
+#include "python/item/reserved.h"
 #include "python/consumer/loss.h"
 #include "python/consumer/redrive.h"
 #include "python/consumer/reserve.h"
@@ -283,7 +284,7 @@ static int consumer_adopt(struct consumer_object *self, struct queue_object *que
         PyMem_Free(role);
         return FAIL_STATUS(self->state, status, &error);
     }
-    role->references = 1;
+    role->references = role->users = 1;
     role->handle = handle;
     role->state = self->state;
     handle->references++;
@@ -356,6 +357,11 @@ static void consumer_dealloc(PyObject *object)
     struct consumer_object *self = (struct consumer_object *)object;
     PyObject_GC_UnTrack(object);
     (void)consumer_clear(object);
+    if (self->role && self->role->references > 1 && role_check(self->role, NULL) == MPQ_OK) {
+        items_inherit_role(self->role);
+        reserved_inherit_role(self->role);
+        role_leave(self->role);
+    }
     role_release(self->role);
     Py_CLEAR(self->queue);
     Py_CLEAR(self->items);

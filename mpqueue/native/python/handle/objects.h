@@ -45,6 +45,8 @@ struct role {
     /* Set when the consumer starts to close. Closing the queue sets only handle->closing, so use
      * role_check(), which tests both flags. */
     bool closing;
+    size_t users; /* the number of objects and calls that keep the consumer open; see role.c */
+    bool auto_closed; /* role_auto_close() has made the acks durable and started the close */
     bool reported_reentry; /* item_report_reentry() has logged its warning */
     uint64_t loop_seq; /* the last item reported for being released over and over, or 0 */
 };
@@ -121,6 +123,7 @@ struct item_object {
     /* Acks are refused because the item's Inbox.once() transaction is still open. */
     char ack_refused;
     char entry_refused; /* see block_throttle_retry() */
+    char uses_role; /* the item is counted in role->users */
 };
 
 /* Returns the value of the item's extension entry of the given type, or NULL if it has none. */

@@ -1,6 +1,11 @@
 /* role.c - The role: the core consumer that a Consumer shares with its items.
  *
- * I1. A role holds a reference to its handle, so the core queue outlives the core consumer. */
+ * A reference keeps a role in memory, whereas a user keeps it open. The users are the Consumer,
+ * each running call that can settle an item or batch, and, once the Consumer has been deallocated,
+ * each unsettled item or batch. A settled item that remains in a variable is therefore not a user.
+ *
+ * I1. A role holds a reference to its handle, so the core queue outlives the core consumer.
+ * I2. If `auto_closed` is set, all acks are durable, so a repeated ack has nothing to do. */
 #include "python/handle/role.h"
 
 #include "python/support/error.h"
@@ -16,6 +21,24 @@ void role_destroy(struct role *role)
     PyEval_RestoreThread(thread);
     handle_release(role->handle);
     PyMem_Free(role);
+}
+
+void role_auto_close(struct role *role)
+{
+    if (role_check(role, NULL) != MPQ_OK || !mpq_consumer_is_local(role->consumer))
+        return;
+    role->users++;
+    PyThreadState *thread = PyEval_SaveThread();
+    const mpq_status status = mpq_consumer_sync(role->consumer, NULL);
+    PyEval_RestoreThread(thread);
+    /* Stay open after an error, so that a repeated ack can report it. If another thread has started
+     * a call in the meantime, that call closes the consumer. */
+    if (--role->users != 0 || status != MPQ_OK)
+        return;
+    role->closing = role->auto_closed = true;
+    thread = PyEval_SaveThread();
+    (void)mpq_consumer_close(role->consumer, NULL);
+    PyEval_RestoreThread(thread);
 }
 
 mpq_status role_check(const struct role *role, struct mpq_error *error)

@@ -6,6 +6,8 @@
 #include "python/handle/objects.h"
 
 void role_destroy(struct role *role);
+/* Closes a consumer that has no users left. Runs no Python code, but releases the GIL. */
+void role_auto_close(struct role *role);
 /* Returns MPQ_CLOSED once a close has started, otherwise MPQ_OK. `error` may be NULL. */
 mpq_status role_check(const struct role *role, struct mpq_error *error);
 /* Returns the consumer's role, or raises Closed if the consumer is not open. */
@@ -14,6 +16,38 @@ struct role *role_of(struct consumer_object *consumer);
 int role_sync(struct role *role, bool durable);
 /* Casts to an Item. Raises TypeError for other types and StaleItem for another consumer's item. */
 struct item_object *item_check_owner(struct consumer_object *self, PyObject *object);
+
+/* Removes one user. The caller must hold a reference to the role. */
+static inline void role_leave(struct role *role)
+{
+    if (UNLIKELY(--role->users == 0))
+        role_auto_close(role);
+}
+
+/* Defines `method`_settling, a wrapper for a method that can settle an item or batch. It keeps the
+ * consumer open during the call, and closes it afterward if no user is left. `kind` is `item` or
+ * `reserved`, and the first parameter must be named `object`. */
+#define SETTLING(kind, method, parameters, ...)                                                    \
+    static PyObject *method##_settling parameters                                                  \
+    {                                                                                              \
+        struct kind##_object *self = (struct kind##_object *)object;                               \
+        self->role->users++;                                                                       \
+        PyObject *result = method(object, __VA_ARGS__);                                            \
+        if (UNLIKELY(self->uses_role) && !kind##_needs_role(self)) {                               \
+            self->uses_role = 0;                                                                   \
+            self->role->users--;                                                                   \
+        }                                                                                          \
+        role_leave(self->role);                                                                    \
+        return result;                                                                             \
+    }
+#define SETTLING_METHOD(kind, method)                                                              \
+    SETTLING(kind, method, (PyObject * object, PyObject * args), args)
+#define SETTLING_KEYWORDS(kind, method)                                                            \
+    SETTLING(kind, method, (PyObject * object, PyObject * args, PyObject * kwargs), args, kwargs)
+#define SETTLING_FAST(kind, method)                                                                \
+    SETTLING(kind, method,                                                                         \
+             (PyObject * object, PyObject *const *args, Py_ssize_t nargs, PyObject *kwnames),      \
+             args, nargs, kwnames)
 
 static inline void role_release(struct role *role)
 {

@@ -39,6 +39,22 @@ static bool item_in_flight(const struct item_object *item)
            mpq_is_in_flight(item->role->consumer, item->seq, item->token);
 }
 
+static bool item_needs_role(struct item_object *item)
+{
+    /* The delivery may have ended without a call on this object, as with ack_up_to(). */
+    item->settled |= !item->blocks && role_check(item->role, NULL) == MPQ_OK &&
+                     mpq_consumer_is_local(item->role->consumer) && !item_in_flight(item) &&
+                     !item_is_lost(item);
+    return !item->settled;
+}
+
+void items_inherit_role(struct role *role)
+{
+    for (struct item_object *item = role->handle->items; item; item = item->next)
+        if (item->role == role && (item->uses_role = item_needs_role(item)))
+            role->users++;
+}
+
 /* Returns an unsettled item to the queue when its Item is deallocated. If the item came from
  * iterating over the consumer, on_drop first tells the iterator, which then raises UnsettledItem
  * instead of delivering the item again. */
@@ -136,7 +152,7 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     self->settled = peeked;
     self->acked = self->ack_refused = self->lost = self->single = 0;
     self->ext = self->headers = self->on_drop = self->outputs = self->read_id = NULL;
-    self->rejected = self->started = self->entry_refused = 0;
+    self->rejected = self->started = self->entry_refused = self->uses_role = 0;
     self->blocks = 0;
     self->entered = (struct block_events){.interrupts = interrupts_count(), .puts = puts_started};
     self->signals = atomic_load(&signals_handled);
@@ -176,8 +192,13 @@ static void item_dealloc(PyObject *object)
     item_unlink(self);
     if (UNLIKELY(self->read_id != NULL))
         retry_read_forget(self);
-    if (!self->settled)
+    if (!self->settled) {
+        self->role->users += !self->uses_role;
+        self->uses_role = 1;
         item_dropped(self);
+    }
+    if (UNLIKELY(self->uses_role))
+        role_leave(self->role);
     Py_XDECREF(self->on_drop);
     Py_XDECREF(self->outputs);
     Py_XDECREF(self->read_id);
@@ -530,8 +551,17 @@ static PyObject *item_refund_attempt(PyObject *object, PyObject *Py_UNUSED(ignor
     return none_or_raise(self->role->state, status, &error);
 }
 
+SETTLING_FAST(item, item_method_ack)
+SETTLING_FAST(item, item_method_nack)
+SETTLING_FAST(item, item_method_dead_letter)
+SETTLING_KEYWORDS(item, item_release)
+SETTLING_METHOD(item, item_extend_lease)
+SETTLING_METHOD(item, item_method_unreserve)
+SETTLING_METHOD(item, item_enter)
+SETTLING_METHOD(item, item_exit)
+
 static PyMethodDef item_methods[] = {
-    {"ack", FAST(item_method_ack),
+    {"ack", FAST(item_method_ack_settling),
      "ack($self, /, durable=False)\n"
      "--\n\n"
      "Acknowledge the item as processed and remove it from the queue.\n\n"
@@ -549,7 +579,7 @@ static PyMethodDef item_methods[] = {
      "    item = consumer.reserve()\n"
      "    process(item.value)\n"
      "    item.ack()"},
-    {"nack", FAST(item_method_nack),
+    {"nack", FAST(item_method_nack_settling),
      "nack($self, /, delay=None, *, reason=None)\n"
      "--\n\n"
      "Return the item to the queue after a failed attempt.\n\n"
@@ -571,7 +601,7 @@ static PyMethodDef item_methods[] = {
      "        item.nack(delay=30, reason=str(error))\n"
      "    else:\n"
      "        item.ack()"},
-    {"dead_letter", FAST(item_method_dead_letter),
+    {"dead_letter", FAST(item_method_dead_letter_settling),
      "dead_letter($self, /, reason='rejected')\n"
      "--\n\n"
      "Move the item to the dead-letter queue.\n\n"
@@ -593,7 +623,7 @@ static PyMethodDef item_methods[] = {
      "    A `numpy.ndarray` of the data, after any decoding by the queue's codec.\n\n"
      "Raises:\n"
      "    ValueError: The body is not an array of the requested type."},
-    {"extend_lease", item_extend_lease, METH_O,
+    {"extend_lease", item_extend_lease_settling, METH_O,
      "extend_lease($self, seconds, /)\n"
      "--\n\n"
      "Set the item's lease to expire `seconds` from now.\n\n"
@@ -603,7 +633,7 @@ static PyMethodDef item_methods[] = {
      "        0 ends this delivery and returns the item to the queue.\n\n"
      "Raises:\n"
      "    StaleItem: The item was already settled, or was redelivered after its lease expired."},
-    {"release", (PyCFunction)(void (*)(void))item_release, METH_VARARGS | METH_KEYWORDS,
+    {"release", (PyCFunction)(void (*)(void))item_release_settling, METH_VARARGS | METH_KEYWORDS,
      "release($self, delay=0, /)\n"
      "--\n\n"
      "Return the item to the queue without counting a delivery attempt.\n\n"
@@ -615,7 +645,7 @@ static PyMethodDef item_methods[] = {
      "    delay: Seconds before the item can be delivered again.\n\n"
      "Raises:\n"
      "    StaleItem: The item was already settled."},
-    {"_unreserve", item_method_unreserve, METH_VARARGS,
+    {"_unreserve", item_method_unreserve_settling, METH_VARARGS,
      "_unreserve($self, delay=0, /)\n"
      "--\n\n"
      "Like release(), but ignore errors such as a stale reservation."},
@@ -629,8 +659,8 @@ static PyMethodDef item_methods[] = {
     {"_refund_attempt", item_refund_attempt, METH_NOARGS,
      "_refund_attempt($self, /)\n--\n\n"
      "Undo _count_attempt(). The item stays in flight."},
-    {"__enter__", item_enter, METH_NOARGS, NULL},
-    {"__exit__", item_exit, METH_VARARGS, NULL},
+    {"__enter__", item_enter_settling, METH_NOARGS, NULL},
+    {"__exit__", item_exit_settling, METH_VARARGS, NULL},
     {"__reduce__", item_reduce, METH_NOARGS, NULL},
     {"__class_getitem__", Py_GenericAlias, METH_O | METH_CLASS, "Item[T], for type checkers."},
     {NULL, NULL, 0, NULL},

@@ -369,7 +369,13 @@ static int settle(struct reserved_object *self, PyObject *which, enum outcome ou
     struct mpq_error error;
     mpq_status status = role_check(self->role, &error);
     if (status != MPQ_OK) {
+        bool repeated =
+            outcome == OUTCOME_ACK && self->role->auto_closed && (!whole || self->settled);
+        for (Py_ssize_t i = 0; i < count; i++)
+            repeated &= self->done[positions[i]] == ACKED;
         PyMem_Free(positions);
+        if (repeated)
+            return 0;
         error_raise_item(self->role->state, status, &error);
         return -1;
     }
@@ -440,6 +446,20 @@ void reserved_refund(struct handle *handle, bool shutdown, bool failed)
     }
 }
 
+static bool reserved_needs_role(struct reserved_object *self)
+{
+    /* A batch whose items were all settled one by one counts as settled. */
+    self->settled |= self->count == 0 || (self->done && !memchr(self->done, 0, self->count));
+    return !self->settled && (self->blocks || !is_stale(self));
+}
+
+void reserved_inherit_role(struct role *role)
+{
+    for (struct reserved_object *batch = role->handle->batches; batch; batch = batch->next)
+        if (batch->role == role && (batch->uses_role = reserved_needs_role(batch)))
+            role->users++;
+}
+
 static void reserved_dealloc(PyObject *object)
 {
     struct reserved_object *self = (struct reserved_object *)object;
@@ -461,6 +481,8 @@ static void reserved_dealloc(PyObject *object)
     PyMem_Free(self->entries);
     PyMem_Free(self->done);
     Py_XDECREF(self->data);
+    if (self->uses_role)
+        role_leave(self->role);
     role_release(self->role);
     object_free(object);
 }
@@ -671,8 +693,12 @@ static PyObject *reserved_get_settled(PyObject *object, void *Py_UNUSED(closure)
 
 /* ---- type ------------------------------------------------------------------------------------ */
 
+SETTLING_KEYWORDS(reserved, reserved_ack)
+SETTLING_KEYWORDS(reserved, reserved_nack)
+SETTLING_METHOD(reserved, reserved_exit)
+
 static PyMethodDef reserved_methods[] = {
-    {"ack", (PyCFunction)(void (*)(void))reserved_ack, METH_VARARGS | METH_KEYWORDS,
+    {"ack", (PyCFunction)(void (*)(void))reserved_ack_settling, METH_VARARGS | METH_KEYWORDS,
      "ack($self, /, which=None, *, durable=False)\n"
      "--\n\n"
      "Acknowledge items as processed and remove them from the queue.\n\n"
@@ -683,7 +709,7 @@ static PyMethodDef reserved_methods[] = {
      "Raises:\n"
      "    IndexError: A position is out of range. Nothing is acked.\n"
      "    StaleItem: A reservation has ended. The other items are still acked."},
-    {"nack", (PyCFunction)(void (*)(void))reserved_nack, METH_VARARGS | METH_KEYWORDS,
+    {"nack", (PyCFunction)(void (*)(void))reserved_nack_settling, METH_VARARGS | METH_KEYWORDS,
      "nack($self, which=None, /)\n"
      "--\n\n"
      "Return items to the queue after a failed attempt.\n\n"
@@ -698,7 +724,7 @@ static PyMethodDef reserved_methods[] = {
      "    IndexError: A position is out of range.\n"
      "    StaleItem: A reservation has ended. The other items are still nacked."},
     {"__enter__", reserved_enter, METH_NOARGS, NULL},
-    {"__exit__", reserved_exit, METH_VARARGS, NULL},
+    {"__exit__", reserved_exit_settling, METH_VARARGS, NULL},
     {"__reduce__", reserved_reduce, METH_NOARGS, NULL},
     {NULL, NULL, 0, NULL},
 };

@@ -35,6 +35,7 @@ struct reserved_object {
      * unprocessed. See has_unread_item(). */
     char rest_is_empty;
     char entry_refused; /* see block_throttle_retry() */
+    char uses_role; /* the batch is counted in role->users */
     char settled; /* the batch was settled as a whole */
     char rejected; /* A nack had invalid arguments, so the `with` block must not ack any item. */
 };
@@ -57,5 +58,7 @@ void reserved_unreserve(struct reserved_object *self);
 /* The equivalent of items_refund() for batches. The application is always assumed to have started
  * processing a batch, so its items are released only if `shutdown` is true. */
 void reserved_refund(struct handle *handle, bool shutdown, bool failed);
+/* The equivalent of items_inherit_role() for batches. */
+void reserved_inherit_role(struct role *role);
 
 #endif

@@ -1,0 +1,96 @@
+"""A consumer that was dropped stays open only until its items are settled."""
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import mpqueue
+from conftest import OpenQueue
+from mpqueue.stores import MemoryStore, StoreQueue
+
+
+@pytest.fixture(params=["files", "store"])
+def q(request: pytest.FixtureRequest, spool: Path) -> Iterator[Any]:
+    with mpqueue.Queue(spool) if request.param == "files" else StoreQueue(MemoryStore()) as queue:
+        queue.put_many([b"a", b"b"])
+        yield queue
+
+
+def test_a_loop_can_run_twice(q: Any) -> None:
+    for _ in range(2):
+        q.put(b"c")
+        for item in q.consumer().drain():
+            with item:
+                pass
+        item.ack(durable=True)  # A repeated ack is still harmless.
+        assert (len(q), item.value) == (0, b"c")
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("how", ["ack", "nack", "release", "dead_letter", "block"])
+def test_the_last_item_releases_the_role(q: Any, how: str) -> None:
+    items = q.consumer().reserve_many(2)
+    for item in items:
+        with pytest.raises(mpqueue.ConsumerBusy):
+            q.consumer()
+        if how == "block":
+            with suppress(KeyError), item:
+                raise KeyError
+        else:
+            getattr(item, how)()
+    with q.consumer() as consumer:
+        attempts = [each.attempts for each in consumer.drain("on_read")]
+    assert attempts == {"nack": [2, 2], "block": [2, 2], "release": [1, 1]}.get(how, [])
+    if how != "ack":
+        with pytest.raises(mpqueue.StaleItem):
+            item.ack()
+
+
+@pytest.mark.extended
+def test_an_item_that_is_dropped_last_releases_the_role(q: Any) -> None:
+    first, second = q.consumer().reserve_many(2)
+    first.ack()
+    with pytest.warns(RuntimeWarning, match="dropped without ack"):
+        del second
+    with q.consumer() as consumer, consumer.reserve() as item:
+        assert item.value == b"b"
+
+
+@pytest.mark.extended
+def test_items_that_the_consumer_acked_do_not_keep_the_role(q: Any) -> None:
+    consumer = q.consumer()
+    item = consumer.reserve()
+    consumer.ack_up_to(item.seq + 1)
+    del consumer
+    q.consumer().close()
+    assert item.settled
+
+
+@pytest.mark.extended
+def test_the_last_ack_does_not_interrupt_other_threads(q: Any) -> None:
+    with ThreadPoolExecutor(4) as pool:
+        for _ in range(10):
+            q.put_many([b"c"] * 4)
+            items = list(q.consumer().drain())
+            list(pool.map(lambda item: item.ack(durable=True), items * 2))
+    assert len(q) == 0
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("whole", [False, True])
+def test_a_settled_batch_releases_the_role(open_queue: OpenQueue, whole: bool) -> None:
+    q, other = open_queue(), open_queue()
+    q.put_many([b"a", b"b"])
+    with q.consumer().reserve_buffer(2) as batch:
+        batch.ack(0)
+        with pytest.raises(mpqueue.ConsumerBusy):
+            other.consumer()
+        batch.ack(None if whole else 1)
+    other.consumer().close()
+    batch.ack()
+    batch.ack(0)
+    assert len(q) == 0
