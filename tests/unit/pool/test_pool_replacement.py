@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 
 import mpqueue
-from conftest import RunPython
 from mpqueue._pool import scheduler
 from pool_rig import Rig
 from pool_rig import rig as rig
@@ -79,12 +78,14 @@ def test_a_failed_start_is_not_an_unclean_exit(
     assert make_pool(rig, {1}, fail).run(until_empty=True) == mpqueue.Summary(done=2)
 
 
-def fail_forks(monkeypatch: pytest.MonkeyPatch, failing: Container[int]) -> None:
+def fail_forks(
+    monkeypatch: pytest.MonkeyPatch, failing: Container[int], error: type[Exception] = OSError
+) -> None:
     calls, original = itertools.count(), os.fork
 
     def fork() -> int:
         if next(calls) in failing:
-            raise OSError(errno.EAGAIN, "too many processes")
+            raise error(errno.EAGAIN, "too many processes")
         return original()
 
     monkeypatch.setattr(os, "fork", fork)
@@ -108,8 +109,11 @@ def test_a_put_does_not_wait_forever_for_a_worker(
 
 
 @pytest.mark.extended
-def test_a_pool_survives_a_failed_fork(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
-    fail_forks(monkeypatch, {1})
+@pytest.mark.parametrize("error", [OSError, EOFError])  # A fork server's failure causes EOFError.
+def test_a_pool_survives_a_failed_fork(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch, error: type[Exception]
+) -> None:
+    fail_forks(monkeypatch, {1}, error)
     rig.put("ok", "ok")
     assert make_pool(rig, ()).run(until_empty=True).done == 2
 
@@ -124,26 +128,6 @@ def test_a_failed_fork_leaks_no_descriptors(rig: Rig, monkeypatch: pytest.Monkey
     with pytest.raises(mpqueue.WorkerStartError, match="too many processes"):
         make_pool(rig, ()).run()
     assert pipes() <= before
-
-
-@pytest.mark.extended
-def test_a_pool_survives_a_failed_fork_in_the_fork_server(rig: Rig, run_python: RunPython) -> None:
-    preload = """
-import os
-forks = [os.fork]
-os.fork = lambda: forks.pop()()  # The second fork of each server fails.
-"""
-    script = """
-        import multiprocessing, os, sys, mpqueue
-        os.environ["PYTHONPATH"] = sys.argv[2]
-        multiprocessing.set_forkserver_preload(["one_fork"])
-        with mpqueue.Queue(sys.argv[1]) as q:
-            options = dict(processes=1, max_tasks_per_worker=1, start_method="forkserver")
-            print(mpqueue.WorkerPool(q, len, **options).run(until_empty=True).done)
-    """
-    (rig.directory / "one_fork.py").write_text(preload)
-    rig.put("ok", "ok")
-    assert run_python(script, rig.q.path, rig.directory) == "2\n"
 
 
 @pytest.mark.extended
