@@ -127,11 +127,14 @@ def report_reentry(path: str, seq: int) -> None:
     )
 
 
-def throttle_retry(path: str, seq: int) -> None:
+def throttle_retry(path: str, seq: int, acked: bool) -> None:
     """Log a warning and pause, because the same `with` block has raised StaleItem before.
 
     A retry decorator hides that exception, and may retry forever without a delay.
     """
+    time.sleep(_RETRY_PAUSE_S)
+    if acked:  # report_reentry() has logged a more specific warning.
+        return
     log.warn_rarely(
         "%s: the `with` block of item %d is being retried, but it cannot run again because the "
         "delivery has ended. A block that raises returns its item to the queue. Move the retries "
@@ -139,7 +142,6 @@ def throttle_retry(path: str, seq: int) -> None:
         path,
         seq,
     )
-    time.sleep(_RETRY_PAUSE_S)
 
 
 def report_suspect(path: str, seq: int) -> None:

@@ -288,7 +288,7 @@ class StoreItem(Generic[T]):
         if not self._consumer._holds(self):
             self._report_reentry()
             if self._entry_refused:
-                blame.throttle_retry(self._consumer.queue.path, self.seq)
+                blame.throttle_retry(self._consumer.queue.path, self.seq, self._acked)
             self._entry_refused = True
             with self._consumer._lock:
                 self._consumer._check(ConsumerGone)

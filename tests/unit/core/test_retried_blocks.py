@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 import mpqueue
+from mpqueue._util import log
 from mpqueue.stores import MemoryStore, StoreQueue
 
 
@@ -15,6 +16,7 @@ from mpqueue.stores import MemoryStore, StoreQueue
 def test_a_retried_block_does_not_spin_silently(
     spool: Path, kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
+    log._warned_at.clear()  # Another test may have used the same path in the last minute.
     q: Any = StoreQueue(MemoryStore()) if kind == "store" else mpqueue.Queue(spool)
     with q, q.consumer() as consumer:
         q.put(b"job")

@@ -25,15 +25,15 @@ void item_report_reentry(const struct item_object *item)
     error_ignore();
 }
 
-int block_throttle_retry(const struct role *role, uint64_t seq, char *refused)
+int block_throttle_retry(const struct role *role, uint64_t seq, bool acked, char *refused)
 {
     if (!*refused) {
         *refused = 1;
         return 0;
     }
     PyObject *path = PyUnicode_DecodeFSDefault(mpq_path(role->handle->queue));
-    Py_XDECREF(UNLOCKED(function_call("mpqueue._checks.blame", "throttle_retry", "(NK)", path,
-                                      (unsigned long long)seq)));
+    Py_XDECREF(UNLOCKED(function_call("mpqueue._checks.blame", "throttle_retry", "(NKi)", path,
+                                      (unsigned long long)seq, acked)));
     return PyErr_Occurred() ? -1 : 0;
 }
 

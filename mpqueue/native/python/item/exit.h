@@ -9,6 +9,6 @@ PyObject *item_exit(PyObject *object, PyObject *args);
 void item_report_reentry(const struct item_object *item);
 /* Records in `refused` that a `with` block cannot be entered. If that has happened before, logs a
  * warning and pauses. Returns -1 if the pause raised, for example because of Ctrl-C. */
-int block_throttle_retry(const struct role *role, uint64_t seq, char *refused);
+int block_throttle_retry(const struct role *role, uint64_t seq, bool acked, char *refused);
 
 #endif

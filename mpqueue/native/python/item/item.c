@@ -293,7 +293,7 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
         return block_fail(object, item_exit);
     }
     item_report_reentry(self);
-    if (block_throttle_retry(self->role, self->seq, &self->entry_refused) < 0)
+    if (block_throttle_retry(self->role, self->seq, self->acked, &self->entry_refused) < 0)
         return NULL;
     struct mpq_error error = {.pid = -1};
     (void)snprintf(error.message, sizeof error.message,
