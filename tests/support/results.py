@@ -18,6 +18,7 @@ MARKER = "<!-- tests/support/results.py generates the rest of this page. -->\n"
 CORE = "mpqueue/native"
 ROWS = (  # an instrument, and the unit that follows a count in its summary line
     ("power", "distinct crash states"),
+    ("reboots", "power cuts"),
     ("powercut", "distinct disk images"),
     ("steps", "distinct states"),
     ("steps", "kills"),

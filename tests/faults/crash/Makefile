@@ -5,13 +5,14 @@
 BUILD ?= ../../../build/crash
 include ../../support/core.mk
 POWER := power power_consumer power_corrupt power_dead_letters shadow
+REBOOTS := reboots reboots_workload shadow
 BITROT := bitrot bitrot_fixture bitrot_check bitrot_dedup memory
 STEPS := steps steps_child steps_prepare steps_dead_letters steps_held trail tracer copied
 IO_ERRORS := io_errors io_errors_steps io_errors_dead_letters io_errors_held faulty memory
 HEADERS := $(CORE_HEADERS) $(wildcard *.h)
 
 .PHONY: all check clean
-all: $(BUILD)/power $(BUILD)/steps $(BUILD)/io_errors $(BUILD)/bitrot $(BUILD)/bitrot-asan
+all: $(addprefix $(BUILD)/,power reboots steps io_errors bitrot bitrot-asan)
 
 define objects # name, flags
 $(BUILD)/$(1)/test-%.o: %.c $(HEADERS)
@@ -24,6 +25,8 @@ $(eval $(call objects,asan,$(ASAN)))
 
 $(BUILD)/power: $(patsubst %,$(BUILD)/fast/test-%.o,$(POWER)) $(fast_workers) $(fast_core)
 	$(CC) $(FAST) $^ -pthread -o $@
+$(BUILD)/reboots: $(patsubst %,$(BUILD)/fast/test-%.o,$(REBOOTS)) $(fast_workers) $(fast_core)
+	$(CC) $(FAST) $^ -pthread -Wl,--wrap=mpq_claim_write,--wrap=mpq_redirty -o $@
 # Bind symbols at startup, or the first call of each function would step through the dynamic loader.
 $(BUILD)/steps: $(patsubst %,$(BUILD)/fast/test-%.o,$(STEPS)) $(fast_workers) $(fast_core)
 	$(CC) $(FAST) $^ -pthread -Wl,-z,now -o $@
@@ -36,6 +39,7 @@ $(BUILD)/io_errors: $(patsubst %,$(BUILD)/asan/test-%.o,$(IO_ERRORS)) $(asan_wor
 
 check: all
 	$(BUILD)/power 1 100 20
+	$(BUILD)/reboots 1 100
 	$(BUILD)/steps 1 70 copies
 	$(BUILD)/steps 1 7 20
 	$(BUILD)/io_errors

@@ -151,7 +151,7 @@ void consumer_perform(struct run *run, void (*operation)(struct run *run))
 {
     struct shadow *world = run->world;
     const bool will_be_killed = run->has_kills && run->consumer != NULL && one_in(run, 16);
-    world->mortal = true;
+    world->process = 1;
     run->acked_marked = false;
     if (will_be_killed)
         world->kill_at = world->calls + 1 + shadow_random(world) % 6;
@@ -174,7 +174,7 @@ void consumer_perform(struct run *run, void (*operation)(struct run *run))
         else if (one_in(run, 8))
             cut_soon(run);
     }
-    world->mortal = false;
+    world->process = 0;
 }
 
 /* Lets the consumer compact a segment, dead-letter items, or flush what a dead process left. */

@@ -174,6 +174,8 @@ static void read_dead_letters(const struct run *run, int state, struct mpq_queue
     for (;;) {
         struct mpq_item item;
         mpq_status status = mpq_reserve_try(consumer, &item, &error);
+        if (status == MPQ_AGAIN && mpq_reserve_wait(consumer, &no_timeout, &error) == MPQ_OK)
+            status = mpq_reserve_try(consumer, &item, &error);
         if (status == MPQ_EMPTY)
             break;
         if (status != MPQ_OK)

@@ -38,6 +38,7 @@ TIMEOUT_S = 600
 EVERYWHERE = ("log/frame.h",)  # Changing these files recompiles the whole core.
 
 POWER = ("power", "1", "600", "6")
+REBOOTS = ("reboots", "1", "1000")
 BITROT = ("bitrot", "1", "4000")
 BITS = (*BITROT, "segment-000000000003")  # This segment has short frames of every kind.
 HELD_BITS = (*BITROT, "held")
@@ -110,6 +111,20 @@ BUGS = (
         "    if (io->sync(io, mpq_dir_fd(queue)) != 0) {\n        int saved = errno;\n",
         "    if (0) {\n        int saved = errno;\n",
         POWER,
+    ),
+    Bug(
+        "the segment of a killed producer is used before its name is synced",
+        "recovery/reuse_control.c",
+        "    sync_interrupted_changes(queue, found);\n",
+        "",
+        REBOOTS,
+    ),
+    Bug(
+        "recovery does not rewrite the pages of a failed flush",
+        "recovery/write_files.c",
+        "if (r->options->poisoned)",
+        "if (0)",
+        REBOOTS,
     ),
     Bug(
         "an item is published before it is written",

@@ -34,16 +34,6 @@ static void die(const char *what)
     abort();
 }
 
-/* A crash point. It precedes every call that changes or syncs a file. */
-static void step(struct shadow *s)
-{
-    s->calls++;
-    if (s->crash_at != 0 && s->calls >= s->crash_at)
-        longjmp(s->crash, 1);
-    if (s->mortal && s->kill_at != 0 && s->calls >= s->kill_at)
-        longjmp(s->kill, 1);
-}
-
 static struct shadow_file *file_of(struct shadow *s, uint64_t inode)
 {
     for (uint32_t i = s->file_count; i-- > 0;)
@@ -89,7 +79,15 @@ static uint64_t size_of(int fd)
     return (uint64_t)now.st_size;
 }
 
-static void make_durable(struct shadow_file *file, uint64_t from, uint64_t to)
+static uint64_t page_hash(const struct shadow_file *file, uint64_t page)
+{
+    uint8_t data[4096] = {0};
+    if (pread(file->keep, data, sizeof data, (off_t)(page * 4096)) < 0)
+        die("pread");
+    return mpq_xxh64(data, sizeof data, 0);
+}
+
+static void copy_to_disk(struct shadow_file *file, uint64_t from, uint64_t to)
 {
     uint64_t bytes = size_of(file->keep);
     file_grow(file, bytes);
@@ -99,6 +97,49 @@ static void make_durable(struct shadow_file *file, uint64_t from, uint64_t to)
     if (to > from &&
         pread(file->keep, file->durable + from, to - from, (off_t)from) != (ssize_t)(to - from))
         die("pread");
+}
+
+static void make_durable(struct shadow_file *file, uint64_t from, uint64_t to)
+{
+    for (uint64_t page = from / 4096; page < SHADOW_DROPPED_PAGES && page * 4096 < to; page++)
+        if (file->dropped[page] != 0 && file->dropped[page] == page_hash(file, page)) {
+            copy_to_disk(file, from, page * 4096);
+            from = (page + 1) * 4096;
+        } else {
+            file->dropped[page] = 0;
+        }
+    copy_to_disk(file, from, to);
+}
+
+void shadow_redirty(struct shadow *s, const void *mapping, uint64_t from, uint64_t to)
+{
+    for (int i = 0; i < SHADOW_MAPS; i++)
+        if (s->maps[i].address == mapping)
+            for (; from < to && from / 4096 < SHADOW_DROPPED_PAGES; from += 4096)
+                file_of(s, s->maps[i].inode)->dropped[from / 4096] = 0;
+}
+
+static void write_back_some(struct shadow *s)
+{
+    struct shadow_file *file = &s->files[shadow_random(s) % s->file_count];
+    const uint64_t bytes = size_of(file->keep);
+    for (uint64_t at = 0; at < bytes; at += 4096)
+        if (shadow_random(s) % 2 == 0)
+            make_durable(file, at, at + 4096);
+}
+
+/* A crash point. It precedes every call that changes or syncs a file. */
+static void step(struct shadow *s, enum shadow_call call)
+{
+    s->calls++;
+    if (s->writeback && s->file_count != 0 && shadow_random(s) % 4 == 0)
+        write_back_some(s);
+    if (s->on_call != NULL)
+        s->on_call(call);
+    if (s->crash_at != 0 && s->calls >= s->crash_at)
+        longjmp(s->crash, 1);
+    if (s->process != 0 && s->kill_at != 0 && s->calls >= s->kill_at)
+        longjmp(s->kill, 1);
 }
 
 static int fd_slot(struct shadow *s, int fd)
@@ -113,7 +154,7 @@ static int shadow_open(mpq_io *io, int dirfd, const char *name, int flags, mode_
 {
     struct shadow *s = self(io);
     if ((flags & O_CREAT) != 0)
-        step(s);
+        step(s, CHANGE);
     int fd = real->open(real, dirfd, name, flags, mode);
     if (fd < 0)
         return fd;
@@ -126,7 +167,7 @@ static int shadow_open(mpq_io *io, int dirfd, const char *name, int flags, mode_
             s->fds[i].inode = now.st_ino;
             s->fds[i].description = ++s->descriptions;
             s->fds[i].directory = S_ISDIR(now.st_mode);
-            s->fds[i].mortal = s->mortal;
+            s->fds[i].process = s->process;
             if (S_ISREG(now.st_mode) && name[0] != '/' && s->crash_at != 0)
                 file_add(s, now.st_ino, fd);
             return fd;
@@ -161,25 +202,25 @@ static int shadow_close(mpq_io *io, int fd)
 
 static int shadow_mkdir(mpq_io *io, int dirfd, const char *name, mode_t mode)
 {
-    step(self(io));
+    step(self(io), CHANGE);
     return real->mkdir(real, dirfd, name, mode);
 }
 
 static int shadow_rename(mpq_io *io, int dirfd, const char *from, const char *to)
 {
-    step(self(io));
+    step(self(io), CHANGE);
     return real->rename(real, dirfd, from, to);
 }
 
 static int shadow_link(mpq_io *io, int dirfd, const char *from, const char *to)
 {
-    step(self(io));
+    step(self(io), CHANGE);
     return real->link(real, dirfd, from, to);
 }
 
 static int shadow_unlink(mpq_io *io, int dirfd, const char *name)
 {
-    step(self(io));
+    step(self(io), CHANGE);
     return real->unlink(real, dirfd, name);
 }
 
@@ -187,7 +228,7 @@ static int shadow_allocate(mpq_io *io, int fd, uint64_t bytes)
 {
     struct shadow *s = self(io);
     struct stat now;
-    step(s);
+    step(s, CHANGE);
     if (s->full && fstat(fd, &now) == 0 && (uint64_t)now.st_size < bytes) {
         errno = ENOSPC;
         return -1;
@@ -219,14 +260,14 @@ static int shadow_advise(mpq_io *io, void *address, size_t bytes, int advice)
         const struct shadow_file *file = file_of(s, s->maps[i].inode);
         struct stat now;
         s->holes += file != NULL && fstat(file->keep, &now) == 0 && now.st_nlink != 0;
-        step(s);
+        step(s, CHANGE);
     }
     return real->advise(real, address, bytes, advice);
 }
 
 static ssize_t shadow_pwrite(mpq_io *io, int fd, const void *data, size_t bytes, uint64_t offset)
 {
-    step(self(io));
+    step(self(io), CHANGE);
     return real->pwrite(real, fd, data, bytes, offset);
 }
 
@@ -307,9 +348,8 @@ static void adopt(struct shadow *s, int dirfd)
 
 static int failing(struct shadow *s)
 {
-    if (s->fail_sync == 0)
+    if (s->fail_sync == 0 || --s->fail_sync != 0)
         return 0;
-    s->fail_sync--;
     errno = EIO;
     return 1;
 }
@@ -317,12 +357,12 @@ static int failing(struct shadow *s)
 static int shadow_sync(mpq_io *io, int fd)
 {
     struct shadow *s = self(io);
-    step(s);
-    if (failing(s))
-        return -1;
     int slot = fd_slot(s, fd);
     if (slot < 0)
         die("sync of an unknown descriptor");
+    step(s, s->fds[slot].directory ? DIRECTORY_SYNC : FILE_SYNC);
+    if (failing(s))
+        return -1;
     if (s->crash_at == 0)
         return 0;
     if (s->fds[slot].directory) {
@@ -344,8 +384,10 @@ static void *shadow_map(mpq_io *io, int fd, size_t bytes, bool writable)
     for (int i = 0; i < SHADOW_MAPS; i++)
         if (s->maps[i].address == NULL) {
             s->maps[i].address = address;
+            const struct shadow_file *file = file_of(s, s->fds[slot].inode);
+            s->maps[i].errors_seen = file != NULL ? file->errors : 0;
             s->maps[i].bytes = bytes;
-            s->maps[i].mortal = s->mortal;
+            s->maps[i].process = s->process;
             s->maps[i].inode = s->fds[slot].inode;
             s->maps[i].description = s->fds[slot].description;
             return address;
@@ -368,9 +410,7 @@ static int shadow_unmap(mpq_io *io, void *address, size_t bytes)
 static int shadow_msync(mpq_io *io, void *address, size_t bytes)
 {
     struct shadow *s = self(io);
-    step(s);
-    if (failing(s))
-        return -1;
+    step(s, MAPPING_SYNC);
     for (int i = 0; i < SHADOW_MAPS; i++) {
         uint8_t *base = s->maps[i].address;
         if (base == NULL || (uint8_t *)address < base ||
@@ -379,8 +419,19 @@ static int shadow_msync(mpq_io *io, void *address, size_t bytes)
         if (s->crash_at == 0)
             return 0;
         uint64_t from = (uint64_t)((uint8_t *)address - base);
-        make_durable(file_of(s, s->maps[i].inode), from & ~4095ULL,
-                     (from + bytes + 4095) & ~4095ULL);
+        struct shadow_file *file = file_of(s, s->maps[i].inode);
+        if (failing(s)) {
+            for (uint64_t at = from; at < from + bytes && at / 4096 < SHADOW_DROPPED_PAGES;
+                 at += 4096)
+                file->dropped[at / 4096] = page_hash(file, at / 4096);
+            file->errors++;
+        }
+        if (s->maps[i].errors_seen != file->errors) {
+            s->maps[i].errors_seen = file->errors;
+            errno = EIO;
+            return -1;
+        }
+        make_durable(file, from & ~4095ULL, (from + bytes + 4095) & ~4095ULL);
         return 0;
     }
     die("msync of an unknown mapping");
@@ -495,6 +546,8 @@ static uint64_t shadow_wall_ns(mpq_io *io)
 static void shadow_pause(mpq_io *io, uint64_t ns)
 {
     self(io)->clock_ns += ns;
+    if (self(io)->on_call != NULL)
+        self(io)->on_call(SLEEP);
 }
 
 static int shadow_futex_wait(mpq_io *io, _Atomic uint32_t *word, uint32_t value, uint64_t ns)
@@ -509,10 +562,10 @@ static int shadow_futex_wait(mpq_io *io, _Atomic uint32_t *word, uint32_t value,
 void shadow_kill(struct shadow *s)
 {
     for (int i = 0; i < SHADOW_MAPS; i++)
-        if (s->maps[i].address != NULL && s->maps[i].mortal)
+        if (s->maps[i].address != NULL && s->maps[i].process == s->process)
             (void)shadow_unmap(&s->io, s->maps[i].address, s->maps[i].bytes);
     for (int i = 0; i < SHADOW_FDS; i++)
-        if (s->fds[i].fd != 0 && s->fds[i].mortal)
+        if (s->fds[i].fd != 0 && s->fds[i].process == s->process)
             (void)shadow_close(&s->io, s->fds[i].fd - 1);
     s->kill_at = 0;
 }

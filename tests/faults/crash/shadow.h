@@ -20,6 +20,7 @@
 #define SHADOW_FILES 1024
 #define SHADOW_NAMES 128 /* maximum number of entries in a directory */
 #define SHADOW_DIRECTORIES 8
+#define SHADOW_DROPPED_PAGES 32 /* Only the first pages of a file can be dropped. */
 #define SHADOW_LOCKS 256
 #define SHADOW_MAPS 256
 #define SHADOW_FDS 256
@@ -32,6 +33,10 @@ struct shadow_file {
     uint64_t durable_bytes, capacity;
     uint8_t *live; /* contents at the time of the crash, read on first use */
     uint64_t live_bytes;
+    unsigned errors; /* failed writes, each of which is reported through every existing mapping */
+    /* Linux treats a page as clean after its write has failed, so a later sync skips the page
+     * unless it was modified again. This has the hash of each such page, and 0 for the others. */
+    uint64_t dropped[SHADOW_DROPPED_PAGES];
 };
 
 struct shadow_name {
@@ -53,6 +58,8 @@ struct shadow_lock {
     short type;
 };
 
+enum shadow_call { CHANGE, FILE_SYNC, DIRECTORY_SYNC, MAPPING_SYNC, SLEEP };
+
 struct shadow {
     struct mpq_io io; /* Must be first: callbacks cast the table to this struct. */
     uint64_t random;
@@ -60,10 +67,11 @@ struct shadow {
     uint64_t undecided; /* unsynced pages or sectors, summed over all crash states */
     uint64_t crash_at; /* 0 = never crash, and do not track durability */
     jmp_buf crash;
-    /* While `mortal` is set, calls belong to a process that can be killed without a power cut. */
-    bool mortal;
+    /* The simulated process that is making calls. Any except 0 can be killed. */
+    unsigned process;
     uint64_t kill_at; /* the crash point from which its calls jump to `kill`; 0 = never */
     jmp_buf kill;
+    void (*on_call)(enum shadow_call call); /* If set, runs at each crash point and sleep. */
     uint64_t clock_ns; /* drives the monotonic and wall clocks */
     char boot_id[40];
     struct shadow_file files[SHADOW_FILES];
@@ -74,13 +82,14 @@ struct shadow {
     struct {
         void *address;
         uint64_t bytes, inode, description;
-        bool mortal;
+        unsigned errors_seen;
+        unsigned process;
     } maps[SHADOW_MAPS];
     struct {
         int fd;
         uint64_t inode, description;
         int directory;
-        bool mortal;
+        unsigned process;
     } fds[SHADOW_FDS];
     uint64_t descriptions;
     char root[256];
@@ -90,7 +99,10 @@ struct shadow {
     uint64_t max_file; /* If nonzero, allocating a larger file fails. */
     uint64_t limited_files; /* files that were allocated while max_file was set */
     uint64_t holes; /* ranges that were released from files that still have a name */
-    int fail_sync; /* number of upcoming syncs that fail with EIO */
+    unsigned fail_sync; /* If this is n > 0, the nth sync from now fails with EIO. */
+    /* If set, random pages become durable without a sync. A crash state can then contain a version
+     * of a page that is neither the last synced one nor the newest. */
+    bool writeback;
 };
 
 uint64_t shadow_random(struct shadow *shadow);
@@ -101,8 +113,10 @@ void shadow_adopt(struct shadow *shadow);
 /* Writes one crash state into `root`. Each unsynced directory entry or block of `unit` bytes (4096
  * or 512) survives with probability `percent`. Returns a hash of the names, sizes and contents. */
 uint64_t shadow_crash(struct shadow *shadow, const char *root, unsigned percent, unsigned unit);
-/* Releases the descriptors, mappings and locks of the mortal process. Its writes stay unsynced. */
+/* Releases the descriptors, mappings and locks of the current process. Its writes stay unsynced. */
 void shadow_kill(struct shadow *shadow);
+/* Records that mapped pages were made dirty without a change to their contents. */
+void shadow_redirty(struct shadow *shadow, const void *mapping, uint64_t from, uint64_t to);
 void shadow_end(struct shadow *shadow);
 
 #endif

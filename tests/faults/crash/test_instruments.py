@@ -74,6 +74,13 @@ def test_power_cuts_preserve_durable_items_and_acks(built: Path) -> None:
         assert _count(rf"(\d+) {what}", out) >= POWER_SEEDS // 10
 
 
+def test_sequences_of_faults_lose_nothing(built: Path, seed: int) -> None:
+    runs = size(100, full=2_000)
+    out = run(built / "reboots", seed, runs)
+    for what in ("power cuts", "kills", "failed calls", "audits"):
+        assert _count(rf"(\d+) {what}", out) >= runs
+
+
 def test_a_simulated_kill_at_any_instruction_is_recoverable(built: Path) -> None:
     out = run(built / "steps", 1, STEP_STRIDE, "copies" if FULL else "sample")
     total = out.splitlines()[-1]

@@ -6,6 +6,8 @@
 #include <sys/mman.h>
 #include <sys/wait.h>
 
+#include "base/io.h"
+
 #include "fixture.h"
 
 static struct fixture fixture;
@@ -58,15 +60,18 @@ static struct mpq_queue *open_tracked(void)
     return open_queue(&args);
 }
 
-/* Creates the queue and puts an item in a process that is killed before the given sync. Returns
- * whether the process was killed. */
+/* Creates the queue, puts an item and updates meta in a process that is killed before the given
+ * sync. Returns whether the process was killed. */
 static bool put_is_killed(int sync)
 {
     const pid_t child = fork();
     CHECK(child >= 0);
     if (child == 0) {
         syncs_left = sync;
-        put_ok(open_tracked(), "first", 5);
+        struct mpq_queue *queue = open_tracked();
+        put_ok(queue, "first", 5);
+        struct mpq_error error;
+        CHECK_STATUS(mpq_seal(queue, true, &FOREVER, &error), MPQ_OK, error);
         _exit(0);
     }
     int status;

@@ -8,6 +8,7 @@ import results
 
 LOG = """\
 power: seeds 1..9, 5000 crash states, 2000 distinct crash states, 0 violations
+reboots: seeds 1..9, 50 power cuts, 40 kills, 0 violations
 powercut: seed 1, ext4, 30 distinct disk images, 0 violations
 steps: seed 1, 900 deaths, 27 distinct states, 0 missed, 0 violations
 steps: seed 1, 70 kills, 0 missed, 0 violations

@@ -1,0 +1,83 @@
+/* reboots.h - The state of one run of reboots. Each run has its own operating system process. */
+#ifndef REBOOTS_H
+#define REBOOTS_H
+
+#include <stdio.h>
+
+#include "shadow.h"
+#include "workers.h"
+
+#define PROCESSES 3
+#define CONSUMER 0 /* the process that consumes */
+#define HOUR_NS (3600000 * MPQ_MS)
+#define TRACE(...) ((void)(verbose && fprintf(stderr, __VA_ARGS__)))
+
+enum feature {
+    KILLS,
+    WRITEBACK,
+    FULL_DISK,
+    FAILED_FLUSHES,
+    REPAIRS,
+    OPTION_CHANGES,
+    DEDUPLICATION,
+    DELAYS,
+    SLOW_ITEMS,
+    REQUEUES,
+    DEAD_LETTERS,
+    RETENTION,
+    LARGE_ITEMS,
+    AUDITS,
+    PREEMPTION,
+    CLOCK_RESETS,
+    BIT_FLIPS,
+    FEATURES
+};
+enum counter { POWER_CUTS, KILLED, FAILED_CALLS, DELIVERIES, AUDITED };
+
+/* What the queue has promised about a put or an ack. */
+enum promise { UNCERTAIN, UNTIL_POWER_CUT, DURABLE };
+
+/* reboots.c */
+extern bool verbose;
+extern struct counters *counted;
+extern struct shadow world;
+extern uint64_t seed;
+extern uint64_t latest_ns; /* the latest time that the clock reached in an earlier boot */
+extern unsigned boot; /* the number of power cuts so far */
+extern unsigned process; /* the simulated process that is running */
+extern unsigned flips; /* the number of bits flipped so far */
+extern bool may_be_poisoned; /* A flush may have failed since all handles were last closed. */
+
+__attribute__((noreturn)) void fail(const char *what, uint64_t a, uint64_t b);
+/* Returns a random number that is less than `limit`. */
+uint32_t below(uint32_t limit);
+bool has(enum feature feature);
+/* Returns true with probability 1 / `n` if the run has the feature. */
+bool chance(enum feature feature, uint32_t n);
+
+/* reboots_workload.c */
+/* Chooses the options with which the queue is created. */
+void workload_begin(void);
+/* Call this in the thread of each operation, before the operation. */
+void operation_begin(void);
+bool was_created(void);
+/* Returns whether the running process has the queue open. */
+bool is_open(void);
+/* Abandons the handles of the running process without closing them. */
+void forget_handles(void);
+/* These record the outcome of the puts or acks that were not yet durable. */
+void settle_puts(enum promise outcome);
+void settle_acks(enum promise outcome);
+
+/* The operations. Each opens the handles that it needs. */
+void close_queue(void);
+void put(void);
+void flush(void);
+void change_options(void);
+void repair(void);
+void consume(void);
+void checkpoint(void);
+void redrive(void);
+void audit(void);
+
+#endif

@@ -1,0 +1,460 @@
+/* reboots_workload.c - The operations of a run, and the checks of their results.
+ *
+ * An audit drains the queue and its dead letters. Audits happen at random and end every run.
+ *
+ * - An accepted item is delivered, unless a power cut came before it was durable.
+ * - An ack is not undone, unless a power cut came before it was durable.
+ * - An item that one audit did not find does not appear later.
+ * - No item is altered, counted as lost or given a sequence number that was used before.
+ * - A batch is atomic, and a repeated deduplication key returns the original sequence number.
+ * - The depth is 0 after an audit, and the queue then accepts an item.
+ * - A call fails only while the disk is full or after a flush has failed.
+ *
+ * A flipped bit may cost up to one batch, which must be counted as lost or torn. After a flip,
+ * batch atomicity and deduplication are no longer checked. */
+#include <string.h>
+
+#include "shm/handle.h"
+#include "log/flush.h"
+#include "../../support/core_calls.h"
+
+#include "reboots.h"
+
+#define ITEMS_MAX 8192
+#define BODY_MAX 80000
+#define BATCH_MAX 8
+#define SLOW_MAX 16
+
+struct item {
+    enum promise put, ack;
+    uint64_t acked_seq; /* the copy of the item that `ack` refers to, or 0 if none was acked */
+    uint64_t accepted_at; /* the value of `accepted` after the last successful put */
+    uint64_t seq; /* returned by the last successful put */
+    uint64_t puts_before; /* the value of put_count at the item's first put */
+    uint32_t batch; /* the first item of its batch */
+    bool may_split; /* Part of the batch that starts here was delivered or put again on its own. */
+    unsigned boot; /* of the first put */
+    bool absent; /* An audit did not find the item. */
+};
+
+struct delivery {
+    uint64_t seq, token;
+    uint32_t id;
+};
+
+static const struct mpq_call no_wait = {0, NULL, NULL}, no_timeout = {UINT64_MAX, NULL, NULL};
+static _Thread_local struct mpq_error error;
+static _Thread_local uint64_t began_at; /* the value of `accepted` when the operation began */
+static uint64_t put_count, accepted; /* items in attempted puts and in successful puts */
+static uint64_t max_seq;
+static struct mpq_options options;
+static struct mpq_queue *handles[PROCESSES];
+static struct mpq_consumer *consumer;
+static struct item items[ITEMS_MAX];
+static struct delivery slow[SLOW_MAX]; /* in flight until a later operation */
+static uint32_t item_count, slow_count;
+static bool created;
+
+void operation_begin(void)
+{
+    began_at = accepted;
+}
+
+bool was_created(void)
+{
+    return created;
+}
+
+bool is_open(void)
+{
+    return handles[process] != NULL;
+}
+
+/* Returns whether a call succeeded. Ends the run if no injected fault explains its failure. */
+static bool ok(mpq_status status)
+{
+    if (status == MPQ_OK)
+        return true;
+    TRACE("  %s: %s\n", mpq_status_name(status), error.message);
+    const bool io_error =
+        status == MPQ_FLUSH_FAILED || status == MPQ_POISONED || status == MPQ_SYSTEM;
+    if (has(PREEMPTION) &&
+        (status == MPQ_TIMEOUT || status == MPQ_LOCK_TIMEOUT || status == MPQ_CONSUMER_BUSY))
+        return false;
+    if (status == MPQ_CORRUPT && flips != 0)
+        return false;
+    if (status != MPQ_FULL && !(status == MPQ_NO_SPACE && world.full) &&
+        !(io_error && may_be_poisoned))
+        fail(error.message, status, 0);
+    counted->sum[FAILED_CALLS] += status != MPQ_FULL;
+    return false;
+}
+
+void settle_puts(enum promise outcome)
+{
+    for (uint32_t id = 0; id < item_count; id++)
+        if (items[id].put == UNTIL_POWER_CUT &&
+            (outcome == UNCERTAIN || items[id].accepted_at <= began_at))
+            items[id].put = outcome;
+}
+
+void settle_acks(enum promise outcome)
+{
+    for (uint32_t id = 0; id < item_count; id++)
+        if (items[id].ack == UNTIL_POWER_CUT)
+            items[id].ack = outcome;
+}
+
+/* Writes the body of an item and returns its length. */
+static uint32_t make_body(uint32_t id, uint8_t *body)
+{
+    const uint64_t mix = mpq_xxh64(&id, sizeof id, seed);
+    const bool large = has(LARGE_ITEMS) && mix % 8 == 0;
+    const uint32_t limit = large ? BODY_MAX - 4 : mix % 4 == 1 ? 6000 : 300;
+    const uint32_t length = 4 + (uint32_t)(mix >> 32) % limit;
+    memset(body, (uint8_t)(mix >> 8), length);
+    memcpy(body, &id, sizeof id);
+    return length;
+}
+
+/* ---- Opening and closing */
+
+static bool open_queue(void)
+{
+    if (handles[process] != NULL)
+        return true;
+    const struct mpq_open_args args = {
+        .path = world.root, .create = !created, .options = options, .io = &world.io};
+    struct mpq_queue *queue;
+    TRACE("  open\n");
+    if (!ok(mpq_open(&args, &no_timeout, &queue, &error)))
+        return false;
+    mpq_semaphore_open(queue, NULL);
+    handles[process] = queue;
+    return created = true;
+}
+
+static bool open_consumer(void)
+{
+    return open_queue() && (consumer != NULL ||
+                            ok(mpq_consumer_open(handles[CONSUMER], &no_wait, &consumer, &error)));
+}
+
+void forget_handles(void)
+{
+    handles[process] = NULL;
+    if (process == CONSUMER) {
+        consumer = NULL;
+        slow_count = 0;
+    }
+}
+
+void close_queue(void)
+{
+    if (process == CONSUMER && consumer != NULL) {
+        if (ok(mpq_consumer_close(consumer, &error)) && !may_be_poisoned)
+            settle_acks(DURABLE);
+        mpq_consumer_free(consumer);
+    }
+    if (handles[process] != NULL) {
+        (void)ok(mpq_close(handles[process], &no_timeout, &error));
+        mpq_free(handles[process]);
+    }
+    forget_handles();
+}
+
+/* ---- Producing and administration */
+
+static void add_extension(struct mpq_item_in *item, uint8_t *ext, uint16_t type, uint64_t value)
+{
+    const uint16_t head[2] = {type, sizeof value};
+    memcpy(ext + item->ext_length, head, sizeof head);
+    memcpy(ext + item->ext_length + sizeof head, &value, sizeof value);
+    item->ext = ext;
+    item->ext_length += 16;
+}
+
+static mpq_status put_batch(const struct mpq_item_in *batch, uint32_t count, uint64_t *seqs)
+{
+    struct mpq_queue *queue = handles[process];
+    struct mpq_dedup_batch keyed;
+    uint64_t ticket;
+    mpq_status status;
+    if (options.key_window == 0) {
+        status = mpq_put_batch(queue, batch, count, &no_wait, seqs, &ticket, &error);
+        for (uint32_t i = 1; i < count; i++)
+            seqs[i] = seqs[0] + i;
+    } else if ((status = mpq_dedup_batch_init(queue, &keyed, batch, count, &error)) == MPQ_OK) {
+        status = mpq_put_dedup(queue, &keyed, &no_wait, &ticket, &error);
+        for (uint32_t i = 0; i < count; i++)
+            seqs[i] = keyed.keys[i].seq;
+        mpq_dedup_batch_free(queue, &keyed);
+    }
+    return status == MPQ_FLUSH ? mpq_put_flush(queue, ticket, &no_timeout, &error) : status;
+}
+
+/* Puts new items, or repeats earlier puts with the same keys. Returns whether it succeeded. */
+static bool put_items(uint32_t first, uint32_t count)
+{
+    uint8_t bodies[BATCH_MAX][BODY_MAX];
+    uint8_t exts[BATCH_MAX][32] = {0};
+    struct mpq_item_in batch[BATCH_MAX];
+    const bool is_new = first == item_count, delayed = chance(DELAYS, 8);
+    if (first + count > ITEMS_MAX)
+        fail("ITEMS_MAX is too small", first, count);
+    item_count += is_new ? count : 0;
+    for (uint32_t i = 0; i < count; i++) {
+        if (is_new)
+            items[first + i] =
+                (struct item){.puts_before = put_count, .batch = first, .boot = boot};
+        items[items[first + i].batch].may_split |= !is_new;
+        items[first + i].absent = false;
+        put_count++;
+        batch[i] = (struct mpq_item_in){
+            .body = bodies[i], .length = make_body(first + i, bodies[i]), .delayed = delayed};
+        if (options.key_window != 0)
+            add_extension(&batch[i], exts[i], MPQ_EXT_KEY, first + i);
+        if (delayed)
+            add_extension(&batch[i], exts[i], MPQ_EXT_NOT_BEFORE,
+                          SHADOW_WALL_NS + world.clock_ns + HOUR_NS);
+    }
+    const struct item before = items[first];
+    const uint64_t used_seq = max_seq;
+    const bool durable = mpq_visible_is_durable(handles[process]);
+    uint64_t seqs[BATCH_MAX] = {0};
+    const mpq_status status = put_batch(batch, count, seqs);
+    TRACE("  put item %u count %u seq %llu delayed %d\n", first, count, (unsigned long long)seqs[0],
+          delayed);
+    if ((status == MPQ_TOO_LARGE && count > 1) || !ok(status))
+        return false;
+    if (is_new && seqs[0] <= used_seq)
+        fail("a sequence number was reused", seqs[0], used_seq);
+    /* Dead-lettering or losing an item releases its key. Unfinished puts may have added later keys.
+     */
+    if (!has(DEAD_LETTERS) && flips == 0 && before.put != UNCERTAIN && seqs[0] != before.seq &&
+        put_count - before.puts_before + PROCESSES * BATCH_MAX <= options.key_window)
+        fail("a duplicate was accepted", first, seqs[0]);
+    for (uint32_t i = 0; i < count; i++) {
+        struct item *item = &items[first + i];
+        item->seq = seqs[i];
+        item->accepted_at = ++accepted;
+        max_seq = mpq_max64(max_seq, seqs[i]);
+        if (item->put != DURABLE)
+            item->put =
+                durable && mpq_visible_is_durable(handles[process]) ? DURABLE : UNTIL_POWER_CUT;
+    }
+    return true;
+}
+
+void put(void)
+{
+    if (!open_queue())
+        return;
+    if (item_count != 0 && chance(DEDUPLICATION, 4))
+        put_items(item_count - 1 - below(item_count < 12 ? item_count : 12), 1);
+    else
+        put_items(item_count, below(2) == 0 ? 1 : 1 + below(BATCH_MAX));
+}
+
+void flush(void)
+{
+    if (open_queue() && ok(mpq_flush(handles[process], &no_timeout, &error)))
+        settle_puts(DURABLE);
+}
+
+static void choose_options(void)
+{
+    options.durability = below(4);
+    options.max_segments = 6 + below(8);
+    options.keep_segments = below(3);
+    options.max_attempts = chance(DEAD_LETTERS, 2) ? 3 : 0;
+    options.retain_ns = chance(RETENTION, 2) ? HOUR_NS : 0;
+    TRACE("  durability %u max_segments %u keep_segments %u max_attempts %u retain %d\n",
+          options.durability, options.max_segments, options.keep_segments, options.max_attempts,
+          options.retain_ns != 0);
+}
+
+void workload_begin(void)
+{
+    mpq_options_default(&options);
+    options.segment_size = 65536;
+    options.window_items = 64;
+    options.max_members = 8;
+    options.interval_items = 20;
+    options.key_window = has(DEDUPLICATION) ? 1 + below(100) : 0;
+    choose_options();
+}
+
+void change_options(void)
+{
+    const uint32_t given = MPQ_GIVEN_DURABILITY | MPQ_GIVEN_MAX_SEGMENTS | MPQ_GIVEN_KEEP_SEGMENTS |
+                           MPQ_GIVEN_MAX_ATTEMPTS | MPQ_GIVEN_RETAIN;
+    choose_options();
+    if (open_queue() &&
+        ok(mpq_options_set(handles[process], given, &options, &no_timeout, &error)) &&
+        options.durability != MPQ_DURABILITY_NONE)
+        settle_puts(DURABLE);
+}
+
+void repair(void)
+{
+    struct mpq_repair_report report;
+    if (ok(mpq_repair_queue(world.root, &world.io, false, &no_timeout, &report, &error)) &&
+        report.lost_items > flips * BATCH_MAX)
+        fail("a repair counted items as lost", report.lost_items, 0);
+}
+
+/* ---- Consuming */
+
+/* Reserves and checks the next ready item. Returns false if there is none. */
+static bool reserve(struct mpq_consumer *from, struct delivery *delivery)
+{
+    static uint8_t body[BODY_MAX];
+    struct mpq_item item;
+    mpq_status status;
+    for (int waits = 0;
+         (status = mpq_reserve_try(from, &item, &error)) == MPQ_AGAIN || status == MPQ_CORRUPT;
+         waits++) {
+        if (waits == 1000)
+            fail("a reserve makes no progress", 0, 0);
+        if (status == MPQ_AGAIN)
+            status = mpq_reserve_wait(from, &no_timeout, &error);
+        if (!ok(status) && status != MPQ_CORRUPT)
+            return false;
+    }
+    if (status == MPQ_EMPTY || !ok(status))
+        return false;
+    uint32_t id;
+    memcpy(&id, item.body, sizeof id);
+    TRACE("  reserved item %u seq %llu\n", id, (unsigned long long)item.seq);
+    if (id >= item_count || item.length != make_body(id, body) ||
+        memcmp(item.body, body, item.length) != 0)
+        fail("an item was altered", id, item.seq);
+    mpq_segment_release(item.segment);
+    if (items[id].absent)
+        fail("an item appeared after an audit had not found it", id, item.seq);
+    if (from == consumer && items[id].ack != UNCERTAIN && items[id].acked_seq == item.seq)
+        fail("an ack was undone", id, item.seq);
+    items[items[id].batch].may_split |= items[id].boot == boot;
+    counted->sum[DELIVERIES]++;
+    *delivery = (struct delivery){item.seq, item.token, id};
+    return true;
+}
+
+static void ack(struct delivery item)
+{
+    TRACE("  ack item %u\n", item.id);
+    if (ok(mpq_ack(consumer, item.seq, item.token, &error))) {
+        items[item.id].acked_seq = item.seq;
+        items[item.id].ack = may_be_poisoned ? UNCERTAIN : UNTIL_POWER_CUT;
+    }
+}
+
+static void handle(struct delivery item)
+{
+    bool settled = true;
+    if (slow_count < SLOW_MAX && chance(SLOW_ITEMS, 10)) {
+        slow[slow_count++] = item;
+    } else if (chance(DELAYS, 10)) {
+        TRACE("  delay item %u\n", item.id);
+        (void)ok(mpq_nack_delayed(consumer, item.seq, item.token, true, HOUR_NS, &error));
+    } else if (chance(REQUEUES, 10)) {
+        TRACE("  requeue item %u\n", item.id);
+        settled = ok(mpq_requeue(consumer, item.seq, item.token, &error));
+    } else if (chance(DEAD_LETTERS, 12)) {
+        TRACE("  dead-letter item %u\n", item.id);
+        if ((settled = ok(mpq_dead_letter(consumer, item.seq, item.token, "bad", 3, &error))))
+            items[item.id].put = DURABLE;
+    } else if ((settled = below(8) != 0)) {
+        ack(item);
+    }
+    if (!settled && mpq_is_in_flight(consumer, item.seq, item.token))
+        (void)ok(mpq_nack(consumer, item.seq, item.token, &error));
+}
+
+void consume(void)
+{
+    struct delivery item;
+    if (!open_consumer())
+        return;
+    for (uint32_t left = 1 + below(20); left != 0 && reserve(consumer, &item); left--)
+        handle(item);
+    if (slow_count != 0 && below(6) == 0)
+        handle(slow[--slow_count]);
+    if ((mpq_ack_needs_sync(consumer) || below(3) == 0) && ok(mpq_consumer_sync(consumer, &error)))
+        settle_acks(DURABLE);
+}
+
+void checkpoint(void)
+{
+    if (open_consumer() && ok(mpq_checkpoint(consumer, &no_timeout, &error))) {
+        settle_puts(DURABLE);
+        settle_acks(DURABLE);
+    }
+}
+
+/* Moves dead letters back until the queue is full. */
+void redrive(void)
+{
+    char path[300];
+    snprintf(path, sizeof path, "%s/dead", world.root);
+    const struct mpq_open_args args = {.path = path, .options = options, .io = &world.io};
+    struct mpq_queue *dead;
+    struct mpq_consumer *reader;
+    struct delivery item;
+    uint32_t moved;
+    if (!open_queue())
+        return;
+    const mpq_status status = mpq_open(&args, &no_timeout, &dead, &error);
+    if (status == MPQ_NOT_A_QUEUE || !ok(status))
+        return;
+    mpq_semaphore_open(dead, NULL);
+    if (ok(mpq_flush(dead, &no_timeout, &error)) &&
+        ok(mpq_consumer_open(dead, &no_wait, &reader, &error))) {
+        while (reserve(reader, &item) &&
+               ok(mpq_redrive(reader, &item.seq, &item.token, 1, handles[process], &no_wait, &moved,
+                              &error)))
+            items[item.id].put = DURABLE;
+        (void)ok(mpq_consumer_close(reader, &error));
+        mpq_consumer_free(reader);
+    }
+    (void)ok(mpq_close(dead, &no_timeout, &error));
+    mpq_free(dead);
+}
+
+void audit(void)
+{
+    struct delivery item;
+    struct mpq_stats stats;
+    while (slow_count != 0)
+        ack(slow[--slow_count]);
+    /* A round without deliveries may still have dead-lettered an item or freed space. */
+    for (int idle_rounds = 0; idle_rounds < 2;) {
+        const uint64_t before = counted->sum[DELIVERIES];
+        world.clock_ns = mpq_max64(world.clock_ns, latest_ns) + 2 * HOUR_NS;
+        checkpoint();
+        redrive();
+        while (reserve(consumer, &item))
+            ack(item);
+        idle_rounds = counted->sum[DELIVERIES] == before ? idle_rounds + 1 : 0;
+    }
+    mpq_stats_get(handles[CONSUMER], &stats);
+    /* A flipped bit in an item that was flushed just before the power cut may count as a torn
+     * write. */
+    uint64_t reported = mpq_min64(stats.lost_items + stats.torn_items, flips * BATCH_MAX);
+    for (uint32_t id = 0; id < item_count; id++) {
+        items[id].absent = items[id].acked_seq == 0;
+        if (items[id].absent && items[id].put != UNCERTAIN && reported-- == 0)
+            fail("an item was lost", id, items[id].put);
+        const struct item *first = &items[items[id].batch];
+        if (items[id].absent != first->absent && !first->may_split && flips == 0)
+            fail("only part of a batch survived", id, items[id].batch);
+    }
+    if (stats.lost_items > flips * BATCH_MAX || (flips == 0 && stats.lost_segments != 0))
+        fail("items or segments were counted as lost", stats.lost_items, stats.lost_segments);
+    if (stats.depth != 0 || stats.backlog_bytes != 0 || stats.delayed_items != 0)
+        fail("the drained queue has a backlog", stats.depth, stats.backlog_bytes);
+    if (!put_items(item_count, 1))
+        fail("the drained queue is full", 0, 0);
+    counted->sum[AUDITED]++;
+}
