@@ -220,7 +220,7 @@ struct mpq_meta_info { /* metadata that can be read without opening the queue */
  * statuses as mpq_open. */
 MPQ_CHECKED mpq_status mpq_meta_info_read(const char *path, struct mpq_meta_info *info,
                                           struct mpq_error *error);
-/* Rereads the meta file of an open queue. */
+/* Rereads the meta file of an open queue, and makes its contents durable. */
 MPQ_CHECKED mpq_status mpq_meta_info_get(struct mpq_queue *queue, struct mpq_meta_info *info,
                                          const struct mpq_call *call, struct mpq_error *error);
 /* Durably appends an encryption key's id and check value, dropping the oldest key if the list is

@@ -44,7 +44,8 @@ mpq_status mpq_meta_info_get(struct mpq_queue *queue, struct mpq_meta_info *info
     mpq_status status = mpq_enter(queue, call, error);
     if (status != MPQ_OK)
         return status;
-    status = mpq_meta_read(queue, &meta, error);
+    /* Once the caller has seen a new key, the user may delete the previous one. */
+    status = mpq_meta_read_durable(queue, &meta, error);
     if (status == MPQ_OK)
         copy(info, &meta);
     mpq_exit(queue);

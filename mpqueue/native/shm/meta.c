@@ -112,6 +112,17 @@ static int sync_interrupted_write(mpq_io *io, int fd)
     return equal ? 0 : io->datasync(io, fd);
 }
 
+mpq_status mpq_meta_read_durable(struct mpq_queue *queue, struct mpq_meta_slot *meta,
+                                 struct mpq_error *error)
+{
+    const mpq_status status = mpq_meta_read(queue, meta, error);
+    if (status != MPQ_OK || sync_interrupted_write(queue->io, mpq_meta_fd(queue)) == 0)
+        return status;
+    const int failed = errno;
+    mpq_poison(queue, failed, MPQ_STAGE_META);
+    return mpq_fail_flush(queue, "the meta file", failed, error);
+}
+
 /* The stamp combines the meta file's ctime with the control file's inode, so that it detects both
  * common ways to restore a queue. cp overwrites meta, which changes its ctime. rsync may skip an
  * unchanged meta, but gives the control file a new inode. */

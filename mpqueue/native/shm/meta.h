@@ -14,6 +14,11 @@ mpq_status mpq_fail_version(const struct mpq_queue *queue, const char *name, uin
 mpq_status mpq_meta_read(struct mpq_queue *queue, struct mpq_meta_slot *meta,
                          struct mpq_error *error);
 
+/* Like mpq_meta_read, but also syncs the file if a killed or slow writer has not done so. A failed
+ * sync poisons the open queue. */
+mpq_status mpq_meta_read_durable(struct mpq_queue *queue, struct mpq_meta_slot *meta,
+                                 struct mpq_error *error);
+
 /* Returns a fingerprint that is used to detect files restored from a copy, or 0 if it cannot be
  * computed. It changes when the meta file is written or the control file is replaced. */
 uint64_t mpq_files_stamp(struct mpq_queue *queue);

@@ -1,5 +1,9 @@
 /* test_encryption_keys.c - Test reading and updating the list of encryption keys in the meta
  * file. */
+#include <sys/wait.h>
+
+#include "base/io.h"
+
 #include "fixture.h"
 
 static struct mpq_encryption_key key(uint32_t id)
@@ -95,8 +99,53 @@ static void oldest_key_is_evicted_at_the_limit(void)
     fixture_remove(&fixture);
 }
 
+static bool exit_at_sync;
+static int syncs;
+
+static int tracked_sync(mpq_io *io, int fd)
+{
+    (void)io;
+    (void)fd;
+    if (exit_at_sync)
+        _exit(0);
+    syncs++;
+    return 0;
+}
+
+static void the_key_of_a_killed_process_is_synced_before_it_is_used(void)
+{
+    struct fixture fixture;
+    struct mpq_meta_info info;
+    struct mpq_error error;
+    const struct mpq_call call = FOREVER;
+    fixture_make(&fixture);
+    struct mpq_io table = mpq_io_system;
+    table.datasync = tracked_sync;
+    struct mpq_open_args args = fixture_args(&fixture, MPQ_DURABILITY_GROUP);
+    args.io = &table;
+    struct mpq_queue *queue = open_queue(&args);
+    syncs = 0;
+    CHECK_STATUS(mpq_meta_info_get(queue, &info, &call, &error), MPQ_OK, error);
+    CHECK(syncs == 0);
+    const pid_t child = fork();
+    if (child == 0) {
+        struct mpq_queue *own = open_queue(&args);
+        exit_at_sync = true;
+        (void)add(own, NULL, 1);
+        _exit(1);
+    }
+    int status;
+    CHECK(waitpid(child, &status, 0) == child && status == 0);
+    CHECK_STATUS(mpq_meta_info_get(queue, &info, &call, &error), MPQ_OK, error);
+    CHECK_EQ(info.encryption_key_count, 1);
+    CHECK(syncs == 1);
+    close_queue(queue);
+    fixture_remove(&fixture);
+}
+
 int main(void)
 {
+    RUN(the_key_of_a_killed_process_is_synced_before_it_is_used);
     RUN(reading_meta_does_not_create_a_queue);
     RUN(add_based_on_a_stale_list_is_rejected);
     RUN(oldest_key_is_evicted_at_the_limit);
