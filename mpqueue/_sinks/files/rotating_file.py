@@ -142,9 +142,8 @@ class RotatingFile:
         self._position: Position = (0, 0)
         # Where writing resumes if the file loses all its entries. See Checkpoint.start_epoch.
         self._start: Position = (0, 0)
-        self._rewind = rewind
+        self._rewind, self._locate = rewind, locate
         self._choose_position = resume
-        self._locate = locate
         self._lines, self._head = 0, Head()
         self._saved: Checkpoint | None = None
         self._end = (0, 0)  # The file's size and the hash of its last 64 bytes, as last saved.
@@ -162,6 +161,7 @@ class RotatingFile:
         self._checkpoints = CheckpointFile(self.path, self._mode)
         try:
             self._checkpoints.lock()
+            self._flush_with_name(self._checkpoints.file.fileno())  # Keep I4 true after a kill.
             self._recover()
         except BaseException:
             self.close()
@@ -245,10 +245,8 @@ class RotatingFile:
             self._attach()
         self._checkpoints.file.fileno()  # Raises if the file is closed.
         self._require_checkpoint()
-        if self._resuming:
-            entries = self._resume(deque(entries))
-            if not entries:
-                return
+        if self._resuming and not (entries := self._resume(deque(entries))):
+            return
         last = self._position
         self._follow()
         self._require_position(last)
@@ -411,6 +409,11 @@ class RotatingFile:
             with descriptors.directory(os.path.dirname(self.path)) as fd:
                 os.fsync(fd)
 
+    def _flush_with_name(self, fd: int) -> None:
+        """Flush a file that logrotate or a killed writer may have left unflushed."""
+        self._flush(fd)
+        self._flush_directory()
+
     def _rotate(self) -> None:
         """Rotate the files. The current file must have no bytes after the committed size."""
         if self._dated:
@@ -499,12 +502,8 @@ class RotatingFile:
                 self._handle_missing_copy(known_loss=undecided or fate is Fate.DELETED)
 
     def _copy_search(self) -> CopySearch:
-        def flush(copy: int) -> None:  # logrotate may have left the copy unflushed.
-            self._flush(copy)
-            self._flush_directory()
-
         saved = *self._end, self._lines, self._checkpoints.modified_ns()
-        return CopySearch(self.path, self._head, *saved, self._position_of, flush)
+        return CopySearch(self.path, self._head, *saved, self._position_of, self._flush_with_name)
 
     def _forget_lines(self) -> None:
         """Treat the file at `path` as a new one, even if it starts with the same line."""
@@ -746,6 +745,7 @@ class RotatingFile:
             os.close(fd)  # The file was deleted, and a new one has reused its inode number.
             return None
         self._file = descriptors.Descriptor(fd, path)
+        self._flush(fd)  # The previous writer may not have used synced mode.
         self._inode, self._size, self._tail = saved.inode, saved.size, bytes_before(fd, saved.size)
         size = os.fstat(fd).st_size
         rebooted = saved.boot not in (self._boot, boot_id())

@@ -283,6 +283,46 @@ def test_offset_from_a_synced_run_does_not_truncate_a_later_unsynced_run(
     assert path.read_bytes() == b"first\nsecond\n"
 
 
+def _kill_during_second_entry(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int, *, synced: bool
+) -> Disk:
+    disk = Disk(tmp_path)
+    for module in rotating_file, checkpoint, descriptors:
+        monkeypatch.setattr(module, "os", disk)
+    with _open(disk.directory / "out", synced=synced) as file:
+        file.write([((1, 1), b"first\n")])
+        disk.arm(step, "before")
+        with pytest.raises(SimulatedCrash):
+            file.write([((1, 2), b"second\n")])
+    return disk
+
+
+def test_a_restart_does_not_overwrite_the_only_durable_slot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk = _kill_during_second_entry(tmp_path, monkeypatch, 5, synced=True)
+    mark = disk.directory / "out.mark"
+    assert mark.read_bytes() != disk.flushed(mark)
+
+    def pwrite(fd: int, data: bytes, offset: int) -> int:
+        other = slice(SLOT - offset, 2 * SLOT - offset)
+        assert mark.read_bytes()[other] == disk.flushed(mark)[other]
+        return os.pwrite(fd, data, offset)
+
+    monkeypatch.setattr(disk, "pwrite", pwrite)
+    _open(disk.directory / "out", synced=True).close()
+
+
+def test_resuming_the_batch_of_an_unsynced_run_makes_the_file_durable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk = _kill_during_second_entry(tmp_path, monkeypatch, 3, synced=False)
+    with _open(disk.directory / "out", synced=True) as file:
+        assert file.position == (1, 1)  # The caller acks this entry without writing it again.
+    disk.cut_power(mock.Mock(random=lambda: 0))  # Lose every change that was not flushed.
+    assert (disk.directory / "out").read_bytes().startswith(b"first\n")
+
+
 def test_corrupt_offset_slot_falls_back_to_the_other_slot(tmp_path: Path) -> None:
     path = tmp_path / "out"
     with _open(path) as file:
