@@ -177,7 +177,9 @@ def begin_epoch(store: Store) -> tuple[str, int, bool]:
     elif store.seek(b"") is not None:
         raise FormatError(f"{store!r}: contains data that is not a queue; use an empty store")
     epoch = max(before + 1, time.time_ns() // 1000)
-    store.commit([(META, _META.pack(FORMAT, sealed, epoch, identity))], value is None)
+    # A durable commit also syncs the last commit of a killed process. Otherwise, a put could be
+    # dropped as the duplicate of an item that a power cut then removes.
+    store.commit([(META, _META.pack(FORMAT, sealed, epoch, identity))], True)
     return identity.hex(), epoch, bool(sealed)
 
 

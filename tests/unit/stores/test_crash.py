@@ -216,3 +216,17 @@ def test_a_crash_during_the_last_nack_leaves_the_item_or_its_dead_letter() -> No
                 assert consumer.reserve(0) is None
             assert [letter.body for letter in queue.dead] == [b"job"]
     assert outcomes == {(1, 0), (0, 1)}
+
+
+def test_a_put_that_is_repeated_after_a_kill_is_durable() -> None:
+    store = FaultyStore()
+    killed = StoreQueue(store, key_window=8)
+    killed.put(b"item", key="key")
+    visible = FaultyStore()
+    for ops, durable in store.log[:-1]:
+        visible.commit(ops, durable)
+    visible.commit(store.log[-1][0], False)  # The process was killed before it synced the put.
+    with killed, StoreQueue(visible, key_window=8) as q:
+        q.put(b"item", key="key")
+        with StoreQueue(visible.survivor(len(visible.log))) as rebooted:
+            assert len(rebooted) == 1
