@@ -242,6 +242,8 @@ class Inbox:
             self._database.index(table, "queue, marked_at"),
             counter_table_definition(name),
         )
+        if durable:  # The transaction of a duplicate may write nothing, and so sync nothing.
+            database.sync_visible_commits(self._database)
         self._reported_rollback = False
         self._counters: CommitCounters | None = None
         if durable and isinstance(consumer.queue, Queue):
@@ -482,6 +484,8 @@ class Inbox:
         """
         reason = "its inbox transaction was committed before the end of the block"
         item.dead_letter(reason)
+        # Make the ack durable first, because a redelivery without the row would repeat the effect.
+        self._consumer.queue.flush()
         self._delete_row(item)
         log.warn(
             "item %s was dead-lettered because %s; check its effect, then redrive or drop it",

@@ -451,6 +451,7 @@ class Relay:
         self._database.table(table)
         _refuse_second_table(self._database, table)
         self._table = _create(self._database, table)
+        _database.sync_visible_commits(self._database)
         self._name = table if self._database.kind == "sqlite" else self._table
         self._incomplete: dict[str, float] = {}  # When each table was found to lack a trigger.
         self._locked_rows = 0  # The number of rows that the last step found locked.

@@ -34,6 +34,21 @@ def directory(
     return closing(os.open(path, os.O_RDONLY | os.O_DIRECTORY | flags))
 
 
+def try_sync(path: str | os.PathLike[str]) -> None:
+    """Sync a file or directory that another process may have changed without syncing it.
+
+    Do nothing if the path is missing or unreadable, or if its filesystem rejects fsync(), as a
+    read-only one may. Raise OSError for other errors.
+    """
+    try:
+        with closing(os.open(path, os.O_RDONLY)) as fd:
+            os.fsync(fd)
+    except OSError as error:
+        unsupported = errno.EINVAL, errno.EROFS, errno.ENOTSUP
+        if error.errno not in (errno.ENOENT, errno.EACCES, errno.EPERM, *unsupported):
+            raise OSError(error.errno, error.strerror, os.fspath(path)) from None
+
+
 def peer_closed(fd: int) -> bool:
     """Return whether the other end of a pipe or a socket has been closed."""
     poller = select.poll()

@@ -28,6 +28,7 @@ from collections.abc import Mapping
 from typing import NoReturn
 
 from mpqueue._native import Queue, read_meta
+from mpqueue._util import descriptors
 from mpqueue._util.extras import library
 from mpqueue.exceptions import KeyMismatch, MpqueueError
 
@@ -269,6 +270,10 @@ def register_keys(queue: Queue[object], ring: KeyRing) -> KeyState:
         key_state = queue._keys()
         if ring.verify(key_state, queue.path):
             return key_state
+        # The queue could never be opened again if a power cut removed the new key from its file.
+        if os.path.isfile(ring._file):
+            descriptors.try_sync(ring._file)
+            descriptors.try_sync(os.path.dirname(os.path.realpath(ring._file)))
         newest = key_state[2][-1] if key_state[2] else None
         check = ring.check(ring.current, key_state[0])
         if queue._add_key(newest, ring.current, check, ring.dedup_mask(key_state)):

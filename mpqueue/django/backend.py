@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import errno
 import os
 import time
 import uuid
@@ -195,14 +194,8 @@ def _create_directory(path: str) -> None:
             owner = os.stat(parent)
             os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
     # Flush the parent even if the directory existed, because another process may have created it
-    # without flushing yet. The parent of a mount point can be unreadable, or be on a read-only
-    # filesystem that rejects fsync(), so those errors are ignored.
-    try:
-        with descriptors.directory(parent) as descriptor:
-            os.fsync(descriptor)
-    except OSError as error:
-        if error.errno not in (errno.EACCES, errno.EINVAL, errno.EROFS):
-            raise
+    # without flushing yet.
+    descriptors.try_sync(parent)
 
 
 def _close_handles(*, setting: str, **kwargs: object) -> None:

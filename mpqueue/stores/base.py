@@ -8,6 +8,7 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Protocol, TypeAlias
 
+from mpqueue._util import descriptors
 from mpqueue.exceptions import NotAQueue
 
 Op: TypeAlias = tuple[bytes, bytes | None]
@@ -98,6 +99,16 @@ def prepare_directory(
             f"{path}: cannot create a store in a directory that contains other files "
             f"({foreign[0]!r}); use a new or empty directory",
         )
+
+
+def sync_directories(path: str) -> None:
+    """Sync a store's directory and its ancestors, up to the root of the filesystem.
+
+    `prepare_directory()` may have created any of them, possibly in a process that was then killed.
+    """
+    descriptors.try_sync(path := os.path.realpath(path))
+    while not os.path.ismount(path):
+        descriptors.try_sync(path := os.path.dirname(path))
 
 
 def errno_of(error: BaseException) -> int:

@@ -20,7 +20,7 @@ from mpqueue._util import descriptors
 from mpqueue._util.extras import library
 from mpqueue._util.paths import absolute
 from mpqueue.exceptions import NoSpace
-from mpqueue.stores.base import Op, errno_of, prepare_directory
+from mpqueue.stores.base import Op, errno_of, prepare_directory, sync_directories
 from mpqueue.stores.entry import DEAD_LETTERS, ITEMS, META, is_meta
 from mpqueue.stores.headroom import Headroom, disk_full, preallocate
 from mpqueue.stores.session import Database
@@ -87,6 +87,7 @@ class LmdbStore:
         def connect(handles: list[Any]) -> None:
             headroom.create()
             handles.append(_open(data, open_env))
+            sync_directories(os.path.dirname(data))
 
         lock, data = (os.path.join(self.path, name) for name in ("in-use", "data.mdb"))
         with headroom.reporting_full_disk():

@@ -17,7 +17,7 @@ from typing import Any
 from mpqueue._util.extras import library
 from mpqueue._util.paths import absolute
 from mpqueue.exceptions import QueueRemoved
-from mpqueue.stores.base import Op, prepare_directory
+from mpqueue.stores.base import Op, prepare_directory, sync_directories
 from mpqueue.stores.entry import DEAD_LETTERS, ITEMS, META, is_meta
 from mpqueue.stores.headroom import Headroom, disk_full
 from mpqueue.stores.session import Database
@@ -89,6 +89,7 @@ class RocksdbStore:
         def connect(handles: list[Any]) -> None:
             headroom.create()
             handles.append(rocks.Rdict(directory, options))
+            sync_directories(directory)
 
         self._has_garbage = True  # Keys may have been deleted since the last compaction.
         with headroom.reporting_full_disk():

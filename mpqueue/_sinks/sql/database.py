@@ -187,6 +187,18 @@ def require_durable(database: Database, allow_weak: bool) -> bool:
     return not weakness
 
 
+def sync_visible_commits(database: Database) -> None:
+    """Make the last commit of a killed process durable. Call this after the first query.
+
+    SQLite can recover a commit that was written but never synced. PostgreSQL makes a durable commit
+    visible only after syncing it. The database file itself must not be opened here, because closing
+    it would release SQLite's locks.
+    """
+    if database.kind == "sqlite" and (file := database.address()):
+        for path in f"{file}-wal", f"{file}-journal", os.path.dirname(file):
+            descriptors.try_sync(path)
+
+
 def _fetch_all(cursor: sqlite3.Cursor, sql: str, arguments: Sequence[object]) -> list[Any]:
     """Return the rows of a query. Text that is not valid UTF-8 is decoded with surrogate escapes.
 

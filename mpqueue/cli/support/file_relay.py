@@ -20,7 +20,7 @@ from mpqueue._pool.capture import JobOutput
 from mpqueue._pool.deliveries import Items
 from mpqueue._pool.monitor import OutputRelay
 from mpqueue.cli.support.exit_codes import UsageError
-from mpqueue.cli.support.output import append_to_stdout, would_extend_partial_item
+from mpqueue.cli.support.output import append_to_stdout, sync_stdout_name, would_extend_partial_item
 
 _CHUNK = 1 << 20
 
@@ -88,6 +88,7 @@ class FileRelay(OutputRelay):
             self._dirty = False
             try:
                 os.fsync(self._descriptor)
+                sync_stdout_name()
             except OSError as error:
                 if error.errno != errno.EINVAL:  # EINVAL means that the file cannot be synced.
                     self._sync_error = OSError(error.errno, error.strerror, "stdout")

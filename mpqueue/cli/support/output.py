@@ -14,7 +14,7 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import Any, TextIO
 
-from mpqueue._util import linux
+from mpqueue._util import descriptors, linux
 from mpqueue.cli.support import pipe_format
 from mpqueue.cli.support.exit_codes import UsageError
 
@@ -79,11 +79,13 @@ def attribute_errors_to(name: str) -> Iterator[None]:
 # Whether stdout was a named file at startup. If so, a link count of 0 means that it has since been
 # deleted. An unnamed temporary file always has a link count of 0.
 _stdout_had_name = False
+_stdout_name_synced = False
 
 
 def prepare_stdout() -> None:
     """Record whether stdout is a named file, and keep stderr from overwriting that file."""
-    global _stdout_had_name
+    global _stdout_had_name, _stdout_name_synced
+    _stdout_name_synced = False
     with contextlib.suppress(OSError):
         status = os.fstat(1)
         _stdout_had_name = stat.S_ISREG(status.st_mode) and status.st_nlink > 0
@@ -97,11 +99,20 @@ def _refuse_deleted_stdout() -> None:
         raise OSError(errno.ESTALE, text, "stdout")
 
 
+def sync_stdout_name() -> None:
+    """Sync the directory of the file on stdout once, because the shell does not do so."""
+    global _stdout_name_synced
+    if _stdout_had_name and not _stdout_name_synced:
+        descriptors.try_sync(os.path.dirname(os.path.realpath(linux.descriptor_link(1))))
+        _stdout_name_synced = True
+
+
 def sync_stdout() -> None:
     """Flush stdout, and make the output durable if it is redirected to a file."""
     sys.stdout.flush()
     if stdout_is_file():
         os.fsync(sys.stdout.fileno())
+        sync_stdout_name()
         _refuse_deleted_stdout()
 
 
@@ -168,7 +179,6 @@ def replace_file(path: str, text: str, signature: bytes) -> None:
     # Import these modules lazily to keep startup fast, because few subcommands write files.
     import tempfile
 
-    from mpqueue._util import descriptors
     from mpqueue._util.queue_files import refuse_queue_file
 
     refuse_queue_file(path)
