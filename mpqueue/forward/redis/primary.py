@@ -34,6 +34,7 @@ IS_SENTINEL = "the server is a Redis sentinel; use redis+sentinel://HOST:PORT/MA
 IS_CLUSTER = "the server is a Redis Cluster node; use redis+cluster://HOST:PORT"
 
 _NODES_ASKED = 3
+_SLOT_KEYS_MAX = 100_000
 _WRONG_PORT = "^Connection closed by server|^Timeout (connecting|reading)|WRONG_VERSION_NUMBER"
 _CLUSTER_DOWN = (
     "the cluster is down because a slot has no primary; if no failover is in progress, run "
@@ -150,6 +151,7 @@ class Primary:
         self.timeout_s: float = self._settings["socket_timeout"]  # The URL can set its own timeout.
         self._sentinels = Peers(self._ask_sentinel, self.timeout_s)
         self._nodes = Peers(self._ask_node, self.timeout_s)
+        self._importers = Peers(self._has_imported, self.timeout_s)
         self.unverified: list[str] = []  # Describes the sentinels that did not answer.
 
     def connect(self, key: str) -> Any:
@@ -179,6 +181,38 @@ class Primary:
             return
         if (found := self._ask_sentinels()) != self._elected:
             raise SinkChanged(f"the sentinels have made {found[0]}:{found[1]} the primary")
+
+    def check_not_migrating(self, key: str) -> None:
+        """Raise if an unfinished migration has moved the missing `key` to another cluster node.
+
+        The primary normally reports the migration itself, but a promoted replica does not know of
+        it. A node that does not answer is ignored, so that a dead node cannot prevent a resend.
+        """
+        answers = self._importers.ask([(each, key.encode()) for each in self._discovered])
+        for ((host, port), _), found in answers.items():
+            if found is True:
+                raise SinkUnavailable(
+                    f"an interrupted slot migration has left the stream on {host}:{port}; on that "
+                    f"node, run CLUSTER SETSLOT {key_slot(key.encode())} NODE with the ID of the "
+                    "slot's current primary, and then run redis-cli --cluster fix"
+                )
+
+    def _has_imported(self, request: tuple[Address, bytes]) -> bool:
+        """Return whether a cluster node is a primary that has a key without owning its slot."""
+        (host, port), key = request
+        pool = redis.ConnectionPool(**{**self._settings, "host": host, "port": port})
+        run: Any = redis.Redis(connection_pool=pool).execute_command
+        try:
+            slot, own = key_slot(key), re.search(rb" myself,master.*", run("CLUSTER", "NODES"))
+            if not own:
+                return False
+            ranges = (each.split(b"-") for each in own[0].split()[6:] if b"[" not in each)
+            if any(int(each[0]) <= slot <= int(each[-1]) for each in ranges):
+                return False
+            # ASKING and EXISTS would fail, because this node may consider the cluster down.
+            return key in run("CLUSTER", "GETKEYSINSLOT", slot, _SLOT_KEYS_MAX)
+        finally:
+            pool.disconnect()
 
     def _discovery_settings(self) -> dict[str, Any]:
         """Return the settings that also apply to sentinels and to other nodes of a cluster."""

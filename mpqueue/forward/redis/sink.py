@@ -163,6 +163,8 @@ class RedisStream:
         except FAILURES as error:
             if "no such key" in str(error).lower():
                 original = not (self._receipt.seq or self._source.confirmed)
+                if not original:
+                    self._primary.check_not_migrating(self._key)
                 repaired = self._in_doubt or self._receipt.server
                 self._receipt = Receipt(server=self._server if repaired else 0)
                 self._last_id, self._in_doubt = NO_ID, False

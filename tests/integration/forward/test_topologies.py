@@ -266,6 +266,9 @@ def test_redis_stream_is_followed_to_another_shard(
         for each in (omitted, key):  # A key that has moved must not be treated as absent.
             source.run("MIGRATE", "127.0.0.1", target.port, each, 0, 60_000, "AUTH", PASSWORD)
             assert "migrating the stream's slot" in forward_once(url, code=74)
+        # A replica that replaces the source does not know about the migration.
+        source.run("CLUSTER SETSLOT", slot, "STABLE")
+        assert f"left the stream on 127.0.0.1:{target.port}" in forward_once(url, code=74)
         for node in (target, source):
             node.run("CLUSTER SETSLOT", slot, "NODE", target.run("CLUSTER MYID"))
         target.run("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
@@ -273,6 +276,8 @@ def test_redis_stream_is_followed_to_another_shard(
         target.run("CONFIG", "SET", "maxmemory-policy", "noeviction")
         assert "1 sent, 0 skipped, 0 resent" in forward_once(url)
         assert bodies(target, q) == [b"1", b"2"]
+        target.run("DEL", key)
+        assert "0 sent, 0 skipped, 2 resent" in forward_once(url)
 
 
 @pytest.mark.exhaustive
