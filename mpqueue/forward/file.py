@@ -48,7 +48,7 @@ class LinesFile:
         except ValueError:  # Hide urlsplit()'s message, which can quote a password.
             raise ValueError(_NOT_LOCAL) from None
         self._path = unquote(parts.path, errors="surrogateescape")
-        if parts.netloc or not self._path or "\0" in self._path:
+        if parts.netloc or not self._path or "\0" in self._path or "://" in parts.path:
             raise ValueError(_NOT_LOCAL)
         if "#" in url:
             raise ValueError("the URL contains '#', which would end the path; write it as %23")

@@ -694,8 +694,10 @@ class PostgresTables:
                 raise SinkRefused(f"{_line(error)}; {CORRUPT}") from error
             # After several attempts, psycopg reports the last error and then lists all of them.
             text = _line(error).rpartition("All failures were: - ")[2]
-            for word in re.findall(r"(?:^|\s)(?:-c\s*)?(?:[\w.-]+=)?(\S+)", hidden):
+            for word in re.findall(r"(?:^|\s)(?:-c\s*)?(?:[\w.-]+=)?((?:\\.|\S)+)", hidden):
+                word = " ".join(re.sub(r"\\(.?)", r"\1", word).split()) or word  # Remove escapes.
                 text = re.sub(rf"(?<![\w.]){re.escape(word)}(?![\w.])", "...", text)
+                error.args = (text,)  # A traceback also shows the message of the cause.
             if any(words in text for words in _REFUSALS) and not _IN_MAINTENANCE.search(text):
                 kind = SinkRefused if "FATAL: database" in text else LoginFailed
                 raise kind(f"{text}; check the URL's user, password and database") from error

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import socketserver
 import threading
+import traceback
 
 import pytest
 
+from brokers import Postgres
 from conftest import OpenQueue
-from forward_rig import ForwardOnce, forward_once
+from forward_rig import ForwardOnce, forward_once, run_server
 from mpqueue.cli import main
-from mpqueue.forward import open_sink
+from mpqueue.forward import Forwarder, SinkUnavailable, open_sink
 from mpqueue.forward.url import servers
 
 __all__ = ["forward_once"]  # a fixture
@@ -61,6 +63,7 @@ __all__ = ["forward_once"]  # a fixture
         ("postgresql://h/?service=u:secret@h", "service looks like a connection"),
         *[(f"{scheme}://me:secret%ff@h", "%25") for scheme in ("redis", "nats", "postgres")],
         ("file://me:secret@h/out", "does not name a local file"),
+        ("file:redis://:secret@h/0", "does not name a local file"),
         ("file:/out?token=secret", "only options"),
         *[(f"{scheme}:/:secret@h", "followed by ://") for scheme in ("redis", "nats", "postgres")],
         ("file:a%00b", "does not name a local file"),
@@ -169,3 +172,14 @@ def test_an_option_may_precede_the_url(open_queue: OpenQueue) -> None:
 def test_spaces_around_a_comma_are_not_part_of_a_host() -> None:
     listed = servers("redis+sentinel://a , b:1/main")
     assert [(each.hostname, each.port) for each in listed] == [("a", None), ("b", 1)]
+
+
+@pytest.mark.exhaustive
+def test_a_traceback_does_not_show_the_postgres_options(open_queue: OpenQueue) -> None:
+    q = open_queue()
+    for server in run_server("postgres", Postgres):
+        for value in ("secret", "Bearer%5C%20secret%5C%20x", "a%5C%5Csecret"):
+            sink = open_sink(f"{server.url}&options=-cwork_mem%3D{value}")
+            with pytest.raises(SinkUnavailable, match="work_mem") as raised:
+                Forwarder(q, sink).check()
+            assert "secret" not in "".join(traceback.format_exception(raised.value))
