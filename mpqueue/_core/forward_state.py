@@ -51,6 +51,7 @@ from mpqueue._model.forward_file import (
     PROGRESS_NAME,
     PURGED,
     UNSAVED,
+    Resend,
     State,
     journal_line,
     newest,
@@ -107,8 +108,7 @@ class StateFile:
             `annotate()`.
         questions: Hashes of the problems for which the forwarder has requested --acked since its
             last successful connection. Change it only through `set_questions()`.
-        resent_ns: The `time.time_ns()` at which records were last resent, or 0. Change it only
-            through `set_resent()`.
+        resent: The latest resend. Change it only through `set_resent()`.
         corrupt: Whether the file had contents that could not be used.
         incomplete: Whether the ledger that was loaded may lack records up to `state.offered`.
         purged: Whether a purge may have removed items since the ledger was last saved (I6).
@@ -143,7 +143,7 @@ class StateFile:
         self.departures: Departures = {}
         self.notes = ""
         self.questions: frozenset[int] = frozenset()
-        self.resent_ns = 0
+        self.resent = Resend()
         self.corrupt = found is None and os.pread(self._fileno(), 2, 0) not in (b"", PLACEHOLDER)
         self._size = self._replay(state.size)
         intact = self._size == state.size and state.running in (0, queue.stats().epoch)
@@ -180,8 +180,8 @@ class StateFile:
                 self.notes = entry
             elif isinstance(entry, frozenset):
                 self.questions = entry
-            elif isinstance(entry, int):
-                self.resent_ns = entry
+            elif isinstance(entry, Resend):
+                self.resent = entry
             elif isinstance(entry, dict):
                 self.departures = entry
             else:
@@ -239,10 +239,10 @@ class StateFile:
             self._pending.append(_questions_entry(questions) + _bases_entry(self.bases))
             self.questions = questions
 
-    def set_resent(self, time_ns: int) -> None:
-        """Set the time of the latest resend. The next `save()` writes it."""
-        self._pending.append(_resent_entry(time_ns) + _bases_entry(self.bases))
-        self.resent_ns = time_ns
+    def set_resent(self, resend: Resend) -> None:
+        """Set the latest resend. The next `save()` writes it."""
+        self._pending.append(_resent_entry(resend) + _bases_entry(self.bases))
+        self.resent = resend
 
     def clear(self) -> None:
         """Forget which records were sent, but keep the counters. The next `save()` commits this."""
@@ -353,7 +353,7 @@ class StateFile:
         self.ledger.summarize(MAX_SPANS)
         journal = _departures_entry(self.departures) if self.departures else b""
         journal += _questions_entry(self.questions) if self.questions else b""
-        journal += _resent_entry(self.resent_ns) if self.resent_ns else b""
+        journal += _resent_entry(self.resent) if self.resent.time_ns else b""
         journal += _snapshot(self.ledger) + _notes_entry(self.notes) + _bases_entry(self.bases)
         state = self._header(len(journal))
         data = state.pack() + journal
@@ -447,9 +447,10 @@ def _questions_entry(questions: frozenset[int]) -> bytes:
     return journal_line(json.dumps({"position": 0, "questions": sorted(questions)}).encode())
 
 
-def _resent_entry(time_ns: int) -> bytes:
+def _resent_entry(resend: Resend) -> bytes:
     # As with `_notes_entry()`, the caller must write `_bases_entry()` after this entry.
-    return journal_line(json.dumps({"position": 0, "resent": time_ns}).encode())
+    entry = {"position": 0, "resent": resend.time_ns, "exact": resend.exact}
+    return journal_line(json.dumps(entry).encode())
 
 
 def _bases_entry(bases: Bases) -> bytes:

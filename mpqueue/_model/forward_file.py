@@ -32,7 +32,18 @@ _DECIMAL_RECEIPT_BITS = 104
 _OFFERED = ("offered_epoch", "offered_seq", "offered_time")
 _JOURNAL = ("origin", "running", "size", "bases")
 _LOSSES = ("lost", "unreported", "missing", "in_doubt")
-_Entry = Bases | Change | Departures | frozenset[int] | str | int
+
+
+class Resend(NamedTuple):
+    """The latest resend of records that the sink had lost."""
+
+    time_ns: int = 0
+    """The `time.time_ns()` of the resend, or 0 if there was none."""
+    exact: bool = True
+    """False if the resend is unfinished, and includes items that the sink may never have had."""
+
+
+_Entry = Bases | Change | Departures | frozenset[int] | str | Resend
 
 
 class State(NamedTuple):
@@ -263,7 +274,7 @@ def parse_journal(journal: bytes) -> tuple[list[_Entry], int]:
         if "notes" in entry:
             entries.append(entry["notes"])
         elif "resent" in entry:
-            entries.append(entry["resent"])
+            entries.append(Resend(entry["resent"], entry.get("exact", True)))
         elif "questions" in entry:
             entries.append(frozenset(entry["questions"]))
         elif "departures" in entry:

@@ -29,7 +29,7 @@ from typing import Any
 from mpqueue._core import ledger_recovery
 from mpqueue._core.forward_state import StateFile
 from mpqueue._core.queue import Queue
-from mpqueue._model.forward_file import NAME, join_scopes
+from mpqueue._model.forward_file import NAME, Resend, join_scopes
 from mpqueue._model.ledger import (
     MAX_OMISSIONS,
     Change,
@@ -131,7 +131,7 @@ class Reconciler(Prober):
         # corrupt. The items affected so far are assumed to be below the sequence number
         # `_failures_end`. _note_omissions() reports only the unsent ranges that start below it.
         self._failures, self._failures_end = _NO_FAILURES, 0
-        self._exact = True
+        self._exact = file.resent.exact
         self._resends_by_choice = False  # Whether a resend is due only to --acked resend.
         self._advice = _RETAIN  # How to prevent the loss that is reported next.
         self._rejected_resends = 0  # The number of resent records that this connection rejected.
@@ -245,8 +245,13 @@ class Reconciler(Prober):
         records that were sent under the queue's former name or UUID. Those that cannot be resent
         are counted as lost, or SinkLost is raised if `strict` is set.
         """
-        self._rejected_resends = 0
+        self._rejected_resends, before = 0, self._omissions
         found = self.probe()
+        # A second failover can bring back records that were counted as lost. They stay counted,
+        # because the ledger no longer lists them and could not detect that they were lost again.
+        if self._file.state.unreported and self._omissions.lost < before.lost:
+            stored = 0, found.position
+            self.exact &= self._omissions.between(*stored) == before.between(*stored)
         omitted = list(self._find_omitted(found))
         if found.restored and not self._trust_backup:
             found = self._distrust_backup(found)
@@ -649,11 +654,13 @@ class Reconciler(Prober):
     @property
     def resent_ns(self) -> int:
         """The `time.time_ns()` of the latest resend by any run, or 0."""
-        return self._file.resent_ns
+        return self._file.resent.time_ns
 
     def note_resend(self, now_ns: int) -> None:
-        """Save the time of a resend."""
-        self._file.set_resent(now_ns)
+        """Save the time of a resend, and whether the count of missing records is exact."""
+        # offer() records presumed items as sent, so after a kill the ledger would appear exact.
+        resent = self._file.resent
+        self._file.set_resent(Resend(now_ns, resent.exact and self.ledger.write_off().exact))
         self._file.save(self._file.state)
 
     def note_rejected_resend(self) -> None:
@@ -668,6 +675,9 @@ class Reconciler(Prober):
         if self.ledger.sink < self.ledger.confirmed:
             self._apply(self.ledger.write_off())
             self.confirm(offset_of(self.ledger.sink))
+        if not (file := self._file).resent.exact:
+            file.set_resent(Resend(file.resent.time_ns))
+            file.save(file.state)
 
     @property
     def offset_is_exact(self) -> bool:

@@ -11,7 +11,7 @@ import contextlib
 import itertools
 import os
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -64,6 +64,7 @@ class Broker:
         self.streams: dict[tuple[int, str, str], list[Record]] = {}
         self.stream: list[Record] = []
         self.removed: set[bytes] = set()
+        self.returned: set[bytes] = set()  # The lost records that a failover has brought back.
         self.removals = 0
         self.trimmed: set[tuple[int, int]] = set()
         self.limit = 1 << 30
@@ -100,6 +101,19 @@ class Broker:
             if self.stream and self.end() not in self.trimmed:
                 self.removed.add(self.stream.pop().body)
                 self.removals += 1
+
+    def replicate(self) -> Callable[[], None]:
+        """Copy the stream to a replica, and return a function that promotes that replica."""
+
+        def promote() -> None:
+            current, copied = ({each.body for each in part} for part in (stream, replica))
+            self.returned |= copied - current
+            self.removed |= current - copied
+            self.removals += sum(each not in replica for each in stream)
+            stream[:] = replica
+
+        stream, replica = self.stream, self.stream.copy()
+        return promote
 
 
 class World:
@@ -186,6 +200,9 @@ class World:
         except mpqueue.Full:
             self.exact = False
             return False  # The next run reports any loss.
+        except SinkUnavailable:  # A rollback of the final connection's resend is not retried.
+            assert "rollback" in faults.values() and forwarder.resent and forwarder.missing
+            return False
         assert not self.exact or not any("at most" in text for text in warnings)
         self.lost += forwarder.lost
         self.exactly_lost += forwarder.lost * forwarder.lost_is_exact
@@ -344,6 +361,17 @@ class World:
             self.broker.roll_back(len(self.broker.stream) // 2)
         self.settle()
 
+    def fail_over_twice(self, lag: int, records: int) -> None:
+        """Promote a replica, and then another one that has `records` more of the old records."""
+        self.settle()
+        self.broker.roll_back(lag)
+        promote = self.broker.replicate()
+        self.broker.roll_back(records)
+        self.put(["now"], 10)
+        self.settle()
+        promote()
+        self.settle()
+
     def restore(self, outcomes: list[str], records: int, meanwhile: int = 0) -> None:
         """Take a backup, let the original continue for a while, and then switch to the backup."""
         self.settle_origin()
@@ -412,13 +440,16 @@ class World:
         dead = {letter.body[:LABEL] for letter in self.queue.dead}
         missing = set(self.accepted) - {*stored, *queued, *dead, *self.consumed}
         assert missing <= self.broker.removed, "an item was acked without being sent"
-        assert len(missing) <= self.lost, "a loss was not counted"
+        # A record that has returned stays counted, and must not hide the loss of another one.
+        returned = self.broker.returned if self.exact else set()
+        assert len(missing | returned) <= self.lost, "a loss was not counted"
         assert not any(label[:3] == b"far" for label in stored)
         if self.retained:
             assert not missing
         if self.exact and not self.redriven:
             assert {label[:3] for label in queued - self.postponed} <= {b"far"}
-            assert self.lost <= len(self.broker.removed - set(stored)), "the count is too high"
+            gone = self.broker.removed - set(stored) | self.broker.returned
+            assert self.lost <= len(gone), "the count is too high"
             assert len(stored) == len(set(stored))
             assert not (self.retained and self.lost)
             for stream in streams:
@@ -491,6 +522,7 @@ OTHER = st.one_of(
     event("limit_writes", st.integers(1, 4)),
     event("rename"),
     event("fail_over"),
+    event("fail_over_twice", st.just(0) | RECORDS, RECORDS),
     event("respell", RECORDS),
     event("detour", st.booleans(), st.integers(0, 3), RECORDS),
     event("lose_state", st.sampled_from([None, b"", b"corrupt"]), st.just(0) | RECORDS),
@@ -615,6 +647,17 @@ def test_a_new_address_keeps_the_receipt_of_a_stored_record(records: int, receip
         assert opened.call_args.args[0].receipt == receipt
 
 
+def test_repeated_failovers_count_each_lost_item_once() -> None:
+    with simulation({}) as world:
+        world.put(["now"] * 12, 10)
+        world.reboot_and("fail_over_twice", 7, 5)
+        world.verify()
+        assert (world.lost, len(world.broker.returned)) == (9, 5)
+        world.roll_back(1000)
+        world.verify()
+        assert world.lost == world.exactly_lost == 12
+
+
 def test_a_loss_stays_unreported_if_the_run_fails() -> None:
     def fail() -> None:
         raise SinkRefused("closed")
@@ -674,6 +717,15 @@ def test_a_dead_letter_that_is_presumed_sent_is_not_reported_as_an_exact_loss() 
         world.put(["far", "now", "bad", "now"], 20_000)
         world.power_cut(10, 1, "header", undo_acks=True, records=0)
         world.verify()
+
+
+def test_a_kill_during_a_resend_does_not_make_an_upper_bound_exact() -> None:
+    with simulation({}) as world:
+        world.put(["now", "bad", "now"], 10)
+        world.power_cut(9, 512, "none", undo_acks=False, records=2)
+        assert world.forward({4: "kill"})
+        world.verify()
+        assert world.lost > world.exactly_lost == 0
 
 
 def test_an_older_state_file_does_not_disown_an_unconfirmed_batch() -> None:

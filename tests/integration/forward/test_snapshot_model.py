@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import itertools
 import shutil
+from collections.abc import Callable
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
@@ -57,6 +58,14 @@ class RecordingBroker(Broker):
     def roll_back(self, records: int) -> None:
         super().roll_back(records)
         self.history[:] = [each for each in self.history if each[0] <= len(self.stream)]
+
+    def replicate(self) -> Callable[[], None]:
+        def promote() -> None:
+            promote_records()
+            history[:] = replica
+
+        promote_records, history, replica = super().replicate(), self.history, self.history.copy()
+        return promote
 
 
 class SnapshotWorld(World):
@@ -217,3 +226,23 @@ def test_delayed_items_and_reboots_cost_no_requests() -> None:
             world.forward({}, 1)
             world.reboot()
         assert not world.broker.history
+
+
+@pytest.mark.parametrize("returns", [True, False])
+def test_the_count_is_an_upper_bound_if_lost_items_return_during_the_run(returns: bool) -> None:
+    with simulation({}, SnapshotWorld) as world:
+        world.put(["now"] * 5, 10)
+        world.reboot_and("settle")
+        complete = world.broker.replicate()
+        world.roll_back(6)
+        failovers = [complete if returns else world.broker.replicate()]
+
+        def fail_over_again() -> None:
+            if failovers and len(world.stored()) == 6:
+                failovers.pop()()
+
+        world.put(["now"], 10)
+        forwarder = Forwarder(world.queue, world.broker, on_warning=len)
+        forwarder.run(once=True, heartbeat=fail_over_again)
+        assert not failovers and len(world.stored()) == (9 if returns else 6)
+        assert (forwarder.lost, forwarder.lost_is_exact) == (3, not returns)
