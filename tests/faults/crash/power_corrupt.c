@@ -69,6 +69,11 @@ bool corrupt_flip(struct run *run, int state, const char *image, bool complete)
     if (got != 1 || pwrite(fd, &byte, 1, at) != 1)
         fail(run, state, "cannot flip a bit", (uint64_t)at, 0);
     close(fd);
+    /* The control file also records flushes, but recovery must not depend on it. */
+    char control[320];
+    snprintf(control, sizeof control, "%s/control", image);
+    if (complete)
+        (void)unlink(control);
     return true;
 }
 
