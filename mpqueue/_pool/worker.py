@@ -9,10 +9,8 @@ import os
 import select
 import signal
 import time
-import traceback
 import weakref
 from dataclasses import dataclass
-from multiprocessing import popen_fork
 from multiprocessing.connection import Connection
 from typing import Any
 
@@ -37,22 +35,6 @@ def _forget_workers() -> None:
 
 
 os.register_at_fork(after_in_child=_forget_workers)
-
-
-def _close_leaked_pipes(error: BaseException) -> None:
-    """Close the two pipes that `multiprocessing` leaves open if os.fork() raised `error`.
-
-    Their descriptors are recorded only in the local variables of the function that failed.
-    """
-    for frame, _ in traceback.walk_tb(error.__traceback__):
-        if isinstance(error, OSError) and frame.f_globals is vars(popen_fork):
-            for names in ("parent_r", "child_w"), ("child_r", "parent_w"):
-                # A later Python version may close the pipes itself or use other names.
-                with contextlib.suppress(KeyError, OSError):
-                    reading, writing = (frame.f_locals[name] for name in names)
-                    if os.path.sameopenfile(reading, writing):
-                        os.close(reading)
-                        os.close(writing)
 
 
 @dataclass
@@ -102,8 +84,7 @@ class Worker(Child):
             _processes.add(self._process)
             with fork_signals.inherited():  # A signal must not end a worker that is starting.
                 self._process.start()
-        except BaseException as error:
-            _close_leaked_pipes(error)
+        except BaseException:
             self.channel.close()
             if self.stdout is not None:
                 self.stdout.close()

@@ -7,7 +7,6 @@ import os
 import threading
 import time
 from collections.abc import Callable, Container
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -116,18 +115,6 @@ def test_a_pool_survives_a_failed_fork(
     fail_forks(monkeypatch, {1}, error)
     rig.put("ok", "ok")
     assert make_pool(rig, ()).run(until_empty=True).done == 2
-
-
-@pytest.mark.extended
-def test_a_failed_fork_leaks_no_descriptors(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
-    def pipes() -> set[Path]:
-        return {each.readlink() for each in Path("/proc/self/fd").iterdir() if each.is_fifo()}
-
-    fail_forks(monkeypatch, {0})
-    before = pipes()
-    with pytest.raises(mpqueue.WorkerStartError, match="too many processes"):
-        make_pool(rig, ()).run()
-    assert pipes() <= before
 
 
 @pytest.mark.extended
