@@ -45,6 +45,8 @@ LINGER_POLL_SECONDS = 0.05
 KILLED_STARTS = 10
 # The seconds to wait after each consecutive failure to replace a worker. The last value repeats.
 START_DELAYS = (0, 1, 2, 4, 8, 16, 30)
+# A worker that is not ready after this time is reported, and again whenever its age has doubled.
+SLOW_START_SECONDS = 30.0
 
 _SLOW_EXIT = (
     "it was killed because it did not exit in time; check its threads and atexit functions, or "
@@ -110,7 +112,8 @@ class Scheduler(Supervisor):
     def next_deadline(self) -> float:
         start = math.inf if self.stopping else min(slot.start_at for slot in self._slots)
         recalls = (each.sent_at + RECALL_SECONDS for each in self.busy() if not each.recalled)
-        return min(super().next_deadline(), self._next_exit_check(), start, *recalls)
+        reports = map(_slow_start_deadline, self._workers)
+        return min(super().next_deadline(), self._next_exit_check(), start, *recalls, *reports)
 
     # ---- distributing jobs
 
@@ -176,6 +179,8 @@ class Scheduler(Supervisor):
                 self._recall(worker)
             if worker.idle and worker.tasks_left <= 0:
                 self._quit(worker)
+            if now >= _slow_start_deadline(worker):
+                self._report_slow_start(worker, now)
         # Start at most one worker per step of the event loop. Starting many at once would keep the
         # loop from enforcing timeouts.
         slot = min(self._slots, key=lambda each: each.start_at)
@@ -302,6 +307,16 @@ class Scheduler(Supervisor):
                 self._start_failed(slot, cause)
             else:  # Other causes, such as a deleted working directory, require a restart.
                 self.stop(WorkerStartError(cause))
+
+    def _report_slow_start(self, worker: Worker, now: float) -> None:
+        # Do not kill the worker, because a valid initializer can take any amount of time.
+        worker.reported_age = now - worker.created_at
+        self.monitor.report(
+            f"worker {worker.pid} is still starting after {human_time(worker.reported_age)}, and "
+            "runs no jobs until the handler is imported and the initializer has returned. If it "
+            f"is stuck, replace it with `kill -KILL {worker.pid}`, and add a timeout to the "
+            "blocking call"
+        )
 
     def _started(self, worker: Worker) -> None:
         slot = worker.slot
@@ -450,6 +465,13 @@ class Scheduler(Supervisor):
             for worker in self._workers:
                 self._receive(worker)
             self._check_exits()
+
+
+def _slow_start_deadline(worker: Worker) -> float:
+    """Return the monotonic time at which to report that a worker is still starting."""
+    if worker.ready or worker.quitting:
+        return math.inf
+    return worker.created_at + max(SLOW_START_SECONDS, 2 * worker.reported_age)
 
 
 def _lost_output(worker: Worker, code: int, cause: str, killed: str) -> str:

@@ -102,6 +102,9 @@ class Worker(Child):
         self._exited = False
         self.ready = False
         """Whether the process has loaded the application."""
+        self.created_at = time.monotonic()
+        self.reported_age = 0.0
+        """The age of the process, in seconds, when its slow start was last reported."""
         self.start_failure: tuple[str, str] | None = None
         """The cause and the traceback, if the process could not load the application."""
         self.quitting = False

@@ -3,7 +3,9 @@
 import atexit
 import errno
 import itertools
+import multiprocessing
 import os
+import signal
 import threading
 import time
 from collections.abc import Callable, Container
@@ -13,6 +15,7 @@ import pytest
 
 import mpqueue
 from mpqueue._pool import scheduler
+from mpqueue._pool.monitor import Monitor
 from pool_rig import Rig
 from pool_rig import rig as rig
 
@@ -151,3 +154,39 @@ def test_a_drained_pool_needs_no_replacement(rig: Rig) -> None:
 def test_one_failure_among_the_first_workers_stops_the_pool(rig: Rig) -> None:
     with pytest.raises(mpqueue.WorkerStartError, match="no database"):
         make_pool(rig, {1}, processes=2).run()
+
+
+@pytest.mark.parametrize("serial", [0, pytest.param(1, marks=pytest.mark.extended)])
+def test_a_slow_start_is_reported_but_not_interrupted(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch, serial: int
+) -> None:
+    reported = multiprocessing.get_context("fork").Semaphore(0)
+
+    def report(_: Monitor, text: str) -> None:
+        assert "is still starting after" in text
+        reported.release()
+
+    def wait_for_reports() -> None:
+        while reported.acquire(block=False):  # Ignore the reports about an earlier worker.
+            pass
+        reported.acquire()
+        reported.acquire()
+
+    monkeypatch.setattr(scheduler, "SLOW_START_SECONDS", 0.02)
+    monkeypatch.setattr(Monitor, "report", report)
+    rig.put("ok", "ok")
+    summary = make_pool(rig, {serial}, wait_for_reports).run(until_empty=True)
+    assert summary == mpqueue.Summary(done=2)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("serial", [0, 1])
+def test_sigterm_stops_a_pool_whose_initializer_hangs(rig: Rig, serial: int) -> None:
+    def hang() -> None:
+        os.kill(os.getppid(), signal.SIGTERM)
+        threading.Event().wait()
+
+    rig.put("ok", "ok")
+    with pytest.raises(SystemExit, match="143"):
+        make_pool(rig, {serial}, hang).run()
+    assert len(rig.q) == 2 - serial
