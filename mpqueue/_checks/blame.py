@@ -19,6 +19,7 @@ from mpqueue._native import interrupts, is_shutdown, signals_handled
 from mpqueue._util import log
 
 RELEASE_LOOP = 1000  # Releasing one item this many times in a row causes a warning.
+_RETRY_LOOP = 100  # The C extension counts retries only up to 127.
 _RETRY_PAUSE_S = 0.01
 _EXIT_STACKS = ("ExitStack.__exit__", "AsyncExitStack.__aexit__")
 # The event loops that are canceling several tasks in their current iteration. Listing all tasks for
@@ -127,12 +128,14 @@ def report_reentry(path: str, seq: int) -> None:
     )
 
 
-def throttle_retry(path: str, seq: int, acked: bool) -> None:
-    """Log a warning and pause, because the same `with` block has raised StaleItem before.
+def throttle_retry(path: str, seq: int, acked: bool, refusals: int) -> None:
+    """Log a warning, because the same `with` block has raised StaleItem `refusals` times before.
 
-    A retry decorator hides that exception, and may retry forever without a delay.
+    A retry decorator hides that exception, and may retry forever without a delay. Pause only if the
+    retries appear to be endless, because the pause can block an event loop.
     """
-    time.sleep(_RETRY_PAUSE_S)
+    if refusals >= _RETRY_LOOP:
+        time.sleep(_RETRY_PAUSE_S)
     if acked:  # report_reentry() has logged a more specific warning.
         return
     log.warn_rarely(

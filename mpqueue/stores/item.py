@@ -82,7 +82,7 @@ class StoreItem(Generic[T]):
         self._rejected = False  # The caller tried to nack, release, requeue or dead-letter it.
         self._blocks = 0  # The number of open `with` blocks. Only the outermost one acks.
         self._entries = 0  # The number of `with` blocks that have begun.
-        self._entry_refused = False  # A `with` block has raised StaleItem instead of starting.
+        self._refusals = 0  # How often a `with` block has raised StaleItem instead of starting.
         self._value: tuple[T] | None = None
         self._headers: dict[str, str] | None = None
         self.seq = seq
@@ -287,16 +287,18 @@ class StoreItem(Generic[T]):
     def __enter__(self) -> Self:
         if not self._consumer._holds(self):
             self._report_reentry()
-            if self._entry_refused:
-                blame.throttle_retry(self._consumer.queue.path, self.seq, self._acked)
-            self._entry_refused = True
+            if self._refusals:
+                blame.throttle_retry(
+                    self._consumer.queue.path, self.seq, self._acked, self._refusals
+                )
+            self._refusals += 1
             with self._consumer._lock:
                 self._consumer._check(ConsumerGone)
             # If an item of a batch was redelivered after its lease expired, do not raise, because
             # that would end the loop over the batch. See item_enter() in native/python/item/item.c.
             if self._single or not self._lost:
                 self._consumer._raise_stale(self)
-            self._entry_refused = False
+            self._refusals = 0
         self._start(entering=True)
         if not self._blocks:
             self._cancellations, self._interrupts = task_cancellations(), interrupts()

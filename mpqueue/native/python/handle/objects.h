@@ -122,7 +122,7 @@ struct item_object {
     char lost; /* this delivery is known to have ended because its lease expired */
     /* Acks are refused because the item's Inbox.once() transaction is still open. */
     char ack_refused;
-    char entry_refused; /* see block_throttle_retry() */
+    char refusals; /* see block_throttle_retry() */
     char uses_role; /* the item is counted in role->users */
 };
 

@@ -3,6 +3,8 @@
  * I1. Only the outermost block acks, and only if nothing shows that its work is unfinished. */
 #include "python/item/exit.h"
 
+#include <limits.h>
+
 #include "python/support/error.h"
 #include "python/support/free_threading.h"
 #include "python/checks/block_events.h"
@@ -27,13 +29,14 @@ void item_report_reentry(const struct item_object *item)
 
 int block_throttle_retry(const struct role *role, uint64_t seq, bool acked, char *refused)
 {
-    if (!*refused) {
-        *refused = 1;
+    const int earlier = *refused;
+    if (earlier < SCHAR_MAX)
+        ++*refused;
+    if (earlier == 0)
         return 0;
-    }
     PyObject *path = PyUnicode_DecodeFSDefault(mpq_path(role->handle->queue));
-    Py_XDECREF(UNLOCKED(function_call("mpqueue._checks.blame", "throttle_retry", "(NKi)", path,
-                                      (unsigned long long)seq, acked)));
+    Py_XDECREF(UNLOCKED(function_call("mpqueue._checks.blame", "throttle_retry", "(NKii)", path,
+                                      (unsigned long long)seq, acked, earlier)));
     return PyErr_Occurred() ? -1 : 0;
 }
 

@@ -7,8 +7,8 @@
 PyObject *item_exit(PyObject *object, PyObject *args);
 /* Logs a warning, once per consumer, if an item whose `with` block is being entered is acked. */
 void item_report_reentry(const struct item_object *item);
-/* Records in `refused` that a `with` block cannot be entered. If that has happened before, logs a
- * warning and pauses. Returns -1 if the pause raised, for example because of Ctrl-C. */
+/* Counts in `refused` how often a `with` block could not be entered, and calls throttle_retry()
+ * from the second time on. Returns -1 if that raised, for example because of Ctrl-C. */
 int block_throttle_retry(const struct role *role, uint64_t seq, bool acked, char *refused);
 
 #endif

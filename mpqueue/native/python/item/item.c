@@ -152,7 +152,7 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     self->settled = peeked;
     self->acked = self->ack_refused = self->lost = self->single = 0;
     self->ext = self->headers = self->on_drop = self->outputs = self->read_id = NULL;
-    self->rejected = self->started = self->entry_refused = self->uses_role = 0;
+    self->rejected = self->started = self->refusals = self->uses_role = 0;
     self->blocks = 0;
     self->entered = (struct block_events){.interrupts = interrupts_count(), .puts = puts_started};
     self->signals = atomic_load(&signals_handled);
@@ -293,7 +293,7 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
         return block_fail(object, item_exit);
     }
     item_report_reentry(self);
-    if (block_throttle_retry(self->role, self->seq, self->acked, &self->entry_refused) < 0)
+    if (block_throttle_retry(self->role, self->seq, self->acked, &self->refusals) < 0)
         return NULL;
     struct mpq_error error = {.pid = -1};
     (void)snprintf(error.message, sizeof error.message,

@@ -518,7 +518,7 @@ static PyObject *reserved_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct reserved_object *self = (struct reserved_object *)object;
     if (is_stale(self) &&
-        block_throttle_retry(self->role, seq_of(self, 0), false, &self->entry_refused) < 0)
+        block_throttle_retry(self->role, seq_of(self, 0), false, &self->refusals) < 0)
         return NULL;
     if (refuse_settled(self, "enter") || block_entry_check(self->role->state) < 0)
         return NULL;

@@ -34,7 +34,7 @@ struct reserved_object {
     /* The application nacked an empty slice or range, which shows that a loop left no item
      * unprocessed. See has_unread_item(). */
     char rest_is_empty;
-    char entry_refused; /* see block_throttle_retry() */
+    char refusals; /* see block_throttle_retry() */
     char uses_role; /* the batch is counted in role->users */
     char settled; /* the batch was settled as a whole */
     char rejected; /* A nack had invalid arguments, so the `with` block must not ack any item. */
