@@ -53,6 +53,7 @@ class InFlight(Generic[T]):
         """Do not call this directly. Use `StoreQueue.consumer()`."""
         self.queue: stores.StoreQueue[T] = queue
         self.closed = False
+        self._auto_closed = False  # _close_if_dropped() has closed the consumer.
         self._closing = False  # close() is still writing to the store.
         self._pid = os.getpid()
         self._read_seq = queue._oldest  # The lowest sequence number that has not been read yet.
@@ -115,7 +116,8 @@ class InFlight(Generic[T]):
         """Close the consumer if only settled items refer to it. The caller holds the lock."""
         if not self.closed and self._public() is None:
             self._check()
-            self.closed = not (self._in_flight or self._expired)
+            unsettled = self._in_flight or any(each.received for each in self._expired.values())
+            self.closed = self._auto_closed = not unsettled
 
     @property
     def _lock(self) -> Any:
@@ -131,6 +133,8 @@ class InFlight(Generic[T]):
         or whose lease has expired. The caller holds the lock.
         """
         if self.closed:
+            if self._auto_closed:  # The caller treats its item like any other settled item.
+                return
             raise error(f"{self.queue.path}: this consumer was closed")
         if self._pid != os.getpid():
             raise error(f"{self.queue.path}: this consumer belongs to the parent process")
@@ -368,7 +372,8 @@ class InFlight(Generic[T]):
             cause = "belongs to another consumer"
         elif item._acked:
             cause = "was already acked"
-        error = ConsumerGone if item._consumer.closed else StaleItem
+        gone = item._consumer.closed and not item._consumer._auto_closed
+        error = ConsumerGone if gone else StaleItem
         raise error(f"{self.queue.path}: item {item.seq} {cause}; this item was not changed")
 
     def _lease(self, seq: int, delivery: Delivery, seconds: float) -> None:

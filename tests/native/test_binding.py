@@ -18,6 +18,7 @@ from instruments import TESTS, make, need_sanitizer, run
 SUITES = (
     "unit/core/test_arguments.py",
     "unit/core/test_consumer_api.py",
+    "unit/core/test_dropped_consumer.py",
     "unit/core/test_headers.py",
     "unit/core/test_queue_api.py",
     "unit/core/test_reserved.py",

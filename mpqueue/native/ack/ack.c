@@ -342,6 +342,16 @@ bool mpq_is_in_flight(struct mpq_consumer *consumer, uint64_t seq, uint64_t toke
     return in_flight;
 }
 
+bool mpq_delivery_is_acked(struct mpq_consumer *consumer, uint64_t seq, uint64_t token)
+{
+    const bool locked = mpq_consumer_lock_if_local(consumer);
+    /* resolve_one() changes nothing if the delivery has ended. */
+    const bool acked = locked && !mpq_token_is_valid(mpq_entry_of(consumer, seq), seq, token) &&
+                       resolve_one(consumer, seq, token) == MPQ_OK;
+    mpq_consumer_unlock_if_local(consumer, locked);
+    return acked;
+}
+
 bool mpq_any_in_flight(struct mpq_consumer *consumer)
 {
     const bool locked = mpq_consumer_lock_if_local(consumer);

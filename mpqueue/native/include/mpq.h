@@ -640,13 +640,13 @@ MPQ_CHECKED mpq_status mpq_release(struct mpq_consumer *consumer, uint64_t seq, 
  * delivery, even if it has no lease. Returns MPQ_STALE if the delivery has already ended. */
 MPQ_CHECKED mpq_status mpq_lease_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                         uint64_t ns, struct mpq_error *error);
-/* Returns true if the delivery is still in flight: it has not been acked, nacked or otherwise
- * ended. Lease expiry alone does not end it. The consumer must be open. */
+/* Returns true until the delivery ends, even if its lease expires. The consumer must be open. */
 bool mpq_is_in_flight(struct mpq_consumer *consumer, uint64_t seq, uint64_t token);
+/* Returns true if the delivery is known to have been acked. The consumer may be closed. */
+bool mpq_delivery_is_acked(struct mpq_consumer *consumer, uint64_t seq, uint64_t token);
 /* Returns true if any delivery is in flight. The consumer must be open. */
 bool mpq_any_in_flight(struct mpq_consumer *consumer);
-/* Returns true if mpq_record_failure stores failure descriptions. If it does not, the caller can
- * avoid the cost of formatting one. */
+/* Returns true if mpq_record_failure stores descriptions, so that formatting one is useful. */
 bool mpq_records_failures(struct mpq_consumer *consumer);
 /* Records a UTF-8 description of why processing failed, which is included if the item becomes a
  * dead letter. Only the item's first and latest descriptions are kept. Does nothing if the queue

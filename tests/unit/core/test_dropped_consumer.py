@@ -94,3 +94,36 @@ def test_a_settled_batch_releases_the_role(open_queue: OpenQueue, whole: bool) -
     batch.ack()
     batch.ack(0)
     assert len(q) == 0
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("whole", [False, True])
+def test_calls_without_an_effect_on_a_batch_do_not_raise(
+    open_queue: OpenQueue, whole: bool
+) -> None:
+    q = open_queue()
+    q.put_many([b"a", b"b"])
+    batch = q.consumer().reserve_buffer(2)
+    batch.ack(None if whole else [0, 1])
+    batch.nack([] if whole else None)  # No item has failed.
+    batch.ack(0, durable=True)
+    with pytest.raises(mpqueue.StaleItem, match="already settled"):
+        batch.nack(0)
+
+
+@pytest.mark.extended
+def test_an_ack_can_be_repeated_while_the_next_consumer_is_open(q: Any) -> None:
+    consumer = q.consumer()
+    item = consumer.reserve()
+    consumer.ack_up_to(item.seq + 1)
+    del consumer
+    with q.consumer():
+        item.ack(durable=True)
+    assert len(q) == 1
+
+
+@pytest.mark.extended
+def test_ending_the_last_lease_releases_the_role(q: Any) -> None:
+    item = q.consumer().reserve()
+    item.extend_lease(0)
+    q.consumer().close()

@@ -45,14 +45,18 @@ mpq_status role_check(const struct role *role, struct mpq_error *error)
 {
     if (LIKELY(!role->closing && !role->handle->closing))
         return MPQ_OK;
+    const mpq_status status = role->auto_closed ? MPQ_STALE : MPQ_CLOSED;
     if (error) {
-        *error = (struct mpq_error){.status = MPQ_CLOSED, .pid = -1};
-        (void)snprintf(error->message, sizeof error->message,
-                       "%s: this consumer was closed and its unacked items will be delivered "
-                       "again; call consumer() to open a new one",
-                       mpq_path(role->handle->queue));
+        const char *text =
+            role->auto_closed
+                ? "all items of this consumer are already settled; settle each item only once"
+                : "this consumer was closed and its unacked items will be delivered again; call "
+                  "consumer() to open a new one";
+        *error = (struct mpq_error){.status = status, .pid = -1};
+        (void)snprintf(error->message, sizeof error->message, "%s: %s",
+                       mpq_path(role->handle->queue), text);
     }
-    return MPQ_CLOSED;
+    return status;
 }
 
 struct role *role_of(struct consumer_object *consumer)

@@ -8,7 +8,8 @@
 void role_destroy(struct role *role);
 /* Closes a consumer that has no users left. Runs no Python code, but releases the GIL. */
 void role_auto_close(struct role *role);
-/* Returns MPQ_CLOSED once a close has started, otherwise MPQ_OK. `error` may be NULL. */
+/* Returns MPQ_OK if the consumer is open, MPQ_STALE after role_auto_close() has closed it, or
+ * MPQ_CLOSED once any other close has started. `error` may be NULL. */
 mpq_status role_check(const struct role *role, struct mpq_error *error);
 /* Returns the consumer's role, or raises Closed if the consumer is not open. */
 struct role *role_of(struct consumer_object *consumer);

@@ -53,7 +53,8 @@ int item_ack(struct item_object *item, bool durable)
     mpq_status status = role_check(item->role, &error);
     if (LIKELY(status == MPQ_OK))
         status = mpq_ack(item->role->consumer, item->seq, item->token, &error);
-    else if (item->acked && item->role->auto_closed)
+    else if (status == MPQ_STALE &&
+             (item->acked || mpq_delivery_is_acked(item->role->consumer, item->seq, item->token)))
         return 0;
     if (UNLIKELY(status == MPQ_STALE && item->acked))
         status = MPQ_OK;

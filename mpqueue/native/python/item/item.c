@@ -303,8 +303,8 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
                    self->acked  ? "already acked"
                    : self->lost ? "no longer in flight (its lease expired)"
                                 : "not in flight");
-    const bool gone =
-        role_check(self->role, &error) != MPQ_OK || mpq_consumer_is_closed(self->role->consumer);
+    const bool gone = !self->role->auto_closed && (role_check(self->role, &error) != MPQ_OK ||
+                                                   mpq_consumer_is_closed(self->role->consumer));
     return error_raise_item(self->role->state, gone ? MPQ_CLOSED : MPQ_STALE, &error);
 }
 

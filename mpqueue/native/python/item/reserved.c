@@ -195,6 +195,13 @@ static void settle_gathered(struct reserved_object *self, struct settling *settl
 
 static void settle_add(struct reserved_object *self, struct settling *settling, size_t index)
 {
+    if (UNLIKELY(self->role->auto_closed)) { /* Only a repeated ack can still succeed. */
+        if (settling->outcome != OUTCOME_ACK ||
+            !mpq_delivery_is_acked(self->role->consumer, seq_of(self, index),
+                                   token_of(self, index)))
+            settling->status = role_check(self->role, &settling->error);
+        return;
+    }
     settling->indexes[settling->count] = index;
     settling->seqs[settling->count] = seq_of(self, index);
     settling->tokens[settling->count] = token_of(self, index);
@@ -368,14 +375,8 @@ static int settle(struct reserved_object *self, PyObject *which, enum outcome ou
      * closes it. */
     struct mpq_error error;
     mpq_status status = role_check(self->role, &error);
-    if (status != MPQ_OK) {
-        bool repeated =
-            outcome == OUTCOME_ACK && self->role->auto_closed && (!whole || self->settled);
-        for (Py_ssize_t i = 0; i < count; i++)
-            repeated &= self->done[positions[i]] == ACKED;
+    if (status == MPQ_CLOSED) {
         PyMem_Free(positions);
-        if (repeated)
-            return 0;
         error_raise_item(self->role->state, status, &error);
         return -1;
     }
@@ -400,7 +401,7 @@ static int settle(struct reserved_object *self, PyObject *which, enum outcome ou
     if (outcome == OUTCOME_NACK)
         dead_letter_exhausted(self, positions, whole ? self->count : (size_t)count);
     PyMem_Free(positions);
-    if (outcome == OUTCOME_ACK && role_sync(self->role, durable) < 0)
+    if (outcome == OUTCOME_ACK && !self->role->auto_closed && role_sync(self->role, durable) < 0)
         return -1;
     if (settling.lost_seq != 0)
         item_report(self->role, "report_lost_lease", settling.lost_seq);
@@ -446,11 +447,10 @@ void reserved_refund(struct handle *handle, bool shutdown, bool failed)
     }
 }
 
-static bool reserved_needs_role(struct reserved_object *self)
+static bool reserved_needs_role(const struct reserved_object *self)
 {
-    /* A batch whose items were all settled one by one counts as settled. */
-    self->settled |= self->count == 0 || (self->done && !memchr(self->done, 0, self->count));
-    return !self->settled && (self->blocks || !is_stale(self));
+    const bool all_done = self->count == 0 || (self->done && !memchr(self->done, 0, self->count));
+    return !self->settled && (self->blocks || !(all_done || is_stale(self)));
 }
 
 void reserved_inherit_role(struct role *role)
