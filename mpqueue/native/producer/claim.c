@@ -378,7 +378,7 @@ static MPQ_INLINE mpq_status check_sizes(struct mpq_queue *queue, const struct m
         return mpq_fail(error, MPQ_TOO_LARGE,
                         "%s: a batch of %u items and %llu bytes (including frame headers) is too "
                         "large. It must not exceed %u items, half a segment (%llu bytes) or the "
-                        "capacity; use put_many(atomic=False) to split it",
+                        "capacity; pass atomic=False to put_many() or put_array() to split it",
                         queue->path, count, (unsigned long long)*bytes, MPQ_BATCH_MAX,
                         (unsigned long long)queue->segment_size / 2);
     return MPQ_OK;

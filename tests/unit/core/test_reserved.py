@@ -101,7 +101,7 @@ def test_datetime_and_string_dtypes_round_trip(q: mpqueue.Queue, c: mpqueue.Cons
 def test_array_larger_than_a_batch_requires_atomic_false(
     q: mpqueue.Queue, c: mpqueue.Consumer
 ) -> None:
-    with pytest.raises(mpqueue.TooLarge):
+    with pytest.raises(mpqueue.TooLarge, match=r"atomic=False to .*put_array"):
         q.put_array(_records(5000))
     assert len(q) == 0
     ranges = q.put_array(_records(5000), atomic=False)
