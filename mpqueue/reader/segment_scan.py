@@ -300,9 +300,7 @@ class SegmentScan:
         """
         torn = self._source.torn(layout.position(self._segment.generation, offset))
         shows_use = kind == ITEM or code == layout.GAP
-        shows_use |= (
-            kind == CORRUPT and (code == layout.READY or not torn) and offset == self._start
-        )
+        shows_use |= (code == layout.READY or not torn) and offset == self._start
         if shows_use and self.first_valid_seq < 0:
             self.first_valid_seq = seq
         if kind == CORRUPT and torn and not self._source.acks.passed(seq):

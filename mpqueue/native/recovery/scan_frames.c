@@ -740,14 +740,14 @@ static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_ge
 
 /* Returns true if the segment contains an item at or after `offset`, and describes the first one in
  * *info. A frame whose header has a single flipped bit counts as an item. A published frame at
- * `offset` counts even if its body is corrupt, because its loss must be reported. */
+ * `offset` counts even if its body is corrupt, because its loss must be reported. An unfinished put
+ * that the queue is known to have numbered counts too, so that it becomes a gap and not a loss. */
 static bool has_item(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t offset,
                      struct mpq_frame_info *info)
 {
     if (mpq_frame_read(r->queue, segment, offset, r->next, info) == MPQ_FRAME_VALID &&
         info->code != MPQ_PAD && info->code != MPQ_GAP &&
-        (info->code == MPQ_READY ||
-         (is_guaranteed(r, segment->generation, offset) && info->code != MPQ_CLAIMED) ||
+        (info->code == MPQ_READY || is_guaranteed(r, segment->generation, offset) ||
          mpq_body_is_valid(r->queue, segment, offset, &info->header)))
         return true;
     return mpq_frame_search(r->queue, segment, offset, UINT64_MAX, r->next, false, info) != 0;

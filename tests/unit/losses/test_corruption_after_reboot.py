@@ -153,3 +153,17 @@ def test_a_repair_counts_a_corrupt_item_before_a_truncation_once(
         queue.put(b"new")
         delivered = sum(1 for _ in consumer.drain(ack="on_read"))
         assert queue.stats().lost_items == lost == 4 + len(later) - delivered
+
+
+def test_an_unfinished_put_alone_in_its_segment_is_not_a_loss(spool: Path, tmp_path: Path) -> None:
+    with mpqueue.Queue(spool, durability="none", segment_size=SIZE) as queue:
+        queue.put(b"unfinished")
+        copy = shutil.copytree(spool, tmp_path / "copy")  # Opening a copy rebuilds `control`.
+    overwrite(copy, b"unfinished", -layout.FRAME_HEADER, layout.CLAIMED.to_bytes(8, "little"))
+    overwrite(copy, b"unfinished", 0, bytes(10))
+    report = verify(copy)
+    with mpqueue.Queue(copy) as queue, queue.consumer() as consumer:
+        queue.put(b"next")
+        assert [item.body for item in consumer.drain(ack="on_read")] == [b"next"]
+        assert (queue.stats().lost_items, queue.stats().claim_gaps) == (0, 1)
+    assert (report.corrupt, report.counts.lost, report.counts.gaps) == (False, 0, 1)
