@@ -138,6 +138,25 @@ bool mpq_segment_is_truncated(struct mpq_queue *queue, const struct mpq_segment 
            seq_at_end(queue, segment->generation, seq, &tail, &ignored) > seq;
 }
 
+/* Counts the consecutive missing or unusable segment files from `generation` up to the tail. The
+ * caller has found that the first one is missing or unusable, so the result is at least 1. */
+static uint64_t count_missing_segments(struct mpq_queue *queue, uint64_t generation,
+                                       uint64_t tail_position)
+{
+    uint64_t count = 0;
+    bool missing = true;
+    struct mpq_error error;
+    mpq_guarded_lock(queue);
+    while (missing) {
+        count++;
+        missing = MPQ_POSITION(generation + count, MPQ_SEGMENT_FIRST) < tail_position &&
+                  mpq_segment_map(queue, generation + count, &error) == NULL &&
+                  error.status == MPQ_CORRUPT;
+    }
+    mpq_guarded_unlock(queue);
+    return count;
+}
+
 /* The items [first, next_seq), which were stored at the unreadable positions [from, to). */
 struct lost_range {
     uint64_t first, next_seq, from, to;
@@ -172,7 +191,11 @@ static struct lost_range find_range(struct mpq_queue *queue, struct mpq_segment 
                                                     seq, &range.next_seq);
         range.to = MPQ_POSITION(generation, pads != 0 ? pads : found);
     } else {
-        range.to = last ? tail->position : MPQ_POSITION(generation + 1, 0);
+        /* Skip consecutive missing files together, because seq_at_end() searches past all of them.
+         */
+        const uint64_t files =
+            segment != NULL ? 1 : count_missing_segments(queue, generation, tail->position);
+        range.to = mpq_min64(MPQ_POSITION(generation + files, 0), tail->position);
         range.next_seq = seq_at_end(queue, generation, seq, tail, error);
     }
     return range;
@@ -214,10 +237,10 @@ static void count_range(struct mpq_consumer *consumer, const struct lost_range *
         found->items -= mpq_is_acked(consumer->queue, seq);
 }
 
-/* Counts the items from `position` to the end of its segment. This function must find the same lost
- * ranges as step() in consumer/ordered_scan.c. */
-static void count_segment(struct mpq_consumer *consumer, uint64_t position,
-                          const struct mpq_tail_snapshot *tail, struct backlog *found)
+/* Counts the items from `position` to the end of its segment, and returns the next generation to
+ * count. This function must find the same lost ranges as step() in consumer/ordered_scan.c. */
+static uint64_t count_segment(struct mpq_consumer *consumer, uint64_t position,
+                              const struct mpq_tail_snapshot *tail, struct backlog *found)
 {
     struct mpq_queue *queue = consumer->queue;
     const uint64_t generation = MPQ_POSITION_GEN(position);
@@ -253,6 +276,7 @@ static void count_segment(struct mpq_consumer *consumer, uint64_t position,
         position = range.to;
     }
     mpq_segment_release(segment);
+    return mpq_max64(generation + 1, MPQ_POSITION_GEN(position));
 }
 
 static struct backlog count_backlog(struct mpq_consumer *consumer,
@@ -265,9 +289,10 @@ static struct backlog count_backlog(struct mpq_consumer *consumer,
         found.bytes += consumer->held.segments[i].bytes;
     uint64_t generation = mpq_max64(MPQ_POSITION_GEN(record->window_position),
                                     mpq_load(consumer->queue->control->oldest_generation));
-    for (; generation <= MPQ_POSITION_GEN(tail->position); generation++) {
+    while (generation <= MPQ_POSITION_GEN(tail->position)) {
         const uint64_t start = MPQ_POSITION(generation, MPQ_SEGMENT_FIRST);
-        count_segment(consumer, mpq_max64(start, record->window_position), tail, &found);
+        generation =
+            count_segment(consumer, mpq_max64(start, record->window_position), tail, &found);
     }
     return found;
 }
@@ -372,23 +397,6 @@ static mpq_status record_loss(struct mpq_consumer *consumer, const struct lost_r
     mpq_recount(consumer); /* The sizes of the lost items are unknown, so recompute the totals. */
     return mpq_report_corruption(consumer, MPQ_POSITION_GEN(from), MPQ_POSITION_OFF(from), lost,
                                  extent, error);
-}
-
-/* Counts the consecutive missing or unusable segment files from `generation` up to the tail. The
- * caller has found that the first one is missing or unusable, so the result is at least 1. */
-static uint64_t count_missing_segments(struct mpq_queue *queue, uint64_t generation,
-                                       uint64_t tail_position)
-{
-    uint64_t count = 0;
-    bool missing = true;
-    mpq_guarded_lock(queue);
-    while (missing) {
-        count++;
-        missing = MPQ_POSITION(generation + count, MPQ_SEGMENT_FIRST) < tail_position &&
-                  mpq_segment_map(queue, generation + count, NULL) == NULL;
-    }
-    mpq_guarded_unlock(queue);
-    return count;
 }
 
 mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment *segment,
