@@ -332,7 +332,8 @@ def read_cursor(directory: Path, meta: Meta) -> tuple[Cursor | None, list[Findin
         slot = data[index * size : (index + 1) * size]
         if len(slot) == size and not any(slot):
             continue
-        cursor = _cursor(directory / "cursor", slot, meta) if len(slot) == size else None
+        # Recovery extends a truncated file with zeros, which can leave a slot valid.
+        cursor = _cursor(directory / "cursor", slot.ljust(size, b"\0"), meta)
         if cursor is None:
             text = f"slot {'AB'[index]} is corrupt and is ignored; acked items may be redelivered"
             findings.append(Finding("warning", "cursor", index * size, -1, text))

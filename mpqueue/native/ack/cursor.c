@@ -138,8 +138,10 @@ mpq_status mpq_cursor_open(struct mpq_queue *queue, int *out, struct mpq_error *
     if (io->fstat(io, fd, &now) != 0)
         goto failed;
     if ((uint64_t)now.st_size < bytes) {
-        if (io->allocate(io, fd, bytes) != 0 || io->sync(io, fd) != 0 ||
-            io->sync(io, mpq_dir_fd(queue)) != 0)
+        /* Sync the name first, because later opens assume that a full-size file has a durable name.
+         */
+        if (io->sync(io, mpq_dir_fd(queue)) != 0 || io->allocate(io, fd, bytes) != 0 ||
+            io->sync(io, fd) != 0)
             goto failed;
     } else if (io->datasync(io, fd) != 0) {
         goto failed;

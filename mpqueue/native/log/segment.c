@@ -144,6 +144,15 @@ bool mpq_roll_read(const struct mpq_queue *queue, const struct mpq_segment *segm
     return false;
 }
 
+void mpq_roll_repair(struct mpq_queue *queue, struct mpq_segment *segment)
+{
+    struct mpq_roll roll;
+    if (memcmp(segment->base + MPQ_SEGMENT_ROLL_A, segment->base + MPQ_SEGMENT_ROLL_B,
+               sizeof roll) != 0 &&
+        mpq_roll_read(queue, segment, &roll))
+        mpq_roll_write(queue, segment, &roll);
+}
+
 bool mpq_roll_set_detached(struct mpq_queue *queue, struct mpq_segment *segment)
 {
     struct mpq_roll roll;

@@ -46,6 +46,8 @@ void mpq_roll_write(struct mpq_queue *queue, struct mpq_segment *segment,
                     const struct mpq_roll *roll);
 bool mpq_roll_read(const struct mpq_queue *queue, const struct mpq_segment *segment,
                    struct mpq_roll *roll);
+/* Rewrites a torn or corrupt copy of the roll record from the other copy. Does not sync it. */
+void mpq_roll_repair(struct mpq_queue *queue, struct mpq_segment *segment);
 
 /* Sets or clears the segment's successor flag, which tells recovery that the tail has moved into
  * the next generation. The change is not synced. */

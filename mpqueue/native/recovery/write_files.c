@@ -39,6 +39,7 @@ static mpq_status sync_segments(struct mpq_rebuild_state *r, const struct mpq_ge
                 return status;
             continue;
         }
+        mpq_roll_repair(queue, segment);
         if (generation == r->last && r->end >= MPQ_SEGMENT_FIRST)
             mpq_rebuild_pad(r, segment, r->end, segment->bytes);
         /* Clear the last segment's successor flag, because remove_unused_segments() removes the

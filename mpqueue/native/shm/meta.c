@@ -88,6 +88,7 @@ mpq_status mpq_meta_read(struct mpq_queue *queue, struct mpq_meta_slot *meta,
     return MPQ_OK;
 }
 
+/* Starts with the slot that the previous update wrote last, which may not have been synced. */
 static int write_slots(struct mpq_queue *queue, int fd, struct mpq_meta_slot *meta)
 {
     meta->number++;
@@ -110,6 +111,21 @@ static int sync_interrupted_write(mpq_io *io, int fd)
     const bool equal = mpq_io_read(io, fd, &a, sizeof a, at) == 0 &&
                        mpq_io_read(io, fd, &b, sizeof b, MPQ_PAGE + at) == 0 && a == b;
     return equal ? 0 : io->datasync(io, fd);
+}
+
+/* If only one slot is valid, durably copies it to the other, so that either can be overwritten
+ * (I2). */
+static int restore_invalid_slot(mpq_io *io, int fd)
+{
+    struct mpq_meta_slot slots[2];
+    if (mpq_io_read(io, fd, slots, sizeof slots, 0) != 0)
+        return 0; /* The file may be truncated, in which case the update extends it. */
+    const uint64_t invalid = slot_is_valid(&slots[0]) ? 1 : 0;
+    if (slot_is_valid(&slots[invalid]) || !slot_is_valid(&slots[1 - invalid]))
+        return 0;
+    if (mpq_io_write(io, fd, &slots[1 - invalid], MPQ_PAGE, invalid * MPQ_PAGE) != 0)
+        return -1;
+    return io->datasync(io, fd);
 }
 
 mpq_status mpq_meta_read_durable(struct mpq_queue *queue, struct mpq_meta_slot *meta,
@@ -144,7 +160,8 @@ mpq_status mpq_meta_write(struct mpq_queue *queue, struct mpq_meta_slot *meta,
     if (queue->control != NULL)
         mpq_store(queue->control->files_stamp, 0);
     const int fd = mpq_meta_fd(queue);
-    if (sync_interrupted_write(queue->io, fd) == 0 && write_slots(queue, fd, meta) == 0) {
+    if (sync_interrupted_write(queue->io, fd) == 0 && restore_invalid_slot(queue->io, fd) == 0 &&
+        write_slots(queue, fd, meta) == 0) {
         if (queue->control != NULL)
             mpq_store(queue->control->files_stamp, mpq_files_stamp(queue));
         return MPQ_OK;

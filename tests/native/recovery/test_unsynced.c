@@ -2,11 +2,13 @@
  *
  * A process can be killed between a change and its sync. Its successor sees the change, although a
  * power cut could still undo it. */
+#include <fcntl.h>
 #include <signal.h>
 #include <sys/mman.h>
 #include <sys/wait.h>
 
 #include "base/io.h"
+#include "shm/meta.h"
 
 #include "fixture.h"
 
@@ -14,16 +16,21 @@ static struct fixture fixture;
 static struct mpq_io table;
 static int syncs_left;
 static struct {
-    bool link; /* the name of meta or of a segment */
+    bool link; /* the name of meta, of a segment or of a recreated cursor file */
     bool meta[2]; /* each slot */
 } *unsynced; /* shared with the killed process */
 
+static const char *path_of(const char *name)
+{
+    static _Thread_local char path[128];
+    snprintf(path, sizeof path, "%s/%s", fixture.path, name);
+    return path;
+}
+
 static bool is_file(int fd, const char *name)
 {
-    char path[128];
     struct stat a, b;
-    snprintf(path, sizeof path, "%s/%s", fixture.path, name);
-    return fstat(fd, &a) == 0 && stat(path, &b) == 0 && a.st_ino == b.st_ino;
+    return fstat(fd, &a) == 0 && stat(path_of(name), &b) == 0 && a.st_ino == b.st_ino;
 }
 
 static int tracked_sync(mpq_io *io, int fd)
@@ -71,7 +78,7 @@ static bool put_is_killed(int sync)
         struct mpq_queue *queue = open_tracked();
         put_ok(queue, "first", 5);
         struct mpq_error error;
-        CHECK_STATUS(mpq_seal(queue, true, &FOREVER, &error), MPQ_OK, error);
+        CHECK_STATUS(mpq_raise_high_water_marks(queue, 0, 0, &FOREVER, &error), MPQ_OK, error);
         _exit(0);
     }
     int status;
@@ -90,6 +97,44 @@ static void test_a_put_does_not_rely_on_the_unsynced_changes_of_a_killed_process
         put_ok(queue, "second", 6);
         CHECK(!unsynced->link);
         CHECK(!unsynced->meta[0] && !unsynced->meta[1]);
+        close_queue(queue);
+        fixture_remove(&fixture);
+    }
+}
+
+static void test_acks_do_not_rely_on_the_unsynced_name_of_a_recreated_cursor(void)
+{
+    for (int sync = 1; sync <= 2; sync++) {
+        fixture_make(&fixture);
+        struct mpq_queue *queue = open_tracked();
+        put_ok(queue, "first", 5);
+        CHECK(unlink(path_of("cursor")) == 0);
+        if (fork() == 0) {
+            struct mpq_queue *own = open_tracked();
+            unsynced->link = true;
+            syncs_left = sync;
+            (void)open_consumer(own);
+            _exit(0);
+        }
+        int status;
+        CHECK(wait(&status) > 0 && WIFSIGNALED(status) && WTERMSIG(status) == SIGKILL);
+        close_consumer(open_consumer(queue));
+        CHECK(!unsynced->link);
+        close_queue(queue);
+        fixture_remove(&fixture);
+    }
+}
+
+static void test_the_only_valid_slot_of_meta_is_overwritten_last(void)
+{
+    for (int slot = 0; slot < 2; slot++) {
+        fixture_make(&fixture);
+        struct mpq_queue *queue = open_tracked();
+        const int fd = open(path_of("meta"), O_WRONLY);
+        CHECK(pwrite(fd, "x", 1, slot * MPQ_PAGE) == 1 && close(fd) == 0);
+        unsynced->meta[slot] = true;
+        struct mpq_error error;
+        CHECK_STATUS(mpq_raise_high_water_marks(queue, 0, 0, &FOREVER, &error), MPQ_OK, error);
         close_queue(queue);
         fixture_remove(&fixture);
     }
@@ -117,6 +162,8 @@ int main(void)
     table.link = tracked_link;
     table.pwrite = tracked_pwrite;
     RUN(test_a_put_does_not_rely_on_the_unsynced_changes_of_a_killed_process);
+    RUN(test_acks_do_not_rely_on_the_unsynced_name_of_a_recreated_cursor);
+    RUN(test_the_only_valid_slot_of_meta_is_overwritten_last);
     RUN(test_an_open_after_a_clean_close_syncs_no_file);
     return 0;
 }
