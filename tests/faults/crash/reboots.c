@@ -9,9 +9,7 @@
  * continues on one crash state. Each run uses a random subset of the features and faults in `enum
  * feature`. reboots_workload.c has the operations and lists the guarantees that are checked.
  */
-#include <fcntl.h>
 #include <ftw.h>
-#include <glob.h>
 #include <pthread.h>
 #include <semaphore.h>
 #include <signal.h>
@@ -35,7 +33,7 @@ struct counters *counted;
 
 static uint64_t features;
 uint64_t seed, latest_ns;
-unsigned boot, process, flips;
+unsigned boot, process;
 struct shadow world;
 bool may_be_poisoned;
 
@@ -217,6 +215,8 @@ static void restart_all(void)
     for (unsigned actor = 0; actor < PROCESSES; actor++)
         PERFORM_ALONE(actor, close_queue);
     world.fail_sync = 0;
+    if (!may_be_poisoned)
+        delete_files();
     may_be_poisoned = false;
     if (was_created() && chance(REPAIRS, 2))
         PERFORM_ALONE(1, repair);
@@ -266,27 +266,6 @@ static void make_directory(char path[256])
         fail(path, 0, 0);
 }
 
-/* Flips a bit among the frames of a random segment of a crash state. */
-static void flip_bit(const char *path)
-{
-    char pattern[300];
-    glob_t files = {0};
-    snprintf(pattern, sizeof pattern, "%s/segment-*", path);
-    if (glob(pattern, 0, NULL, &files) == 0) {
-        const char *name = files.gl_pathv[below((uint32_t)files.gl_pathc)];
-        const int fd = open(name, O_RDWR);
-        const off_t at = MPQ_SEGMENT_FIRST + below(1 + below(40000));
-        uint8_t byte;
-        TRACE("flip a bit in %s at %lld\n", name, (long long)at);
-        if (pread(fd, &byte, 1, at) == 1) {
-            byte ^= (uint8_t)(1u << below(8));
-            flips += pwrite(fd, &byte, 1, at) == 1;
-        }
-        close(fd);
-    }
-    globfree(&files);
-}
-
 /* Cuts the power and continues on a crash state. */
 static void reboot_machine(void)
 {
@@ -301,8 +280,7 @@ static void reboot_machine(void)
     for (unsigned victim = 0; victim < PROCESSES; victim++)
         kill_process(victim);
     (void)shadow_crash(&world, path, percent, unit);
-    if (chance(BIT_FLIPS, 3))
-        flip_bit(path);
+    corrupt_files(path);
     shadow_end(&world);
     shadow_start(&world, path, random);
     latest_ns = mpq_max64(latest_ns, clock_ns);
@@ -320,6 +298,8 @@ static void run(void)
     make_directory(path);
     shadow_start(&world, path, seed);
     features = below(1u << FEATURES) | below(2) << KILLS;
+    /* Corruption weakens the checks, so each kind is limited to a quarter of the runs. */
+    features &= below(1u << FEATURES) | ((1u << BIT_FLIPS) - 1);
     workload_begin();
     sem_init(&scheduler_turn, 0, 0);
     for (;; reboot_machine()) {

@@ -29,7 +29,14 @@ enum feature {
     AUDITS,
     PREEMPTION,
     CLOCK_RESETS,
-    BIT_FLIPS,
+    LEASES,
+    BIT_FLIPS, /* This and the following features are kinds of corruption. */
+    HEADER_FLIPS,
+    META_FLIPS,
+    CONTROL_LOSS,
+    CURSOR_LOSS,
+    KEYS_LOSS,
+    SEGMENT_LOSS,
     FEATURES
 };
 enum counter { POWER_CUTS, KILLED, FAILED_CALLS, DELIVERIES, AUDITED };
@@ -45,7 +52,6 @@ extern uint64_t seed;
 extern uint64_t latest_ns; /* the latest time that the clock reached in an earlier boot */
 extern unsigned boot; /* the number of power cuts so far */
 extern unsigned process; /* the simulated process that is running */
-extern unsigned flips; /* the number of bits flipped so far */
 extern bool may_be_poisoned; /* A flush may have failed since all handles were last closed. */
 
 __attribute__((noreturn)) void fail(const char *what, uint64_t a, uint64_t b);
@@ -54,6 +60,13 @@ uint32_t below(uint32_t limit);
 bool has(enum feature feature);
 /* Returns true with probability 1 / `n` if the run has the feature. */
 bool chance(enum feature feature, uint32_t n);
+
+/* reboots_corrupt.c */
+extern unsigned injected[FEATURES]; /* how often each kind of corruption has occurred */
+/* Corrupts the files of a crash state. */
+void corrupt_files(const char *root);
+/* Deletes files without a reboot. No process may have the queue open. */
+void delete_files(void);
 
 /* reboots_workload.c */
 /* Chooses the options with which the queue is created. */
@@ -68,6 +81,10 @@ void forget_handles(void);
 /* These record the outcome of the puts or acks that were not yet durable. */
 void settle_puts(enum promise outcome);
 void settle_acks(enum promise outcome);
+/* Allows every ack to be undone, even if it was durable. */
+void forget_acks(void);
+/* Allows the loss of each item whose body is among the given bytes. */
+void expose_items(const uint8_t *bytes, size_t length);
 
 /* The operations. Each opens the handles that it needs. */
 void close_queue(void);

@@ -10,8 +10,13 @@
  * - The depth is 0 after an audit, and the queue then accepts an item.
  * - A call fails only while the disk is full or after a flush has failed.
  *
- * A flipped bit may cost up to one batch, which must be counted as lost or torn. After a flip,
- * batch atomicity and deduplication are no longer checked. */
+ * Corruption of the control file, a segment header or one slot of meta has no effect on these
+ * guarantees. Without the keys file, duplicates are allowed. After the following kinds of
+ * corruption, neither batch atomicity nor deduplication is checked:
+ *
+ * - A flipped bit in a frame may cost up to one batch, which must be counted as lost or torn.
+ * - A destroyed segment may cost the items that it contained, and some loss must be reported.
+ * - A destroyed cursor file costs no item, but acks and the counts of lost items may be wrong. */
 #include <string.h>
 
 #include "shm/handle.h"
@@ -34,6 +39,7 @@ struct item {
     uint32_t batch; /* the first item of its batch */
     bool may_split; /* Part of the batch that starts here was delivered or put again on its own. */
     unsigned boot; /* of the first put */
+    bool exposed; /* A segment that contained the item was corrupted. */
     bool absent; /* An audit did not find the item. */
 };
 
@@ -70,6 +76,16 @@ bool is_open(void)
     return handles[process] != NULL;
 }
 
+/* Returns how many items the corruption so far may have cost. */
+static uint64_t loss_limit(void)
+{
+    /* Without the cursor, reclaimed items and skipped sequence numbers can look like a loss. */
+    if (injected[CURSOR_LOSS] != 0)
+        return UINT64_MAX / 2;
+    /* A segment can also contain several requeued copies of an item. */
+    return injected[SEGMENT_LOSS] != 0 ? 4 * put_count + 1 : injected[BIT_FLIPS] * BATCH_MAX;
+}
+
 /* Returns whether a call succeeded. Ends the run if no injected fault explains its failure. */
 static bool ok(mpq_status status)
 {
@@ -81,7 +97,7 @@ static bool ok(mpq_status status)
     if (has(PREEMPTION) &&
         (status == MPQ_TIMEOUT || status == MPQ_LOCK_TIMEOUT || status == MPQ_CONSUMER_BUSY))
         return false;
-    if (status == MPQ_CORRUPT && flips != 0)
+    if ((status == MPQ_CORRUPT && loss_limit() != 0) || (status == MPQ_STALE && has(LEASES)))
         return false;
     if (status != MPQ_FULL && !(status == MPQ_NO_SPACE && world.full) &&
         !(io_error && may_be_poisoned))
@@ -105,6 +121,12 @@ void settle_acks(enum promise outcome)
             items[id].ack = outcome;
 }
 
+void forget_acks(void)
+{
+    for (uint32_t id = 0; id < item_count; id++)
+        items[id].ack = UNCERTAIN;
+}
+
 /* Writes the body of an item and returns its length. */
 static uint32_t make_body(uint32_t id, uint8_t *body)
 {
@@ -115,6 +137,14 @@ static uint32_t make_body(uint32_t id, uint8_t *body)
     memset(body, (uint8_t)(mix >> 8), length);
     memcpy(body, &id, sizeof id);
     return length;
+}
+
+void expose_items(const uint8_t *bytes, size_t length)
+{
+    static uint8_t body[BODY_MAX];
+    for (uint32_t id = 0; id < item_count; id++)
+        items[id].exposed |=
+            memmem(bytes, length, body, mpq_min64(make_body(id, body), 32)) != NULL;
 }
 
 /* ---- Opening and closing */
@@ -231,7 +261,8 @@ static bool put_items(uint32_t first, uint32_t count)
         fail("a sequence number was reused", seqs[0], used_seq);
     /* Dead-lettering or losing an item releases its key. Unfinished puts may have added later keys.
      */
-    if (!has(DEAD_LETTERS) && flips == 0 && before.put != UNCERTAIN && seqs[0] != before.seq &&
+    if (!has(DEAD_LETTERS) && loss_limit() + injected[KEYS_LOSS] == 0 && before.put != UNCERTAIN &&
+        seqs[0] != before.seq &&
         put_count - before.puts_before + PROCESSES * BATCH_MAX <= options.key_window)
         fail("a duplicate was accepted", first, seqs[0]);
     for (uint32_t i = 0; i < count; i++) {
@@ -281,6 +312,7 @@ void workload_begin(void)
     options.window_items = 64;
     options.max_members = 8;
     options.interval_items = 20;
+    options.lease_timeout_ns = has(LEASES) ? HOUR_NS / 2 : 0;
     options.key_window = has(DEDUPLICATION) ? 1 + below(100) : 0;
     choose_options();
 }
@@ -300,7 +332,7 @@ void repair(void)
 {
     struct mpq_repair_report report;
     if (ok(mpq_repair_queue(world.root, &world.io, false, &no_timeout, &report, &error)) &&
-        report.lost_items > flips * BATCH_MAX)
+        report.lost_items > loss_limit())
         fail("a repair counted items as lost", report.lost_items, 0);
 }
 
@@ -422,6 +454,29 @@ void redrive(void)
     mpq_free(dead);
 }
 
+/* Checks that a fault explains each item that the drained queue has never delivered. */
+static void check_absent_items(const struct mpq_stats *stats)
+{
+    uint64_t flipped = 0;
+    bool destroyed = false;
+    for (uint32_t id = 0; id < item_count; id++) {
+        struct item *item = &items[id];
+        item->absent = item->acked_seq == 0;
+        const bool lost = item->absent && item->put != UNCERTAIN;
+        destroyed |= lost && item->exposed;
+        if (lost && !item->exposed && ++flipped > injected[BIT_FLIPS] * BATCH_MAX)
+            fail("an item was lost", id, item->put);
+        const struct item *first = &items[item->batch];
+        if (item->absent != first->absent && !first->may_split && loss_limit() == 0)
+            fail("only part of a batch survived", id, item->batch);
+    }
+    /* Corruption in an item that was flushed just before the power cut may count as a torn write.
+     */
+    const uint64_t reported = stats->lost_items + stats->torn_items;
+    if (reported < mpq_max64(flipped, destroyed) && injected[CURSOR_LOSS] == 0)
+        fail("a loss was not reported", flipped, reported);
+}
+
 void audit(void)
 {
     struct delivery item;
@@ -439,18 +494,8 @@ void audit(void)
         idle_rounds = counted->sum[DELIVERIES] == before ? idle_rounds + 1 : 0;
     }
     mpq_stats_get(handles[CONSUMER], &stats);
-    /* A flipped bit in an item that was flushed just before the power cut may count as a torn
-     * write. */
-    uint64_t reported = mpq_min64(stats.lost_items + stats.torn_items, flips * BATCH_MAX);
-    for (uint32_t id = 0; id < item_count; id++) {
-        items[id].absent = items[id].acked_seq == 0;
-        if (items[id].absent && items[id].put != UNCERTAIN && reported-- == 0)
-            fail("an item was lost", id, items[id].put);
-        const struct item *first = &items[items[id].batch];
-        if (items[id].absent != first->absent && !first->may_split && flips == 0)
-            fail("only part of a batch survived", id, items[id].batch);
-    }
-    if (stats.lost_items > flips * BATCH_MAX || (flips == 0 && stats.lost_segments != 0))
+    check_absent_items(&stats);
+    if (stats.lost_items > loss_limit() || (loss_limit() == 0 && stats.lost_segments != 0))
         fail("items or segments were counted as lost", stats.lost_items, stats.lost_segments);
     if (stats.depth != 0 || stats.backlog_bytes != 0 || stats.delayed_items != 0)
         fail("the drained queue has a backlog", stats.depth, stats.backlog_bytes);
