@@ -5,7 +5,7 @@
 BUILD ?= ../../../build/crash
 include ../../support/core.mk
 POWER := power power_consumer power_corrupt power_dead_letters shadow
-REBOOTS := reboots reboots_corrupt reboots_workload shadow
+REBOOTS := reboots reboots_corrupt reboots_errors reboots_workload shadow
 BITROT := bitrot bitrot_fixture bitrot_check bitrot_dedup memory
 STEPS := steps steps_child steps_prepare steps_dead_letters steps_held trail tracer copied
 IO_ERRORS := io_errors io_errors_steps io_errors_dead_letters io_errors_held faulty memory

@@ -231,6 +231,10 @@ static void play(void)
             finish_operations();
             world.full = !world.full;
         }
+        if (chance(SYSTEM_ERRORS, 10)) {
+            finish_operations();
+            errors_toggle();
+        }
         if (chance(FAILED_FLUSHES, 30)) {
             world.fail_sync = 1 + below(6);
             may_be_poisoned = true;
@@ -252,7 +256,7 @@ static void play(void)
             PERFORM(actor, put);
         else if (choice < 70)
             PERFORM(CONSUMER, checkpoint);
-        else if (!world.full && !may_be_poisoned && chance(AUDITS, 20))
+        else if (!world.full && !may_be_poisoned && !errors_active() && chance(AUDITS, 20))
             PERFORM_ALONE(CONSUMER, audit);
         else
             PERFORM(CONSUMER, consume);
@@ -307,10 +311,13 @@ static void run(void)
         world.on_call = on_call;
         world.writeback = has(WRITEBACK);
         shadow_adopt(&world);
+        errors_install();
         if (boot == 1 + seed % 12)
             break;
         calls_until_cut = 1 + below(1 + below(800));
         kill_before = (enum shadow_call)below(SLEEP);
+        if (chance(SYSTEM_ERRORS, 2))
+            errors_toggle();
         if (setjmp(world.crash) == 0)
             play();
     }

@@ -30,6 +30,8 @@ enum feature {
     PREEMPTION,
     CLOCK_RESETS,
     LEASES,
+    BATCH_READS,
+    SYSTEM_ERRORS,
     BIT_FLIPS, /* This and the following features are kinds of corruption. */
     HEADER_FLIPS,
     META_FLIPS,
@@ -67,6 +69,13 @@ extern unsigned injected[FEATURES]; /* how often each kind of corruption has occ
 void corrupt_files(const char *root);
 /* Deletes files without a reboot. No process may have the queue open. */
 void delete_files(void);
+
+/* reboots_errors.c */
+/* Wraps the I/O table. No call fails until errors_toggle() is called. */
+void errors_install(void);
+/* Starts or ends a period in which system calls and allocations fail at random. */
+void errors_toggle(void);
+bool errors_active(void);
 
 /* reboots_workload.c */
 /* Chooses the options with which the queue is created. */

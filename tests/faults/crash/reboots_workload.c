@@ -8,7 +8,7 @@
  * - No item is altered, counted as lost or given a sequence number that was used before.
  * - A batch is atomic, and a repeated deduplication key returns the original sequence number.
  * - The depth is 0 after an audit, and the queue then accepts an item.
- * - A call fails only while the disk is full or after a flush has failed.
+ * - A call fails only while the disk is full, while system calls fail, or after a failed flush.
  *
  * Corruption of the control file, a segment header or one slot of meta has no effect on these
  * guarantees. Without the keys file, duplicates are allowed. After the following kinds of
@@ -86,23 +86,30 @@ static uint64_t loss_limit(void)
     return injected[SEGMENT_LOSS] != 0 ? 4 * put_count + 1 : injected[BIT_FLIPS] * BATCH_MAX;
 }
 
-/* Returns whether a call succeeded. Ends the run if no injected fault explains its failure. */
+/* Returns whether an injected fault explains a failure. */
+static bool is_injected(mpq_status status)
+{
+    const bool io_error = status == MPQ_FLUSH_FAILED || status == MPQ_SYSTEM;
+    return (world.full && status == MPQ_NO_SPACE) ||
+           (may_be_poisoned && (io_error || status == MPQ_POISONED)) ||
+           (errors_active() && (io_error || status == MPQ_MEMORY));
+}
+
+/* Returns whether a call succeeded. Ends the run if nothing explains its failure. */
 static bool ok(mpq_status status)
 {
     if (status == MPQ_OK)
         return true;
     TRACE("  %s: %s\n", mpq_status_name(status), error.message);
-    const bool io_error =
-        status == MPQ_FLUSH_FAILED || status == MPQ_POISONED || status == MPQ_SYSTEM;
     if (has(PREEMPTION) &&
         (status == MPQ_TIMEOUT || status == MPQ_LOCK_TIMEOUT || status == MPQ_CONSUMER_BUSY))
         return false;
-    if ((status == MPQ_CORRUPT && loss_limit() != 0) || (status == MPQ_STALE && has(LEASES)))
+    if (status == MPQ_FULL || (status == MPQ_CORRUPT && loss_limit() != 0) ||
+        (status == MPQ_STALE && has(LEASES)))
         return false;
-    if (status != MPQ_FULL && !(status == MPQ_NO_SPACE && world.full) &&
-        !(io_error && may_be_poisoned))
+    if (!is_injected(status))
         fail(error.message, status, 0);
-    counted->sum[FAILED_CALLS] += status != MPQ_FULL;
+    counted->sum[FAILED_CALLS]++;
     return false;
 }
 
@@ -331,6 +338,9 @@ void change_options(void)
 void repair(void)
 {
     struct mpq_repair_report report;
+    /* A repair must work even if the queue cannot be opened, and then it starts from the cursor. */
+    if (errors_active())
+        settle_acks(UNCERTAIN);
     if (ok(mpq_repair_queue(world.root, &world.io, false, &no_timeout, &report, &error)) &&
         report.lost_items > loss_limit())
         fail("a repair counted items as lost", report.lost_items, 0);
@@ -338,10 +348,29 @@ void repair(void)
 
 /* ---- Consuming */
 
+/* Checks a reserved item and releases its segment. */
+static struct delivery receive(struct mpq_consumer *from, struct mpq_item item)
+{
+    static uint8_t body[BODY_MAX];
+    uint32_t id;
+    memcpy(&id, item.body, sizeof id);
+    TRACE("  reserved item %u seq %llu\n", id, (unsigned long long)item.seq);
+    if (id >= item_count || item.length != make_body(id, body) ||
+        memcmp(item.body, body, item.length) != 0)
+        fail("an item was altered", id, item.seq);
+    mpq_segment_release(item.segment);
+    if (items[id].absent)
+        fail("an item appeared after an audit had not found it", id, item.seq);
+    if (from == consumer && items[id].ack != UNCERTAIN && items[id].acked_seq == item.seq)
+        fail("an ack was undone", id, item.seq);
+    items[items[id].batch].may_split |= items[id].boot == boot;
+    counted->sum[DELIVERIES]++;
+    return (struct delivery){item.seq, item.token, id};
+}
+
 /* Reserves and checks the next ready item. Returns false if there is none. */
 static bool reserve(struct mpq_consumer *from, struct delivery *delivery)
 {
-    static uint8_t body[BODY_MAX];
     struct mpq_item item;
     mpq_status status;
     for (int waits = 0;
@@ -356,20 +385,7 @@ static bool reserve(struct mpq_consumer *from, struct delivery *delivery)
     }
     if (status == MPQ_EMPTY || !ok(status))
         return false;
-    uint32_t id;
-    memcpy(&id, item.body, sizeof id);
-    TRACE("  reserved item %u seq %llu\n", id, (unsigned long long)item.seq);
-    if (id >= item_count || item.length != make_body(id, body) ||
-        memcmp(item.body, body, item.length) != 0)
-        fail("an item was altered", id, item.seq);
-    mpq_segment_release(item.segment);
-    if (items[id].absent)
-        fail("an item appeared after an audit had not found it", id, item.seq);
-    if (from == consumer && items[id].ack != UNCERTAIN && items[id].acked_seq == item.seq)
-        fail("an ack was undone", id, item.seq);
-    items[items[id].batch].may_split |= items[id].boot == boot;
-    counted->sum[DELIVERIES]++;
-    *delivery = (struct delivery){item.seq, item.token, id};
+    *delivery = receive(from, item);
     return true;
 }
 
@@ -404,11 +420,36 @@ static void handle(struct delivery item)
         (void)ok(mpq_nack(consumer, item.seq, item.token, &error));
 }
 
+static void consume_batch(void)
+{
+    struct mpq_item batch[BATCH_MAX];
+    struct delivery deliveries[BATCH_MAX];
+    uint32_t count;
+    mpq_status status = mpq_peek_many(consumer, batch, 1 + below(BATCH_MAX), &count, &error);
+    if (status != MPQ_AGAIN && ok(status))
+        while (count != 0)
+            mpq_segment_release(batch[--count].segment);
+    status = mpq_reserve_many_into(consumer, NULL, batch, BATCH_MAX, 0, false, &count, &error);
+    if (status == MPQ_EMPTY || status == MPQ_AGAIN || !ok(status))
+        return;
+    for (uint32_t i = 0; i < count; i++)
+        deliveries[i] = receive(consumer, batch[i]);
+    const bool failed = below(4) == 0;
+    for (uint32_t i = 0; i < count; i++)
+        if (failed)
+            (void)ok(mpq_abandon(consumer, batch[i].seq, batch[i].token, MPQ_CAUSE_UNKNOWN,
+                                 &error));
+        else
+            handle(deliveries[i]);
+}
+
 void consume(void)
 {
     struct delivery item;
     if (!open_consumer())
         return;
+    while (chance(BATCH_READS, 2))
+        consume_batch();
     for (uint32_t left = 1 + below(20); left != 0 && reserve(consumer, &item); left--)
         handle(item);
     if (slow_count != 0 && below(6) == 0)
