@@ -190,7 +190,7 @@ class Tasks(FastTasks):
             elif not self.consumer.closed:
                 self.consumer.close()
         except ReferenceError:  # The StoreQueue was collected first.
-            self.consumer.closed = True
+            self.consumer._role.closed = True
 
     def warn_unacked(self) -> None:
         """Warn once if items from get() are unacked and will therefore be redelivered.

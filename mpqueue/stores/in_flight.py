@@ -45,12 +45,10 @@ BUSY_POLL_S = 0.001  # The polling interval while another thread loads or settle
 
 
 class InFlight(Generic[T]):
-    """The base of `StoreConsumer`. None of its methods calls the store."""
+    """The base of `Role`. None of its methods calls the store."""
 
-    __slots__ = ("__dict__", "__weakref__", "_twin")
-
-    def __init__(self, queue: stores.StoreQueue[T]) -> None:
-        """Do not call this directly. Use `StoreQueue.consumer()`."""
+    def __init__(self, queue: stores.StoreQueue[T], consumer: stores.StoreConsumer[T]) -> None:
+        self._consumer_ref = weakref.ref(consumer)
         self.queue: stores.StoreQueue[T] = queue
         self.closed = False
         self._auto_closed = False  # _close_if_dropped() has closed the consumer.
@@ -64,8 +62,8 @@ class InFlight(Generic[T]):
         # failures and postponed items (whose count is 0) before any item that was moved back.
         retries = (seq for seq, count in queue._counts.items() if count != 1)
         self._returned.let_others_go_first(max(retries, default=0) + 1)
-        self._oldest_unread: tuple[int, int] | None = None  # See StoreConsumer._find_unread().
-        self._inherited_turn = queue._retry_turn  # See StoreConsumer._inherit().
+        self._oldest_unread: tuple[int, int] | None = None  # See Role._find_unread().
+        self._inherited_turn = queue._retry_turn  # See Role._inherit().
         self._end_at_open = queue._written  # Later puts do not overtake inherited retries.
         self._round_left = 0  # See _count_postponement().
         self._in_flight: dict[int, Delivery] = {}
@@ -105,16 +103,10 @@ class InFlight(Generic[T]):
         self._state_lock: Any = queue._state_lock
         self._guard = queue._guard
         self._reserve_lock: Any = threading.RLock()
-        # Items and the queue refer to a second object with the same attributes. The application's
-        # object can thus be freed while settled items still exist. `_twin` is a slot, because it
-        # would form a reference cycle in the shared dict.
-        self._public = weakref.ref(self)
-        self._twin: Any = object.__new__(type(self))
-        self._twin.__dict__ = self.__dict__
 
     def _close_if_dropped(self) -> None:
         """Close the consumer if only settled items refer to it. The caller holds the lock."""
-        if not self.closed and self._public() is None:
+        if not self.closed and self._consumer_ref() is None:
             self._check()
             unsettled = self._in_flight or any(each.received for each in self._expired.values())
             self.closed = self._auto_closed = not unsettled
@@ -240,7 +232,7 @@ class InFlight(Generic[T]):
         return item._delivery is not None and self._in_flight.get(item.seq) is item._delivery
 
     def _owns(self, item: StoreItem[T]) -> bool:
-        return item._consumer._public is self._public
+        return item._role is self
 
     @defer_signals()
     def _holds(self, item: StoreItem[T]) -> bool:
@@ -372,7 +364,7 @@ class InFlight(Generic[T]):
             cause = "belongs to another consumer"
         elif item._acked:
             cause = "was already acked"
-        gone = item._consumer.closed and not item._consumer._auto_closed
+        gone = item._role.closed and not item._role._auto_closed
         error = ConsumerGone if gone else StaleItem
         raise error(f"{self.queue.path}: item {item.seq} {cause}; this item was not changed")
 

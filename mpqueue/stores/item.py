@@ -59,13 +59,13 @@ class StoreItem(Generic[T]):
 
     def __init__(
         self,
-        consumer: stores.StoreConsumer[T],
+        consumer: stores.role.Role[T],
         seq: int,
         entry: Entry,
         attempts: int,
         delivery: Delivery | None,
     ) -> None:
-        self._consumer: stores.StoreConsumer[T] = getattr(consumer, "_twin", consumer)
+        self._role = consumer
         self._entry = entry
         self._delivery = delivery
         self._settled = delivery is None  # A peeked item needs no ack or nack.
@@ -92,7 +92,7 @@ class StoreItem(Generic[T]):
 
     @property
     def _codec_name(self) -> str:
-        return self._consumer.queue._codec_name
+        return self._role.queue._codec_name
 
     @property
     def body(self) -> bytes:
@@ -103,7 +103,7 @@ class StoreItem(Generic[T]):
     def value(self) -> T:
         """The body decoded by the queue's codec. Raises `CodecError` if decoding fails."""
         if self._value is None:
-            decode: Any = self._consumer.queue._decode
+            decode: Any = self._role.queue._decode
             value: Any = self.body if decode is None else decode(self)
             self._value = (value,)
         return self._value[0]
@@ -113,7 +113,7 @@ class StoreItem(Generic[T]):
         """The ID assigned by the original put, in the form ``uuid:epoch:seq``."""
         origin = self._metadata().get(layout.EXT_ORIGIN)
         if origin is None:
-            return f"{self._consumer.queue.uuid}:{self._entry.epoch}:{self.seq}"
+            return f"{self._role.queue.uuid}:{self._entry.epoch}:{self.seq}"
         return extension.unpack_origin(origin)
 
     @property
@@ -141,7 +141,7 @@ class StoreItem(Generic[T]):
     def key(self) -> bytes | None:
         """The deduplication key that was passed to the put, or None."""
         key = extension.unpack(self._start().extension).get(layout.EXT_KEY)
-        cipher = self._consumer.queue._cipher
+        cipher = self._role.queue._cipher
         if key is not None and cipher is not None:
             key = cipher.decrypt_key(key)
         # Remember the returned object, so that `put(..., key=item.key)` can recognize it by
@@ -149,7 +149,7 @@ class StoreItem(Generic[T]):
         # _core/retries.py). Skip one-byte keys, because Python uses one object for all equal
         # one-byte values, so an unrelated put could pass the same object.
         if key is not None and len(key) > 1 and self._delivery is not None:
-            if retries.this_thread.key != (last := (key, self._consumer.queue.uuid)):
+            if retries.this_thread.key != (last := (key, self._role.queue.uuid)):
                 retries.this_thread.key = last
             retries.this_thread.attempts = self.attempts
             return retries.this_thread.key[0]
@@ -161,9 +161,9 @@ class StoreItem(Generic[T]):
 
         It is always true for an item that `peek` returned. Closing the consumer does not change it.
         """
-        if self._consumer.closed:
-            return self._settled or not self._consumer._is_valid(self)
-        return self._settled or not self._consumer._holds(self)
+        if self._role.closed:
+            return self._settled or not self._role._is_valid(self)
+        return self._settled or not self._role._holds(self)
 
     @property
     def _extension(self) -> bytes:
@@ -185,7 +185,7 @@ class StoreItem(Generic[T]):
             if self._entry.extension and not self._settled and (entering or not self._blocks):
                 key = self._metadata().get(layout.EXT_KEY, b"")
                 if key:
-                    delivery.read_id = retries.record_read(self._consumer.queue.uuid, self.seq)
+                    delivery.read_id = retries.record_read(self._role.queue.uuid, self.seq)
         return self._entry
 
     def ack(self, durable: bool = False) -> None:
@@ -200,7 +200,7 @@ class StoreItem(Generic[T]):
             Closed: The consumer or the queue is closed.
             FlushFailed: The commit failed, and its outcome is unknown.
         """
-        self._consumer.ack(self, durable)
+        self._role.ack(self, durable)
 
     def nack(self, delay: float | None = None, *, reason: str | None = None) -> None:
         """Return the item to the queue after a failed attempt.
@@ -215,7 +215,7 @@ class StoreItem(Generic[T]):
             StaleItem: The reservation has ended.
             Closed: The consumer or the queue is closed.
         """
-        self._consumer.nack(self, delay, reason=reason)
+        self._role.nack(self, delay, reason=reason)
 
     def dead_letter(self, reason: str = "rejected") -> None:
         """Move the item to the dead-letter queue, atomically and as durably as a put.
@@ -228,7 +228,7 @@ class StoreItem(Generic[T]):
             Closed: The consumer or the queue is closed.
             FlushFailed: The commit failed, and its outcome is unknown.
         """
-        self._consumer._dead_letter(self, reason)
+        self._role._dead_letter(self, reason)
 
     def extend_lease(self, seconds: float) -> None:
         """Make the lease expire `seconds` from now. Without `lease_timeout`, only 0 has an effect.
@@ -240,7 +240,7 @@ class StoreItem(Generic[T]):
             StaleItem: The reservation has ended.
             Closed: The consumer or the queue is closed.
         """
-        self._consumer._extend(self, seconds)
+        self._role._extend(self, seconds)
 
     def release(self, delay: float = 0, /) -> None:
         """Return the item to the queue without counting a delivery attempt.
@@ -258,7 +258,7 @@ class StoreItem(Generic[T]):
             StaleItem: The reservation has ended.
             Closed: The consumer or the queue is closed.
         """
-        self._consumer._release(self, delay)
+        self._role._release(self, delay)
 
     @property
     def _lost(self) -> bool:
@@ -285,19 +285,17 @@ class StoreItem(Generic[T]):
         self._settled = True
 
     def __enter__(self) -> Self:
-        if not self._consumer._holds(self):
+        if not self._role._holds(self):
             self._report_reentry()
             if self._refusals:
-                blame.throttle_retry(
-                    self._consumer.queue.path, self.seq, self._acked, self._refusals
-                )
+                blame.throttle_retry(self._role.queue.path, self.seq, self._acked, self._refusals)
             self._refusals += 1
-            with self._consumer._lock:
-                self._consumer._check(ConsumerGone)
+            with self._role._lock:
+                self._role._check(ConsumerGone)
             # If an item of a batch was redelivered after its lease expired, do not raise, because
             # that would end the loop over the batch. See item_enter() in native/python/item/item.c.
             if self._single or not self._lost:
-                self._consumer._raise_stale(self)
+                self._role._raise_stale(self)
             self._refusals = 0
         self._start(entering=True)
         if not self._blocks:
@@ -320,7 +318,7 @@ class StoreItem(Generic[T]):
         self._blocks = max(0, self._blocks - 1)  # ExitStack.push() exits without entering.
         if kind is None and (error := unwinding.hidden_by_close(self._exception)) is not None:
             kind = type(error)
-        self._consumer._raised_blocks += kind is not None
+        self._role._raised_blocks += kind is not None
         if self._settled:
             return
         if kind is None and not self._rejected:
@@ -334,12 +332,12 @@ class StoreItem(Generic[T]):
                 self._unreserve()
                 return
             if canceled:
-                self._consumer._fail_shared(self, "CancelledError")
+                self._role._fail_shared(self, "CancelledError")
                 return
             try:
                 uncommitted.refuse_uncommitted(self._puts_started)
             except (UnsettledItem, SystemExit) as refusal:
-                self._consumer._raised_blocks += 1
+                self._role._raised_blocks += 1
                 self._fail_block(type(refusal), refusal)
                 raise
             self.ack()
@@ -351,17 +349,17 @@ class StoreItem(Generic[T]):
             committing = self._delivery is not None and self._delivery.committing
             if committing:  # That call is still running in another thread.
                 return
-            if self._consumer._holds(self):
-                self._consumer._abandon(self)
+            if self._role._holds(self):
+                self._role._abandon(self)
             self._settled = True
         else:
             self._fail_block(kind, error)
 
     def _report_reentry(self) -> None:
         """Warn, once per consumer, if a `with` block was entered for an item that is acked."""
-        if self._acked and not self._consumer._reported_reentry:
-            self._consumer._reported_reentry = True
-            blame.report_reentry(self._consumer.queue.path, self.seq)
+        if self._acked and not self._role._reported_reentry:
+            self._role._reported_reentry = True
+            blame.report_reentry(self._role.queue.path, self.seq)
 
     def _fail_block(self, kind: type[BaseException], error: object) -> None:
         """Nack or release the item after its `with` block has raised.
@@ -371,23 +369,23 @@ class StoreItem(Generic[T]):
         """
         if blame.is_shutdown_since(error, self._signals):
             self._unreserve()
-            blame.report_exit(self._consumer.queue.path, error)
-        elif self._consumer._holds(self):
+            blame.report_exit(self._role.queue.path, error)
+        elif self._role._holds(self):
             reason = kind.__name__
             with contextlib.suppress(Exception):  # The exception's __str__() may raise.
                 reason += f": {error}"
             if blame.is_shared(error, depth=2):
-                self._consumer._fail_shared(self, reason)
+                self._role._fail_shared(self, reason)
             else:
                 self.nack(reason=reason)
 
     def _count_exceptions(self) -> int:
-        return self._consumer._raised_blocks + interrupts()
+        return self._role._raised_blocks + interrupts()
 
     def __del__(self) -> None:
         if getattr(self, "_settled", True):
             return
-        consumer = self._consumer
+        consumer = self._role
         try:
             if consumer.closed or consumer.queue._closed or not consumer._is_valid(self):
                 return

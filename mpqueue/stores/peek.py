@@ -17,9 +17,7 @@ from mpqueue.stores import entry as entries
 from mpqueue.stores.item import StoreItem
 
 
-def peek_after_retry(
-    consumer: stores.StoreConsumer[Any], seq: int
-) -> Iterator[StoreItem[Any]] | None:
+def peek_after_retry(consumer: stores.role.Role[Any], seq: int) -> Iterator[StoreItem[Any]] | None:
     """Return the remaining ready items if `seq` is the last retry that was moved back, or None.
 
     The caller holds the reserve lock and has just taken `seq` from the ready items.
@@ -32,9 +30,7 @@ def peek_after_retry(
     return _remaining(consumer, deferred)
 
 
-def _remaining(
-    consumer: stores.StoreConsumer[Any], deferred: list[int]
-) -> Iterator[StoreItem[Any]]:
+def _remaining(consumer: stores.role.Role[Any], deferred: list[int]) -> Iterator[StoreItem[Any]]:
     queue = consumer.queue
     stored = entries.scan(queue.store, queue._prefix, consumer._read_seq)
     unread = takewhile(lambda row: row[0] < queue._written, stored)

@@ -45,6 +45,7 @@ from mpqueue.stores.item import StoreItem
 from mpqueue.stores.producer import NOT_WRITTEN, ProducerMixin
 from mpqueue.stores.put import Put
 from mpqueue.stores.reentry import ReentryGuard
+from mpqueue.stores.role import Role
 from mpqueue.stores.stats import Counters, stats_of
 
 T = TypeVar("T", default=bytes)
@@ -212,13 +213,13 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         prefix = self._prefix
         self._committing = threading.RLock()
         self._waiting: list[Put] = []
-        self._consumer_ref: Callable[[], StoreConsumer[T] | None] = lambda: None
+        self._role_ref: Callable[[], Role[T] | None] = lambda: None
         self._counts, self._unattributed = attempts.load(self)
         # How often each item was released with a delay. This number is not stored. However, a
         # stored attempt count of 0 shows that there was such a release, so start those items at 1.
         self._postponements = {seq: 1 for seq, count in self._counts.items() if count == 0}
         turn = self.store.get(entries.RETRY_TURN) if prefix == ITEMS else None
-        self._retry_turn = int.from_bytes(turn or b"")  # See StoreConsumer._inherit().
+        self._retry_turn = int.from_bytes(turn or b"")  # See Role._inherit().
         self._turn_unstored = False  # `_retry_turn` has changed since its last successful write.
         self._next = entries.last_seq(self.store, prefix) + 1
         if prefix == ITEMS:  # Do not reuse a sequence number that a deduplication key refers to.
@@ -262,12 +263,12 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
                 self._items.wait(min(left, POLL_S))
                 self._check()
             consumer = StoreConsumer(self)
-            self._consumer_ref = ref(consumer._twin)
+            self._role_ref = ref(consumer._role)
             return consumer
 
     def _role_wait(self, deadline: float) -> float | None:
         """Return the seconds to wait for the previous consumer, or None if it has finished."""
-        if (previous := self._consumer_ref()) is None:
+        if (previous := self._role_ref()) is None:
             return None
         previous._close_if_dropped()
         if not previous.closed:
@@ -278,19 +279,19 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
             return BUSY_POLL_S
         return None
 
-    def _own_consumer(self) -> StoreConsumer[T] | None:
-        """Return the open consumer, or None.
+    def _own_consumer(self) -> Role[T] | None:
+        """Return the role of the open consumer, or None.
 
         The queue refers to it weakly, so dropping the consumer allows another one to be opened.
         """
-        consumer = self._consumer_ref()
+        consumer = self._role_ref()
         return None if consumer is None or consumer.closed else consumer
 
     def _new_tasks(self) -> Tasks:
         # The queue owns this consumer, so the consumer gets a weak proxy to avoid a cycle.
         consumer = self.consumer()
-        consumer.queue = proxy(self)
-        finalize(self, setattr, consumer, "closed", True).atexit = False
+        consumer._role.queue = proxy(self)
+        finalize(self, setattr, consumer._role, "closed", True).atexit = False
         return Tasks(consumer, self)
 
     def _producer_blocked(self) -> bool:

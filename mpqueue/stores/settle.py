@@ -13,7 +13,7 @@ from typing_extensions import TypeVar
 from mpqueue import stores
 from mpqueue._checks import blame, uncommitted
 from mpqueue._checks.interrupts import defer_signals
-from mpqueue._core.dead_letters import PARKED, Select
+from mpqueue._core.dead_letters import PARKED
 from mpqueue._core.stdlib_compat import check_delay
 from mpqueue._model import extension, layout
 from mpqueue._util.log import warn
@@ -35,30 +35,11 @@ class SettleMixin(InFlight[T], Generic[T]):
     """Ends deliveries, and writes their outcome to the store."""
 
     def ack(self, item: StoreItem[T], durable: bool = False) -> None:
-        """Remove an item from the queue. Acking it again has no effect.
-
-        Args:
-            item: An item in flight.
-            durable: Return only after the ack is on disk. The "sync" policy always does this.
-
-        Raises:
-            StaleItem: The item was already nacked, released or moved. If the delivery ended because
-                its lease expired, the call logs a warning instead of raising, and acks nothing.
-            FlushFailed: The commit failed, and its outcome is unknown.
-            Closed: The consumer or the queue is closed.
-        """
+        """Implement `StoreConsumer.ack`."""
         self.ack_many([item], durable)
 
     def ack_many(self, items: Iterable[StoreItem[T]], durable: bool = False) -> None:
-        """Ack several items in one commit. See `StoreItem.ack`.
-
-        Args:
-            items: Items in flight.
-            durable: Return only after the acks are on disk. The "sync" policy always does this.
-
-        Raises:
-            StaleItem: Some items are neither in flight nor already acked. The others were acked.
-        """
+        """Implement `StoreConsumer.ack_many`."""
         self._ack_list([_checked(item) for item in items], durable)
 
     @defer_signals()
@@ -98,19 +79,7 @@ class SettleMixin(InFlight[T], Generic[T]):
 
     @defer_signals()
     def ack_up_to(self, seq: int) -> int:
-        """Ack all items in flight whose sequence number is below `seq`.
-
-        Items that another thread is settling, or is collecting in `reserve_many`, are not acked.
-
-        Args:
-            seq: The first sequence number that is not acked.
-
-        Returns:
-            The number of acked items.
-
-        Raises:
-            OutOfRange: `seq` is beyond the consumer's read position. Nothing was acked.
-        """
+        """Implement `StoreConsumer.ack_up_to`."""
         with self._lock:
             self._check()
             if seq > self._read_seq:
@@ -218,21 +187,7 @@ class SettleMixin(InFlight[T], Generic[T]):
     def nack(
         self, item: StoreItem[T], delay: float | None = None, *, reason: str | None = None
     ) -> None:
-        """Return an item to the queue after a failed attempt.
-
-        Args:
-            item: An item in flight.
-            delay: Seconds before the redelivery. None uses the queue's `backoff` option. A delay is
-                stored as durably as a put.
-            reason: A description of the failure. With `max_attempts`, the first and latest reasons
-                that this consumer saw are stored if the item becomes a dead letter.
-
-        Raises:
-            StaleItem: The reservation has ended.
-            NoSpace: The store has no space to record `delay`. The item stays in flight.
-            FlushFailed: The commit failed, and its outcome is unknown.
-            Closed: The consumer or the queue is closed.
-        """
+        """Implement `StoreConsumer.nack`."""
         _checked(item)._rejected = True
         with self._tolerating_lost_lease(item):
             self._nack(item, delay, reason, counted=True)
@@ -322,7 +277,7 @@ class SettleMixin(InFlight[T], Generic[T]):
                 return
             self._returned.remove([item.seq])
             delivery = self._in_flight[item.seq] = Delivery()
-        self._retire(StoreItem(item._consumer, item.seq, item._entry, item.attempts, delivery))
+        self._retire(StoreItem(item._role, item.seq, item._entry, item.attempts, delivery))
 
     def _retire(self, item: StoreItem[T]) -> None:
         """Dead-letter an item that has no attempts left, or delay it if there is no space."""
@@ -376,15 +331,7 @@ class SettleMixin(InFlight[T], Generic[T]):
 
     @defer_signals()
     def rewind(self) -> tuple[int, int]:
-        """Make the items in flight ready again, except those that are being reserved or settled.
-
-        Their deliveries count as attempts. The items are normally ready immediately. After an
-        item's 1,000th attempt, it waits for the backoff, so that it cannot block the other items
-        forever in a loop that rewinds after every error.
-
-        Returns:
-            The number of items and the total size of their bodies in bytes.
-        """
+        """Implement `StoreConsumer.rewind`."""
         with self._lock:
             self._check()
             seqs = self._with_application(self._in_flight)
@@ -402,19 +349,7 @@ class SettleMixin(InFlight[T], Generic[T]):
 
     @defer_signals()
     def requeue(self, item: StoreItem[T], /) -> None:
-        """Move an item in flight to the end of the queue, even if the queue is full or sealed.
-
-        The item keeps its ID, enqueue time and attempt count. The move is atomic and as durable as
-        a put.
-
-        Args:
-            item: An item in flight.
-
-        Raises:
-            StaleItem: The item is no longer in flight.
-            NoSpace: The store is full. The item stays in flight.
-            FlushFailed: The commit failed, and its outcome is unknown.
-        """
+        """Implement `StoreConsumer.requeue`."""
         _checked(item)._rejected = True
         with self._tolerating_lost_lease(item):
             metadata = dict(item._metadata())
@@ -425,31 +360,8 @@ class SettleMixin(InFlight[T], Generic[T]):
                 self.queue._counters["moved_items"] += 1
 
     def park(self, item: StoreItem[T]) -> None:
-        """Move an item to the dead-letter queue until `unpark` is called.
-
-        Parked items are exempt from `dead_retain`. Durability and exceptions are as for `requeue`.
-
-        Args:
-            item: An item in flight.
-        """
+        """Implement `StoreConsumer.park`."""
         self._dead_letter(_checked(item), PARKED)
-
-    def unpark(self, select: Select | None = None, *, timeout: float | None = 0) -> int:
-        """Move parked items to the end of the queue, keeping their attempt counts.
-
-        An item that has reached `max_attempts` gets one more attempt.
-
-        Args:
-            select: The items to move, as for `mpqueue.DeadLetters.redrive`, or None for all.
-            timeout: Seconds to wait for space, or None to wait indefinitely.
-
-        Returns:
-            The number of items moved.
-
-        Raises:
-            Full: The queue had no space. Items that were already moved stay there.
-        """
-        return self.queue.dead._unpark(select, timeout)
 
     @defer_signals()
     def _dead_letter(self, item: StoreItem[T], reason: str) -> None:
@@ -497,14 +409,6 @@ class SettleMixin(InFlight[T], Generic[T]):
             kept[layout.EXT_REDRIVEN] = b"\1"
         self._move(items[0], queue, kept, timeout)
         return 1
-
-    def _redrive_skip(self, item: StoreItem[T]) -> None:
-        """Skip a dead letter that was not selected to be moved back or deleted.
-
-        It stays in flight until the consumer closes, so that the same pass does not receive it
-        again. The delivery does not count as an attempt.
-        """
-        item._settled = True
 
     def _move(
         self,

@@ -33,7 +33,7 @@ def _short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(signal, "getsignal", lambda _: signal.SIG_DFL)
     monkeypatch.setattr(stdlib_compat, "STALL_WARN_SECONDS", 0)
     monkeypatch.setattr(stdlib_compat, "SLOW_WARN_SECONDS", 0)
-    monkeypatch.setattr("mpqueue.stores.consumer.POLL_S", 0.001)
+    monkeypatch.setattr("mpqueue.stores.role.POLL_S", 0.001)
     monkeypatch.setattr("mpqueue.aio.consumer._STALL_CHECK_S", 0, raising=False)
 
 

@@ -176,13 +176,15 @@ def test_delayed_items_count_as_ready_only_when_due(clock: Clock, reader: str) -
         if reader == "reopen":
             queue = stack.enter_context(crash(queue))
         elif reader == "consumer":
-            assert stack.enter_context(queue.consumer()).reserve(0) is None
+            consumer = stack.enter_context(queue.consumer())
+            assert consumer.reserve(0) is None
         for ready in (0, 3, 4):
             stats = queue.stats()
             assert (stats.ready_items, stats.delayed_items) == (ready, 4 - ready)
             assert (queue.qsize(), queue.empty()) == (ready, not ready)
             clock.ahead += 100
-        consumer = queue._own_consumer() or stack.enter_context(queue.consumer())
+        if reader != "consumer":
+            consumer = stack.enter_context(queue.consumer())
         assert [item.seq for item in consumer.drain(ack="on_read")] == [1, 2, 3, 4]
 
 
@@ -436,7 +438,7 @@ def test_the_leases_of_acked_items_do_not_accumulate(clock: Clock) -> None:
         slow = consumer.reserve()
         for _ in range(50):
             consumer.ack_many(consumer.reserve_many(10))
-        assert len(consumer._leases) < 200
+        assert len(consumer._role._leases) < 200
         clock.ahead += 3601
         with consumer.reserve(0) as again:
             assert again.seq == slow.seq
@@ -470,7 +472,7 @@ def test_delivering_due_items_does_not_shift_the_others_each_time(clock: Clock) 
         lengths = set()
         for seq in seqs:
             assert consumer.take().seq == seq
-            lengths.add(len(consumer._returned._sorted))
+            lengths.add(len(consumer._role._returned._sorted))
         assert consumer.reserve(0) is None
         assert min(lengths) == 0
         assert len(lengths) < 20

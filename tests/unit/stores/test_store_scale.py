@@ -135,8 +135,8 @@ def test_a_retry_is_refused_if_another_item_has_its_key(requeued: bool, acks_oth
         with pytest.raises(ValueError, match="being processed"):
             queue.put(b"retry", key="job", delay=60)
         consumer.ack_many([item, other])
-        assert not consumer._moved_to
-        assert not consumer._moved_from
+        assert not consumer._role._moved_to
+        assert not consumer._role._moved_from
 
 
 def test_ack_up_to_still_works_after_a_very_low_limit() -> None:
