@@ -127,3 +127,33 @@ def test_ending_the_last_lease_releases_the_role(q: Any) -> None:
     item = q.consumer().reserve()
     item.extend_lease(0)
     q.consumer().close()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("kind", ["item", "batch", "store"])
+def test_a_lost_lease_does_not_keep_the_role(
+    spool: Path, caplog: pytest.LogCaptureFixture, kind: str
+) -> None:
+    create: Any = StoreQueue if kind == "store" else mpqueue.Queue
+    with create(MemoryStore() if kind == "store" else spool, lease_timeout=0.01) as q:
+        q.put(b"a")
+        consumer = q.consumer()
+        lost = consumer.reserve_buffer(1) if kind == "batch" else consumer.reserve_many(1)[0]
+        consumer.reserve().release()  # This waits for the lease to expire.
+        del consumer
+        assert lost.settled
+        with q.consumer(), lost:
+            pass
+        assert "ended without an ack or nack" in caplog.text
+        assert len(q) == 1
+
+
+@pytest.mark.extended
+def test_a_refused_block_does_not_keep_the_role(q: Any) -> None:
+    consumer = q.consumer()
+    item = consumer.reserve()
+    consumer.rewind()
+    with pytest.raises(mpqueue.StaleItem), item:
+        pass
+    del consumer
+    q.consumer().close()

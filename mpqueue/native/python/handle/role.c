@@ -2,7 +2,7 @@
  *
  * A reference keeps a role in memory, whereas a user keeps it open. The users are the Consumer,
  * each running call that can settle an item or batch, and, once the Consumer has been deallocated,
- * each unsettled item or batch. A settled item that remains in a variable is therefore not a user.
+ * each item or batch in flight. A settled item that remains in a variable is therefore not a user.
  *
  * I1. A role holds a reference to its handle, so the core queue outlives the core consumer.
  * I2. If `auto_closed` is set, all acks are durable, so a repeated ack has nothing to do. */

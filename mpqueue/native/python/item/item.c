@@ -39,13 +39,10 @@ static bool item_in_flight(const struct item_object *item)
            mpq_is_in_flight(item->role->consumer, item->seq, item->token);
 }
 
-static bool item_needs_role(struct item_object *item)
+static bool item_needs_role(const struct item_object *item)
 {
     /* The delivery may have ended without a call on this object, as with ack_up_to(). */
-    item->settled |= !item->blocks && role_check(item->role, NULL) == MPQ_OK &&
-                     mpq_consumer_is_local(item->role->consumer) && !item_in_flight(item) &&
-                     !item_is_lost(item);
-    return !item->settled;
+    return item_in_flight(item);
 }
 
 void items_inherit_role(struct role *role)
@@ -472,7 +469,7 @@ static PyObject *item_get_settled(PyObject *object, void *Py_UNUSED(closure))
     /* The reservation may have ended through ack_up_to, rewind or a redelivery. */
     if (!self->settled && role_check(self->role, NULL) == MPQ_OK)
         return PyBool_FromLong(!mpq_is_in_flight(self->role->consumer, self->seq, self->token));
-    return PyBool_FromLong(self->settled);
+    return PyBool_FromLong(self->settled || self->role->auto_closed);
 }
 
 /* ---- typed items ----------------------------------------------------------------------------- */

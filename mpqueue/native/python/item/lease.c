@@ -42,7 +42,7 @@ PyObject *item_extend_lease(PyObject *object, PyObject *seconds)
 
 void item_report(struct role *role, const char *name, uint64_t seq)
 {
-    if (role_check(role, NULL) != MPQ_OK)
+    if (role_check(role, NULL) == MPQ_CLOSED)
         return;
     PyObject *path = PyUnicode_DecodeFSDefault(mpq_path(role->handle->queue));
     PyObject *module = path ? PyImport_ImportModule("mpqueue._checks.blame") : NULL;
@@ -69,7 +69,7 @@ void redelivery_report(struct role *role)
 
 bool item_is_lost(struct item_object *item)
 {
-    if (!item->settled && !item->lost && role_check(item->role, NULL) == MPQ_OK)
+    if (!item->settled && !item->lost && role_check(item->role, NULL) != MPQ_CLOSED)
         item->lost = mpq_lease_is_lost(item->role->consumer, item->seq, item->token);
     return item->lost;
 }

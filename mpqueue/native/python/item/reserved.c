@@ -163,7 +163,7 @@ struct settling {
 
 static bool is_lost(const struct reserved_object *self, size_t index)
 {
-    return !self->settled && role_check(self->role, NULL) == MPQ_OK &&
+    return !self->settled && role_check(self->role, NULL) != MPQ_CLOSED &&
            mpq_lease_is_lost(self->role->consumer, seq_of(self, index), token_of(self, index));
 }
 
@@ -195,10 +195,14 @@ static void settle_gathered(struct reserved_object *self, struct settling *settl
 
 static void settle_add(struct reserved_object *self, struct settling *settling, size_t index)
 {
-    if (UNLIKELY(self->role->auto_closed)) { /* Only a repeated ack can still succeed. */
-        if (settling->outcome != OUTCOME_ACK ||
-            !mpq_delivery_is_acked(self->role->consumer, seq_of(self, index),
-                                   token_of(self, index)))
+    if (UNLIKELY(self->role->auto_closed)) { /* Every delivery has already ended. */
+        const uint64_t seq = seq_of(self, index);
+        if (settling->outcome == OUTCOME_ACK &&
+            mpq_delivery_is_acked(self->role->consumer, seq, token_of(self, index)))
+            return;
+        if (is_lost(self, index))
+            settling->lost_seq = seq;
+        else
             settling->status = role_check(self->role, &settling->error);
         return;
     }
@@ -450,7 +454,7 @@ void reserved_refund(struct handle *handle, bool shutdown, bool failed)
 static bool reserved_needs_role(const struct reserved_object *self)
 {
     const bool all_done = self->count == 0 || (self->done && !memchr(self->done, 0, self->count));
-    return !self->settled && (self->blocks || !(all_done || is_stale(self)));
+    return !self->settled && (self->blocks || (!all_done && count_in_flight(self, true)));
 }
 
 void reserved_inherit_role(struct role *role)
