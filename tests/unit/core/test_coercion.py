@@ -193,10 +193,11 @@ def test_a_buffer_that_lacks_part_of_its_value_is_refused(queue: Any) -> None:
 
     masked = np.ma.masked_array([1, 2], [False, True], "u1")
     pointers = ctypes.c_char_p(b"a"), ctypes.c_wchar_p("a"), ctypes.pointer(ctypes.c_int())
+    untyped = ctypes.c_void_p(1), (ctypes.c_void_p * 2)(), ctypes.CFUNCTYPE(None)(print)
     for put in (queue.put, lambda value: queue.put_many([value]), Bytes().encode):
-        for value in (masked, np.ma.masked, *pointers, Record("a")):
+        for value in (masked, np.ma.masked, *pointers, *untyped, Record("a")):
             with pytest.raises(TypeError, match=r"mask|pointers"):
                 put(value)
-    plain = [np.zeros(1, kind) for kind in ("F", "D", "G", [("z", "i8")])]
+    plain = [np.zeros(1, kind) for kind in ("F", "D", "G", [("z", "i8"), ("P", "uintp")])]
     queue.put_many([*plain, masked.filled(0), masked.toflex().view(np.recarray)])
     assert len(queue) == 6

@@ -29,8 +29,9 @@
 /* ---- bodies ---------------------------------------------------------------------------------- */
 
 /* Detects buffers that contain pointers, which a consumer cannot use. In a PEP 3118 format, 'O'
- * denotes an object and '&' a pointer, except in a field name, which is enclosed in colons. ctypes
- * adds 'z' and 'Z' for string pointers, but 'Z' before a floating-point type means "complex". */
+ * denotes an object and '&', 'P' or 'X' a pointer, except in a field name, which is enclosed in
+ * colons. ctypes adds 'z' and 'Z' for string pointers, but 'Z' before a floating-point type means
+ * "complex". */
 static bool holds_pointers(PyObject *object)
 {
     Py_buffer view;
@@ -48,7 +49,7 @@ static bool holds_pointers(PyObject *object)
     }
     for (const char *at = view.format; at && *at && !found; at++) {
         name ^= *at == ':';
-        found = !name && (strchr("O&z", *at) || (*at == 'Z' && !strspn(at + 1, "efdg")));
+        found = !name && (strchr("O&PXz", *at) || (*at == 'Z' && !strspn(at + 1, "efdg")));
     }
     PyBuffer_Release(&view);
     return found;
