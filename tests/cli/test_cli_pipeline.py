@@ -18,6 +18,7 @@ import pytest
 import forked
 import mpqueue
 from instruments import exhaustive
+from mpqueue.cli import main
 from mpqueue.cli.formats import framing
 from mpqueue.cli.support import stdin_pipe
 from mpqueue.cli.support.exit_codes import UsageError
@@ -276,3 +277,36 @@ def test_the_output_of_encrypted_jobs_is_stored_as_plaintext_only_on_request(
         for options, expected in [([], (2, 0)), (["--allow-plaintext"], (0, 1))]:
             writer = [name, "--until-empty", *options, *source, *rest]
             assert (pipe_into(writer, [reader, plain.path]), len(plain)) == expected
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("connect", "writer", "reader", "durability"),
+    [
+        (os.pipe, "get a --jsonl", "import", "interval"),
+        (os.pipe, "get a", "put", "none"),
+        (os.pipe, "exec a --until-empty -- cat", "put", "none"),
+        (socket_pair, "get a", "put", "interval"),
+        (os.pipe, "export a", "import", "none"),
+    ],
+)
+def test_the_destination_is_flushed_before_the_source_acks(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    connect: Any,
+    writer: str,
+    reader: str,
+    durability: Any,
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    with mpqueue.Queue("a") as a, mpqueue.Queue("b", durability=durability) as b:
+        a.put(b"item")
+        flushes = []
+        monkeypatch.setattr(mpqueue.Queue, "flush", lambda _: flushes.append((len(a), len(b))))
+        reading, writing = connect()
+        command = [*MPQUEUE, *writer.split()]
+        with forked.Popen(command, stdout=writing, cwd=tmp_path), open(reading) as stdin:
+            os.close(writing)
+            monkeypatch.setattr(sys, "stdin", stdin)
+            assert main([reader, "b"]) == 0
+    assert flushes == ([] if writer == "export a" else [(1, 1)])

@@ -144,6 +144,7 @@ def run(args: argparse.Namespace) -> int:
                 # They must be durable first.
                 if piped:
                     importer.flush()
+                    stdin_pipe.flush_before_ack(sys.stdin.fileno(), queue)
                 else:
                     importer.start_flush(background)
             importer.finish()

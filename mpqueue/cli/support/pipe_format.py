@@ -184,6 +184,14 @@ def carries_items(descriptor: int) -> bool:
     return _announced(descriptor, 0, len(_OPTIONS))
 
 
+def may_ack_on_read(descriptor: int) -> bool:
+    """Return whether `get`, `exec` or `work` writes to the pipe, or True if that is unknown."""
+    try:
+        return linux.find_lock(descriptor, _FIRST, (_FORMATS.index(JOBS) + 1) * _PIDS) is not None
+    except OSError:
+        return True
+
+
 def carries_decrypted_listing(descriptor: int) -> bool:
     """Return whether a command such as `peek` or `dead` writes decrypted items to the pipe.
 

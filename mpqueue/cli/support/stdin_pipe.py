@@ -12,7 +12,9 @@ import os
 import select
 import stat
 from collections.abc import Callable, Iterator
+from typing import Any
 
+import mpqueue
 from mpqueue._util import linux, progress
 from mpqueue._util.plural import count
 from mpqueue.cli.support import pipe_format, pipe_sharing
@@ -31,6 +33,18 @@ def is_stream(descriptor: int) -> bool:
     """Return whether the descriptor is a pipe or a socket."""
     mode = os.fstat(descriptor).st_mode
     return stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)
+
+
+def flush_before_ack(descriptor: int, queue: mpqueue.Queue[Any]) -> None:
+    """Flush `queue` if the next read may cause the writer to ack the items that were just put.
+
+    A power cut could otherwise remove those items from both queues. The writer of a socket cannot
+    be identified, so it is assumed to ack.
+    """
+    mode = os.fstat(descriptor).st_mode
+    acks = stat.S_ISSOCK(mode) or (stat.S_ISFIFO(mode) and pipe_format.may_ack_on_read(descriptor))
+    if acks and queue.options.durability not in ("sync", "group"):
+        queue.flush()
 
 
 def codec_options(descriptor: int) -> dict[str, str]:
