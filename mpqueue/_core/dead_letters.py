@@ -21,7 +21,7 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from heapq import heappop, heappush
-from itertools import islice, takewhile
+from itertools import compress, islice, takewhile
 from typing import TYPE_CHECKING, Any, Generic, cast
 from weakref import WeakKeyDictionary
 
@@ -45,6 +45,7 @@ T = TypeVar("T", default=bytes)
 
 DIRECTORY = "dead"
 _BATCH_SIZE = 256  # The number of dead letters that share one flush.
+_SEEK_DISTANCE = 1000  # Reading this many dead letters takes longer than starting a new scan.
 PARKED = "parked"
 """The `reason` of an item that `Consumer.park()` set aside. `DeadLetters.sweep()` keeps it."""
 
@@ -89,9 +90,9 @@ Select = Callable[[DeadLetter], bool] | Container[int | str] | Iterable[int | st
 # A function that is given all dead letters and an exclusive upper bound on their seqs. It returns
 # the seqs to process in ascending order.
 _Choose = Callable[[Iterator[DeadLetter], int], Iterable[int]]
-# For each handle on a dead-letter queue, the seq at which the last search by ID ended, and the IDs
-# that it saw more than once. Every other ID is unique among the dead letters below that seq.
-_shared_ids = WeakKeyDictionary[object, tuple[int, set[str]]]()
+# For each handle on a dead-letter queue, two parallel arrays with the seqs of its dead letters and
+# the hashes of their IDs. They can include dead letters that have since been removed.
+_id_indexes: WeakKeyDictionary[object, tuple[array[int], array[int]]] = WeakKeyDictionary()
 
 
 class DeadLetters(Generic[T]):
@@ -216,10 +217,13 @@ class DeadLetters(Generic[T]):
             FormatError: The files have a newer format or are too corrupt to read.
             OSError: A file could not be read.
         """
+        return self._letters_from(0)
+
+    def _letters_from(self, seq: int) -> Iterator[DeadLetter]:
         if self._exists():
             with mpqueue.reader.inspect(self.path) as view:
                 try:
-                    for record in records_of(view):
+                    for record in records_of(view, seq):
                         yield to_dead_letter(record, record.extension, self._queue._cipher)
                 finally:
                     self._found_corrupt |= view.unreadable > 0
@@ -259,8 +263,7 @@ class DeadLetters(Generic[T]):
         A redriven item is slightly larger than the original, because it also stores its ID. An
         empty queue accepts the item even if the added bytes make it exceed `max_bytes`.
 
-        Each call reads the dead letters from the oldest one on. To move many, select them all in
-        one call.
+        To move many dead letters, select them all in one call, which is much faster than a loop.
 
         Args:
             select: A predicate, a collection of sequence numbers and IDs, or None for all dead
@@ -376,6 +379,8 @@ class DeadLetters(Generic[T]):
             end = consumer._end_seq()
             maximum = sys.maxsize if limit is None else min(limit, sys.maxsize)
             wanted = None if choose is None else self._select(choose, end, maximum)
+            if wanted:
+                self._skip_to(consumer, wanted[0])
             work = _Pass(consumer, target)
             try:
                 work.run(wanted, end, maximum)
@@ -401,11 +406,59 @@ class DeadLetters(Generic[T]):
             if not (select is None or callable(select) or isinstance(select, range)):
                 chosen = _as_container(select)
             if isinstance(chosen, set):
-                letters = _until_found(letters, chosen, self.queue, end)
+                return iter(self._find(chosen, reason, end))
             letters = (each for each in letters if reason in (None, each.reason))
             return (each.seq for each in _selected(chosen, letters))
 
         return None if select is None and reason is None else choose
+
+    def _find(self, chosen: set[int | str], reason: str | None, end: int) -> list[int]:
+        """Return the sorted seqs below `end` of the dead letters whose seq or ID is in `chosen`."""
+        missing = {one for one in chosen if isinstance(one, str)}
+        seqs = {int(one) for one in chosen - missing}
+        had_index = (queue := self.queue) in _id_indexes
+        if missing:
+            seqs.update(self._look_up(queue, missing, end))
+        found = []
+        for letter in _selected(chosen, self._letters_at(sorted(n for n in seqs if 0 < n < end))):
+            missing.discard(letter.id)
+            if reason in (None, letter.reason):
+                found.append(letter.seq)
+        if missing and had_index:  # The index omits puts that were unfinished during its scan.
+            del _id_indexes[queue]
+            return self._find(chosen, reason, end)
+        return found
+
+    def _look_up(self, queue: Any, ids: set[str], end: int) -> Iterator[int]:
+        """Update the index of IDs, and return the seqs that may have one of the `ids`.
+
+        The caller holds the consumer role of `queue`, which protects the index.
+        """
+        index = _id_indexes.pop(queue, None)  # It is stored again only if the update succeeds.
+        if index is None or len(index[0]) > 4 * len(queue):  # Most entries are obsolete.
+            index = array("Q"), array("q")
+        seqs, hashes = index
+        if (start := seqs[-1] + 1 if seqs else 0) < end:
+            for letter in self._letters_from(start):
+                seqs.append(letter.seq)
+                hashes.append(hash(letter.id))
+        _id_indexes[queue] = index
+        return compress(seqs, map(set(map(hash, ids)).__contains__, hashes))
+
+    def _letters_at(self, seqs: list[int]) -> Iterator[DeadLetter]:
+        """Yield those of the dead letters `seqs` that exist. The list must be sorted."""
+        letter = None
+        for seq in seqs:
+            if letter is None or seq - letter.seq > _SEEK_DISTANCE:
+                letters = self._letters_from(seq)
+            while letter is None or letter.seq < seq:
+                if (letter := next(letters, None)) is None:
+                    return
+            if letter.seq == seq:
+                yield letter
+
+    def _skip_to(self, consumer: Any, seq: int) -> None:
+        """Let the consumer skip the dead letters below `seq`. Only a store can do this."""
 
     def _select(self, choose: _Choose, end: int, maximum: int) -> array[int]:
         """Return the sequence numbers of the first `maximum` dead letters that `choose` selects.
@@ -587,34 +640,6 @@ def _expired(
                 yield heappop(newest)[1]
 
 
-def _until_found(
-    letters: Iterator[DeadLetter], chosen: set[int | str], queue: object, end: int
-) -> Iterator[DeadLetter]:
-    """Yield dead letters until no later one can have a seq or an ID in `chosen`.
-
-    Stopping early keeps a loop that redrives one dead letter per call from taking quadratic time.
-    Dead letters can share an ID, so a search by ID stops early only if an earlier search found that
-    ID to be unique and no dead letter has been added since.
-    """
-    ids = {one for one in chosen if isinstance(one, str)}
-    last = max((one for one in chosen if not isinstance(one, str)), default=0)
-    known_end, shared = _shared_ids.get(queue, (0, set()))
-    if ids and (known_end != end or ids & shared):
-        seen, shared = set(), set()
-        for letter in letters:
-            if hash(letter.id) in seen:  # A hash takes less memory, and a collision is harmless.
-                shared.add(letter.id)
-            seen.add(hash(letter.id))
-            yield letter
-        _shared_ids[queue] = end, shared
-        return
-    for letter in letters:
-        if not ids and letter.seq > last:
-            return
-        ids.discard(letter.id)
-        yield letter
-
-
 def _selected(select: Select | None, letters: Iterator[DeadLetter]) -> Iterator[DeadLetter]:
     if select is None:
         return letters
@@ -677,10 +702,10 @@ def _as_container(select: Any) -> Container[int | str]:
 # ---- decoding
 
 
-def records_of(view: Inspection) -> Iterator[QueueRecord]:
+def records_of(view: Inspection, from_seq: int = 0) -> Iterator[QueueRecord]:
     """Yield the intact items in a read-only view of a dead-letter queue. Log any corruption."""
     try:
-        yield from view.items()
+        yield from view.items(from_seq)
     finally:  # The caller may stop early.
         if view.unreadable:
             text = "%s: %s corrupt and left out; run `mpqueue verify --deep`"

@@ -30,11 +30,10 @@ class StoreDeadLetters(DeadLetters[T], Generic[T]):
         """The `StoreQueue` that holds the dead letters. Its items are undecoded bytes."""
         return self._dead_queue
 
-    def letters(self) -> Iterator[DeadLetter]:
-        """Yield all dead letters, oldest first, without removing them."""
+    def _letters_from(self, seq: int) -> Iterator[DeadLetter]:
         consumer: Any = SimpleNamespace(queue=self._dead_queue)
-        for seq, value in entries.scan(self._dead_queue.store, DEAD_LETTERS):
-            item = StoreItem(consumer, seq, entries.unpack(value), 0, None)
+        for found, value in entries.scan(self._dead_queue.store, DEAD_LETTERS, seq):
+            item = StoreItem(consumer, found, entries.unpack(value), 0, None)
             yield to_dead_letter(item, item._metadata(), self._queue._cipher)
 
     def _open_consumer(self, queue: Any) -> Any:
@@ -43,6 +42,9 @@ class StoreDeadLetters(DeadLetters[T], Generic[T]):
             for seq in list(queue._delays):
                 queue._delays.add(seq, 0)
         return consumer
+
+    def _skip_to(self, consumer: Any, seq: int) -> None:
+        consumer._role.skip_to(seq)
 
     def _retain(self) -> float | None:
         seconds: float | None = self._dead_queue.dead_retain

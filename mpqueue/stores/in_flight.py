@@ -55,6 +55,7 @@ class InFlight(Generic[T]):
         self._closing = False  # close() is still writing to the store.
         self._pid = os.getpid()
         self._read_seq = queue._oldest  # The lowest sequence number that has not been read yet.
+        self._lowest_skipped = 1 << 64  # See Role.skip_to().
         self._raised_blocks = 0  # The number of `with item:` blocks that ended with an exception.
         self._reported_reentry = False  # See StoreItem._report_reentry().
         self._returned = ReadyItems(queue._retry_turn)

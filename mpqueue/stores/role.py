@@ -443,6 +443,13 @@ class Role(SettleMixin[T], Generic[T]):
                 return min(delay, _ISOLATION_POLL_S)
             return delay if delay < math.inf else None
 
+    @defer_signals()
+    def skip_to(self, seq: int) -> None:
+        """Leave the unread items below `seq` to the next consumer."""
+        with self._lock:
+            self._lowest_skipped = min(self._lowest_skipped, self._read_seq)
+            self._read_seq = max(self._read_seq, seq)
+
     def _skip_gap(self, seq: int) -> None:
         """Drop the reservation of a `seq` that is not in the store, and skip to the next item.
 
@@ -634,7 +641,8 @@ class Role(SettleMixin[T], Generic[T]):
             self.closed = True
             if self._pid != os.getpid():
                 return
-            queue._oldest = min([*self._in_flight, *self._returned, *queue._delays, self._read_seq])
+            unread = min(self._read_seq, self._lowest_skipped)
+            queue._oldest = min([*self._in_flight, *self._returned, *queue._delays, unread])
             queue._items.notify_all()
             for seq, delivery in self._in_flight.items():
                 if delivery.committing:  # Rewriting the item could undo its deletion.

@@ -15,7 +15,7 @@ from collections import UserList
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from unittest import mock
 
 import numpy
@@ -26,7 +26,9 @@ import mpqueue
 from conftest import OpenQueue
 from mpqueue._core import dead_letters
 from mpqueue._core.dead_letters import DeadLetter, _Pass
+from mpqueue._model import extension
 from mpqueue.reader import verify
+from mpqueue.stores import MemoryStore, StoreQueue
 
 if TYPE_CHECKING:
     from mpqueue._core.dead_letters import Select
@@ -675,6 +677,36 @@ def test_a_loop_that_redrives_by_id_takes_linear_time(open_queue: OpenQueue) -> 
     ) as read:
         assert [q.dead.redrive([letter.id]) for letter in letters] == [1] * 20
     assert read.call_count <= 3 * 20
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("store", [False, True])
+@pytest.mark.parametrize("field", ["id", "seq"])
+def test_a_redrive_decodes_only_the_selected_and_new_dead_letters(
+    open_queue: OpenQueue, store: bool, field: str
+) -> None:
+    q: Any = StoreQueue(MemoryStore()) if store else open_queue()
+    with q:
+        ids = add_dead_letters(q, *[b"x"] * 12)
+        letters = list(q.dead)
+        with mock.patch.object(extension, "unpack_history", wraps=extension.unpack_history) as read:
+            for letter in reversed(letters):
+                assert q.dead.redrive([getattr(letter, field)]) == 1
+                add_dead_letters(q)  # The item fails again.
+        assert read.call_count <= 4 * 12
+        assert [letter.id for letter in q.dead] == ids[::-1]
+        assert q.dead.drop(ids, limit=11) == 11
+        assert q.dead.drop(ids) == 1
+
+
+@pytest.mark.extended
+def test_an_id_is_found_although_an_earlier_scan_missed_it(open_queue: OpenQueue) -> None:
+    ids = add_dead_letters(q := open_queue(), b"unfinished", b"b", b"c")
+    read = dead_letters.records_of
+    with mock.patch.object(dead_letters, "records_of", lambda view, seq: read(view, max(seq, 2))):
+        assert q.dead.drop([ids[1]]) == 1
+    assert q.dead.drop([ids[0], "unknown", -1, 2**70]) == 1
+    assert bodies(q) == [b"c"]
 
 
 def test_an_id_selects_every_dead_letter_that_shares_it(
