@@ -451,7 +451,6 @@ class Relay:
         self._database.table(table)
         _refuse_second_table(self._database, table)
         self._table = _create(self._database, table)
-        _database.sync_visible_commits(self._database)
         self._name = table if self._database.kind == "sqlite" else self._table
         self._incomplete: dict[str, float] = {}  # When each table was found to lack a trigger.
         self._locked_rows = 0  # The number of rows that the last step found locked.
@@ -510,6 +509,8 @@ class Relay:
             "ORDER BY id LIMIT ?",
             [limit := self._batch + min(self._locked_rows, _LOCKED_ROWS_MAX)],
         )
+        if rows:  # A power cut must not undo a commit after its rows have been put.
+            _database.sync_visible_commits(self._database)
         if self._put and len(rows) < limit:  # Forget the rows that another program has deleted.
             self._put &= {self._identify(*row) for row in rows}
         self._locked_rows = 0

@@ -188,7 +188,7 @@ def require_durable(database: Database, allow_weak: bool) -> bool:
 
 
 def sync_visible_commits(database: Database) -> None:
-    """Make the last commit of a killed process durable. Call this after the first query.
+    """Make the last commit of a killed process durable. Call this after reading its rows.
 
     SQLite can recover a commit that was written but never synced. PostgreSQL makes a durable commit
     visible only after syncing it. The database file itself must not be opened here, because closing

@@ -113,8 +113,8 @@ def test_a_relay_syncs_a_commit_before_it_puts_the_rows(
         connection.commit()
         copy = _copy_as_if_killed(tmp_path / "db")
     with _connect(copy) as connection, Relay(connection, open_queue()) as relay:
-        assert tmp_path / "killed-wal" in synced
         assert relay.step() == 1
+        assert tmp_path / "killed-wal" in synced
 
 
 def test_an_inbox_keeps_the_row_of_a_partial_effect_until_the_ack_is_durable(
