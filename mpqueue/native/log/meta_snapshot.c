@@ -3,7 +3,9 @@
  * A segment gets two snapshots of `meta` when it is prepared. Repair restores a lost `meta` from
  * the newest segment, which a quiet queue can keep using for months.
  *
- * I1. A refresh writes only the snapshots, which no process reads while the queue is open. */
+ * I1. A refresh writes only the snapshots, which no repair reads while the queue is open.
+ * I2. A refresh writes snapshot B after it has synced snapshot A. If B has the current encryption
+ *     keys, they are therefore durable in A, which a repair prefers. */
 #include "log/meta_snapshot.h"
 
 #include <errno.h>
@@ -27,6 +29,17 @@ struct mpq_meta_snapshot mpq_meta_snapshot_of(const struct mpq_meta_slot *meta)
     return snapshot;
 }
 
+#define SNAPSHOT_A (MPQ_SEGMENT_HEADER_A + MPQ_META_SNAPSHOT_OFFSET)
+#define SNAPSHOT_B (MPQ_SEGMENT_HEADER_B + MPQ_META_SNAPSHOT_OFFSET)
+#define KEYS_START offsetof(struct mpq_meta_slot, encryption_key_count)
+
+/* Compares the encryption fields, which are at the end of a snapshot. */
+static bool same_keys(const struct mpq_meta_snapshot *left, const struct mpq_meta_snapshot *right)
+{
+    const size_t bytes = sizeof left->bytes - KEYS_START;
+    return memcmp(left->bytes + KEYS_START, right->bytes + KEYS_START, bytes) == 0;
+}
+
 static mpq_status overwrite(struct mpq_queue *queue, uint64_t generation,
                             const struct mpq_meta_snapshot *snapshot, struct mpq_error *error)
 {
@@ -38,15 +51,18 @@ static mpq_status overwrite(struct mpq_queue *queue, uint64_t generation,
         return MPQ_OK;
     mpq_status status = MPQ_OK;
     struct stat now;
+    struct mpq_meta_snapshot stored;
     if (io->fstat(io, fd, &now) == 0 && now.st_size >= MPQ_SEGMENT_FIRST &&
-        mpq_io_write(io, fd, snapshot, sizeof *snapshot,
-                     MPQ_SEGMENT_HEADER_A + MPQ_META_SNAPSHOT_OFFSET) == 0 &&
-        mpq_io_write(io, fd, snapshot, sizeof *snapshot,
-                     MPQ_SEGMENT_HEADER_B + MPQ_META_SNAPSHOT_OFFSET) == 0 &&
-        io->datasync(io, fd) != 0) {
-        const int failed = errno;
-        mpq_poison(queue, failed, MPQ_STAGE_SEGMENT);
-        status = mpq_fail_flush(queue, name, failed, error);
+        (mpq_io_read(io, fd, &stored, sizeof stored, SNAPSHOT_B) != 0 ||
+         !same_keys(&stored, snapshot)) &&
+        mpq_io_write(io, fd, snapshot, sizeof *snapshot, SNAPSHOT_A) == 0) {
+        if (io->datasync(io, fd) == 0) {
+            (void)mpq_io_write(io, fd, snapshot, sizeof *snapshot, SNAPSHOT_B);
+        } else {
+            const int failed = errno;
+            mpq_poison(queue, failed, MPQ_STAGE_SEGMENT);
+            status = mpq_fail_flush(queue, name, failed, error);
+        }
     }
     io->close(io, fd);
     return status;
@@ -56,14 +72,20 @@ mpq_status mpq_meta_snapshot_refresh(struct mpq_queue *queue, struct mpq_error *
 {
     mpq_status status = MPQ_OK;
     struct mpq_generations found = {0};
+    struct mpq_meta_snapshot written = {0};
     struct mpq_meta_slot meta;
     struct mpq_error ignored;
-    if (mpq_generations_list(queue, &found, &ignored) == MPQ_OK &&
-        mpq_meta_read(queue, &meta, &ignored) == MPQ_OK) {
+    const bool listed = mpq_generations_list(queue, &found, &ignored) == MPQ_OK;
+    /* Repeat if another process added a key meanwhile, because this process may have overwritten
+     * the newer snapshots. */
+    while (listed && status == MPQ_OK && mpq_meta_read(queue, &meta, &ignored) == MPQ_OK) {
         const struct mpq_meta_snapshot snapshot = mpq_meta_snapshot_of(&meta);
+        if (same_keys(&snapshot, &written))
+            break;
         for (uint64_t i = mpq_excess(found.count, REFRESHED); i < found.count && status == MPQ_OK;
              i++)
             status = overwrite(queue, found.list[i], &snapshot, error);
+        written = snapshot;
     }
     queue->io->free(queue->io, found.list);
     return status;

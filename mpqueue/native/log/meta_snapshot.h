@@ -11,8 +11,8 @@ struct mpq_meta_snapshot {
 
 struct mpq_meta_snapshot mpq_meta_snapshot_of(const struct mpq_meta_slot *meta);
 
-/* Writes the current `meta` into the newest segments. Call this after a change that repair must not
- * undo. The change is already durable in `meta`, so a failed write is ignored. A failed sync
+/* Writes the current `meta` into the newest segments, unless they have its encryption keys. The
+ * keys are already durable in `meta`, so a failed write is left to the next call. A failed sync
  * is reported and poisons the queue, because the kernel may have discarded unwritten items. */
 mpq_status mpq_meta_snapshot_refresh(struct mpq_queue *queue, struct mpq_error *error);
 

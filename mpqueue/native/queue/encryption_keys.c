@@ -46,6 +46,9 @@ mpq_status mpq_meta_info_get(struct mpq_queue *queue, struct mpq_meta_info *info
         return status;
     /* Once the caller has seen a new key, the user may delete the previous one. */
     status = mpq_meta_read_durable(queue, &meta, error);
+    /* The process that added the key may have been killed before it updated the snapshots. */
+    if (status == MPQ_OK && meta.encryption_key_count != 0)
+        status = mpq_meta_snapshot_refresh(queue, error);
     if (status == MPQ_OK)
         copy(info, &meta);
     mpq_exit(queue);

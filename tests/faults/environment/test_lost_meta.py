@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
+from mpqueue._model.layout import SEGMENT_FIRST
 from mpqueue.codecs import Aes
 from mpqueue.reader import verify
 
@@ -117,3 +118,22 @@ def test_repair_names_a_remedy_if_no_segment_can_restore_meta(spool: Path) -> No
     with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
         consumer.reserve().dead_letter()
         assert len(queue.dead) == 1
+
+
+def test_opening_a_queue_completes_an_interrupted_key_rotation(spool: Path) -> None:
+    old, new = {1: b"1" * 32}, {2: b"2" * 32}
+    with mpqueue.Queue(spool, codec=Aes(keys=old)) as queue:
+        queue.put(b"first")
+        queue.consumer().take()
+    (segment,) = spool.glob("segment-*")
+    with segment.open("r+b") as file:
+        headers = file.read(SEGMENT_FIRST)
+        mpqueue.Queue(spool, codec=Aes(keys=old | new, current=2)).close()
+        file.seek(0)
+        file.write(headers)  # The rotation was killed after it had written only `meta`.
+    with mpqueue.Queue(spool, codec=Aes(keys=new)) as queue:
+        queue.put(b"second")
+    (spool / "meta").unlink()
+    mpqueue.repair(spool)
+    with mpqueue.Queue(spool, codec=Aes(keys=new)) as queue, queue.consumer() as consumer:
+        assert consumer.take().value == b"second"
