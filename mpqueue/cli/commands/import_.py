@@ -287,6 +287,16 @@ class _Importer:
         before, self._floor = self.done, None
         try:
             self._put_all(entries[first:])
+        except (KeyboardInterrupt, exit_codes.Terminated):
+            # A signal that arrives during a put raises after the item is stored. Count that item,
+            # because the resumed import would otherwise put it again.
+            if queues.put_count(self._queue, self._put) > self._put:
+                entry = entries[first + self.done - before]
+                self._queue.flush()
+                self._put += 1
+                self.done += 1
+                self._warn_of_repeats(entry, entry.key or entry.id.encode() or None)
+            raise
         finally:
             self._add_to_checksum(entries[first : first + self.done - before])
 
@@ -320,6 +330,7 @@ class _Importer:
                     f"item {self.done + 1} cannot be put: {error}"
                     + framing.put_before(self.done + 1)
                 ) from None
+            self._put += self._seq != 0
             self.done += 1
             self._warn_of_repeats(entry, key)
 
@@ -419,7 +430,7 @@ class _Importer:
             key = self._put_once(entry, identity + os.urandom(8).hex().encode(), True)
         if self._seq and self._queued is not None:
             self._queued[self._identity(*item)] = f"{self._queue.uuid}:{self._seq}"
-            if self._put % export_format.KEY_WINDOW == 0:
+            if (self._put + 1) % export_format.KEY_WINDOW == 0:
                 self._queued = None  # Limit the memory that a long-running import uses.
         return key
 
@@ -555,7 +566,6 @@ class _Importer:
                     self._waited = True
                     output.report(f"waiting: {error}")
         self._need_flush(ticket)
-        self._put += seq != 0
         self._seq = seq
         return seq != 0
 

@@ -1,9 +1,12 @@
-"""An import can be repeated after an item was dead-lettered or refused."""
+"""An import can be repeated after a signal, or after an item was dead-lettered or refused."""
 
+import re
+import sys
 from pathlib import Path
 
 import pytest
 
+import forked
 import mpqueue
 from forked_cli import run_cli
 
@@ -29,3 +32,35 @@ def test_the_remedy_for_an_oversized_item_is_to_raise_the_limit(spool: Path) -> 
     assert b"item 2 is too large; raise the queue's limit with `mpqueue set`, and then" in stderr
     assert run_cli("set", target, "max_item=200").returncode == 0
     assert b"1 item was put, 1 already imported" in run_cli("import", target, stdin=data).stderr
+
+
+_SIGNAL_DURING_PUT = """
+import signal, sys, mpqueue
+from mpqueue.cli import main
+
+def claim(*args, original=mpqueue.Queue._claim):
+    seq, ticket = original(*args)
+    if seq == int(sys.argv[2]):
+        signal.raise_signal(signal.SIGTERM)
+    return seq, ticket
+
+mpqueue.Queue._claim = claim
+sys.exit(main(["import", sys.argv[1]]))
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("seq", [1, 2])
+def test_a_signal_during_a_put_does_not_duplicate_the_item(spool: Path, seq: int) -> None:
+    bodies = [b"a", b"b", b"c"]
+    with mpqueue.Queue(spool) as source:
+        source.put_many(bodies)
+    data, target = run_cli("export", spool).stdout, spool.with_name("target")
+    mpqueue.Queue(target).close()
+    command = [sys.executable, "-c", _SIGNAL_DURING_PUT, str(target), str(seq)]
+    stopped = forked.run(command, input=data, capture_output=True)
+    assert stopped.returncode == 143
+    (skip,) = re.findall(r"--skip (\d+:\w+)", stopped.stderr.decode())
+    assert run_cli("import", target, "--skip", skip, stdin=data).returncode == 0
+    with mpqueue.inspect(target) as view:
+        assert [record.body for record in view.items()] == bodies
