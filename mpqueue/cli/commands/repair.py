@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import argparse
+from pathlib import Path
 
 import mpqueue
+from mpqueue._core.dead_letters import DIRECTORY
 from mpqueue._util.plural import count
-from mpqueue.cli.support import arguments, exit_codes, output, progress_bar, render
+from mpqueue.cli.support import arguments, exit_codes, output, progress_bar, queues, render
+from mpqueue.reader.files import read_cursor
 
 EXAMPLES = """\
 mpqueue repair spool --dry-run
@@ -36,6 +39,13 @@ def run(args: argparse.Namespace) -> int:
     report = vars(repaired)
     lost = repaired.lost_items
     code = exit_codes.CORRUPT if lost else exit_codes.OK
+    # An interrupted repair may have removed items without reporting them.
+    earlier = 0 if args.dry_run else max(0, _recorded_losses(Path(args.path)) - lost)
+    if earlier:
+        output.report(
+            f"{args.path}: {count(earlier, 'item', 'were')} recorded as lost before this repair; "
+            "any data that was saved is in corrupt/"
+        )
     if args.json:
         output.print_json(report)
         return code
@@ -51,5 +61,13 @@ def run(args: argparse.Namespace) -> int:
         items = count(torn, "item", "would be" if args.dry_run else "were")
         print(f"{output.printable(args.path)}: {items} removed as incomplete or corrupt")
     if not (lost or torn):
-        print(f"{output.printable(args.path)}: no items were lost")
+        print(f"{output.printable(args.path)}: no {'further ' if earlier else ''}items were lost")
     return code
+
+
+def _recorded_losses(path: Path) -> int:
+    """Return the number of items and dead letters that the queue has ever counted as lost."""
+    cursor, _ = read_cursor(path, queues.meta(path))
+    lost = cursor.totals["lost_items"] if cursor else 0
+    dead = path / DIRECTORY
+    return lost + (_recorded_losses(dead) if queues.exists(dead) and not dead.is_symlink() else 0)
