@@ -33,6 +33,7 @@ from mpqueue._model.content import checksum
 from mpqueue._native import Item
 from mpqueue._util import log, progress
 from mpqueue._util.durations import as_seconds
+from mpqueue._util.paths import file_type
 from mpqueue._util.plural import count
 from mpqueue.codecs.registry import decode_body
 from mpqueue.exceptions import Closed, ConsumerBusy, Full, NoSpace, QueueRemoved, TooLarge
@@ -170,15 +171,13 @@ class DeadLetters(Generic[T]):
                 # belong to that queue.
                 self._queue._check_path()
                 path = self._queue.path
-                if not os.path.exists(f"{path}/meta") and self._queue.stats().dead_items:
+                if not file_type(f"{path}/meta") and self._queue.stats().dead_items:
                     raise QueueRemoved(
                         errno.ENOENT,
                         f"{path}: cannot read the dead letters because the queue was moved or "
                         "removed; reopen it at its current path",
                     )
-        try:
-            os.stat(self.path)  # os.path.isdir() would mistake an I/O error for a missing queue.
-        except (FileNotFoundError, NotADirectoryError, PermissionError):
+        if not file_type(self.path):
             return False
         from mpqueue._util.queue_files import has_queue
 

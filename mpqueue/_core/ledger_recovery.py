@@ -59,9 +59,9 @@ def purging(queue: Queue[Any]) -> Iterator[None]:
     """
     with ExitStack() as stack:  # Closing a state file retries a save that a full disk prevented.
         for name in forward_file.NAMES:
-            state = forward_file.read(queue.path, queue._files_uuid, name)
-            if state and state.sink and state.running:
-                with suppress(OSError, MpqueueError):
+            with suppress(OSError, MpqueueError):
+                state = forward_file.read(queue.path, queue._files_uuid, name)
+                if state and state.sink and state.running:
                     file = stack.enter_context(closing(StateFile(queue, name)))
                     complete(queue, file)
                     file.purged = True

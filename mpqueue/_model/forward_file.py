@@ -179,21 +179,25 @@ def _decode(receipt: int | str = 0, **fields: Any) -> State:
 def read(directory: str | os.PathLike[str], queue: str, name: str = NAME) -> State | None:
     """Return the header of a state file of the queue whose files have the UUID `queue`.
 
-    Return None if the file is missing, empty, unreadable or corrupt, or belongs to another queue.
+    Return None if the file is missing, empty, inaccessible or corrupt, or belongs to another queue.
+    Other errors propagate, because the caller would overwrite a file that may be intact.
     """
+    path = os.path.join(directory, name)
     try:
-        with open(os.path.join(directory, name), "rb") as file:
+        with open(path, "rb") as file:
             state = unpack_header(file.read(sector_record.SIZE))
-    except OSError:
+    except (FileNotFoundError, IsADirectoryError, PermissionError):
         return None
+    except OSError as error:
+        raise OSError(error.errno, error.strerror, path) from None
     return state if state is not None and state.queue == queue else None
 
 
 def read_progress(directory: Path) -> bytes:
-    """Return the contents of the file `progress`, or b"" if it cannot be read."""
+    """Return the contents of the file `progress`, or b"" if it is missing or inaccessible."""
     try:
         return read_file(directory / PROGRESS_NAME)
-    except (OSError, FormatError):
+    except (FileNotFoundError, PermissionError, FormatError):
         return b""
 
 

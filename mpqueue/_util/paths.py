@@ -1,6 +1,8 @@
 """Stricter versions of functions in `os.path`."""
 
+import errno
 import os
+import stat
 from pathlib import PurePath
 
 
@@ -41,3 +43,18 @@ def lexists(path: str | os.PathLike[str]) -> bool:
     except (FileNotFoundError, NotADirectoryError):
         return False
     return True
+
+
+def file_type(path: str | os.PathLike[str]) -> int:
+    """Return a file's type, such as `stat.S_IFREG`, or 0 if the path is missing or inaccessible.
+
+    Symbolic links are followed. Unlike `os.path.exists()` and `isfile()`, propagate I/O errors.
+    """
+    try:
+        return stat.S_IFMT(os.stat(path).st_mode)
+    except (FileNotFoundError, NotADirectoryError, PermissionError):
+        return 0
+    except OSError as error:
+        if error.errno not in (errno.ELOOP, errno.ENAMETOOLONG):
+            raise
+        return 0

@@ -22,6 +22,7 @@ import itertools
 import math
 import os
 import re
+import stat
 import time
 import weakref
 from collections.abc import Mapping
@@ -30,6 +31,7 @@ from typing import NoReturn
 from mpqueue._native import Queue, read_meta
 from mpqueue._util import descriptors
 from mpqueue._util.extras import library
+from mpqueue._util.paths import file_type
 from mpqueue.exceptions import KeyMismatch, MpqueueError
 
 KeyState = tuple[str, str, tuple[tuple[int, bytes], ...], bytes]
@@ -271,7 +273,7 @@ def register_keys(queue: Queue[object], ring: KeyRing) -> KeyState:
         if ring.verify(key_state, queue.path):
             return key_state
         # The queue could never be opened again if a power cut removed the new key from its file.
-        if os.path.isfile(ring._file):
+        if file_type(ring._file) == stat.S_IFREG:
             descriptors.try_sync(ring._file)
             descriptors.try_sync(os.path.dirname(os.path.realpath(ring._file)))
         newest = key_state[2][-1] if key_state[2] else None

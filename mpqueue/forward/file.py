@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import errno
 import os
+import stat
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -24,6 +25,7 @@ from mpqueue._sinks.files.line_audit import Audit, FileVanished, checksum
 from mpqueue._sinks.files.line_files import newest_position
 from mpqueue._sinks.files.rotating_file import RotatingFile
 from mpqueue._util import linux
+from mpqueue._util.paths import file_type
 from mpqueue._util.plural import count
 from mpqueue._util.queue_files import refuse_queue_file
 from mpqueue.forward.jsonl import line, offset_in
@@ -129,7 +131,7 @@ class LinesFile:
 
         Raise SinkRefused if the path is not a regular file, or the checkpoint names another queue.
         """
-        if os.path.exists(self._path) and not os.path.isfile(self._path):
+        if file_type(self._path) not in (0, stat.S_IFREG):
             raise SinkRefused("the path is not a regular file; use exec: for pipes and devices")
         queue = source_uuid(self._path)
         if queue not in (None, self._queue):

@@ -7,6 +7,7 @@ import errno
 import fcntl
 import os
 import sqlite3
+import stat
 import sys
 import tempfile
 import threading
@@ -15,7 +16,7 @@ from functools import partial
 from typing import Any
 
 from mpqueue._util import descriptors, linux
-from mpqueue._util.paths import absolute
+from mpqueue._util.paths import absolute, file_type
 from mpqueue.exceptions import LockTimeout, NoSpace, NotAQueue, QueueRemoved
 from mpqueue.stores.base import Op
 from mpqueue.stores.headroom import Headroom, disk_full, preallocate
@@ -95,11 +96,11 @@ class _WalGuard:
 
 def _refuse_foreign(path: str) -> None:
     """Raise NotAQueue unless `path` is missing, empty or a store. Nothing is written."""
-    if not os.path.exists(path):
+    if not (kind := file_type(path)):
         return
     problem = "not an SQLite database"
     # Reject a file of one byte, which SQLite would treat as empty and overwrite.
-    if os.path.isfile(path) and os.path.getsize(path) != 1:
+    if kind == stat.S_IFREG and os.path.getsize(path) != 1:
         try:
             with contextlib.closing(sqlite3.connect(path)) as connection:
                 schema = connection.execute("SELECT sql FROM sqlite_master").fetchall()

@@ -1,8 +1,10 @@
 """An I/O error is reported as such, and is not taken for a missing or corrupt file."""
 
+import builtins
 import errno
 import os
 import socket
+import sqlite3
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -12,10 +14,12 @@ from unittest import mock
 import pytest
 
 import mpqueue
+from mpqueue._model import forward_file
 from mpqueue._sinks.files import rotated_names
 from mpqueue.cli import main
 from mpqueue.cli.commands.exec.stderr_relay import StderrRelay
 from mpqueue.cli.support import stdin_pipe
+from mpqueue.codecs import Aes
 from mpqueue.logging import files
 
 
@@ -93,3 +97,56 @@ def test_a_backup_does_not_omit_a_file_whose_status_is_unreadable(
     with failing(os, "lstat", spool / "logd"):
         assert main(["backup", str(spool), str(tmp_path / "backup")]) == 74
     assert not (tmp_path / "backup").exists()
+
+
+@pytest.mark.parametrize(
+    ("owner", "function", "name"),
+    [(builtins, "open", "forward"), (forward_file, "read_file", "progress")],
+)
+def test_a_failed_read_does_not_discard_the_ledger(
+    spool: Path, owner: object, function: str, name: str
+) -> None:
+    with mpqueue.Queue(spool) as queue:
+        queue.put(b"item")
+    command = ["forward", str(spool), f"file:{spool.with_name('out')}", "--once"]
+    assert main(command) == 0
+    written = (spool / "forward").read_bytes()
+    with failing(owner, function, spool / name):
+        assert main(command) == 74
+    assert (spool / "forward").read_bytes() == written
+    assert main(command) == 0
+
+
+@pytest.mark.parametrize(
+    ("command", "file"),
+    [
+        ("dead retry {0} --all", "meta"),
+        ("put {0} --file {0}/.file", "meta"),
+        ("relay {0} --sqlite {0}/.file --until-empty", ".file"),
+    ],
+)
+def test_a_file_whose_status_is_unreadable_is_not_taken_for_missing(
+    spool: Path, capfd: pytest.CaptureFixture[str], command: str, file: str
+) -> None:
+    with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
+        queue.put(b"item")
+        consumer.reserve().dead_letter("invalid")
+    (spool / ".file").touch()
+    with failing(os, "stat", spool / file):
+        assert main([word.format(spool) for word in command.split()]) == 74
+    assert os.strerror(errno.EIO) in capfd.readouterr().err
+
+
+def test_a_key_is_not_recorded_without_syncing_its_file(spool: Path) -> None:
+    (keys := spool.with_name("keys")).write_text(f"1 {'ab' * 32}\n")
+    codec = Aes(key_file=keys)
+    with failing(os, "stat", keys), pytest.raises(OSError, match="Errno 5"):
+        mpqueue.Queue(spool, codec=codec).close()
+
+
+def test_an_unreadable_source_database_is_not_reported_as_corrupt(spool: Path) -> None:
+    (source := spool.with_name("source")).touch()
+    error = sqlite3.OperationalError("disk I/O error")
+    error.sqlite_errorcode = sqlite3.SQLITE_IOERR_READ
+    with mock.patch("sqlite3.connect", side_effect=error):
+        assert main(["import", str(spool), "--from", str(source)]) == 74

@@ -11,12 +11,13 @@ import contextlib
 import logging
 import os
 import signal
+import stat
 import sys
 import time
 from collections.abc import Callable, Iterator
 
 import mpqueue
-from mpqueue._util.paths import absolute
+from mpqueue._util.paths import absolute, file_type
 from mpqueue.cli.support import arguments, exit_codes, key_file, output, queues
 from mpqueue.cli.support.sd_notify import Notifier
 from mpqueue.cli.support.signals import Interrupts
@@ -80,7 +81,7 @@ def run(args: argparse.Namespace) -> int:
         raise exit_codes.UsageError("--backups requires --max-bytes, which enables rotation")
     if args.max_bytes == 0:
         raise exit_codes.UsageError("--max-bytes must be greater than 0")
-    if os.path.exists(args.file) and not os.path.isfile(args.file):
+    if file_type(args.file) not in (0, stat.S_IFREG):
         raise exit_codes.UsageError(f"--file {args.file} is not a regular file")
     line = _line_formatter(args)
     notifier = Notifier()

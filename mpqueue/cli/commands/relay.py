@@ -9,10 +9,12 @@ import argparse
 import contextlib
 import os
 import sqlite3
+import stat
 from collections.abc import Iterator
 from typing import Any
 
 from mpqueue._util.extras import library
+from mpqueue._util.paths import file_type
 from mpqueue.cli.support import arguments, exit_codes, key_file, output
 from mpqueue.outbox import Relay
 
@@ -87,7 +89,7 @@ def run(args: argparse.Namespace) -> int:
 def _connection(args: argparse.Namespace) -> Iterator[Any]:
     """Open the database connection, and translate its errors into OSError."""
     if args.sqlite is not None:
-        if not os.path.isfile(args.sqlite):
+        if file_type(args.sqlite) != stat.S_IFREG:
             raise exit_codes.UsageError(f"--sqlite {args.sqlite}: there is no such file")
         try:
             with contextlib.closing(sqlite3.connect(args.sqlite, timeout=60)) as database:

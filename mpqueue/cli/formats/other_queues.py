@@ -173,13 +173,15 @@ class _Table(NamedTuple):
 
 def _database(path: Path, table: str | None) -> Iterator[ForeignItem]:
     address = f"{path.absolute().as_uri()}?mode=ro"
-    with closing(sqlite3.connect(address, uri=True, isolation_level=None)) as connection:
-        try:
+    try:
+        with closing(sqlite3.connect(address, uri=True, isolation_level=None)) as connection:
             connection.execute("BEGIN")  # Read from one consistent snapshot.
             for chosen in _choose_tables(connection, path, table):
                 yield from _rows(connection, path, chosen)
-        except sqlite3.DatabaseError as error:
-            raise UsageError(f"{path}: cannot be read: {error}") from None
+    except sqlite3.DatabaseError as error:
+        code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+        io_failed = code in (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_FULL)
+        raise (OSError if io_failed else UsageError)(f"{path}: cannot be read: {error}") from None
 
 
 def _choose_tables(connection: sqlite3.Connection, path: Path, name: str | None) -> list[_Table]:

@@ -15,6 +15,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, TextIO
 
 from mpqueue._util import descriptors, linux
+from mpqueue._util.paths import file_type
 from mpqueue.cli.support import pipe_format
 from mpqueue.cli.support.exit_codes import UsageError
 
@@ -183,7 +184,7 @@ def replace_file(path: str, text: str, signature: bytes) -> None:
 
     refuse_queue_file(path)
     # Refuse special files, so that a command run as root cannot replace /dev/null.
-    if os.path.exists(path) and not os.path.isfile(path):
+    if file_type(path) not in (0, stat.S_IFREG):
         raise UsageError(f"{path} is not a regular file; choose another output path")
     # Refuse symbolic links, because following one would let its owner choose which file is
     # overwritten.

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import mpqueue
+from mpqueue._util.paths import file_type
 from mpqueue._util.plural import count
 from mpqueue.cli.support import arguments, exit_codes, output
 
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
 
 def exists(path: str | os.PathLike[str]) -> bool:
     """Return whether the directory contains a queue."""
-    return os.path.exists(os.path.join(path, "meta"))
+    return bool(file_type(os.path.join(path, "meta")))
 
 
 def meta(path: str | os.PathLike[str]) -> Meta:
