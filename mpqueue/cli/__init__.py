@@ -52,10 +52,7 @@ def _dispatch(words: list[str]) -> int:
     args, rest = parser.parse_known_args(words)
     # Report unknown arguments here, because parse_args() would print the top-level usage instead of
     # the subcommand's.
-    if rest:
-        hint = f"; {args.hint}" if hasattr(args, "hint") else ""
-        shown = getattr(args, "describe_unknown", " ".join)(rest)
-        args.usage_error(f"unrecognized arguments: {shown}{hint}")
+    parser.subcommands[args.subcommand].check(args, rest)
     # Every subcommand that can print decrypted data has the option --allow-plaintext.
     secret = not getattr(args, "allow_plaintext", True) and args.key_file
     if not (secret and (reader := stdout_pipe.Reader()).is_pipe):

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import argparse
 import importlib
+import itertools
+import os
 import re
 import sys
 import textwrap
@@ -67,6 +69,9 @@ mpqueue get jobs
 mpqueue exec jobs -j 4 -- ./handle.sh
 """
 _PATH_METAVARS = ("PATH", "FILE", "DIR", "DEST", "SOURCE")
+# Only these arguments can legitimately be a URL or a connection string.
+_URL_METAVARS = ("URL", "CONNINFO", "CMD", "KEY", "TEXT", "FORMAT", "SPEC", "NAME=VALUE")
+_URL = r"(?s)[^/]*(://|:.*@)|exec:\S*\s|(.*\s)?password\s*="
 _UNITS = "Write times as 50ms, 10s, 5m, 1h or 7d, and sizes as 64K, 16M or 1G."
 
 
@@ -91,7 +96,11 @@ class _StoreOnce(argparse._StoreAction):
 
 
 class Parser(argparse.ArgumentParser):
-    """An argument parser whose help includes examples and groups the subcommands."""
+    """An argument parser whose help includes examples and groups the subcommands.
+
+    The parser also keeps a misplaced secret out of all messages. It refuses a URL in place of
+    another argument, and does not show the value of an unknown or abbreviated option.
+    """
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
@@ -99,20 +108,56 @@ class Parser(argparse.ArgumentParser):
         self.examples = ""
         self.runs_command = False
         self.given: set[argparse.Action] = set()
+        self._hidden: set[str] = set()  # The values of unknown or abbreviated options.
         self.register("action", None, _StoreOnce)
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
         """Parse `args`. If `runs_command` is set, the words after "--" become `command`."""
         self.given.clear()
+        words = list(sys.argv[1:] if args is None else args)
+        self._hidden.clear()
+        for word, following in itertools.pairwise([*words, ""]):
+            name, equals, value = word.partition("=")
+            if re.match("--?[a-zA-Z]", name) and name not in self._option_string_actions:
+                self._hidden.add(value if equals else following)
         if not self.runs_command:
-            return super().parse_known_args(args, namespace)
-        words = list(args)
+            return super().parse_known_args(words, namespace)
         at = words.index("--") if "--" in words else len(words)
         parsed, rest = super().parse_known_args(words[:at], namespace)
         if parsed.command or not all(word.startswith("-") for word in rest):
             self.error("the command must be preceded by --")
         parsed.command = words[at + 1 :]
         return parsed, rest
+
+    def check(self, args: argparse.Namespace, unknown: list[str]) -> None:
+        """Refuse unknown arguments, and values that may be secrets, without showing any secret."""
+        connects = any(action.metavar in ("URL", "CONNINFO") for action in self._actions)
+        if unknown:
+            # If the subcommand connects to a server, even the first word may be a password.
+            option = re.match(r"--[\w-]+|-\w", unknown[0])
+            first = option[0] if option else "" if connects else unknown[0]
+            shown = first if unknown == [first] else f"{first} ...".lstrip()
+            hint = f"; {args.hint}" if hasattr(args, "hint") else ""
+            self.error(f"unrecognized arguments: {shown}{hint}")
+        for action in self._actions:
+            given = getattr(args, action.dest, None)
+            for value in given if isinstance(given, list) else [given]:
+                if isinstance(value, str) and action.metavar not in _URL_METAVARS:
+                    self._refuse_secret(action, value, connects)
+
+    def _refuse_secret(self, action: argparse.Action, value: str, connects: bool) -> None:
+        name = "/".join(action.option_strings) or action.metavar
+        is_path = action.metavar in _PATH_METAVARS
+        if is_path and os.path.lexists(value):
+            return
+        if re.match(_URL, value) or (is_path and connects and re.match("[^/]*[:=@]", value)):
+            remedy = "pass a local path, and start it with ./ if it resembles a URL"
+            raise exit_codes.UsageError(
+                f"{name} looks like a URL or a connection string, so it is not shown; "
+                + (remedy if is_path else f"see `{self.prog} --help` for the expected value")
+            )
+        if name == "--key-file" and value in self._hidden:  # As in `--key SECRET`.
+            raise exit_codes.UsageError(f"{name}: there is no such file; pass a key file's path")
 
     def _match_arguments_partial(self, actions: Any, arg_strings_pattern: str) -> list[int]:
         # In `forward PATH --once URL`, Python 3.11 would treat URL as omitted when it reaches the
@@ -124,6 +169,8 @@ class Parser(argparse.ArgumentParser):
 
     def error(self, message: str) -> NoReturn:
         """Exit with a usage error. A URL and all text after it are hidden, to protect secrets."""
+        for value in self._hidden - {"", *self.subcommands}:
+            message = message.replace(repr(value), "'...'").replace(f"={value} ", "=... ")
         super().error(re.sub(r"(?s)(://?|:(?=\S*@)|\bexec:|password=).+", r"\1...", message))
 
     def format_help(self) -> str:
@@ -190,7 +237,7 @@ def build_parser(configured: Sequence[str] | None = None) -> Parser:
             subcommand = importlib.import_module(f"mpqueue.cli.commands.{module}")
             subcommand.configure(child)
             child.examples = textwrap.dedent(subcommand.EXAMPLES).strip()
-            child.set_defaults(run=subcommand.run, usage_error=child.error)
+            child.set_defaults(run=subcommand.run)
     return parser
 
 

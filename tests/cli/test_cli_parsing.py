@@ -239,7 +239,7 @@ def test_extra_argument_prints_the_usage_of_the_subcommand(tmp_path: Path) -> No
     for args, expected in (
         (["put", path, "hello"], "echo hello | mpqueue put"),
         (["stats", path, "now"], "unrecognized arguments: now"),
-        (["peek", path, "--now", "later"], "unrecognized arguments: --now later"),
+        (["peek", path, "--now", "later"], "unrecognized arguments: --now ..."),
     ):
         done = run_cli(*args, text=True)
         assert done.returncode == 2

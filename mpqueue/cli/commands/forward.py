@@ -8,7 +8,6 @@ from __future__ import annotations
 import argparse
 import math
 import os
-import re
 import shlex
 import threading
 from collections.abc import Iterator
@@ -100,13 +99,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "--check", action="store_true", help="check the sink and report its offset without sending"
     )
     key_file.add_key_file(parser)
-    parser.set_defaults(describe_unknown=_first_option, hint="any credentials belong in the URL")
-
-
-def _first_option(words: list[str]) -> str:
-    """Return only the name of the first unknown option, because the rest may be a password."""
-    name = found[0] if (found := re.match(r"--[\w-]+|-\w", words[0])) else ""
-    return name if words == [name] else f"{name} ...".lstrip()
+    parser.set_defaults(hint="any credentials belong in the URL")
 
 
 def run(args: argparse.Namespace) -> int:
@@ -114,13 +107,6 @@ def run(args: argparse.Namespace) -> int:
 
     With --once, stop as soon as no item is ready. With --check, only test the sink.
     """
-    # Reject a URL in place of a path. A later error would print it, including its password.
-    if re.search("[:=@]", args.path) and not os.path.isdir(args.path):
-        raise exit_codes.UsageError(
-            "PATH is not a directory and looks like a URL; pass the queue directory first"
-        )
-    if re.search("[:=@]", str(args.key_file)) and not os.path.exists(args.key_file):
-        raise exit_codes.UsageError("--key-file looks like a URL; pass the path of a key file")
     if args.check and args.acked:
         raise exit_codes.UsageError("--check cannot preview --acked; omit one of the two options")
     sink = _sink(args)

@@ -100,7 +100,7 @@ def _connection(args: argparse.Namespace) -> Iterator[Any]:
     with exit_codes.as_usage_error(ImportError):
         psycopg = library("psycopg", "postgres", "--postgres")
     try:
-        with contextlib.closing(psycopg.connect(args.postgres, autocommit=True)) as session:
+        with contextlib.closing(_connect(psycopg, args.postgres)) as session:
             try:
                 yield session
             except exit_codes.Terminated:
@@ -112,3 +112,18 @@ def _connection(args: argparse.Namespace) -> Iterator[Any]:
                 raise
     except (psycopg.Error, UnicodeEncodeError) as error:
         raise OSError(f"PostgreSQL: {' '.join(str(error).split())}") from error
+
+
+def _connect(psycopg: Any, conninfo: str) -> Any:
+    """Connect to PostgreSQL. If `conninfo` is malformed, the error quotes no part of it."""
+    try:
+        return psycopg.connect(conninfo, autocommit=True)
+    except psycopg.Error as error:
+        from mpqueue.forward.postgres.sink import _parse, _without_quotes
+
+        if conninfo.startswith(("postgresql://", "postgres://")):
+            with exit_codes.as_usage_error(ValueError, prefix="--postgres: "):
+                _parse(conninfo)
+        if isinstance(error, psycopg.ProgrammingError):
+            raise type(error)(_without_quotes(str(error))) from None
+        raise
