@@ -47,7 +47,7 @@ class Stream(NamedTuple):
     times: tuple[float, float]  # The result of `retention.message_times()`.
     max_payload: int
     new_leader: bool  # Whether the leader differs from the one in the receipt.
-    missed_election: bool  # Whether there was an election while the forwarder was not checking.
+    missed_election: bool  # Whether there was an election that may have followed a restore.
     valid_receipt: bool  # Whether the receipt describes this stream and records no loss.
 
     @property

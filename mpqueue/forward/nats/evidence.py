@@ -71,8 +71,8 @@ def classify(seen: Evidence) -> tuple[Verdict, str]:
         )
     if seen.may_be_rebuilt:
         return Verdict.POSSIBLY_LOST, (
-            "the stream elected a leader while the forwarder was stopped or disconnected, and the "
-            "last confirmed message has disappeared"
+            "the stream elected a leader while the forwarder was stopped or disconnected, or "
+            "after JetStream was disabled, and the last confirmed message has disappeared"
         )
     return Verdict.UNVERIFIED, _describe_doubt(unproven, seen.elected)
 
@@ -192,13 +192,28 @@ class Evidence:
         )
 
 
-def election_allowance(saved: Receipt, running: Sequence[str]) -> float:
-    """Return the longest time between two checks, in seconds, that an ordinary election explains.
+@dataclass(frozen=True)
+class Visit:
+    """The observations of one check that tell an ordinary election from a restore of a cluster.
 
-    Replacing a failed leader is slow, but a leader that keeps running steps down at once. A longer
-    outage without a restart can mean that JetStream was disabled in order to restore its files.
+    An operator can disable JetStream, replace its files and enable it again. The servers keep their
+    ids, so the stream shows only that it has elected a leader.
     """
-    return _STEP_DOWN_S if saved.has_leader(running) else _FAILOVER_S
+
+    time: float = float("-inf")  # A value of the monotonic clock.
+    running: Sequence[str] = ()  # The ids of the stream's servers.
+    requests: int | None = None  # The account's total of JetStream requests, if it is known.
+
+    def suggests_restore(self, before: Visit, saved: Receipt) -> bool:
+        """Return whether an ordinary election fails to explain the changes since `before`."""
+        # Replacing a failed leader is slow, but a leader that keeps running steps down at once.
+        allowed_s = _STEP_DOWN_S if saved.has_leader(self.running) else _FAILOVER_S
+        if self.time - before.time > allowed_s:
+            return True
+        # A server resets its share of the total when it restarts or JetStream is disabled. Ignore a
+        # small decrease, because the servers exchange their counts with a delay.
+        reset = self.requests is not None and 2 * self.requests < (before.requests or 0)
+        return reset and {*self.running} <= {*before.running}
 
 
 def _find_fault(seen: Evidence) -> str:

@@ -35,6 +35,7 @@ from mpqueue._model.offset import Offset
 from mpqueue.forward.nats import retention
 from mpqueue.forward.nats.errors import NO_RESPONDER, count_accepted
 from mpqueue.forward.nats.messages import AFTER, CONTIGUOUS, HEADERS, Messages
+from mpqueue.forward.nats.receipt import Receipt, hash_offset
 from mpqueue.forward.record import Record
 from mpqueue.forward.sink import RecordRefused, SinkUnavailable
 
@@ -46,6 +47,21 @@ _SERIAL_SHARE = 0.1
 # The client writes to its socket only when the event loop runs. Yielding to the loop after this
 # many messages lets the server process them while the rest of the batch is encoded.
 _CHUNK = 128
+
+
+def predecessors(
+    batch: Sequence[Record], last: Offset, receipt: int, end: int, resent: bool
+) -> list[str]:
+    """Return the `Mpq-After` header of each record. See `nats.chain`.
+
+    `last` is the offset before the batch, and `end` is the stream's last sequence number.
+    """
+    offsets, saved = [last, *(record.offset for record in batch[:-1])], Receipt.unpack(receipt)
+    is_current = any(last) and saved.offset == hash_offset(last)
+    bounds = [saved.seq if is_current else 0, *range(end + 1, end + len(batch))]
+    if saved.reordered or resent:
+        bounds = [0] * len(batch)  # The server may keep earlier copies of these records.
+    return [f"{epoch}:{seq}:{bound}" for (epoch, seq), bound in zip(offsets, bounds, strict=True)]
 
 
 class Publisher:

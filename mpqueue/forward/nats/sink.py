@@ -18,6 +18,7 @@ import json
 import threading
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import CancelledError
+from dataclasses import replace
 from functools import partial
 from time import monotonic
 from typing import Any, TypeVar
@@ -34,11 +35,11 @@ from mpqueue.forward.nats.consumers import Baseline
 from mpqueue.forward.nats.create import create_stream
 from mpqueue.forward.nats.deliveries import DeliveryCheck, Stream
 from mpqueue.forward.nats.errors import FORBIDDEN, RESTART, check_leader, sink_error
-from mpqueue.forward.nats.evidence import Evidence, Verdict, classify, describe_gap
+from mpqueue.forward.nats.evidence import Evidence, Verdict, Visit, classify, describe_gap
 from mpqueue.forward.nats.gaps import AT_START, Anchor, Gap, GapSearch
 from mpqueue.forward.nats.messages import NO_OFFSET, Messages
 from mpqueue.forward.nats.optional import OptionalChecks
-from mpqueue.forward.nats.publisher import Publisher
+from mpqueue.forward.nats.publisher import Publisher, predecessors
 from mpqueue.forward.nats.readback import ReadBack
 from mpqueue.forward.nats.receipt import (
     Receipt,
@@ -102,7 +103,7 @@ class NatsSubject:
         self._rollout = Rollout(0 if options.allow_weak else options.timeout_s / 2)
         self._removals = losses.Removals(self._request)
         self._baselines: dict[str, Baseline] = {}  # The last check's observations, by subject.
-        self._checked_at: dict[str, float] = {}  # When this sink last checked each subject.
+        self._visits: dict[str, Visit] = {}  # The last completed check of each subject.
         self._repair_until: Offset = NO_OFFSET  # Messages before this offset may be missing.
         self._reordered = 0  # The sequence number of the newest message that filled a gap.
         self._offered: Offset = NO_OFFSET
@@ -154,7 +155,7 @@ class NatsSubject:
         self._last = found or NO_OFFSET
         self._confirmed, self._offset_read, self._in_doubt = found, True, False
         self._notes, self._saved_findings = json.dumps(self._baselines), {}
-        self._checked_at[self._subject] = monotonic()
+        self._visits[self._subject] = replace(self._visit, time=monotonic())
         return found
 
     def write(self, batch: Sequence[Record]) -> int:
@@ -520,8 +521,11 @@ class NatsSubject:
     async def _examine_consumers(self, saved: Receipt, seen: Evidence, changed: bool) -> Baseline:
         """Record in `seen` whether the stream's consumers received the newly removed messages."""
         before, first_check = self._baselines[self._subject], not self._offset_read
-        allowed_s = evidence.election_allowance(saved, self._running.ids)
-        absent = monotonic() - self._checked_at.get(self._subject, float("-inf")) > allowed_s
+        elected = self._clustered and before.leader not in ("", self._leader)
+        earlier, now, total = self._visits.get(self._subject, Visit()), monotonic(), None
+        if self._clustered:
+            total = await self._optional.count_requests(self._js, required=elected and changed)
+        self._visit: Visit = Visit(now, tuple(self._running.ids), total)
         stream = Stream(
             self._subject,
             self._state,
@@ -531,7 +535,7 @@ class NatsSubject:
             self._times,
             self._client.max_payload,
             new_leader=self._clustered and not saved.has_leader(self._running.ids[:1]),
-            missed_election=self._clustered and absent and before.leader not in ("", self._leader),
+            missed_election=elected and self._visit.suggests_restore(earlier, saved),
             valid_receipt=self.receipt > 0,
         )
         check = DeliveryCheck(
@@ -774,7 +778,9 @@ class NatsSubject:
 
     async def _send(self, batch: Sequence[Record]) -> int:
         """Send records, and return the number of leading ones that the stream has stored."""
-        acks = await self._publisher.send(batch, self._predecessors(batch), self.write_timeout)
+        resent = batch[0].offset <= max(self._resend_until, self._repair_until)
+        after = predecessors(batch, self._last, self.receipt, self._state.last_seq, resent)
+        acks = await self._publisher.send(batch, after, self.write_timeout)
         await self._check_nothing_discarded(min(ack["seq"] for ack in acks))
         before = self._baselines[self._subject]
         fresh = sum(not ack.get("duplicate") for ack in acks)
@@ -784,17 +790,6 @@ class NatsSubject:
         earlier.append(Receipt.unpack(self.receipt).seq)
         self.receipt = self._receipt_after(earlier, seq, self._last)
         return len(acks)
-
-    def _predecessors(self, batch: Sequence[Record]) -> list[str]:
-        """Return the `Mpq-After` header of each record. See `nats.chain`."""
-        offsets = [self._last, *(record.offset for record in batch[:-1])]
-        saved, start = Receipt.unpack(self.receipt), self._state.last_seq
-        is_current = any(self._last) and saved.offset == hash_offset(self._last)
-        bounds = [saved.seq if is_current else 0, *range(start + 1, start + len(batch))]
-        if saved.reordered or batch[0].offset <= max(self._resend_until, self._repair_until):
-            bounds = [0] * len(batch)  # The server may keep earlier copies of these records.
-        pairs = zip(offsets, bounds, strict=True)
-        return [f"{epoch}:{seq}:{bound}" for (epoch, seq), bound in pairs]
 
 
 make = NatsSubject

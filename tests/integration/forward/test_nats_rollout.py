@@ -5,6 +5,7 @@ A single server imitates a cluster, and the clock advances only when the stream 
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -252,6 +253,39 @@ def test_consumer_counters_do_not_rule_out_a_loss_after_a_missed_election(
         follower.now += 5 if case == "running" else 50
         Forwarder(q, sink).run(once=True)
     assert " 0 resent" in run()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("total", "servers", "stops"), [(6, "abc", True), (990, "abc", False), (6, "abd", False)]
+)
+def test_a_quick_restore_is_distinguished_from_an_election(
+    follower: Follower,
+    nats: Nats,
+    q: mpqueue.Queue,
+    monkeypatch: pytest.MonkeyPatch,
+    total: int,
+    servers: str,
+    stops: bool,
+) -> None:
+    from nats.js import JetStreamContext
+
+    async def request(js: Any, subject: str, *arguments: Any, **options: Any) -> Any:
+        if subject == "$JS.API.INFO":
+            return {"api": api}
+        return await original(js, subject, *arguments, **options)
+
+    api, original = {"total": 1000}, JetStreamContext._api_request
+    monkeypatch.setattr(JetStreamContext, "_api_request", request)
+    monkeypatch.setattr("mpqueue.forward.nats.servers.Servers.ids", ids := [*"abc"])
+    monkeypatch.setattr("mpqueue.forward.nats.optional._ACCOUNT_WAIT_S", None)
+    follower.elected, sink = "2026-01-01T00:00:00Z", open_sink(nats.url)
+    Forwarder(q, sink).run(once=True)
+    nats.call(lambda js: js.publish("mpq.other", b""))
+    nats.call(lambda js: js.purge_stream("mpq"))
+    follower.elected, api["total"], ids[:] = "2026-01-01T00:00:05Z", total, servers
+    with pytest.raises(SinkRefused, match="new leader") if stops else nullcontext():
+        Forwarder(q, sink).run(once=True)
 
 
 @pytest.mark.extended
