@@ -95,7 +95,7 @@ _BEFORE_RENAMING = (
     "this error concerns the former name {}, and --acked skip cannot dismiss it during a change "
     "of name; either pass --acked resend, or resolve it with --name {} before you change the name"
 )
-_FOREIGN = "the sink has an item that is not in the ledger of sent items"
+_FOREIGN = "the sink has an item that this queue has no record of sending"
 _NO_LEDGER = (
     "the `forward` file was deleted or is corrupt or outdated, so the items that were sent under a "
     "former name or before a restore, if any, can no longer be checked"
@@ -227,8 +227,8 @@ class Prober:
                 # If the sink had lost records before that, its offset no longer shows the loss.
                 raise self._refusal(
                     _FOREIGN,
-                    f"the sink has item {last[0]}:{last[1]}, which is not in "
-                    "the ledger of sent items, so a copy of this queue may have used the sink and "
+                    f"the sink has item {last[0]}:{last[1]}, but this queue has no record of "
+                    "sending it, so a copy of this queue may have used the sink and "
                     "hidden a loss. Pass --acked resend and use another --name (for a file sink, "
                     "another file). If the sink has all earlier items, or a failover has brought "
                     "back items that were already counted as lost, pass --acked skip instead",

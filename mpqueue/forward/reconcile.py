@@ -143,8 +143,8 @@ class Reconciler(Prober):
         """Whether the state file is known to describe this sink."""
         if file.corrupt:
             warn(
-                f"{queue.path}: the `{file.name}` file is corrupt, so the ledger of sent items is "
-                "lost"
+                f"{queue.path}: the `{file.name}` file is corrupt, so it is no longer known "
+                "exactly which items were sent; queued items are not affected"
             )
         ledger_recovery.complete(queue, file)
 

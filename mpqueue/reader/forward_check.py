@@ -60,8 +60,8 @@ def _check_contents(data: bytes, queue: str, name: str) -> list[Finding]:
     _, length = parse_journal(data[sector_record.SIZE :][: state.size])
     if length != state.size:
         text = (
-            f"the ledger is corrupt or truncated; the next `mpqueue {name}` reconstructs it, but "
-            "may then overcount the items that the sink loses"
+            "the list of sent items in this file is corrupt or truncated; the next "
+            f"`mpqueue {name}` rebuilds the list, but may then overcount any lost items"
         )
         findings.append(Finding("warning", name, sector_record.SIZE + length, -1, text))
     if state.missing:

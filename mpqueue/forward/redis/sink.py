@@ -360,8 +360,8 @@ class RedisStream:
         if ambiguous:
             doubt = (
                 f"unread items may have been removed from {self._key}: its first entry is beyond "
-                "the position of a consumer group, and the ledger does not show exactly which "
-                "items were sent in between (trim with XTRIM MINID at the group's last delivered "
+                "the position of a consumer group, and the forwarder has no exact record of the "
+                "items it sent in between (trim with XTRIM MINID at the group's last delivered "
                 "ID to avoid this)"
             )
         if (unread or ambiguous or (self._in_doubt and not intact)) and self._acked() != "skip":

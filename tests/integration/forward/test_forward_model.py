@@ -186,7 +186,7 @@ class World:
                     options.update(name=self.name, acked="resend")
                 if "--trust-backup" in str(error) and options["acked"] == "skip":
                     options.update(acked=None, trust_backup=True)
-                if "not in the ledger" in str(error) and (self.lost or not self.exact):
+                if "no record of sending" in str(error) and (self.lost or not self.exact):
                     state = forward_file.read(self.paths[-1], self.queue._files_uuid)
                     if self.broker.end() < state.offset:  # It was written off or summarized.
                         options["acked"] = "skip"

@@ -98,8 +98,8 @@ def test_the_file_stays_small_and_restores_the_ledger(
     ("fault", "message"),
     [
         ("header", "the header is corrupt"),
-        ("journal", "the ledger is corrupt or truncated"),
-        ("truncated", "the ledger is corrupt or truncated"),
+        ("journal", "sent items in this file is corrupt or truncated"),
+        ("truncated", "sent items in this file is corrupt or truncated"),
         ("foreign", "belongs to another queue"),
         ("unreported", "the sink lost 3 items"),
     ],
