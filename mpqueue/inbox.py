@@ -38,6 +38,7 @@ from mpqueue._checks.yield_check import refuse_yield
 from mpqueue._core import retries
 from mpqueue._core.consumer import Consumer, Item
 from mpqueue._core.queue import Queue
+from mpqueue._model import extension, layout
 from mpqueue._native import BatchLoop, body_of, interrupts, xxh64
 from mpqueue._sinks.sql import database
 from mpqueue._sinks.sql.commit_counters import CommitCounters, counter_table_definition
@@ -76,6 +77,8 @@ _ROLLBACK_PAUSE_S = 1.0
 _INCOMPLETE = -1
 # A `seq` of at least this value is a hash of the item's body. See _seq_column().
 _HASHED = 1 << 62
+# A `seq` from this value up to _HASHED is the time of the item's put. See _put_time().
+_TIMED = 1 << 61
 _IDS_PER_DELETE = 500
 _EXPIRE_AT_ONCE = 10_000  # Limits the duration of prune() if many rows expire at the same time.
 
@@ -137,14 +140,23 @@ def _require_in_flight(items: Iterable[Item[Any]]) -> None:
             )
 
 
+def _put_time(item: Item[Any]) -> int:
+    """Return _TIMED plus the time of the item's original put, in microseconds."""
+    original = extension.integer(extension.unpack(item._extension), layout.EXT_ENQUEUED)
+    return _TIMED + int((original / 1e9 or item.enqueued_at) * 1e6)
+
+
 def _seq_column(item: Item[Any], queue: Queue[Any]) -> int:
     """Return the value for the `seq` column of an item's completed inbox row.
 
-    Normally the value is the item's sequence number. For an item from `pipeline.put()` or an
-    outbox, it is a hash of the body instead, so that the inbox can warn if a supposed duplicate has
-    a different body. If the body is encrypted, the hash covers the plaintext, and is keyed and
-    salted so that the table reveals nothing about it.
+    Normally the value is the time of the put, which distinguishes items that have the same ID. For
+    an item from `pipeline.put()` or an outbox, it is a hash of the body, so that the inbox can warn
+    if a supposed duplicate has a different body. If the body is encrypted, the hash covers the
+    plaintext, and is keyed and salted so that the table reveals nothing about it. For any other
+    item with a `once-id`, the value is the sequence number.
     """
+    if identity(item) == item.id:
+        return _put_time(item)
     if _CHECK not in _stored_headers(item):
         return item.seq
     if not item._codec_name.endswith("+aes"):
@@ -443,17 +455,20 @@ class Inbox:
         return self._consumer.queue._files_uuid, identity(item)
 
     def _insert_row(self, item: Item[Any]) -> bool:
-        # Item IDs are reused if the queue's files are restored to an earlier state. If the table
-        # has a row with this ID that was written before the item was put, that row belongs to a
-        # different, earlier item. Replace it, so that this item is not skipped as a duplicate.
+        # Item IDs are reused if the queue's files are restored to an earlier state. A row with this
+        # ID belongs to a different item if it records another put time, or was written before this
+        # item was put. Replace such a row, so that this item is not skipped as a duplicate. The
+        # comparison tolerates the rounding of the put time by an export.
         enqueued_at = item.enqueued_at if identity(item) == item.id else 0.0
+        low, high = ((put := _put_time(item)) - 1, put + 1) if enqueued_at else (_TIMED, _HASHED)
         sql = (
             f"INSERT INTO {self._table} AS saved (queue, id, seq, marked_at) VALUES (?, ?, ?, ?) "
             "ON CONFLICT (queue, id) DO UPDATE SET seq = excluded.seq, "
-            "marked_at = excluded.marked_at, settled_below = NULL WHERE saved.marked_at < ?"
+            "marked_at = excluded.marked_at, settled_below = NULL WHERE saved.marked_at < ? OR "
+            f"(saved.seq >= {_TIMED} AND saved.seq < {_HASHED} AND saved.seq NOT BETWEEN ? AND ?)"
         )
-        now = max(time.time(), enqueued_at)
-        return self._database.run(sql, [*self._key(item), _INCOMPLETE, now, enqueued_at]) == 1
+        row = [*self._key(item), _INCOMPLETE, max(time.time(), enqueued_at)]
+        return self._database.run(sql, [*row, enqueued_at, low, high]) == 1
 
     def _refuse_second_block(self, item: Item[Any]) -> None:
         """Raise if this delivery has already had a once() block with the same inbox table."""

@@ -24,6 +24,7 @@ import contextlib
 import errno
 import fcntl
 import os
+import re
 import resource
 import stat
 import struct
@@ -58,6 +59,7 @@ TRIES = 1000
 STAGING_SUFFIX = ".mpqueue-tmp"
 TEMPORARY_META = "making-meta"
 FILES = ("meta", TEMPORARY_META, "cursor", "keys", *forward_file.NAMES)
+INBOX_NAME = re.compile(r"inbox-[0-9a-f]{16}")
 
 
 def create_backup(path: AnyPath, destination: AnyPath) -> Backup:
@@ -158,6 +160,7 @@ class _Snapshot:
         self._control: Control
         self._end = self._claimed = self._listed = 0
         self._segments_missing = False
+        self._inbox_files: dict[str, bytes] = {}
         self._uuid = uuid4().bytes  # The copy's own UUID.
 
     def close(self) -> None:
@@ -187,6 +190,10 @@ class _Snapshot:
             reason = "it is missing" if control is None else control.reason
             raise InternalError(f"{self._directory}: the control file cannot be read: {reason}")
         self._control = control
+        # An inbox records each commit before the ack, so these files cover all the acks above.
+        for name in filter(INBOX_NAME.fullmatch, os.listdir(self._directory)):
+            with contextlib.suppress(FileNotFoundError):
+                self._inbox_files[name] = read_file(self._directory / name)
 
     def lock_segments(self) -> bool:
         """Record where the last item ends, and lock the segment files that are not locked yet.
@@ -285,6 +292,8 @@ class _Snapshot:
                         self._mark_attempts(target, generation, out, attempts)
         if self._meta.options["key_window"]:
             self._write_file(target / "keys", read_file(self._directory / "keys"))
+        for name, data in self._inbox_files.items():
+            self._write_file(target / name, data)
         if with_forward_state:
             self._write_file(target / forward_file.NAME, self._forwarded())
             if lexists(logd := self._directory / forward_file.LOGD_NAME) and not logd.is_dir():
@@ -592,6 +601,7 @@ def _is_leftover(path: Path) -> bool:
     return all(
         name in FILES
         or SEGMENT_NAME.fullmatch(name)
+        or INBOX_NAME.fullmatch(name)
         or (name == DIRECTORY and _is_leftover(path / name))
         for name in os.listdir(path)
     )
@@ -602,7 +612,7 @@ def _clear(path: Path) -> None:
     for name in FILES:
         (path / name).unlink(missing_ok=True)
     for file in list(path.iterdir()):
-        if SEGMENT_NAME.fullmatch(file.name):
+        if SEGMENT_NAME.fullmatch(file.name) or INBOX_NAME.fullmatch(file.name):
             file.unlink()
     if (path / DIRECTORY).is_dir():
         _clear(path / DIRECTORY)

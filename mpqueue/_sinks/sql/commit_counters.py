@@ -22,6 +22,8 @@ I5  A row's primary key includes the counter's time, so it changes with each com
     requested key. A constant key would make each transaction slower than the previous one.
 I6  An inbox that cannot create or fully use the table stops using both the rows and the copies. Its
     commits therefore neither look like a loss to other inboxes nor hide one from them.
+I7  A backup of the queue includes the copies. The restored queue checks the counters that it has
+    inherited, but advances only its own, because the original queue may still be in use.
 """
 
 from __future__ import annotations
@@ -45,9 +47,11 @@ from mpqueue._sinks.sql.database import (
     is_locked,
     text,
 )
-from mpqueue._util import descriptors, log, sector_record
+from mpqueue._util import descriptors, linux, log, sector_record
 from mpqueue._util.plural import count
 from mpqueue._util.queue_files import open_file, read_file
+from mpqueue.exceptions import Closed, MpqueueError
+from mpqueue.reader.files import read_meta
 
 # The counter table's name is the inbox table's name, which has at most 31 characters, followed by
 # this suffix. It therefore fits PostgreSQL's limit of 63 characters.
@@ -104,22 +108,40 @@ class CommitCounters:
     """The commit counters of one queue for one inbox table."""
 
     def __init__(self, database: Database, inbox_table: str, queue: Queue[Any]) -> None:
-        self._database, self._directory = database, Path(queue.path)
+        self._database, self._queue = database, queue
         self._inbox_table, self._table = inbox_table, _counter_table(inbox_table)
         # The rows and the file of copies are identified by the queue's UUID. A queue that was
-        # restored from a backup has a new UUID, so it ignores the original queue's counters.
+        # restored from a backup has a new UUID (I7).
         self._key = queue.uuid
+        self._keys = [self._key]
+        with contextlib.suppress(MpqueueError, OSError):  # The queue itself reports these errors.
+            self._keys += [uuid for uuid, _ in read_meta(self._directory)[0].previous_uuids]
         self._insert = (
             f"INSERT INTO {self._table} (queue, id, items, advanced_at_us) VALUES (?, ?, ?, ?)"
         )
         self._enabled = True
-        address = os.fsencode(f"{queue.uuid} {database.address()} {inbox_table}")
-        self._names = [f"inbox-{xxh64(address):016x}"]
+        self._names = self._find_names(self._key)
+        for key in self._keys[1:]:
+            names = self._find_names(key)
+            self._names += [name for name in names if os.path.exists(self._directory / name)]
+
+    @property
+    def _directory(self) -> Path:
+        """The current path of the queue directory, which can be renamed while it is open."""
+        try:
+            return Path(os.readlink(linux.descriptor_link(self._queue._directory_fd())))
+        except (Closed, OSError):
+            return Path(self._queue.path)
+
+    def _find_names(self, key: str) -> list[str]:
+        """Return the names of the files of copies for one of the queue's UUIDs."""
         with self._disabling_if_refused():
             # If rows exist, take the file names from them (I4). They name several files only if the
             # first connections reached the database through different addresses.
-            if names := {counter_id.partition("/")[0] for counter_id in self._read_rows()}:
-                self._names = sorted(names)
+            if names := {counter_id.partition("/")[0] for counter_id in self._read_rows(key)}:
+                return sorted(names)
+        address = os.fsencode(f"{key} {self._database.address()} {self._inbox_table}")
+        return [f"inbox-{xxh64(address):016x}"]
 
     def check(self) -> None:
         """Raise DatabaseRolledBack if any counter is older than its copy.
@@ -178,7 +200,8 @@ class CommitCounters:
             with self._database.transaction(before_commit):
                 counter = self._advance(counter_id, last, items, copies)
                 yield
-            path, meta = self._directory / self._names[0], self._directory / "meta"
+            directory = self._directory
+            path, meta = directory / self._names[0], directory / "meta"
             with (
                 self._tolerating_errors(),
                 contextlib.closing(descriptors.open_like(str(path), str(meta))) as file,
@@ -294,12 +317,19 @@ class CommitCounters:
         sql = f"{self._insert} ON CONFLICT (queue, id, advanced_at_us) DO UPDATE {change}"
         return bool(self._database.read(f"{sql} RETURNING items", [*key, 0, old.time, *new])[0][0])
 
-    def _read_rows(self) -> dict[str, _Counter]:
-        """Return the newest row of each counter, by counter ID. Placeholders are ignored."""
+    def _read_rows(self, key: str = "") -> dict[str, _Counter]:
+        """Return the newest row of each counter, by counter ID. Placeholders are ignored.
+
+        `key` restricts the result to one of the queue's UUIDs.
+        """
         if not self._table_exists():
             return {}
-        sql = f"SELECT id, items, advanced_at_us FROM {self._table} WHERE queue = ? AND items > 0"
-        rows = self._database.read(f"{sql} ORDER BY advanced_at_us", [self._key])
+        keys = [key] if key else self._keys
+        rows = self._database.read(
+            f"SELECT id, items, advanced_at_us FROM {self._table} "
+            f"WHERE queue IN ({', '.join('?' * len(keys))}) AND items > 0 ORDER BY advanced_at_us",
+            keys,
+        )
         return {text(row[0]): _Counter(*row[1:]) for row in rows}
 
     def _read_copies(self) -> dict[str, _Counter]:
@@ -336,7 +366,8 @@ class CommitCounters:
         items = sum(max(1, copy.items - row.items) for copy, row in lost)
         start, end = min(row.time for _, row in lost), max(copy.time for copy, _ in lost)
         period = f"between {_format(start)} and" if start else "up to"
-        files = " and ".join(str(self._directory / name) for name in self._names)
+        names = sorted({counter_id.partition("/")[0] for counter_id in copies})
+        files = " and ".join(str(self._directory / name) for name in names)
         return DatabaseRolledBack(
             f"the database of the inbox table {self._inbox_table} was rolled back or replaced: it "
             f"lacks the commits of at least {count(items, 'item')} processed {period} "

@@ -16,8 +16,7 @@
  *   cursor: The file that stores acks.
  *
  * Calls are thread-safe unless noted otherwise. A call that fails fills *error if `error` is not
- * NULL. Statuses with a lower value than MPQ_FULL are not failures, and may leave *error
- * unchanged. */
+ * NULL. Statuses below MPQ_FULL are not failures, and may leave *error unchanged. */
 #ifndef MPQ_H
 #define MPQ_H
 
@@ -532,8 +531,7 @@ MPQ_CHECKED mpq_status mpq_reserve_wait(struct mpq_consumer *consumer, const str
 /* Sets *fd to a descriptor that is readable whenever a reserve might return an item or an error.
  * The descriptor stops being readable when a reserve, peek or skip finds no item. The first call
  * starts a thread that runs until the consumer is closed. After the consumer is closed, the
- * descriptor stays readable until mpq_consumer_free closes it. The caller must not read or close
- * the descriptor. */
+ * descriptor stays readable until mpq_consumer_free closes it. Do not read or close it. */
 MPQ_CHECKED mpq_status mpq_consumer_fd(struct mpq_consumer *consumer, int *fd,
                                        struct mpq_error *error);
 /* Reads the next ready item without reserving it. If the call encounters corrupt data, it returns
@@ -748,6 +746,8 @@ MPQ_CHECKED mpq_status mpq_check_files_exist(struct mpq_queue *queue, struct mpq
  * flush does not check the path, because the consumer must still be able to flush while it finishes
  * the items of the original queue. */
 MPQ_CHECKED mpq_status mpq_check_path(struct mpq_queue *queue, struct mpq_error *error);
+/* Returns the descriptor of the queue's directory, which the handle owns, or a negative value. */
+int mpq_directory_fd(struct mpq_queue *queue);
 /* Calls mpq_check_path() if the handle has put items and has no consumer. */
 MPQ_CHECKED mpq_status mpq_check_producer_path(struct mpq_queue *queue, struct mpq_error *error);
 /* Returns MPQ_REMOVED if the control file was truncated, or MPQ_INTERNAL if it was overwritten.

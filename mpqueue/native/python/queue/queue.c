@@ -76,6 +76,12 @@ static PyObject *queue_check_path(PyObject *object, PyObject *Py_UNUSED(ignored)
     return none_or_raise(self->state, mpq_check_path(handle->queue, &error), &error);
 }
 
+static PyObject *queue_directory_fd(PyObject *object, PyObject *Py_UNUSED(ignored))
+{
+    struct handle *handle = handle_if_open((struct queue_object *)object);
+    return handle ? PyLong_FromLong(mpq_directory_fd(handle->queue)) : NULL;
+}
+
 static PyObject *queue_limit_retention(PyObject *object, PyObject *argument)
 {
     const uint64_t wall_ns = PyLong_AsUnsignedLongLong(argument);
@@ -581,6 +587,9 @@ static PyMethodDef queue_methods[] = {
     {"_check_path", queue_check_path, METH_NOARGS,
      "_check_path($self, /)\n--\n\n"
      "Raise QueueRemoved if the handle's path leads to another queue."},
+    {"_directory_fd", queue_directory_fd, METH_NOARGS,
+     "_directory_fd($self, /)\n--\n\n"
+     "Return the handle's descriptor of the queue directory, or a negative value."},
     {"_check_exists", queue_check_files_exist, METH_NOARGS,
      "Raise QueueRemoved if the queue's files were deleted or replaced."},
     {"_flush_at_exit", queue_flush_at_exit, METH_NOARGS,
