@@ -281,7 +281,8 @@ class DeadLetters(Generic[T]):
             ValueError: `limit` or `timeout` is negative.
         """
         _check(timeout=timeout)
-        return self._process(self._matching(select), limit, _RedriveTarget(self._queue, timeout))
+        choose = self._matching(select, limit=limit)
+        return self._process(choose, limit, _RedriveTarget(self._queue, timeout))
 
     def _unpark(self, select: Select | None, timeout: float | None) -> int:
         """Redrive the parked items in `select`."""
@@ -303,7 +304,7 @@ class DeadLetters(Generic[T]):
             ConsumerBusy: Another process is consuming or redriving the dead letters.
             ValueError: `limit` is negative.
         """
-        return self._process(self._matching(select), limit, None)
+        return self._process(self._matching(select, limit=limit), limit, None)
 
     def purge(self) -> int:
         """Delete all dead letters, including parked items.
@@ -399,20 +400,27 @@ class DeadLetters(Generic[T]):
             )
         return work.done
 
-    def _matching(self, select: Select | None, reason: str | None = None) -> _Choose | None:
+    def _matching(
+        self, select: Select | None, reason: str | None = None, limit: int | None = None
+    ) -> _Choose | None:
         def choose(letters: Iterator[DeadLetter], end: int) -> Iterator[int]:
             chosen = select
             if not (select is None or callable(select) or isinstance(select, range)):
                 chosen = _as_container(select)
             if isinstance(chosen, set):
-                return iter(self._find(chosen, reason, end))
+                return iter(self._find(chosen, reason, end, limit))
             letters = (each for each in letters if reason in (None, each.reason))
             return (each.seq for each in _selected(chosen, letters))
 
         return None if select is None and reason is None else choose
 
-    def _find(self, chosen: set[int | str], reason: str | None, end: int) -> list[int]:
-        """Return the sorted seqs below `end` of the dead letters whose seq or ID is in `chosen`."""
+    def _find(
+        self, chosen: set[int | str], reason: str | None, end: int, limit: int | None
+    ) -> list[int]:
+        """Return the sorted seqs below `end` of the dead letters whose seq or ID is in `chosen`.
+
+        The search stops once it has found `limit` dead letters.
+        """
         missing = {one for one in chosen if isinstance(one, str)}
         seqs = {int(one) for one in chosen - missing}
         had_index = (queue := self.queue) in _id_indexes
@@ -423,9 +431,13 @@ class DeadLetters(Generic[T]):
             missing.discard(letter.id)
             if reason in (None, letter.reason):
                 found.append(letter.seq)
-        if missing and had_index:  # The index omits puts that were unfinished during its scan.
+            if limit is not None and len(found) >= limit:
+                return found
+        # Rebuild the index if an ID was not found. An earlier scan may have skipped that dead
+        # letter because it was still being written.
+        if missing and had_index:
             del _id_indexes[queue]
-            return self._find(chosen, reason, end)
+            return self._find(chosen, reason, end, limit)
         return found
 
     def _look_up(self, queue: Any, ids: set[str], end: int) -> Iterator[int]:
@@ -445,7 +457,7 @@ class DeadLetters(Generic[T]):
         return compress(seqs, map(set(map(hash, ids)).__contains__, hashes))
 
     def _letters_at(self, seqs: list[int]) -> Iterator[DeadLetter]:
-        """Yield those of the dead letters `seqs` that exist. The list must be sorted."""
+        """Yield the dead letter for each seq in a sorted list, and skip seqs that have none."""
         letter = None
         for seq in seqs:
             if letter is None or seq - letter.seq > _SEEK_DISTANCE:
@@ -457,7 +469,7 @@ class DeadLetters(Generic[T]):
                 yield letter
 
     def _skip_to(self, consumer: Any, seq: int) -> None:
-        """Let the consumer skip the dead letters below `seq`. Only a store can do this."""
+        """Let the consumer skip the dead letters below `seq`. Only StoreDeadLetters does so."""
 
     def _select(self, choose: _Choose, end: int, maximum: int) -> array[int]:
         """Return the sequence numbers of the first `maximum` dead letters that `choose` selects.

@@ -700,6 +700,18 @@ def test_a_redrive_decodes_only_the_selected_and_new_dead_letters(
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("method", ["drop", "redrive"])
+@pytest.mark.parametrize("field", ["id", "seq"])
+def test_a_search_stops_at_the_limit(open_queue: OpenQueue, method: str, field: str) -> None:
+    add_dead_letters(q := open_queue(), *[b"x"] * 12)
+    selected = [getattr(letter, field) for letter in q.dead]
+    with mock.patch.object(extension, "unpack_history", wraps=extension.unpack_history) as read:
+        for _ in selected:
+            assert getattr(q.dead, method)(selected, limit=1) == 1
+    assert read.call_count <= 3 * 12
+
+
+@pytest.mark.extended
 def test_an_id_is_found_although_an_earlier_scan_missed_it(open_queue: OpenQueue) -> None:
     ids = add_dead_letters(q := open_queue(), b"unfinished", b"b", b"c")
     read = dead_letters.records_of
