@@ -12,6 +12,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -310,3 +311,15 @@ def test_the_destination_is_flushed_before_the_source_acks(
             monkeypatch.setattr(sys, "stdin", stdin)
             assert main([reader, "b"]) == 0
     assert flushes == ([] if writer == "export a" else [(1, 1)])
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("kind", [socket.SOCK_STREAM, socket.SOCK_DGRAM])
+def test_input_from_the_network_follows_the_durability_policy(tmp_path: Path, kind: int) -> None:
+    with (
+        mpqueue.Queue(tmp_path / "b", durability="interval") as b,
+        socket.socket(type=kind) as stdin,
+        mock.patch.object(mpqueue.Queue, "flush") as flush,
+    ):
+        stdin_pipe.flush_before_ack(stdin.fileno(), b)
+        flush.assert_not_called()

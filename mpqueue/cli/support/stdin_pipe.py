@@ -38,11 +38,18 @@ def is_stream(descriptor: int) -> bool:
 def flush_before_ack(descriptor: int, queue: mpqueue.Queue[Any]) -> None:
     """Flush `queue` if the next read may cause the writer to ack the items that were just put.
 
-    A power cut could otherwise remove those items from both queues. The writer of a socket cannot
-    be identified, so it is assumed to ack.
+    A power cut could otherwise remove those items from both queues. The writer of a Unix socket
+    cannot be identified, so it is assumed to ack. The writer of a network socket does not wait for
+    this process to read, so a flush would not protect its items.
     """
     mode = os.fstat(descriptor).st_mode
-    acks = stat.S_ISSOCK(mode) or (stat.S_ISFIFO(mode) and pipe_format.may_ack_on_read(descriptor))
+    if stat.S_ISSOCK(mode):
+        import socket
+
+        with socket.socket(fileno=os.dup(descriptor)) as connection:
+            acks = connection.family == socket.AF_UNIX
+    else:
+        acks = stat.S_ISFIFO(mode) and pipe_format.may_ack_on_read(descriptor)
     if acks and queue.options.durability not in ("sync", "group"):
         queue.flush()
 
