@@ -332,7 +332,7 @@ def read_cursor(directory: Path, meta: Meta) -> tuple[Cursor | None, list[Findin
         slot = data[index * size : (index + 1) * size]
         if len(slot) == size and not any(slot):
             continue
-        # Recovery extends a truncated file with zeros, which can leave a slot valid.
+        # Pad a truncated slot with zeros, as recovery does. It is valid if it lost only zeros.
         cursor = _cursor(directory / "cursor", slot.ljust(size, b"\0"), meta)
         if cursor is None:
             text = f"slot {'AB'[index]} is corrupt and is ignored; acked items may be redelivered"

@@ -191,8 +191,8 @@ static struct lost_range find_range(struct mpq_queue *queue, struct mpq_segment 
                                                     seq, &range.next_seq);
         range.to = MPQ_POSITION(generation, pads != 0 ? pads : found);
     } else {
-        /* Skip consecutive missing files together, because seq_at_end() searches past all of them.
-         */
+        /* Skip consecutive missing files in one step. Skipping them one at a time would take
+         * quadratic time, because each call of seq_at_end() tries to open all the others. */
         const uint64_t files =
             segment != NULL ? 1 : count_missing_segments(queue, generation, tail->position);
         range.to = mpq_min64(MPQ_POSITION(generation + files, 0), tail->position);

@@ -138,8 +138,8 @@ mpq_status mpq_cursor_open(struct mpq_queue *queue, int *out, struct mpq_error *
     if (io->fstat(io, fd, &now) != 0)
         goto failed;
     if ((uint64_t)now.st_size < bytes) {
-        /* Sync the name first, because later opens assume that a full-size file has a durable name.
-         */
+        /* Sync the directory before extending the file. If this process is killed, the next one
+         * syncs the directory only if the file is still too short. */
         if (io->sync(io, mpq_dir_fd(queue)) != 0 || io->allocate(io, fd, bytes) != 0 ||
             io->sync(io, fd) != 0)
             goto failed;

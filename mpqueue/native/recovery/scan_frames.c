@@ -741,7 +741,8 @@ static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_ge
 /* Returns true if the segment contains an item at or after `offset`, and describes the first one in
  * *info. A frame whose header has a single flipped bit counts as an item. A published frame at
  * `offset` counts even if its body is corrupt, because its loss must be reported. An unfinished put
- * that the queue is known to have numbered counts too, so that it becomes a gap and not a loss. */
+ * at `offset` also counts if is_guaranteed() is true there. The scan then records that put as a gap
+ * instead of reporting a lost item. */
 static bool has_item(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t offset,
                      struct mpq_frame_info *info)
 {

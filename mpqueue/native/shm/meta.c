@@ -88,7 +88,8 @@ mpq_status mpq_meta_read(struct mpq_queue *queue, struct mpq_meta_slot *meta,
     return MPQ_OK;
 }
 
-/* Starts with the slot that the previous update wrote last, which may not have been synced. */
+/* Writes and syncs both slots in turn. The slot that the previous update wrote last is overwritten
+ * first, because only the other slot is known to be durable. */
 static int write_slots(struct mpq_queue *queue, int fd, struct mpq_meta_slot *meta)
 {
     meta->number++;
