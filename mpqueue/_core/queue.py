@@ -702,6 +702,13 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
                 if torn_items
                 else "",
             )
+        if events & _native.EVENT_END_UNKNOWN:
+            log.warn(
+                "%s: the newest segment file is missing or corrupt. If the machine crashed, the "
+                "last items put before the crash may be lost, and lost_items does not count them; "
+                "check whether your producers must put them again",
+                path,
+            )
         # A backup never contains `dead/control`. If that file exists after a restore, the
         # dead-letter queue is left over from the queue that was overwritten.
         replaced = events & _native.EVENT_RESTORED and os.path.exists(f"{path}/dead/control")

@@ -420,7 +420,7 @@ class Scan:
 
         The result is false if the old control file still has its item totals, because the caller
         then computes the loss from those. The rules are those of newest_segment_missing() in
-        scan_frames.c.
+        count_end.c.
         """
         source = self._source
         newest, offset = layout.position_parts(self._end)

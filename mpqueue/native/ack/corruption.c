@@ -237,6 +237,17 @@ static void count_range(struct mpq_consumer *consumer, const struct lost_range *
         found->items -= mpq_is_acked(consumer->queue, seq);
 }
 
+/* Returns false if skipping the range loses nothing, for example because a repair has already
+ * counted its items as lost. */
+static bool has_unresolved(struct mpq_consumer *consumer, const struct lost_range *range)
+{
+    struct backlog found = {0};
+    if (range->next_seq <= range->first)
+        return false;
+    count_range(consumer, range, &found);
+    return found.items != 0 || !mpq_is_acked(consumer->queue, range->first);
+}
+
 /* Counts the items from `position` to the end of its segment, and returns the next generation to
  * count. This function must find the same lost ranges as step() in consumer/ordered_scan.c. */
 static uint64_t count_segment(struct mpq_consumer *consumer, uint64_t position,
@@ -409,8 +420,6 @@ mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment
     mpq_status status = mpq_check_control(queue, error);
     if (status != MPQ_OK)
         return status;
-    if (consumer->peeking)
-        return mpq_fail_peek_corrupt(queue, error);
     const struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
     const uint64_t from = consumer->read_position;
     const uint64_t generation = MPQ_POSITION_GEN(from), offset = MPQ_POSITION_OFF(from);
@@ -418,6 +427,8 @@ mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment
         find_range(queue, segment, from, consumer->read_seq, &tail, error);
     if (range.next_seq == UINT64_MAX)
         return error->status;
+    if (consumer->peeking && has_unresolved(consumer, &range))
+        return mpq_fail_peek_corrupt(queue, error);
     if (segment != NULL)
         mpq_quarantine(queue, segment, offset,
                        mpq_min64(offset + ((range.to - from) << 5), segment->bytes));

@@ -779,13 +779,13 @@ uint32_t mpq_members(struct mpq_queue *queue, struct mpq_member_info *infos, uin
 /* The unfinished put of process mpq_event_info.producer_pid has blocked delivery for 2 s. */
 #define MPQ_EVENT_STALLED_PUT (1u << 7)
 #define MPQ_EVENT_RESTORED (1u << 8) /* This is the first open of a backup. */
+#define MPQ_EVENT_END_UNKNOWN (1u << 9) /* The newest segment is gone, and may have had items. */
 struct mpq_event_info {
     uint64_t lost_items, lost_bytes, lock_holder_pid, producer_pid, torn_items, recovered_at_most;
     mpq_status dead_status;
     int dead_errno; /* the errno that accompanies dead_status, or 0 */
 };
-/* Returns and clears this handle's pending events (MPQ_EVENT_* bits), and stores their details in
- * *info. If no event is pending, the call costs only one memory read. */
+/* Returns and clears this handle's pending MPQ_EVENT_* bits, and stores their details in *info. */
 uint32_t mpq_events_take(struct mpq_queue *queue, struct mpq_event_info *info);
 
 const uint8_t *mpq_uuid(const struct mpq_queue *queue); /* returns the queue's 16-byte UUID */

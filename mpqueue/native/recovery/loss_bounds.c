@@ -3,7 +3,7 @@
  * The queue counts the items that it has accepted and resolved over its whole lifetime. The
  * difference is the number of items that a rebuild should find in the segments, and any shortfall
  * is the number of lost items. This file reads both counts from the previous control file, and
- * scan_frames.c combines them with the cursor. If the control file belongs to the current boot, no
+ * count_end.c combines them with the cursor. If the control file belongs to the current boot, no
  * power cut has occurred and every claimed item counts as accepted.
  *
  * I1. After a reboot, only items covered by a completed flush count as accepted. */
@@ -65,6 +65,7 @@ static void read_records(const struct mpq_control *head, bool same_boot,
             bounds->first_seq = mpq_max64(bounds->first_seq, mpq_load(record->window_start));
         }
     }
+    bounds->same_boot = same_boot;
     bounds->skipped_from = mpq_load(head->epoch_previous_seq);
     bounds->skipped_to = mpq_load(head->epoch_first_seq);
 }

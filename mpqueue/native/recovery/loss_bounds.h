@@ -14,6 +14,7 @@ struct mpq_loss_bounds {
     uint64_t held_items, committed_mark_number; /* valid if window_start is not 0 */
     uint64_t resolved;
     bool resolved_known;
+    bool same_boot; /* The control file was written since the last boot, so it records every put. */
     /* The accepted items from the window start on have sequence numbers in [first_seq, end_seq).
      * The last rebuild skipped the numbers in [skipped_from, skipped_to). */
     uint64_t first_seq, end_seq, skipped_from, skipped_to;

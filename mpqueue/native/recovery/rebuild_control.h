@@ -1,7 +1,7 @@
 /* rebuild_control.h - State and functions shared by the steps of a rebuild.
  *
  * 1. rebuild_control.c loads the cursor.
- * 2. count_held.c and scan_frames.c find the unresolved items in the segments.
+ * 2. count_held.c, scan_frames.c and count_end.c account for the unresolved items.
  * 3. write_files.c makes the result durable. It calls restore_dedup.c for the deduplication
  *    keys. */
 #ifndef MPQ_RECOVERY_REBUILD_CONTROL_H
@@ -9,6 +9,7 @@
 
 #include "include/mpq.h"
 #include "log/generations.h"
+#include "ack/inflight.h"
 #include "recovery/loss_bounds.h"
 
 struct mpq_rebuild_options {
@@ -60,6 +61,7 @@ struct mpq_rebuild_state {
     /* The number of items that are missing after the last frame. The consumer reports them as
      * lost. */
     uint64_t missing_end;
+    bool end_unknown; /* The newest segment is missing or invalid, but no loss is known. */
     bool missing_head; /* items are missing before the first frame */
     bool any_file; /* A segment at or above the window start has a valid header. */
     bool restored; /* This is the first open of a backup, which does not count as a recovery. */
@@ -122,6 +124,11 @@ void mpq_rebuild_quarantine(struct mpq_rebuild_state *r, struct mpq_segment *seg
 mpq_status mpq_rebuild_held(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                             struct mpq_error *error);
 
+/* Counts the items missing at the end of the log: those that the queue accepted, but that were
+ * neither resolved nor seen by the scan (see loss_bounds.c). If segment files are gone and the
+ * number of items in them is unknown, counts one item or sets r->end_unknown. */
+void mpq_rebuild_count_end(struct mpq_rebuild_state *r, const struct mpq_meta_slot *meta);
+
 /* Counts the held items, then classifies every item from the window start on as intact, torn or
  * lost. Below the durable watermark, only a repair verifies the bodies of published items. */
 mpq_status mpq_rebuild_scan(struct mpq_rebuild_state *r, const struct mpq_generations *found,
@@ -131,6 +138,12 @@ mpq_status mpq_rebuild_scan(struct mpq_rebuild_state *r, const struct mpq_genera
 mpq_status mpq_rebuild_scan_with_intent(struct mpq_rebuild_state *r,
                                         const struct mpq_generations *found,
                                         struct mpq_meta_slot *meta, struct mpq_error *error);
+
+/* Returns true if an item that is not held was resolved before this rebuild. */
+static inline bool mpq_rebuild_is_resolved(const struct mpq_rebuild_state *r, uint64_t seq)
+{
+    return seq < r->window_start || mpq_is_acked(r->queue, seq);
+}
 
 /* Returns false in a dry run, and once the first scan has found an item to discard. */
 static inline bool mpq_rebuild_may_write(const struct mpq_rebuild_state *r)

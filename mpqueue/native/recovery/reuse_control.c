@@ -212,7 +212,13 @@ static uint64_t oldest_needed(struct mpq_queue *queue, const struct mpq_generati
      * consumer can tell which segments may be deleted. */
     const bool keep_ring = *any_held || mpq_load(queue->control->retain_ns) != 0;
     uint64_t previous_oldest = mpq_load(queue->control->oldest_generation);
-    uint64_t current = MPQ_POSITION_GEN(mpq_consumer_record_read(queue->control).window_position);
+    const uint64_t start = mpq_consumer_record_read(queue->control).window_position;
+    const uint64_t current = MPQ_POSITION_GEN(start);
+    /* A rebuild that finds no items places the window start just before the ring, in a generation
+     * that never gets a file. */
+    if (MPQ_POSITION_OFF(start) == 0 && previous_oldest == current + 1 &&
+        !mpq_generations_contain(found, current))
+        return previous_oldest;
     if (previous_oldest <= mpq_max64(current, 1))
         oldest = keep_ring ? previous_oldest : mpq_max64(oldest, previous_oldest);
     for (uint32_t i = 0; i < found->count; i++) /* Find the lowest generation whose file exists. */

@@ -125,14 +125,9 @@ static void keep_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment,
     r->batch_seq = upto;
 }
 
-static bool resolved_before(const struct mpq_rebuild_state *r, uint64_t seq)
-{
-    return seq < r->window_start || mpq_is_acked(r->queue, seq);
-}
-
 static void count_frame(struct mpq_rebuild_state *r, const struct mpq_frame_info *info, bool item)
 {
-    if (resolved_before(r, info->header.seq))
+    if (mpq_rebuild_is_resolved(r, info->header.seq))
         return;
     r->unresolved++;
     r->accounted++;
@@ -156,7 +151,7 @@ static void track_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment
     const bool first = (flags & MPQ_FLAG_BATCH_FIRST) != 0;
     const bool follows = part && !first && seq == r->batch_seq;
     const bool was_complete =
-        part && !first && ((follows && r->batch_complete) || resolved_before(r, seq - 1));
+        part && !first && ((follows && r->batch_complete) || mpq_rebuild_is_resolved(r, seq - 1));
     const bool continues = follows && (item || was_complete);
     if (!continues) {
         drop_batch(r, segment);
@@ -165,7 +160,7 @@ static void track_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment
     r->batch_seq = 0;
     if (!part || !(item || was_complete))
         return;
-    if (resolved_before(r, seq)) {
+    if (mpq_rebuild_is_resolved(r, seq)) {
         r->batch_complete = true;
         r->batch_count = 0;
     }
@@ -192,7 +187,7 @@ static uint64_t count_missing(struct mpq_rebuild_state *r, bool guaranteed, uint
     uint64_t count = 0, seq = r->next;
     const uint64_t window = r->queue->initial_options.window_items;
     for (; seq < upto && seq - r->next < MPQ_SEQ_BLOCK; seq++)
-        if (!resolved_before(r, seq) || seq - r->window_start >= window)
+        if (!mpq_rebuild_is_resolved(r, seq) || seq - r->window_start >= window)
             count++;
     if (guaranteed && seq < upto)
         count += upto - seq;
@@ -253,10 +248,10 @@ static void recover_frame(struct mpq_rebuild_state *r, struct mpq_segment *segme
         } else if (guaranteed && !r->options->repair) {
             /* Leave the corrupt frame in place. The consumer records the loss when it gets
              * there. */
-        } else if (info->code == MPQ_READY && resolved_before(r, seq)) {
+        } else if (info->code == MPQ_READY && mpq_rebuild_is_resolved(r, seq)) {
             /* The corrupt item was already resolved, so leave it unchanged. Treating it as an
              * unfinished put would discard the other items of its batch too. */
-        } else if (!resolved_before(r, seq) && guaranteed) {
+        } else if (!mpq_rebuild_is_resolved(r, seq) && guaranteed) {
             mpq_rebuild_quarantine(r, segment, offset, offset + info->extent);
             r->lost++;
             r->accounted++;
@@ -267,7 +262,7 @@ static void recover_frame(struct mpq_rebuild_state *r, struct mpq_segment *segme
             keep_batch(r, segment, r->next);
             return;
         } else {
-            if (info->code == MPQ_READY && !resolved_before(r, seq)) {
+            if (info->code == MPQ_READY && !mpq_rebuild_is_resolved(r, seq)) {
                 r->torn++;
                 note_torn(r, segment, offset, offset + info->extent);
             }
@@ -318,7 +313,7 @@ static uint64_t scan_fast(struct mpq_rebuild_state *r, const struct mpq_segment 
 {
     struct mpq_frame header;
     uint64_t offset = from, seq = r->next;
-    for (; is_trusted(r, segment->generation, offset) && !resolved_before(r, seq) &&
+    for (; is_trusted(r, segment->generation, offset) && !mpq_rebuild_is_resolved(r, seq) &&
            mpq_frame_read_fast(r->queue, segment, offset, end, seq, &header);
          seq++) {
         mpq_prefetch_frame(segment->base + offset + MPQ_PAGE);
@@ -472,140 +467,6 @@ static void init_scan(struct mpq_rebuild_state *r, const struct mpq_generations 
     }
     r->next = r->window_start;
     r->scanned = r->window_position;
-}
-
-/* Returns true if all segment files from the window start on have disappeared. Two things must be
- * true. First, the scan found no frame and no valid segment header. Second, the high-water mark in
- * meta shows that a segment was created after the last position recorded in the cursor. */
-static bool all_segments_missing(const struct mpq_rebuild_state *r,
-                                 const struct mpq_meta_slot *meta)
-{
-    const uint64_t known = MPQ_POSITION_GEN(mpq_max64(r->durable, r->window_position));
-    return r->last == 0 && !r->any_file && meta->generation_high_water > MPQ_GENERATION_BLOCK &&
-           known < meta->generation_high_water - MPQ_GENERATION_BLOCK;
-}
-
-static bool is_intact(struct mpq_rebuild_state *r, uint64_t generation)
-{
-    const struct mpq_segment *segment = generation != 0 ? mpq_rebuild_borrow(r, generation) : NULL;
-    return segment != NULL &&
-           mpq_segment_header_check(r->queue, segment->base, segment->bytes, generation) == MPQ_OK;
-}
-
-/* Returns true if the log continues after the last scanned frame in a segment that is missing or
- * invalid. A power cut cannot cause that, because a segment is durable before its first use. */
-static bool newest_segment_missing(struct mpq_rebuild_state *r, const struct mpq_meta_slot *meta)
-{
-    uint64_t newest = MPQ_POSITION_GEN(r->scanned);
-    /* The generation `newest` may never have had a file, as after a rebuild that found no items. In
-     * that case, check the next generation instead, but only if the high-water mark shows that its
-     * file was created. */
-    if (MPQ_POSITION_OFF(r->scanned) == 0 && !is_intact(r, newest) &&
-        ++newest + MPQ_GENERATION_BLOCK != meta->generation_high_water)
-        return false;
-    while (mpq_segment_has_successor(r->queue, mpq_rebuild_borrow(r, newest)))
-        newest++;
-    /* An earlier repair has accounted for a truncated file if it placed the tail at its end. */
-    const struct mpq_segment *file = mpq_rebuild_borrow(r, newest);
-    const uint64_t tail = ((const struct mpq_cursor_slot *)(void *)r->slots[0])->durable_position;
-    if (file != NULL && MPQ_POSITION(newest, file->bytes) - tail < MPQ_FRAME_HEADER)
-        return false;
-    return newest != MPQ_POSITION_GEN(r->scanned) && newest < meta->generation_high_water &&
-           !is_intact(r, newest);
-}
-
-/* Saves in corrupt/ the flushed but unreadable bytes after the last readable item, because padding
- * is about to replace them. Only the last flushed segment is examined. */
-static void quarantine_end(struct mpq_rebuild_state *r)
-{
-    /* A real repair first saves the control file's position in the cursor, but a dry run cannot. */
-    const uint64_t durable = mpq_max64(r->durable, r->options->dry_run ? r->bounds.position : 0);
-    /* If the last segment was truncated, the watermark may be at the start of the next one. */
-    const uint64_t generation = MPQ_POSITION_GEN(mpq_excess(durable, 1));
-    struct mpq_segment *segment = mpq_rebuild_borrow(r, generation);
-    if (segment == NULL || (generation != r->last && !r->options->repair))
-        /* remove_unused_segments() quarantines the whole file if it has no readable frame. */
-        return;
-    const uint64_t start = mpq_max64(r->scanned, MPQ_POSITION(generation, MPQ_SEGMENT_FIRST));
-    const uint64_t end = mpq_min64(durable, MPQ_POSITION(generation, segment->bytes));
-    if (start < end)
-        mpq_rebuild_quarantine(r, segment, MPQ_POSITION_OFF(start), MPQ_POSITION_OFF(end));
-}
-
-/* Removes from the counts any sequence numbers that an earlier rebuild skipped, which the scan has
- * mistaken for missing items. They show up as an excess over the number of items ever put.
- *
- * That number is the cursor's claimed_items plus the items put since the cursor was written. Every
- * rebuild rewrites the cursor, so those later items have consecutive sequence numbers. */
-static void discount_unissued(struct mpq_rebuild_state *r, uint64_t resolved)
-{
-    const struct mpq_cursor_slot *head = (void *)r->slots[0];
-    const uint64_t claimed = head->claimed_items + r->next - mpq_min64(r->next, head->next_seq);
-    /* A backup from an earlier release does not record the total, so `claimed` is 0. */
-    if (r->valid == 0 || claimed == 0 || resolved + r->accounted <= claimed)
-        return;
-    const uint64_t unissued = mpq_min64(resolved + r->accounted - claimed, r->uncertain);
-    r->accounted -= unissued;
-    if (r->options->repair)
-        r->lost -= unissued;
-    else
-        r->unresolved -= unissued;
-}
-
-/* Counts the items missing at the end of the log: those that the queue accepted, but that were
- * neither resolved nor seen by the scan (see loss_bounds.c). If segment files are gone and the
- * number of items in them is unknown, counts one item. */
-static void count_missing_end(struct mpq_rebuild_state *r, const struct mpq_meta_slot *meta)
-{
-    uint64_t accepted = r->bounds.accepted, resolved = r->bounds.resolved;
-    for (int i = 0; i < r->valid; i++) {
-        const struct mpq_cursor_slot *slot = (void *)r->slots[i];
-        accepted = mpq_max64(accepted, slot->durable_items);
-        /* A backup's last segment is generation_high_water - 1. If that file is missing or invalid,
-         * count every claimed item as accepted, because a backup has no unflushed items. */
-        if (mpq_meta_is_unopened_backup(meta) && !is_intact(r, meta->generation_high_water - 1))
-            accepted = mpq_max64(accepted, slot->claimed_items);
-    }
-    if (r->valid != 0)
-        resolved = ((const struct mpq_cursor_slot *)(void *)r->slots[0])->totals.resolved_items;
-    if (r->bounds.window_start != 0)
-        resolved = mpq_max64(resolved, r->bounds.resolved);
-    discount_unissued(r, resolved);
-    uint64_t count = 0;
-    if ((r->valid != 0 || r->bounds.resolved_known) && accepted > resolved + r->accounted)
-        count = accepted - resolved - r->accounted;
-    /* If the acks are lost, an acked item is counted in both r->accounted and `resolved`, which
-     * makes `count` too low. Compute a second estimate from the sequence numbers. */
-    if (r->valid == 0 && r->bounds.resolved_known && r->bounds.window_start == 0) {
-        const uint64_t window = r->queue->initial_options.window_items;
-        count = mpq_max64(count, mpq_loss_bounds_items_from(&r->bounds, r->next, window));
-    }
-    /* An interrupted rebuild took its count before it removed any evidence of the loss. */
-    if (r->resumed.accepted != 0)
-        count = mpq_max64(count, mpq_excess(r->resumed.accepted, mpq_rebuild_items_counted(r)));
-    else if (count == 0 && (all_segments_missing(r, meta) ||
-                            (!r->bounds.resolved_known && newest_segment_missing(r, meta))))
-        count = 1;
-    count = mpq_min64(count, mpq_excess(MPQ_SEQ_MAX, r->next));
-    r->accounted += count;
-    if (count != 0)
-        quarantine_end(r);
-    if (r->options->repair) {
-        /* A repair counts the loss itself. It leaves r->next unchanged, because the consumer would
-         * otherwise find these seqs missing and count them as lost a second time. */
-        r->lost += count;
-        r->lost_segments += count != 0;
-        return;
-    }
-    r->missing_end = count;
-    r->unresolved += count;
-    /* Advance r->next past the seqs of the `count` missing items, skipping resolved seqs. Only seqs
-     * within the ack window can be resolved, so only those are checked one by one. The rest of
-     * `count`, which may be huge, is added in one step. */
-    const uint64_t window_end = r->window_start + (uint64_t)r->queue->window_words * 32;
-    for (; count != 0 && r->next < window_end; r->next++)
-        count -= !resolved_before(r, r->next);
-    r->next += count;
 }
 
 /* Returns the sequence number that follows the previous segment's last item, as recorded in the
@@ -791,6 +652,6 @@ mpq_status mpq_rebuild_scan(struct mpq_rebuild_state *r, const struct mpq_genera
         mpq_segment_release(segment);
     }
     if (status == MPQ_OK)
-        count_missing_end(r, meta);
+        mpq_rebuild_count_end(r, meta);
     return status;
 }

@@ -458,6 +458,8 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
     r->report->rebuilt = 1;
     if (r->restored)
         mpq_event_post(queue, MPQ_EVENT_RESTORED);
+    else if (r->end_unknown)
+        mpq_event_post(queue, MPQ_EVENT_END_UNKNOWN);
     if (r->torn + r->lost + r->missing_end != 0 || (r->last != 0 && !r->restored && !r->upgraded)) {
         if (r->lost != 0) {
             queue->event_info.lost_items += r->lost;

@@ -175,7 +175,7 @@ mpq_status mpq_file_lock_acquire(struct mpq_queue *queue, uint64_t offset,
                 return mpq_fail(error, MPQ_REMOVED,
                                 "%s: the queue was deleted or replaced; open it again",
                                 queue->path);
-            return mpq_fail_errno(error, "%s: cannot lock %s", queue->path, lock_name);
+            return mpq_fail_errno(error, "%s: cannot acquire %s", queue->path, lock_name);
         }
         mpq_status status = mpq_pause(queue, &extended, interval_ns, error);
         if (atomic_load(&queue->close_started) != 0)

@@ -31,6 +31,7 @@ enum feature {
     CLOCK_RESETS,
     LEASES,
     BATCH_READS,
+    PEEKS,
     SYSTEM_ERRORS,
     BIT_FLIPS, /* This and the following features are kinds of corruption. */
     HEADER_FLIPS,
@@ -65,6 +66,7 @@ bool chance(enum feature feature, uint32_t n);
 
 /* reboots_corrupt.c */
 extern unsigned injected[FEATURES]; /* how often each kind of corruption has occurred */
+extern bool newest_destroyed; /* A segment that may have been at the tail was destroyed. */
 /* Corrupts the files of a crash state. */
 void corrupt_files(const char *root);
 /* Deletes files without a reboot. No process may have the queue open. */

@@ -10,11 +10,13 @@
 #include "reboots.h"
 
 unsigned injected[FEATURES];
+bool newest_destroyed;
 
 struct file {
     char path[300];
     uint8_t *bytes;
     uint32_t length;
+    uint32_t later_files; /* the matching files whose names sort after this one */
 };
 
 /* Flips one of the bits from byte `from` on. Favors the first bytes, which are used the most. */
@@ -72,6 +74,7 @@ static void destroy_cursor(struct file *file)
 
 static void destroy_segment(struct file *file)
 {
+    newest_destroyed |= file->later_files <= 1; /* The last file may be preallocated. */
     expose_items(file->bytes, file->length);
     destroy(file);
 }
@@ -85,7 +88,9 @@ static void corrupt(enum feature kind, const char *root, const char *pattern,
     snprintf(file.path, sizeof file.path, "%s/%s", root, pattern);
     if (!chance(kind, 3) || glob(file.path, GLOB_BRACE, NULL, &found) != 0)
         return;
-    snprintf(file.path, sizeof file.path, "%s", found.gl_pathv[below((uint32_t)found.gl_pathc)]);
+    const uint32_t index = below((uint32_t)found.gl_pathc);
+    file.later_files = (uint32_t)found.gl_pathc - index - 1;
+    snprintf(file.path, sizeof file.path, "%s", found.gl_pathv[index]);
     globfree(&found);
     const int fd = open(file.path, O_RDWR);
     file.length = (uint32_t)lseek(fd, 0, SEEK_END);

@@ -15,7 +15,8 @@
  * corruption, neither batch atomicity nor deduplication is checked:
  *
  * - A flipped bit in a frame may cost up to one batch, which must be counted as lost or torn.
- * - A destroyed segment may cost the items that it contained, and some loss must be reported.
+ * - A destroyed segment may cost the items that it contained, and some loss must be counted.
+ *   The newest segment is an exception, because no other file may record its items.
  * - A destroyed cursor file costs no item, but acks and the counts of lost items may be wrong. */
 #include <string.h>
 
@@ -167,6 +168,9 @@ static bool open_queue(void)
     if (!ok(mpq_open(&args, &no_timeout, &queue, &error)))
         return false;
     mpq_semaphore_open(queue, NULL);
+    struct mpq_event_info info;
+    if ((mpq_events_take(queue, &info) & MPQ_EVENT_END_UNKNOWN) != 0 && loss_limit() == 0)
+        fail("the newest segment was reported as missing", 0, 0);
     handles[process] = queue;
     return created = true;
 }
@@ -420,6 +424,22 @@ static void handle(struct delivery item)
         (void)ok(mpq_nack(consumer, item.seq, item.token, &error));
 }
 
+/* A peek may report corruption only if the next reserve counts a loss. */
+static void peek(void)
+{
+    struct mpq_item item;
+    mpq_status status = mpq_consumer_peek(consumer, &item, &error);
+    if (status == MPQ_OK)
+        mpq_segment_release(item.segment);
+    if (status == MPQ_CORRUPT) {
+        status = mpq_reserve_try(consumer, &item, &error);
+        if (status == MPQ_OK || status == MPQ_EMPTY)
+            fail("only a peek found corruption", status, 0);
+    }
+    if (status != MPQ_EMPTY && status != MPQ_AGAIN)
+        (void)ok(status);
+}
+
 static void consume_batch(void)
 {
     struct mpq_item batch[BATCH_MAX];
@@ -450,8 +470,13 @@ void consume(void)
         return;
     while (chance(BATCH_READS, 2))
         consume_batch();
-    for (uint32_t left = 1 + below(20); left != 0 && reserve(consumer, &item); left--)
+    for (uint32_t left = 1 + below(20); left != 0; left--) {
+        if (has(PEEKS))
+            peek();
+        if (!reserve(consumer, &item))
+            break;
         handle(item);
+    }
     if (slow_count != 0 && below(6) == 0)
         handle(slow[--slow_count]);
     if ((mpq_ack_needs_sync(consumer) || below(3) == 0) && ok(mpq_consumer_sync(consumer, &error)))
@@ -514,7 +539,7 @@ static void check_absent_items(const struct mpq_stats *stats)
     /* Corruption in an item that was flushed just before the power cut may count as a torn write.
      */
     const uint64_t reported = stats->lost_items + stats->torn_items;
-    if (reported < mpq_max64(flipped, destroyed) && injected[CURSOR_LOSS] == 0)
+    if (reported < mpq_max64(flipped, destroyed && !newest_destroyed) && injected[CURSOR_LOSS] == 0)
         fail("a loss was not reported", flipped, reported);
 }
 

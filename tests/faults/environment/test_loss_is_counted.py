@@ -327,3 +327,56 @@ def test_missing_held_items_are_reported_after_a_consumer_dies_before_reading(sp
     for expected in (1, 0):
         _, reported, now = _take_all(spool)
         assert (reported, now.lost_items, now.loss_events, now.lost_segments) == (expected, 1, 1, 1)
+
+
+@pytest.mark.parametrize("deleted", [False, True])
+@pytest.mark.parametrize("acked", [False, True])
+def test_a_loss_of_the_only_record_of_a_put_is_logged(
+    spool: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    acked: bool,
+    deleted: bool,
+) -> None:
+    with mpqueue.Queue(spool) as q:
+        if acked:
+            q.put(b"acked")
+            q.get()
+            q.task_done()
+    control = (spool / "control").read_bytes()
+    with mpqueue.Queue(spool) as q:
+        q.put(b"durable")
+    (spool / "control").write_bytes(control)  # The power fails before this file is written back.
+    monkeypatch.setenv("MPQ_BOOT_ID", "after the power cut")
+    if deleted:
+        min(spool.glob("segment-*")).unlink()
+    with mpqueue.Queue(spool) as q:
+        warned = "the newest segment file is missing" in caplog.text
+        assert (warned, len(q)) == ((True, 0) if acked and deleted else (False, 1))
+
+
+def test_peek_finds_no_loss_after_an_empty_queue_was_rebooted(
+    spool: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with mpqueue.Queue(spool) as q:
+        q.put(b"acked")
+        q.get()
+        q.task_done()
+    monkeypatch.setenv("MPQ_BOOT_ID", "another boot")
+    with mpqueue.Queue(spool) as q:
+        oldest = q._stats()["oldest_generation"]
+    with mpqueue.Queue(spool) as q, q.consumer() as c:
+        assert q._stats()["oldest_generation"] == oldest
+        seq = q.put(b"intact")
+        assert c.peek().seq == seq
+
+
+@pytest.mark.parametrize("how", ["middle", "cut"])
+def test_peek_does_not_report_a_repaired_loss(spool: Path, how: str) -> None:
+    _fill(spool, 0)
+    _remove_data(spool, how)
+    lost = mpqueue.repair(spool).lost_items
+    with mpqueue.Queue(spool) as q, q.consumer() as c:
+        for _ in range(COUNT - lost):
+            assert c.peek().seq == (item := c.reserve(0)).seq
+            item.ack()
