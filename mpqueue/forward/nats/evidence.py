@@ -203,6 +203,7 @@ class Visit:
     time: float = float("-inf")  # A value of the monotonic clock.
     running: Sequence[str] = ()  # The ids of the stream's servers.
     requests: int | None = None  # The account's total of JetStream requests, if it is known.
+    servers: frozenset[str] = frozenset()  # The ids of the servers that contribute to that total.
 
     def suggests_restore(self, before: Visit, saved: Receipt) -> bool:
         """Return whether an ordinary election fails to explain the changes since `before`."""
@@ -213,7 +214,7 @@ class Visit:
         # A server resets its share of the total when it restarts or JetStream is disabled. Ignore a
         # small decrease, because the servers exchange their counts with a delay.
         reset = self.requests is not None and 2 * self.requests < (before.requests or 0)
-        return reset and {*self.running} <= {*before.running}
+        return reset and self.servers <= before.servers
 
 
 def _find_fault(seen: Evidence) -> str:

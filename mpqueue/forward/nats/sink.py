@@ -525,7 +525,7 @@ class NatsSubject:
         earlier, now, total = self._visits.get(self._subject, Visit()), monotonic(), None
         if self._clustered:
             total = await self._optional.count_requests(self._js, required=elected and changed)
-        self._visit: Visit = Visit(now, tuple(self._running.ids), total)
+        self._visit: Visit = Visit(now, self._running.ids, total, frozenset(self._running.all_ids))
         stream = Stream(
             self._subject,
             self._state,

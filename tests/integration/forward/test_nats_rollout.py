@@ -257,7 +257,8 @@ def test_consumer_counters_do_not_rule_out_a_loss_after_a_missed_election(
 
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    ("total", "servers", "stops"), [(6, "abc", True), (990, "abc", False), (6, "abd", False)]
+    ("total", "servers", "stops"),
+    [(6, "abcde", True), (990, "abcde", False), (6, "abfde", False), (6, "abcdf", False)],
 )
 def test_a_quick_restore_is_distinguished_from_an_election(
     follower: Follower,
@@ -275,9 +276,11 @@ def test_a_quick_restore_is_distinguished_from_an_election(
             return {"api": api}
         return await original(js, subject, *arguments, **options)
 
+    ids = [*"abcde"]  # Only the first three servers store the stream.
     api, original = {"total": 1000}, JetStreamContext._api_request
     monkeypatch.setattr(JetStreamContext, "_api_request", request)
-    monkeypatch.setattr("mpqueue.forward.nats.servers.Servers.ids", ids := [*"abc"])
+    monkeypatch.setattr("mpqueue.forward.nats.servers.Servers.ids", property(lambda _: ids[:3]))
+    monkeypatch.setattr("mpqueue.forward.nats.servers.Servers.all_ids", ids)
     monkeypatch.setattr("mpqueue.forward.nats.optional._ACCOUNT_WAIT_S", None)
     follower.elected, sink = "2026-01-01T00:00:00Z", open_sink(nats.url)
     Forwarder(q, sink).run(once=True)
