@@ -148,7 +148,8 @@ class Parser(argparse.ArgumentParser):
     def _refuse_secret(self, action: argparse.Action, value: str, connects: bool) -> None:
         name = "/".join(action.option_strings) or action.metavar
         is_path = action.metavar in _PATH_METAVARS
-        if is_path and os.path.lexists(value):
+        # A codec name such as "avro:order@2" resembles a login, but has no other spelling.
+        if (is_path and os.path.lexists(value)) or (name == "--codec" and "://" not in value):
             return
         if re.match(_URL, value) or (is_path and connects and re.match("[^/]*[:=@]", value)):
             remedy = "pass a local path, and start it with ./ if it resembles a URL"

@@ -24,6 +24,7 @@ LINES = [
 ]
 
 
+@pytest.mark.extended
 def test_a_misplaced_secret_is_neither_shown_nor_used_as_a_file_name(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -43,5 +44,6 @@ def test_valid_arguments_may_resemble_a_url(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     assert main(["init", "./a:b@c"]) == 0
+    assert main(["init", "q", "--codec", "avro:order@2"]) == 0
     assert main(["put", "a:b@c", "--file", __file__, "--header", f"to={URL}"]) == 0
     assert main(["backup", "a:b@c", "jobs@12:00"]) == 0
