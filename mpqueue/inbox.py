@@ -458,9 +458,10 @@ class Inbox:
         # Item IDs are reused if the queue's files are restored to an earlier state. A row with this
         # ID belongs to a different item if it records another put time, or was written before this
         # item was put. Replace such a row, so that this item is not skipped as a duplicate. The
-        # comparison tolerates the rounding of the put time by an export.
+        # comparison allows a millisecond, because a tool that edits an export may round the time.
         enqueued_at = item.enqueued_at if identity(item) == item.id else 0.0
-        low, high = ((put := _put_time(item)) - 1, put + 1) if enqueued_at else (_TIMED, _HASHED)
+        put = _put_time(item)
+        low, high = (put - 1000, put + 1000) if enqueued_at else (_TIMED, _HASHED)
         sql = (
             f"INSERT INTO {self._table} AS saved (queue, id, seq, marked_at) VALUES (?, ?, ?, ?) "
             "ON CONFLICT (queue, id) DO UPDATE SET seq = excluded.seq, "

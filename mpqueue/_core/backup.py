@@ -46,7 +46,7 @@ from mpqueue._util import descriptors, linux, log, progress
 from mpqueue._util.paths import absolute, lexists
 from mpqueue._util.queue_files import SEGMENT_NAME, open_file, read_file
 from mpqueue.codecs.encrypted import SUFFIX as _AES
-from mpqueue.exceptions import InternalError, MpqueueError
+from mpqueue.exceptions import FormatError, InternalError, MpqueueError
 from mpqueue.reader.acks import Acks
 from mpqueue.reader.control import Control, is_kept, read_control, read_tail
 from mpqueue.reader.files import read_meta
@@ -192,7 +192,7 @@ class _Snapshot:
         self._control = control
         # An inbox records each commit before the ack, so these files cover all the acks above.
         for name in filter(INBOX_NAME.fullmatch, os.listdir(self._directory)):
-            with contextlib.suppress(FileNotFoundError):
+            with contextlib.suppress(FileNotFoundError, FormatError):  # Copy only regular files.
                 self._inbox_files[name] = read_file(self._directory / name)
 
     def lock_segments(self) -> bool:

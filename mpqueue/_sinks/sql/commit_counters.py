@@ -128,10 +128,12 @@ class CommitCounters:
     @property
     def _directory(self) -> Path:
         """The current path of the queue directory, which can be renamed while it is open."""
-        try:
-            return Path(os.readlink(linux.descriptor_link(self._queue._directory_fd())))
-        except (Closed, OSError):
-            return Path(self._queue.path)
+        with contextlib.suppress(Closed, OSError):
+            path = os.readlink(linux.descriptor_link(fd := self._queue._directory_fd()))
+            # The path leads elsewhere if the directory is in another mount namespace.
+            if os.path.samestat(os.stat(path), os.fstat(fd)):
+                return Path(path)
+        return Path(self._queue.path)
 
     def _find_names(self, key: str) -> list[str]:
         """Return the names of the files of copies for one of the queue's UUIDs."""

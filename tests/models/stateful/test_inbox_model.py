@@ -12,6 +12,7 @@ The model has three properties:
 from __future__ import annotations
 
 import itertools
+import json
 import os
 import re
 import shutil
@@ -30,6 +31,7 @@ from hypothesis import strategies as st
 
 import mpqueue
 from conftest import roll_back
+from forked_cli import run_cli
 from instruments import size
 from mpqueue.inbox import DatabaseRolledBack, Inbox
 
@@ -251,3 +253,35 @@ HISTORIES = {
 @pytest.mark.parametrize("name", HISTORIES)
 def test_known_histories(name: str) -> None:
     run(HISTORIES[name])
+
+
+@pytest.mark.extended
+def test_an_export_with_rounded_times_does_not_repeat_an_effect() -> None:
+    with ExitStack() as stack:
+        world = World(stack)
+        world.put("plain")
+        world.process(1, "requeue")
+        line = json.loads(run_cli("export", world.path).stdout)
+        line["enqueued_at"] -= 0.0009
+        run_cli("import", world.path, stdin=json.dumps(line).encode() + b"\n")
+        assert len(world.q) == 2
+        world.process(2, "ack")
+        world.verify()
+
+
+@pytest.mark.extended
+def test_a_rollback_is_detected_from_another_mount_namespace(tmp_path: Path) -> None:
+    # The link of a descriptor shows the path in the namespace that contains the directory.
+    (link := tmp_path / "link").symlink_to(tmp_path)
+    with mock.patch("mpqueue._sinks.sql.commit_counters.linux") as linux:
+        linux.descriptor_link.return_value = link
+        run([PUT, ACK, LOSE])
+
+
+@pytest.mark.extended
+def test_a_backup_ignores_irregular_inbox_files() -> None:
+    with ExitStack() as stack:
+        world = World(stack)
+        (world.path / f"inbox-{0:016}").symlink_to("meta")
+        mpqueue.backup(world.path, copy := next(world.paths))
+        assert not list(copy.glob("inbox-*"))
