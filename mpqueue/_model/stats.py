@@ -92,7 +92,8 @@ class Stats:
         floor: The lowest unresolved sequence number, or `next_seq` if the queue is empty.
         next_seq: The sequence number of the next put.
         read_seq: The sequence number that the consumer reads next.
-        floor_lag_items: The difference between `next_seq` and `floor`.
+        floor_lag_items: The difference between `next_seq` and `floor`. While items from before a
+            reboot remain, it includes the million or more numbers that recovery skipped.
         epoch: A number that increases whenever `control` is rebuilt, for example after a reboot or
             when a copy of the queue is first opened. It is part of every item ID.
         segments: The number of segment files in use, including those that are preallocated or are

@@ -79,8 +79,13 @@ def newest_resolved(queue: Queue[Any]) -> Position:
     """Return an upper bound on the positions of the resolved items, or 0 if there are none."""
     if len(queue) == queue.stats().next_seq - 1:
         return 0  # Avoid reading the backlog of a queue that has never been consumed.
-    newest, generations = 0, list_segments(Path(queue.path))
-    for roll in read_rolls(Path(queue.path)):
+    control = read_control(path := Path(queue.path), read_meta(path)[0])
+    newest, generations = 0, list_segments(path)
+    # If recovery has deleted the last segment, no roll record shows its end until the next put.
+    tail_deleted = control and layout.position_parts(control.tail["position"])[1] == 0
+    if tail_deleted and (end := recovered_end(queue)) > 1:
+        newest = position_of((queue.stats().epoch, end - 1))
+    for roll in read_rolls(path):
         reclaimed = layout.position_parts(roll.previous_end)[0] not in generations
         if reclaimed and roll.previous_seq > 1:
             newest = max(newest, position_of((roll.epoch, roll.previous_seq - 1)))

@@ -77,7 +77,7 @@ def read_stats(view: Inspection) -> stats.Stats | None:
     now = time.time_ns()
     delayed, ready_since = read_delays(view.source, control, attached, now) if depth else (0, 0)
     delayed = min(depth, delayed)
-    floor = consumer["first_held"] or consumer["window_start"]
+    floor = consumer["first_held"] or _skip_unused(control, consumer["window_start"])
     live, kept = _files(control)
     capacity = sizing.segment_capacity(values["segment_size"], values["max_segments"])
     free_on_disk = sizing.free_on_disk(
@@ -123,7 +123,14 @@ def read_floor(view: Inspection) -> int:
     start = view.acks.window_start
     below = takewhile(lambda frame: 0 <= frame.seq < start, view.scan())
     held = (frame.seq for frame in below if not view.acks.resolved(frame.seq, frame.state))
-    return next(held, start)
+    return next(held, _skip_unused(view.source.control, start))
+
+
+def _skip_unused(control: Control | None, seq: int) -> int:
+    """Return `seq`, or the first sequence number of this epoch if recovery skipped `seq`."""
+    if control is None or seq < control.values["epoch_previous_seq"]:
+        return seq
+    return max(seq, int(control.values["epoch_first_seq"]))
 
 
 def free_bytes_by_limit(control: Control, backlog: int, depth: int) -> dict[str, int]:

@@ -210,7 +210,11 @@ static void fill(struct mpq_queue *queue, struct mpq_stats *stats)
         mpq_min64(stats->depth, mpq_excess(tail.items, mpq_load(control->durable_items)));
     stats->unsynced_bytes =
         mpq_min64(stats->backlog_bytes, mpq_excess(tail.bytes, mpq_load(control->durable_bytes)));
-    stats->floor = consumer.first_held != 0 ? consumer.first_held : consumer.window_start;
+    /* No item has one of the sequence numbers that the last recovery skipped. */
+    uint64_t start = consumer.window_start;
+    if (start >= mpq_load(control->epoch_previous_seq))
+        start = mpq_max64(start, mpq_load(control->epoch_first_seq));
+    stats->floor = consumer.first_held != 0 ? consumer.first_held : start;
     stats->next_seq = tail.next_seq;
     stats->epoch = control->epoch;
     stats->floor_lag_items = mpq_excess(tail.next_seq, stats->floor);
