@@ -38,7 +38,7 @@ add_library(mpqcore STATIC
   retry/lease_start.c retry/nack.c retry/redrive.c retry/requeue.c
   consumer/consumer.c consumer/copies.c consumer/notify_fd.c consumer/ordered_scan.c consumer/peek.c
   consumer/reserve.c consumer/reserve_fast.c consumer/reserve_wait.c consumer/resume_unacked.c
-  recovery/count_end.c recovery/count_held.c
+  recovery/count_end.c recovery/count_held.c recovery/shorten_segment.c
   recovery/loss_bounds.c recovery/map_segment.c recovery/rebuild_control.c
   recovery/restore_dedup.c recovery/reuse_control.c recovery/scan_frames.c recovery/segment_sweep.c
   recovery/intent.c recovery/upgrade.c recovery/version.c recovery/write_files.c

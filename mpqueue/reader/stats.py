@@ -166,7 +166,8 @@ def _free_in_segments(control: Control, average: int) -> int:
     values = control.values
     tail, offset = layout.position_parts(control.tail["position"])
     oldest = values["oldest_generation"]
-    unused: int = values["max_segments"] - 1 - (tail + 1 - oldest) - values["held_segments"]
+    limit = min(values["max_segments"] + values["extra_segments"], layout.RING // 2)
+    unused: int = limit - 1 - (tail + 1 - oldest) - values["held_segments"]
     if unused < 0 and values["spare_generation"] >= tail:
         # The tail is in a spare segment, which only the consumer may fill.
         return 0
@@ -178,6 +179,7 @@ def _free_in_segments(control: Control, average: int) -> int:
         return free
     # Resolved segments count as free, because the consumer reclaims them before they are needed.
     unused += max(0, layout.position_parts(control.consumer["window_position"])[0] - oldest)
+    unused = min(unused, values["max_segments"] - 1)
     per_segment: int = max(values["segment_size"] - layout.SEGMENT_FIRST, average)
     return free + unused * per_segment
 

@@ -43,7 +43,7 @@ static bool may_keep(const struct mpq_queue *queue, uint64_t generation)
     for (uint64_t back = 1; back <= MPQ_KEPT_RANGE && back <= oldest; back++)
         kept += mpq_ring_is_kept(queue, oldest - back);
     return oldest - generation < MPQ_KEPT_RANGE / 2 && kept < mpq_load(control->keep_segments) &&
-           live + kept <= mpq_load(control->max_segments) && !queue->weak_lock;
+           live + kept <= mpq_ring_limit(queue) && !queue->weak_lock;
 }
 
 /* Returns true if a segment file is suitable for reuse. A file that received a large body is slow
@@ -269,6 +269,8 @@ static void advance_ring(struct mpq_consumer *consumer, uint64_t end)
         }
         mpq_counter_add(control->held_segments, needed);
         atomic_store(&control->oldest_generation, ++oldest);
+        if (mpq_load(control->extra_segments) != 0)
+            mpq_ring_count_extra(queue);
         if (!kept)
             unlink_again(queue, oldest - 1);
         expire_kept(queue, oldest);

@@ -642,6 +642,9 @@ struct mpq_control {
      * are reclaimed. A trimmed segment contributes only its trimmed_bytes. The total is rounded up,
      * so it is 0 only if no segment is detached. */
     _Atomic uint64_t held_segments;
+    /* The space that the ring's files save by being shorter than segment_size, rounded down to
+     * whole segments. It is added to max_segments (see recovery/shorten_segment.c). */
+    _Atomic uint64_t extra_segments;
     /* Options that can change while the queue is open. During a change, a reader may see a mixture
      * of old and new values. */
     _Alignas(MPQ_LINE) _Atomic uint64_t capacity;

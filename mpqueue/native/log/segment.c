@@ -54,6 +54,21 @@ uint64_t mpq_segment_header_hash(const struct mpq_segment_header *header, uint64
     return mpq_xxh64(header, offsetof(struct mpq_segment_header, hash), hash_seed);
 }
 
+struct mpq_segment_header mpq_segment_header_for(const struct mpq_queue *queue, uint64_t generation,
+                                                 uint64_t bytes)
+{
+    struct mpq_segment_header header;
+    memset(&header, 0, sizeof header);
+    header.magic = MPQ_SEGMENT_MAGIC;
+    header.version = MPQ_FORMAT_VERSION;
+    header.first_offset = MPQ_SEGMENT_FIRST;
+    memcpy(header.uuid, queue->uuid, 16);
+    header.generation = generation;
+    header.bytes = bytes;
+    header.hash = mpq_segment_header_hash(&header, queue->hash_seed);
+    return header;
+}
+
 /* Returns the file size recorded in the static header, or 0 if neither copy is valid. */
 static uint64_t size_in_header(const struct mpq_queue *queue, const uint8_t *base,
                                uint64_t generation)
@@ -488,11 +503,31 @@ void mpq_detached_publish(struct mpq_queue *queue, uint64_t bytes)
     atomic_store(&queue->control->held_segments, (bytes + whole - 1) / whole);
 }
 
+uint64_t mpq_ring_limit(const struct mpq_queue *queue)
+{
+    const uint64_t extra = mpq_min64(mpq_load(queue->control->extra_segments), MPQ_RING);
+    return mpq_min64(mpq_load(queue->control->max_segments) + extra, MPQ_RING / 2);
+}
+
+void mpq_ring_count_extra(struct mpq_queue *queue)
+{
+    const uint64_t oldest = mpq_load(queue->control->oldest_generation);
+    const uint64_t tail = MPQ_POSITION_GEN(mpq_tail_position(queue->control));
+    uint64_t saved = 0;
+    for (uint64_t generation = oldest; generation <= tail && generation - oldest < MPQ_RING;
+         generation++)
+        if (mpq_ring_ready(queue, generation))
+            saved +=
+                mpq_excess(queue->segment_size,
+                           mpq_load(mpq_ring_at(queue, generation)->bytes) & ~MPQ_RING_CORRUPT);
+    mpq_store(queue->control->extra_segments, saved / queue->segment_size);
+}
+
 /* Producers are limited to max_segments - 1 segments. The consumer may use two more for the items
  * that it moves to the tail (see spare_available() in segment_prepare.c). */
 bool mpq_ring_has_space(const struct mpq_queue *queue, uint64_t generation)
 {
-    return mpq_ring_used(queue, generation) <= (uint64_t)mpq_load(queue->control->max_segments) - 1;
+    return mpq_ring_used(queue, generation) <= mpq_ring_limit(queue) - 1;
 }
 
 /* The error message counts preallocated empty segments separately, because they count toward the
@@ -501,6 +536,8 @@ mpq_status mpq_fail_ring_full(struct mpq_queue *queue, uint64_t generation, uint
                               struct mpq_error *error)
 {
     const uint64_t tail = MPQ_POSITION_GEN(mpq_tail_position(queue->control));
+    const uint64_t extra =
+        mpq_excess(mpq_ring_limit(queue), mpq_load(queue->control->max_segments));
     char detail[128] = "";
     if (bytes > queue->segment_size)
         snprintf(detail, sizeof detail, "; this item needs its own segment of %llu bytes",
@@ -509,7 +546,7 @@ mpq_status mpq_fail_ring_full(struct mpq_queue *queue, uint64_t generation, uint
              "%s: the queue is full: max_segments is %u (1 spare for the consumer, %llu in use, "
              "%llu preallocated)%s; consume and ack items, or raise max_segments",
              queue->path, mpq_load(queue->control->max_segments),
-             (unsigned long long)mpq_ring_used(queue, tail),
+             (unsigned long long)mpq_excess(mpq_ring_used(queue, tail), extra),
              (unsigned long long)(generation > tail ? generation - tail - 1 : 0), detail);
     if (error != NULL)
         error->reason = MPQ_FULL_RING;

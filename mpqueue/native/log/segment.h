@@ -49,6 +49,10 @@ bool mpq_roll_read(const struct mpq_queue *queue, const struct mpq_segment *segm
 /* Rewrites a torn or corrupt copy of the roll record from the other copy. Does not sync it. */
 void mpq_roll_repair(struct mpq_queue *queue, struct mpq_segment *segment);
 
+/* Returns the static header for a segment file of the given size. */
+struct mpq_segment_header mpq_segment_header_for(const struct mpq_queue *queue, uint64_t generation,
+                                                 uint64_t bytes);
+
 /* Sets or clears the segment's successor flag, which tells recovery that the tail has moved into
  * the next generation. The change is not synced. */
 void mpq_segment_set_successor(const struct mpq_queue *queue, struct mpq_segment *segment,
@@ -84,6 +88,12 @@ void mpq_detached_publish(struct mpq_queue *queue, uint64_t bytes);
 
 /* Returns the number of segments that count toward max_segments if `generation` is the newest. */
 uint64_t mpq_ring_used(const struct mpq_queue *queue, uint64_t generation);
+
+/* Returns the limit on mpq_ring_used(), which is max_segments plus control->extra_segments. */
+uint64_t mpq_ring_limit(const struct mpq_queue *queue);
+
+/* Recomputes control->extra_segments. Only recovery and reclamation may call this. */
+void mpq_ring_count_extra(struct mpq_queue *queue);
 
 /* Returns MPQ_FULL because max_segments has been reached. `generation` and `bytes` are the number
  * and size of the segment that the put needs. */

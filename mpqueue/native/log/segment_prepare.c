@@ -40,7 +40,7 @@
  * half-empty segment. The second is needed if a crash has wasted part of the first. */
 static bool spare_available(const struct mpq_queue *queue, uint64_t generation)
 {
-    return mpq_ring_used(queue, generation) <= (uint64_t)mpq_load(queue->control->max_segments) + 1;
+    return mpq_ring_used(queue, generation) <= mpq_ring_limit(queue) + 1;
 }
 
 static void preparing_name(struct mpq_queue *queue, char name[MPQ_NAME_MAX])
@@ -188,15 +188,7 @@ static mpq_status install_file(struct mpq_queue *queue, int fd, uint64_t generat
                                const char *name, uint64_t *installed_bytes, struct mpq_error *error)
 {
     mpq_io *io = queue->io;
-    struct mpq_segment_header header;
-    memset(&header, 0, sizeof header);
-    header.magic = MPQ_SEGMENT_MAGIC;
-    header.version = MPQ_FORMAT_VERSION;
-    header.first_offset = MPQ_SEGMENT_FIRST;
-    memcpy(header.uuid, queue->uuid, 16);
-    header.generation = generation;
-    header.bytes = bytes;
-    header.hash = mpq_segment_header_hash(&header, queue->hash_seed);
+    const struct mpq_segment_header header = mpq_segment_header_for(queue, generation, bytes);
     char final[MPQ_NAME_MAX];
     mpq_segment_name(generation, final);
     struct stat now;

@@ -229,26 +229,21 @@ static void enter_segment(struct mpq_queue *queue, struct mpq_segment *segment,
     mpq_roll_write(queue, segment, &record);
 }
 
-/* Returns the size of the new segment after `tail`, which must hold `bytes` of frames. The
+/* Returns the size of the new segment after `generation`, which must hold `bytes` of frames. The
  * size is normally segment_size, or more if the frames need it.
  *
  * A queue with few items should take little disk space. If the queue has no segment in use and the
  * frames fit in MPQ_SMALL_SEGMENT_BYTES, the size is therefore limited to that value. This is not
  * done if max_segments is below SMALL_SEGMENT_MIN_RING, because a small segment counts as a whole
- * one toward that limit.
- *
- * Each reboot ends the current segment, and dead letters may stay for many boots. A dead-letter
- * queue, whose max_segments is very high, therefore begins every epoch with a small segment. */
-static uint64_t segment_bytes_for(const struct mpq_queue *queue,
-                                  const struct mpq_tail_snapshot *tail, uint64_t bytes)
+ * one toward that limit. */
+static uint64_t segment_bytes_for(const struct mpq_queue *queue, uint64_t generation,
+                                  uint64_t bytes)
 {
     const uint64_t need = MPQ_SEGMENT_FIRST + bytes;
     if (need > queue->segment_size)
         return (need + MPQ_PAGE - 1) & ~(uint64_t)(MPQ_PAGE - 1);
-    const bool first =
-        MPQ_POSITION_GEN(tail->position) < mpq_load(queue->control->oldest_generation) ||
-        (queue->stores_dead_letters && tail->next_seq == mpq_load(queue->control->epoch_first_seq));
-    const bool small = first && need <= MPQ_SMALL_SEGMENT_BYTES &&
+    const bool small = generation < mpq_load(queue->control->oldest_generation) &&
+                       need <= MPQ_SMALL_SEGMENT_BYTES &&
                        mpq_load(queue->control->max_segments) >= SMALL_SEGMENT_MIN_RING;
     return small ? mpq_min64(queue->segment_size, MPQ_SMALL_SEGMENT_BYTES) : queue->segment_size;
 }
@@ -281,7 +276,7 @@ static MPQ_INLINE mpq_status find_position(struct mpq_queue *queue,
         }
     }
     /* The items do not fit in the current segment, so find the next one that is large enough. */
-    const uint64_t need = segment_bytes_for(queue, tail, bytes);
+    const uint64_t need = segment_bytes_for(queue, generation, bytes);
     for (unsigned i = 0; i < ROLL_MAX; i++) {
         uint64_t next = generation + 1 + i;
         if (!mpq_ring_ready(queue, next) ||

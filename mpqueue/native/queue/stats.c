@@ -97,10 +97,11 @@ static uint64_t free_in_segments(struct mpq_queue *queue, uint64_t window_positi
     const uint64_t oldest =
         mpq_max64(mpq_load(queue->control->oldest_generation), MPQ_POSITION_GEN(window_position));
     const uint64_t unused =
-        mpq_excess(mpq_load(queue->control->max_segments) - 1,
+        mpq_excess(mpq_ring_limit(queue) - 1,
                    mpq_excess(generation + 1, oldest) + mpq_load(queue->control->held_segments));
     /* An item that is larger than a segment gets a file of its own size. */
-    return bytes + unused * mpq_max64(queue->segment_size - MPQ_SEGMENT_FIRST, average);
+    return bytes + mpq_min64(unused, mpq_load(queue->control->max_segments) - 1) *
+                       mpq_max64(queue->segment_size - MPQ_SEGMENT_FIRST, average);
 }
 
 static uint64_t allocated_free_bytes(struct mpq_queue *queue, uint64_t tail)

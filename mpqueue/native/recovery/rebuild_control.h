@@ -3,7 +3,7 @@
  * 1. rebuild_control.c loads the cursor.
  * 2. count_held.c, scan_frames.c and count_end.c account for the unresolved items.
  * 3. write_files.c makes the result durable. It calls restore_dedup.c for the deduplication
- *    keys. */
+ *    keys, and shorten_segment.c to free the unused end of the last segment. */
 #ifndef MPQ_RECOVERY_REBUILD_CONTROL_H
 #define MPQ_RECOVERY_REBUILD_CONTROL_H
 
@@ -138,6 +138,11 @@ mpq_status mpq_rebuild_scan(struct mpq_rebuild_state *r, const struct mpq_genera
 mpq_status mpq_rebuild_scan_with_intent(struct mpq_rebuild_state *r,
                                         const struct mpq_generations *found,
                                         struct mpq_meta_slot *meta, struct mpq_error *error);
+
+/* Frees the unused end of the last segment, which must already be padded and synced. Fails only if
+ * the directory cannot be synced. */
+mpq_status mpq_rebuild_shorten(struct mpq_rebuild_state *r, const struct mpq_generations *found,
+                               struct mpq_error *error);
 
 /* Returns true if an item that is not held was resolved before this rebuild. */
 static inline bool mpq_rebuild_is_resolved(const struct mpq_rebuild_state *r, uint64_t seq)

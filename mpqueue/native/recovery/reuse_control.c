@@ -413,6 +413,7 @@ static mpq_status reuse_control(struct mpq_queue *queue, const struct mpq_meta_s
         remove_preallocated(queue, found);
     check_preallocated(queue, found);
     restore_ring(queue, found, oldest);
+    mpq_ring_count_extra(queue);
     /* Keep the old segments if their deduplication keys cannot be saved. */
     struct mpq_error unsaved;
     if (mpq_dedup_save(queue, &unsaved) == MPQ_OK)

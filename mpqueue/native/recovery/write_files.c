@@ -363,7 +363,6 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
 {
     struct mpq_queue *queue = r->queue;
     mpq_io *io = queue->io;
-    struct mpq_tail_snapshot tail = compute_tail(r, meta, found);
     const bool cursor_lost = r->cursor_missing_bytes != 0;
     const bool needs_space =
         cursor_lost || (queue->control_buffer != NULL && !mpq_control_can_overwrite(queue));
@@ -372,7 +371,10 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
         status = check_space(r, found, error);
     if (status == MPQ_OK)
         status = sync_segments(r, found, error);
-    if (status != MPQ_OK)
+    if (status == MPQ_OK && meta->version == MPQ_FORMAT_VERSION)
+        status = mpq_rebuild_shorten(r, found, error);
+    const struct mpq_tail_snapshot tail = compute_tail(r, meta, found);
+    if (status != MPQ_OK || (status = mpq_rebuild_check(r, error)) != MPQ_OK)
         return status;
     const uint64_t window_generation = MPQ_POSITION_GEN(r->window_position);
     const uint64_t tail_generation = MPQ_POSITION_GEN(tail.position);
@@ -439,6 +441,7 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
     if ((status = mpq_rebuild_check(r, error)) != MPQ_OK)
         return status;
     fill_ring(r, found, oldest, r->last);
+    mpq_ring_count_extra(queue);
     if (!r->keys_unsaved)
         mpq_sweep_segments(queue, found, &r->held, oldest,
                            needs_space ? 0 : meta->options.keep_segments);

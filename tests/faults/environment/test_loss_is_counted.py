@@ -378,5 +378,6 @@ def test_peek_does_not_report_a_repaired_loss(spool: Path, how: str) -> None:
     lost = mpqueue.repair(spool).lost_items
     with mpqueue.Queue(spool) as q, q.consumer() as c:
         for _ in range(COUNT - lost):
-            assert c.peek().seq == (item := c.reserve(0)).seq
-            item.ack()
+            seq = c.peek().seq
+            with c.reserve(0) as item:
+                assert item.seq == seq

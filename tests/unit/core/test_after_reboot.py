@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 
 import pytest
 
 import mpqueue
 from forked_cli import run_cli
+from mpqueue.reader import verify
 from mpqueue.reader.stats import read_floor, read_stats
 
 
@@ -43,13 +45,65 @@ def test_forwarder_reports_the_acked_items_that_the_sink_lacks(drained: Path) ->
     assert len(sink.read_bytes().splitlines()) == 1
 
 
+def disk_bytes(path: Path) -> int:
+    return sum(file.stat().st_size for file in path.glob("segment-*"))
+
+
+def put_in_each_boot(path: Path, monkeypatch: pytest.MonkeyPatch, count: int) -> list[bytes]:
+    bodies = [b"%d" % boot for boot in range(count)]
+    for boot, body in enumerate(bodies):
+        with mpqueue.Queue(path) as queue:
+            queue.put_nowait(body)
+        monkeypatch.setenv("MPQ_BOOT_ID", f"boot {boot}")
+    return bodies
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("outcome", ["ack", "delay", "keep"])
+def test_a_backlog_can_span_more_boots_than_max_segments(
+    spool: Path, monkeypatch: pytest.MonkeyPatch, outcome: str
+) -> None:
+    bodies = put_in_each_boot(spool, monkeypatch, 70)
+    assert b"blocked" not in run_cli("doctor", spool).stdout.splitlines()[-1]
+    with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
+        assert disk_bytes(spool) < 2 << 20
+        assert not [each for each in verify(spool).findings if each.severity != "note"]
+        items = consumer.reserve_many(len(bodies))
+        assert [item.body for item in items] == bodies
+        for item in items:
+            if outcome == "ack":
+                item.ack()
+            elif outcome == "delay":
+                item.nack(3600)
+        consumer.checkpoint()
+        queue.put_nowait(b"next")
+
+
+def test_shortened_segments_count_by_their_size(
+    spool: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    size, limit = 1 << 20, 5
+    mpqueue.Queue(spool, segment_size=size, max_segments=limit).close()
+    put_in_each_boot(spool, monkeypatch, 2 * limit)
+    with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
+        for _ in range(2):  # The second round starts after the short files have been deleted.
+            with mpqueue.inspect(spool) as view:
+                assert read_stats(view).free_bytes == queue.stats().free_bytes > size
+            with contextlib.suppress(mpqueue.Full):
+                while True:
+                    queue.put_nowait(bytes(size // 2))
+            assert (limit - 2) * size < disk_bytes(spool) <= limit * size
+            consumer.ack_many(consumer.reserve_many(len(queue)))
+            consumer.checkpoint()
+
+
 def test_a_dead_letter_per_boot_does_not_take_a_whole_segment(
     spool: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for boot in range(3):
+    for boot in range(4):
         monkeypatch.setenv("MPQ_BOOT_ID", f"boot {boot}")
         with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
             assert len(queue.dead) == boot
             queue.put(b"bad")
             consumer.reserve().dead_letter()
-    assert sum(file.stat().st_size for file in spool.glob("dead/segment-*")) < 2 << 20
+            assert disk_bytes(spool / "dead") < queue.options.segment_size + (1 << 20)

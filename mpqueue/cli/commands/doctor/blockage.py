@@ -101,7 +101,7 @@ def limits(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]
         text = f"a put was refused because it did not fit in the remaining {left}"
     else:
         return
-    segments = len(list_segments(view.path))
+    segments = _segments_used(view)
     used = {"capacity": depth, "max_bytes": backlog, "max_segments": segments}
     changes = {name: 2 * max(options[name], used[name]) for name in reached}
     if "capacity" in changes and options["max_bytes"]:
@@ -145,13 +145,23 @@ def describe_detached(view: Inspection) -> str:
     )
 
 
+def _segments_used(view: Inspection) -> int:
+    """Estimate how much of `max_segments` the files take up. A short file counts by its size."""
+    whole: int = view.options["segment_size"]
+    total = 0
+    for name in list_segments(view.path).values():
+        with contextlib.suppress(FileNotFoundError):
+            total += min(whole, (view.path / name).stat().st_size)
+    return math.ceil(total / whole)
+
+
 def _free_after_recovery(view: Inspection, depth: int, backlog: int) -> dict[str, int]:
     """Estimate how many bytes each limit will still allow after recovery.
 
     Free space in the last segment is not counted, because recovery closes that segment.
     """
     options = view.options
-    unused = options["max_segments"] - 1 - (len(list_segments(view.path)) if depth else 0)
+    unused = options["max_segments"] - 1 - (_segments_used(view) if depth else 0)
     average = sizing.average_frame(backlog, depth)
     free = {"max_segments": unused * max(options["segment_size"], average)}
     if options["capacity"]:
