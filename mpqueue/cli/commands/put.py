@@ -244,8 +244,7 @@ def run(args: argparse.Namespace) -> int:
                 if stdin is not None and args.key_file is None:
                     pipe_format.refuse_decrypted(stdin)
                 writer.put(entries)
-                if stdin is not None:
-                    stdin_pipe.flush_before_ack(stdin, queue)
+                stdin_pipe.flush_before_ack(stdin, queue)
         except BaseException as error:
             stored = queues.put_count(queue, writer.accepted)
             output.report(f"{count(stored, 'item', 'were')} put before stopping")

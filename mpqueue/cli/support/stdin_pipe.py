@@ -35,13 +35,15 @@ def is_stream(descriptor: int) -> bool:
     return stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)
 
 
-def flush_before_ack(descriptor: int, queue: mpqueue.Queue[Any]) -> None:
+def flush_before_ack(descriptor: int | None, queue: mpqueue.Queue[Any]) -> None:
     """Flush `queue` if the next read may cause the writer to ack the items that were just put.
 
     A power cut could otherwise remove those items from both queues. The writer of a Unix socket
     cannot be identified, so it is assumed to ack. The writer of a network socket does not wait for
     this process to read, so a flush would not protect its items.
     """
+    if descriptor is None:
+        return
     mode = os.fstat(descriptor).st_mode
     if stat.S_ISSOCK(mode):
         import socket

@@ -127,7 +127,7 @@ static void test_acks_do_not_rely_on_the_unsynced_name_of_a_recreated_cursor(voi
 
 static void test_the_only_valid_slot_of_meta_is_overwritten_last(void)
 {
-    for (int slot = 0; slot < 2; slot++) {
+    for (unsigned slot = 0; slot < 2; slot++) {
         fixture_make(&fixture);
         struct mpq_queue *queue = open_tracked();
         const int fd = open(path_of("meta"), O_WRONLY);
