@@ -120,6 +120,13 @@ BUGS = (
         REBOOTS,
     ),
     Bug(
+        "a shortened segment replaces the original before it is synced",
+        "recovery/shorten_segment.c",
+        "return io->sync(io, fd) == 0;",
+        "return true;",
+        REBOOTS,
+    ),
+    Bug(
         "recovery does not rewrite the pages of a failed flush",
         "recovery/write_files.c",
         "if (r->options->poisoned)",
