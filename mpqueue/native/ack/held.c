@@ -136,8 +136,11 @@ void mpq_held_count_detached(struct mpq_consumer *consumer)
     struct mpq_held *held = &consumer->held;
     uint64_t bytes = 0;
     held->detached = index_of_generation(held, mpq_load(queue->control->oldest_generation));
-    for (uint32_t i = 0; i < held->detached; i++)
-        bytes += mpq_detached_bytes(queue, held->segments[i].trimmed_bytes);
+    for (uint32_t i = 0; i < held->detached; i++) {
+        const struct mpq_held_segment *at = &held->segments[i];
+        const bool untrimmed = at->trimmed_bytes == 0 && at->mapping != NULL;
+        bytes += mpq_detached_bytes(queue, untrimmed ? at->mapping->bytes : at->trimmed_bytes);
+    }
     mpq_detached_publish(queue, bytes);
     mpq_held_check_disk(consumer);
     held->unfreed = false;

@@ -36,11 +36,22 @@ void mpq_sweep_segments(struct mpq_queue *queue, const struct mpq_generations *f
     }
 }
 
+uint64_t mpq_detached_file_bytes(struct mpq_queue *queue, uint64_t generation)
+{
+    char name[MPQ_NAME_MAX];
+    mpq_segment_name(generation, name);
+    struct stat now;
+    uint64_t bytes = mpq_segment_trimmed_bytes(queue, generation);
+    if (bytes == 0 && queue->io->stat(queue->io, mpq_dir_fd(queue), name, &now) == 0)
+        bytes = (uint64_t)now.st_size;
+    return mpq_detached_bytes(queue, bytes);
+}
+
 void mpq_count_detached(struct mpq_queue *queue, const struct mpq_generations *held,
                         uint64_t oldest)
 {
     uint64_t bytes = 0;
     for (uint32_t i = 0; i < held->count && held->list[i] < oldest; i++)
-        bytes += mpq_detached_bytes(queue, mpq_segment_trimmed_bytes(queue, held->list[i]));
+        bytes += mpq_detached_file_bytes(queue, held->list[i]);
     mpq_detached_publish(queue, bytes);
 }

@@ -9,6 +9,9 @@
 void mpq_sweep_segments(struct mpq_queue *queue, const struct mpq_generations *found,
                         const struct mpq_generations *held, uint64_t oldest, uint32_t keep);
 
+/* Returns the number of bytes that a detached segment counts toward max_segments. */
+uint64_t mpq_detached_file_bytes(struct mpq_queue *queue, uint64_t generation);
+
 /* Stores in the control file how much of max_segments the detached segments take up. These are the
  * segments in `held` with a generation below `oldest`. Space that trimming has freed inside them
  * does not count. */

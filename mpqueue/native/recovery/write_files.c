@@ -242,11 +242,21 @@ static void remove_unused_segments(struct mpq_rebuild_state *r, const struct mpq
 static mpq_status retain_resolved(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                                   uint64_t oldest, uint32_t max_segments, struct mpq_error *error)
 {
-    uint64_t used = RETAIN_MARGIN + r->held.count + (r->last != 0 ? r->last + 1 - oldest : 0);
+    const uint64_t whole = mpq_detached_bytes(r->queue, 0);
+    uint64_t used = RETAIN_MARGIN * whole;
+    for (uint32_t i = 0; i < found->count; i++) {
+        const uint64_t generation = found->list[i];
+        if (generation < oldest ? mpq_generations_contain(&r->held, generation)
+                                : generation <= r->last)
+            used += mpq_detached_file_bytes(r->queue, generation);
+    }
     uint32_t first = found->count;
-    for (; first > 0 && used < max_segments; first--) {
+    for (; first > 0 && found->count - first < MPQ_RING / 2; first--) {
         const uint64_t generation = found->list[first - 1];
-        used += generation < oldest && !mpq_generations_contain(&r->held, generation);
+        if (generation < oldest && !mpq_generations_contain(&r->held, generation))
+            used += mpq_detached_file_bytes(r->queue, generation);
+        if (used > max_segments * whole)
+            break;
     }
     struct mpq_generations kept = {.io = r->queue->io};
     for (uint32_t i = 0; i < found->count; i++) {

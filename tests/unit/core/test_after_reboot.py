@@ -107,3 +107,18 @@ def test_a_dead_letter_per_boot_does_not_take_a_whole_segment(
             queue.put(b"bad")
             consumer.reserve().dead_letter()
             assert disk_bytes(spool / "dead") < queue.options.segment_size + (1 << 20)
+
+
+def test_retained_short_segments_count_by_their_size(
+    spool: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mpqueue.Queue(spool, max_segments=6, retain=3600).close()
+    bodies = put_in_each_boot(spool, monkeypatch, 8)
+    with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
+        consumer.ack_many(consumer.reserve_many(len(bodies)))
+    monkeypatch.setenv("MPQ_BOOT_ID", "last boot")
+    with mpqueue.Queue(spool) as queue:
+        queue.put_nowait(b"new")
+        with queue.consumer() as consumer:
+            consumer.checkpoint()
+    assert len(run_cli("export", spool, "--resolved").stdout.splitlines()) == len(bodies) + 1
