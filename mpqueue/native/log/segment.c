@@ -491,10 +491,10 @@ uint64_t mpq_ring_used(const struct mpq_queue *queue, uint64_t generation)
     return generation + 1 - mpq_load(control->oldest_generation) + mpq_load(control->held_segments);
 }
 
-uint64_t mpq_detached_bytes(const struct mpq_queue *queue, uint64_t trimmed_bytes)
+uint64_t mpq_detached_bytes(const struct mpq_queue *queue, uint64_t bytes)
 {
     const uint64_t whole = queue->segment_size - MPQ_SEGMENT_FIRST;
-    return trimmed_bytes != 0 ? mpq_min64(trimmed_bytes, whole) : whole;
+    return bytes != 0 ? mpq_min64(bytes, whole) : whole;
 }
 
 void mpq_detached_publish(struct mpq_queue *queue, uint64_t bytes)

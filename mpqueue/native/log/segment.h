@@ -79,8 +79,9 @@ bool mpq_segment_is_sparse(struct mpq_queue *queue, uint64_t generation);
 uint64_t mpq_segment_trimmed_bytes(struct mpq_queue *queue, uint64_t generation);
 
 /* Returns how many bytes of a detached segment count toward max_segments. A detached segment is one
- * that stays on disk for its held items while later segments are reclaimed. */
-uint64_t mpq_detached_bytes(const struct mpq_queue *queue, uint64_t trimmed_bytes);
+ * that stays on disk for its held items while later segments are reclaimed. `bytes` is its trimmed
+ * size or the size of its file, or 0 for a whole segment. */
+uint64_t mpq_detached_bytes(const struct mpq_queue *queue, uint64_t bytes);
 
 /* Tells producers how much of max_segments the detached segments take up. `bytes` is the sum of
  * their mpq_detached_bytes() values, which this function rounds up to whole segments. */

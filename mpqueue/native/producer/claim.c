@@ -234,8 +234,8 @@ static void enter_segment(struct mpq_queue *queue, struct mpq_segment *segment,
  *
  * A queue with few items should take little disk space. If the queue has no segment in use and the
  * frames fit in MPQ_SMALL_SEGMENT_BYTES, the size is therefore limited to that value. This is not
- * done if max_segments is below SMALL_SEGMENT_MIN_RING, because a small segment counts as a whole
- * one toward that limit. */
+ * done if max_segments is below SMALL_SEGMENT_MIN_RING, because a lone small segment counts as a
+ * whole one toward that limit. */
 static uint64_t segment_bytes_for(const struct mpq_queue *queue, uint64_t generation,
                                   uint64_t bytes)
 {
