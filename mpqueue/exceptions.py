@@ -37,7 +37,6 @@ __all__ = [
     "NoSpace",
     "NotAQueue",
     "OptionsMismatch",
-    "OutOfRange",
     "Poisoned",
     "QueueInUse",
     "QueueRemoved",
@@ -161,10 +160,6 @@ class UnsettledItem(MpqueueError, RuntimeError):
     - `task_done()` was called at a point where the item may be unfinished.
     - An item would be acked before a put or an inbox transaction that belongs to it is committed.
     """
-
-
-class OutOfRange(MpqueueError, ValueError):
-    """`ack_up_to()` was given a sequence number beyond the delivered items. Nothing was acked."""
 
 
 class Corrupt(MpqueueError):

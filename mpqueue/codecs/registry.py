@@ -230,7 +230,7 @@ def _failure(item: Item[Any], name: str, path: str, error: Exception) -> CodecEr
         "error.item.dead_letter() to dead-letter it, or error.item.nack() to retry it"
     )
     if item.settled:  # An item from peek() also counts as settled.
-        advice = "The item is not in flight; if it is the next item, call skip() to discard it"
+        advice = "The item is not in flight; to discard it, ack it when it is delivered"
     failure = CodecError(
         f"{path}: item {item.id} cannot be decoded as {name!r}: {type(error).__name__}: {error}"
     )

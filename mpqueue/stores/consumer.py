@@ -144,19 +144,6 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         """
         return self._role.discard_until(seq)
 
-    def skip(self) -> int | None:
-        """Discard the next ready item without decoding it, with the durability of an ack.
-
-        Returns:
-            The item's sequence number, or None if no item is ready.
-
-        Raises:
-            Sealed: See `reserve`.
-            FlushFailed: The commit failed, and its outcome is unknown.
-            Closed: The consumer or the queue is closed.
-        """
-        return self._role.skip()
-
     def wait(self, timeout: float | None = None) -> bool:
         """Wait until an item is ready, without reserving it.
 
@@ -194,22 +181,6 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
             StaleItem: Some items are neither in flight nor already acked. The others were acked.
         """
         self._role.ack_many(items, durable)
-
-    def ack_up_to(self, seq: int) -> int:
-        """Ack all items in flight whose sequence number is below `seq`.
-
-        Items that another thread is settling, or is collecting in `reserve_many`, are not acked.
-
-        Args:
-            seq: The first sequence number that is not acked.
-
-        Returns:
-            The number of acked items.
-
-        Raises:
-            OutOfRange: `seq` is beyond the consumer's read position. Nothing was acked.
-        """
-        return self._role.ack_up_to(seq)
 
     def nack(
         self, item: StoreItem[T], delay: float | None = None, *, reason: str | None = None

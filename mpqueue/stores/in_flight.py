@@ -71,8 +71,6 @@ class InFlight(Generic[T]):
         # The deliveries whose lease has expired. Each can still be acked until its item is
         # redelivered or moved, or rewind() is called. native/retry/lease.c has the same rule.
         self._expired: dict[int, Delivery] = {}
-        # A lower bound on the seqs of the deliveries that ack_up_to() can ack.
-        self._lowest_delivered = self._read_seq
         # A duplicate put returns the seq of the put that stored the key, but a moved item has a new
         # seq. For moved items that were delivered, these map each number to the other. Several
         # items can have the same key after a redrive.

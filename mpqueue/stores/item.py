@@ -31,13 +31,11 @@ class Delivery:
     size: int = 0
     attempts: int = 0  # The number of attempts, including this one.
     due: float = 0.0  # The monotonic time at which the lease expires, or 0 without a lease.
-    # Whether this delivery was acked. The flag is not in StoreItem, because ack_up_to() has no
-    # access to the item objects.
     acked: bool = False
     # Whether an ack must raise an error, because the item's `Inbox.once()` transaction is open.
     ack_refused: bool = False
     expired: bool = False  # The lease has expired, and the item has not been put back in flight.
-    received: bool = False  # ack_up_to() skips items that the application has not received.
+    received: bool = False  # rewind() skips items that the application has not received.
     started: bool = False  # The application has read the item or entered its `with` block.
     signals: int = field(default_factory=signals_handled)
     # Identifies the application's latest read of this item, if it has a deduplication key. A put

@@ -171,7 +171,6 @@ class Role(SettleMixin[T], Generic[T]):
         deliver: bool,
         seqs: range | None = None,
         max_bytes: float = math.inf,
-        retire: bool = True,
         previous: StoreItem[T] | None = None,
     ) -> StoreItem[T] | None:
         """Put the next ready item in flight and return it, or return None.
@@ -180,7 +179,6 @@ class Role(SettleMixin[T], Generic[T]):
         The same applies to an item that is larger than `max_bytes`, or that should not follow the
         item `previous` in a batch. Such an item's `_delivery` is None.
         `seqs`, if given, is the range that a single pass over the queue has yet to visit.
-        If `retire` is false, an item that has no attempts left is returned, not dead-lettered.
         """
         with self._reserve_lock:
             while True:
@@ -196,9 +194,7 @@ class Role(SettleMixin[T], Generic[T]):
                     )
                     delivery = self._in_flight[seq] = Delivery()
                 try:
-                    item = self._read(
-                        seq, delivery, deliver, limit, retire, inherited=seq >= unread
-                    )
+                    item = self._read(seq, delivery, deliver, limit, inherited=seq >= unread)
                 except BaseException:
                     with self._lock:
                         if self._in_flight.get(seq) is delivery:
@@ -230,7 +226,6 @@ class Role(SettleMixin[T], Generic[T]):
         delivery: Delivery,
         deliver: bool,
         max_bytes: float,
-        retire: bool,
         *,
         inherited: bool,
     ) -> StoreItem[T] | None:
@@ -252,9 +247,8 @@ class Role(SettleMixin[T], Generic[T]):
             if self._must_wait(seq, before, deliver):
                 return None
         elif attempts.exhausted(queue, before):
-            if retire:
-                self._retire(StoreItem(self, seq, entry, before, delivery))
-                return None
+            self._retire(StoreItem(self, seq, entry, before, delivery))
+            return None
         elif inherited and self._is_moved_back(seq, before, due := entries.due_of(value)):
             unread, _ = self._find_unread()
             with self._lock:
@@ -377,7 +371,6 @@ class Role(SettleMixin[T], Generic[T]):
             for item in filter(self._has, items):
                 delivery = self._in_flight[item.seq]
                 delivery.received = True
-                self._lowest_delivered = min(self._lowest_delivered, item.seq)
                 self._begin_lease(item.seq, delivery)
             expired, self._unreported_seq = self._unreported_seq, 0
             suspect = self._isolation.take_suspect()
@@ -580,7 +573,7 @@ class Role(SettleMixin[T], Generic[T]):
         return ops
 
     @defer_signals()
-    def _discard(self, seqs: list[int], also: Sequence[Op] = ()) -> None:
+    def _discard(self, seqs: list[int], also: Sequence[Op]) -> None:
         """Delete ready or delayed items, given in order. The caller holds the reserve lock."""
         with self._lock:
             self._check()
@@ -595,23 +588,6 @@ class Role(SettleMixin[T], Generic[T]):
         with self._lock:
             self.queue._counters["skipped_items"] += len(seqs)
             self.queue._counters["acked_items"] -= len(seqs)
-
-    @defer_signals()
-    def skip(self) -> int | None:
-        """Implement `StoreConsumer.skip`."""
-        with self._reserve_lock:
-            self._guard.check()
-            with self._lock:
-                self._check()
-                self._check_sealed()
-            if (item := self._next(deliver=False, retire=False)) is None:
-                return None
-            # Forget any expired delivery of the item, so that a late ack or nack cannot settle the
-            # item while it is being deleted.
-            with self._lock:
-                self._expired.pop(item.seq, None)
-            self._discard([item.seq])
-        return item.seq
 
     def wait(self, timeout: float | None = None) -> bool:
         """Implement `StoreConsumer.wait`."""

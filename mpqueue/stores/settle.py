@@ -17,7 +17,7 @@ from mpqueue._core.dead_letters import PARKED
 from mpqueue._core.stdlib_compat import check_delay
 from mpqueue._model import extension, layout
 from mpqueue._util.log import warn
-from mpqueue.exceptions import ConsumerGone, NoSpace, OutOfRange, StaleItem
+from mpqueue.exceptions import ConsumerGone, NoSpace, StaleItem
 from mpqueue.stores import attempts
 from mpqueue.stores import entry as entries
 from mpqueue.stores.base import Op
@@ -76,44 +76,6 @@ class SettleMixin(InFlight[T], Generic[T]):
                 raise
             item._settled = True
             blame.report_lost_lease(self.queue.path, item.seq)
-
-    @defer_signals()
-    def ack_up_to(self, seq: int) -> int:
-        """Implement `StoreConsumer.ack_up_to`."""
-        with self._lock:
-            self._check()
-            if seq > self._read_seq:
-                raise OutOfRange(
-                    f"{self.queue.path}: sequence number {seq} was not delivered yet; nothing was "
-                    "acked"
-                )
-            for each in self._delivered_below(seq):
-                if (delivery := self._expired.get(each)) and delivery.received:
-                    self._resume(each, delivery)
-            # Search again, because _resume() can release the lock.
-            below = self._with_application(self._delivered_below(seq))
-            self._begin_ack(below)
-        self._settle(below)
-        return len(below)
-
-    def _delivered_below(self, end: int) -> list[int]:
-        """Return the seqs below `end` of the deliveries that are in flight or have expired.
-
-        Also advance `_lowest_delivered`, so that the next search is short. The caller holds the
-        lock.
-        """
-        in_flight, expired = self._in_flight, self._expired
-        if len(span := range(self._lowest_delivered, end)) < len(in_flight) + len(expired):
-            seqs = [seq for seq in span if seq in in_flight or seq in expired]
-        else:
-            seqs = [seq for seq in in_flight | expired if seq < end]
-        self._lowest_delivered = max(self._lowest_delivered, min(seqs, default=end))
-        return seqs
-
-    def _with_application(self, seqs: Iterable[int]) -> list[int]:
-        """Return those of `seqs` that were delivered and whose ack, nack or move has not begun."""
-        found = ((seq, self._in_flight.get(seq)) for seq in seqs)
-        return [seq for seq, each in found if each and each.received and not each.committing]
 
     def _begin_ack(self, seqs: Sequence[int]) -> None:
         for seq in seqs:
@@ -334,7 +296,11 @@ class SettleMixin(InFlight[T], Generic[T]):
         """Implement `StoreConsumer.rewind`."""
         with self._lock:
             self._check()
-            seqs = self._with_application(self._in_flight)
+            seqs = [
+                seq
+                for seq, each in self._in_flight.items()
+                if each.received and not each.committing
+            ]
             self._expired.clear()
             size = sum(self._in_flight[seq].size for seq in seqs)
             looping = False

@@ -79,7 +79,6 @@ def for_error(error: BaseException) -> int:
         (exceptions.Corrupt, CORRUPT),
         (exceptions.Full, FULL),
         (exceptions.TooLarge, USAGE),
-        (exceptions.OutOfRange, USAGE),
         (exceptions.LockTimeout, TIMEOUT),
         (exceptions.NotAQueue, REFUSED),
         (exceptions.FormatError, REFUSED),

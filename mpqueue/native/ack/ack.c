@@ -25,7 +25,6 @@
 #include "shm/wait.h"
 #include "ack/attempts.h"
 #include "ack/cursor.h"
-#include "ack/deliveries.h"
 #include "ack/failure_history.h"
 #include "ack/inflight.h"
 #include "ack/timer.h"
@@ -205,14 +204,11 @@ mpq_status mpq_fail_stale(struct mpq_consumer *consumer, uint64_t seq, bool acke
  * a repeated ack, or MPQ_STALE if the delivery ended in another way, such as a nack.
  *
  * The consumer eventually forgets a resolved item, and can then no longer check its token. The
- * result for a forgotten item is MPQ_OK if an earlier mpq_ack_up_to() covered `seq`, and otherwise
- * MPQ_STALE. */
+ * result for a forgotten item is MPQ_STALE. */
 static mpq_status resolve_one(struct mpq_consumer *consumer, uint64_t seq, uint64_t token)
 {
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-    if (entry->seq != seq)
-        return seq < consumer->acked_up_to ? MPQ_OK : MPQ_STALE;
-    if (entry->token != (uint32_t)token)
+    if (entry->seq != seq || entry->token != (uint32_t)token)
         return MPQ_STALE;
     /* Acks are idempotent. */
     if (entry->state == MPQ_ENTRY_RESOLVED)
@@ -296,37 +292,6 @@ mpq_status mpq_ack_many(struct mpq_consumer *consumer, const uint64_t *seqs, con
     mpq_resolve_commit(consumer);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return bad != 0 ? mpq_fail_stale(consumer, first_bad, false, error) : MPQ_OK;
-}
-
-mpq_status mpq_ack_up_to(struct mpq_consumer *consumer, uint64_t seq, uint64_t *acked,
-                         struct mpq_error *error)
-{
-    *acked = 0;
-    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
-    if (seq > consumer->read_seq) {
-        uint64_t next = consumer->read_seq;
-        MPQ_CONSUMER_UNLOCK(consumer, guard);
-        return mpq_fail(error, MPQ_OUT_OF_RANGE,
-                        "%s: cannot ack up to seq %llu: items from seq %llu on were not delivered",
-                        consumer->queue->path, (unsigned long long)seq, (unsigned long long)next);
-    }
-    if (seq > consumer->acked_up_to)
-        consumer->acked_up_to = seq;
-    uint64_t first_open = seq;
-    for (struct mpq_entry *entry = mpq_delivery_next(consumer, 0, seq); entry != NULL;
-         entry = mpq_delivery_next(consumer, entry->seq + 1, seq))
-        if (entry->prefetched) {
-            first_open = mpq_min64(first_open, entry->seq);
-        } else {
-            mpq_resolve(consumer, entry->seq, entry->extent, MPQ_RESOLVE_ACK);
-            ++*acked;
-        }
-    consumer->open_first = mpq_max64(consumer->open_first, first_open);
-    if (first_open > consumer->expired_seq)
-        consumer->expired_seq = 0;
-    mpq_resolve_commit(consumer);
-    MPQ_CONSUMER_UNLOCK(consumer, guard);
-    return MPQ_OK;
 }
 
 bool mpq_ack_needs_sync(struct mpq_consumer *consumer)

@@ -21,15 +21,14 @@ static inline void mpq_deliveries_add(struct mpq_consumer *consumer, uint64_t se
     mpq_count_in_flight(consumer, count, (int64_t)bytes);
 }
 
-/* Returns the entry of the first open delivery with a seq in [seq, end), or NULL. */
-static inline struct mpq_entry *mpq_delivery_next(struct mpq_consumer *consumer, uint64_t seq,
-                                                  uint64_t end)
+/* Returns the entry of the first open delivery whose seq is at least `seq`, or NULL. */
+static inline struct mpq_entry *mpq_delivery_next(struct mpq_consumer *consumer, uint64_t seq)
 {
     if ((consumer->in_flight | consumer->expired_seq) == 0)
         return NULL;
     /* A delayed item can have an open delivery only if its lease has expired. */
     const bool skip_delayed = consumer->expired_seq == 0;
-    end = mpq_min64(end, consumer->open_end);
+    const uint64_t end = consumer->open_end;
     for (seq = mpq_max64(seq, consumer->open_first); seq < end;) {
         struct mpq_entry *entry = mpq_entry_next(consumer, seq, skip_delayed);
         if (entry == NULL || entry->seq >= end)

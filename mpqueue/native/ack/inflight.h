@@ -162,7 +162,6 @@ struct mpq_consumer {
     uint64_t compacted;
     uint64_t in_flight; /* entries in state MPQ_ENTRY_IN_FLIGHT */
     uint64_t open_first, open_end; /* bounds on the seqs that can be acked; see deliveries.h */
-    uint64_t acked_up_to; /* highest seq passed to mpq_ack_up_to() */
     uint64_t in_flight_bytes; /* total frame size of the items in flight */
 
     uint64_t read_position, read_seq; /* location and sequence number of the next unread item */

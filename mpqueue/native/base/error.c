@@ -26,7 +26,6 @@ const char *mpq_status_name(mpq_status status)
     case MPQ_TOO_LARGE: return "too large";
     case MPQ_CONSUMER_BUSY: return "consumer busy";
     case MPQ_STALE: return "stale item";
-    case MPQ_OUT_OF_RANGE: return "out of range";
     case MPQ_CORRUPT: return "corrupt";
     case MPQ_POISONED: return "poisoned";
     case MPQ_FLUSH_FAILED: return "flush failed";

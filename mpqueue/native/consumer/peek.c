@@ -4,7 +4,6 @@
  *
  * I1. Peeking does not count as a delivery attempt.
  * I2. A peek omits the items that have no attempts left, and schedules them to be dead-lettered.
- *     Otherwise a following skip would discard an item that the caller has not seen.
  * I3. A peek stops the scan when it is the turn of a retry that was moved back (see
  *     ack/fairness.c), because any item that it added to the tree would overtake that retry. It
  *     also stops the scan at corruption, so that a reserve reports the loss. In both cases, it

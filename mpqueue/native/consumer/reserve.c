@@ -572,36 +572,3 @@ mpq_status mpq_consumer_peek(struct mpq_consumer *consumer, struct mpq_item *ite
     struct mpq_error local;
     return peek_guarded(consumer, item, error != NULL ? error : &local);
 }
-
-static mpq_status skip_guarded(struct mpq_consumer *consumer, uint64_t *seq,
-                               struct mpq_error *error)
-{
-    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
-    if (check_pending(consumer, error))
-        status = error->status;
-    else if (mpq_load(consumer->queue->shutdown) == MPQ_SHUTDOWN_IMMEDIATE)
-        status = empty_or_sealed(consumer, NULL, error);
-    else if (must_compact(consumer, 1))
-        status = MPQ_AGAIN;
-    else if (scan_is_next(consumer))
-        status = mpq_scan_ahead(consumer, error);
-    if ((status == MPQ_OK || status == MPQ_EMPTY) && mpq_has_deliverable(consumer)) {
-        const struct mpq_entry *entry = mpq_tree_first(&consumer->ready);
-        *seq = entry->seq;
-        mpq_resolve(consumer, *seq, entry->extent, MPQ_RESOLVE_SKIP);
-        mpq_resolve_commit(consumer);
-        status = MPQ_OK;
-    } else if (status == MPQ_EMPTY) {
-        status = empty_or_sealed(consumer, NULL, error);
-    }
-    if (status == MPQ_OK)
-        consumer->compacted = 0;
-    MPQ_CONSUMER_UNLOCK(consumer, guard);
-    return status;
-}
-
-mpq_status mpq_skip(struct mpq_consumer *consumer, uint64_t *seq, struct mpq_error *error)
-{
-    struct mpq_error local;
-    return skip_guarded(consumer, seq, error != NULL ? error : &local);
-}

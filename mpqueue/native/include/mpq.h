@@ -46,7 +46,6 @@ typedef enum mpq_status {
     MPQ_TOO_LARGE = 13,
     MPQ_CONSUMER_BUSY = 14, /* process error->pid is already the consumer */
     MPQ_STALE = 15,
-    MPQ_OUT_OF_RANGE = 16,
     MPQ_CORRUPT = 17, /* data is corrupt; the error says where, and how much was lost */
     MPQ_POISONED = 18, /* an earlier flush failed with error->os_errno */
     MPQ_FLUSH_FAILED = 19, /* it is unknown whether the data reached the disk */
@@ -478,8 +477,8 @@ struct mpq_run {
 MPQ_CHECKED mpq_status mpq_reserve_run(struct mpq_consumer *consumer, struct mpq_run *run,
                                        struct mpq_error *error);
 /* Sets whether a reserved item is prefetched, which means that the application has not received it
- * yet. mpq_ack_up_to and mpq_rewind skip a prefetched item. Setting the flag cancels the item's
- * lease, and clearing it starts a new lease. Returns false if the delivery has ended. */
+ * yet. mpq_rewind skips a prefetched item. Setting the flag cancels the item's lease, and clearing
+ * it starts a new lease. Returns false if the delivery has ended. */
 bool mpq_set_prefetched(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                         bool prefetched);
 /* Returns whether the queue has a lease_timeout, regardless of whether mpq_supervise or
@@ -529,7 +528,7 @@ MPQ_CHECKED mpq_status mpq_consumer_at_end(struct mpq_consumer *consumer, bool *
 MPQ_CHECKED mpq_status mpq_reserve_wait(struct mpq_consumer *consumer, const struct mpq_call *call,
                                         struct mpq_error *error);
 /* Sets *fd to a descriptor that is readable whenever a reserve might return an item or an error.
- * The descriptor stops being readable when a reserve, peek or skip finds no item. The first call
+ * The descriptor stops being readable when a reserve or a peek finds no item. The first call
  * starts a thread that runs until the consumer is closed. After the consumer is closed, the
  * descriptor stays readable until mpq_consumer_free closes it. Do not read or close it. */
 MPQ_CHECKED mpq_status mpq_consumer_fd(struct mpq_consumer *consumer, int *fd,
@@ -575,11 +574,6 @@ MPQ_CHECKED mpq_status mpq_ack(struct mpq_consumer *consumer, uint64_t seq, uint
 MPQ_CHECKED mpq_status mpq_ack_many(struct mpq_consumer *consumer, const uint64_t *seqs,
                                     const uint64_t *tokens, uint32_t count, bool *stale,
                                     struct mpq_error *error);
-/* Acks the items in flight below `seq`, except those that are prefetched, and sets *acked to the
- * number of items acked. Returns MPQ_OUT_OF_RANGE if `seq` is greater than the next sequence number
- * that the consumer will scan. */
-MPQ_CHECKED mpq_status mpq_ack_up_to(struct mpq_consumer *consumer, uint64_t seq, uint64_t *acked,
-                                     struct mpq_error *error);
 /* Returns whether the durability policy requires mpq_consumer_sync after each ack. */
 bool mpq_ack_needs_sync(struct mpq_consumer *consumer);
 /* Writes and syncs the cursor, which makes all acks so far durable. */
@@ -674,9 +668,6 @@ MPQ_CHECKED mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t
  * MPQ_BUSY_LOOP_ATTEMPTS attempts. */
 MPQ_CHECKED mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *bytes,
                                   uint32_t *most_attempts, struct mpq_error *error);
-/* Discards the next ready item and counts it as skipped. The statuses match mpq_reserve_into. */
-MPQ_CHECKED mpq_status mpq_skip(struct mpq_consumer *consumer, uint64_t *seq,
-                                struct mpq_error *error);
 /* Discards all ready and delayed items below `seq`. An error does not undo earlier discards. */
 MPQ_CHECKED mpq_status mpq_discard_until(struct mpq_consumer *consumer, uint64_t seq,
                                          uint64_t *dropped, struct mpq_error *error);

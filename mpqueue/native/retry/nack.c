@@ -199,8 +199,8 @@ mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *
 {
     *items = *bytes = *most_attempts = 0;
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
-    for (struct mpq_entry *entry = mpq_delivery_next(consumer, 0, UINT64_MAX); entry != NULL;
-         entry = mpq_delivery_next(consumer, entry->seq + 1, UINT64_MAX))
+    for (struct mpq_entry *entry = mpq_delivery_next(consumer, 0); entry != NULL;
+         entry = mpq_delivery_next(consumer, entry->seq + 1))
         if (entry->state != MPQ_ENTRY_IN_FLIGHT) {
             entry->token = 0; /* The lease has expired. Prevent a late ack. */
         } else if (!entry->prefetched) {

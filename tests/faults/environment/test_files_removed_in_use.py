@@ -158,7 +158,7 @@ BLOCKED = {
     "put_many": "lambda: (c.close(), q.put_many([b'never']))",
     "reserve": "lambda: [c.take() for _ in range(9)]",
     "reserve_many": "lambda: [c.ack_many(c.reserve_many(1)) for _ in range(9)]",
-    "wait": "lambda: [(c.skip(), c.wait()) for _ in range(9)]",
+    "wait": "lambda: [(c.take(0), c.wait()) for _ in range(9)]",
     "consumer": "lambda: other.consumer(wait=600)",
     "join": "lambda: q.join(600)",
 }
@@ -298,12 +298,11 @@ for _ in range(3):
     attempt(lambda: c.reserve_many(50, timeout=0))
     attempt(lambda: c.reserve(0.01))
     attempt(lambda: c.peek())
-    attempt(lambda: c.skip())
+    attempt(lambda: c.discard_until(20))
     attempt(lambda: c.wait(0))
     attempt(items[10].ack)
     attempt(items[11].nack)
     attempt(lambda: c.ack_many(items[12:20]))
-    attempt(lambda: c.ack_up_to(20))
     attempt(c.rewind)
     attempt(lambda: c.take(0))
     attempt(q.flush)

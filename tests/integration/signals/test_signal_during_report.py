@@ -73,7 +73,7 @@ def test_the_postponed_exception_ends_a_wait(spool: Path, stop: type[BaseExcepti
         with warnings.catch_warnings(action="always"):
             warnings.showwarning = interrupt
             with pytest.raises(stop):  # map() runs no Python code between the calls.
-                list(map(operator.call, [items.clear, consumer.skip, consumer.reserve]))
+                list(map(operator.call, [items.clear, consumer.take, consumer.reserve]))
 
 
 @pytest.mark.parametrize("kind", [mpqueue.Batch, Tasks])

@@ -76,12 +76,12 @@ def test_one_delivery_can_use_two_databases(consumer: Any, inbox: Any, tmp_path:
     assert len(consumer.queue) == 0
 
 
-@pytest.mark.parametrize("method", ["ack", "ack_many", "ack_up_to"])
+@pytest.mark.parametrize("method", ["ack", "ack_many"])
 def test_an_ack_before_the_commit_is_refused(consumer: Any, inbox: Any, method: str) -> None:
     consumer.queue.put_many([b"a", b"b", b"c"])
 
     def ack(item: Any) -> None:
-        getattr(consumer, method)({"ack": item, "ack_many": [item]}.get(method, item.seq + 1))
+        getattr(consumer, method)({"ack": item, "ack_many": [item]}[method])
 
     unrelated, *items = consumer.reserve_many(4)
     with pytest.raises(mpqueue.UnsettledItem, match="cannot ack"), inbox.once_many(items):

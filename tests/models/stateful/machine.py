@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
 import mpqueue
-from model import IN_FLIGHT, READY, RESOLVED, Model
+from model import IN_FLIGHT, READY, Model
 
 SEGMENT = 1 << 16
 
@@ -283,10 +283,10 @@ class Machine(RuleBasedStateMachine):
         return None if due and self.may_need_flush else 0
 
     @precondition(lambda self: self.consumer is not None)
-    @rule(how=st.sampled_from(["reserve", "reserve", "take", "skip", "peek", "wait"]))
+    @rule(how=st.sampled_from(["reserve", "reserve", "take", "discard", "peek", "wait"]))
     def next_one(self, how: str) -> None:
         due = self.model.deliverable()
-        if how in ("skip", "peek", "wait") and due and self.may_need_flush:
+        if how in ("discard", "peek", "wait") and due and self.may_need_flush:
             assert self.c.wait()
         try:
             if how in ("reserve", "take"):
@@ -296,11 +296,10 @@ class Machine(RuleBasedStateMachine):
                     self.received(item)
                     if how == "take":
                         self.resolved([item.seq])
-            elif how == "skip":
-                seq = self.c.skip()
-                assert seq == (due[0] if due else None)
-                if seq is not None:
-                    self.model.resolve(seq, "skipped")
+            elif how == "discard":
+                if due:
+                    assert self.c.discard_until(due[0] + 1) == 1
+                    self.model.resolve(due[0], "skipped")
                     self.dirty = True
             elif how == "peek":
                 item = self.c.peek()
@@ -366,19 +365,6 @@ class Machine(RuleBasedStateMachine):
         self.resolved(chosen)
 
     @precondition(lambda self: self.in_flight)
-    @rule(data=st.data())
-    def ack_up_to(self, data: st.DataObject) -> None:
-        bound = data.draw(st.sampled_from(sorted(self.in_flight))) + data.draw(st.integers(0, 1))
-        with pytest.raises(mpqueue.OutOfRange):
-            self.c.ack_up_to(self.model.next_seq + 1)
-        below = [seq for seq in self.in_flight if seq < bound]
-        passed = [self.in_flight[seq] for seq in below]
-        assert self.c.ack_up_to(bound) == len(below)
-        self.resolved(below)
-        for item in passed:
-            item.ack()
-
-    @precondition(lambda self: self.in_flight)
     @rule(data=st.data(), how=st.sampled_from(["nack", "drop", "with"]))
     def nack(self, data: st.DataObject, how: str) -> None:
         item = self.pick(data)
@@ -399,15 +385,8 @@ class Machine(RuleBasedStateMachine):
     @rule(data=st.data())
     def act_on_stale(self, data: st.DataObject) -> None:
         item = data.draw(st.sampled_from(self.stale))
-        if self.model.entries[item.seq].state == RESOLVED:
-            # A later delivery or a skip resolved the item. The ack may succeed, because the
-            # consumer no longer tracks deliveries below both the window start and an ack_up_to()
-            # bound.
-            with contextlib.suppress(mpqueue.StaleItem):
-                item.ack()
-        else:
-            with pytest.raises(mpqueue.StaleItem):
-                item.ack()
+        with pytest.raises(mpqueue.StaleItem):
+            item.ack()
         with pytest.raises(mpqueue.StaleItem):
             item.nack()
 

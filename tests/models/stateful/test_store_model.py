@@ -109,7 +109,6 @@ CALLS: dict[str, Callable[[Side], object]] = {
     # Queue returns 0 while an item has yet to be dead-lettered, so let peek_many() do that first.
     "next_delay": lambda s: (not s.c.peek_many(1000), (delay := s.c.next_delay()) and delay > 60),
     "wait": lambda s: s.c.wait(0),
-    "skip": lambda s: s.c.skip() is None,
     "take": lambda s: s.c.take(0),
     "rewind": lambda s: s.c.rewind()[0],
     "ack_many": lambda s: s.c.ack_many(list(filter(s.c._owns, s.items[-2:]))),

@@ -1,4 +1,4 @@
-/* test_deliveries.c - Test that ack_up_to and rewind find every open delivery, and search no more
+/* test_deliveries.c - Test that rewind finds every open delivery, and searches no more
  * items than necessary.
  *
  * usage: test_deliveries [SEED] */
@@ -16,14 +16,6 @@ static bool is_open(struct delivery delivery)
     return delivery.seq != 0 && mpq_is_in_flight(consumer, delivery.seq, delivery.token);
 }
 
-static uint64_t count_open(uint64_t end)
-{
-    uint64_t count = 0;
-    for (uint32_t id = 0; id < ITEMS; id++)
-        count += latest[id].seq < end && is_open(latest[id]);
-    return count;
-}
-
 static void put_items(void)
 {
     start(64, 0);
@@ -32,21 +24,13 @@ static void put_items(void)
         PUT(id, 8, 0);
 }
 
-static void check_ack_up_to(uint64_t end)
-{
-    const uint64_t below = count_open(end), all = count_open(UINT64_MAX);
-    uint64_t acked;
-    CHECK_STATUS(mpq_ack_up_to(consumer, end, &acked, &error), MPQ_OK, error);
-    CHECK_EQ(acked, below);
-    CHECK_EQ(count_open(UINT64_MAX), all - below);
-}
-
 static void check_rewind(void)
 {
     uint64_t items, bytes;
     uint32_t attempts;
     CHECK_STATUS(mpq_rewind(consumer, &items, &bytes, &attempts, &error), MPQ_OK, error);
-    CHECK_EQ(count_open(UINT64_MAX), 0);
+    for (uint32_t id = 0; id < ITEMS; id++)
+        CHECK(!is_open(latest[id]));
 }
 
 static void no_open_delivery_is_missed(void)
@@ -60,8 +44,8 @@ static void no_open_delivery_is_missed(void)
     for (unsigned round = 0; round < 4000; round++) {
         struct delivery *chosen = &recent[random_below(&seed, 4)];
         const uint64_t action = random_below(&seed, 32);
-        if (action < 2) {
-            check_ack_up_to(chosen->seq + action);
+        if (action < 2 && is_open(*chosen)) {
+            ack(*chosen);
         } else if (action == 2) {
             check_rewind();
         } else if (action < 14) {

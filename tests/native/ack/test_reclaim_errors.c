@@ -47,16 +47,18 @@ static void consume(uint32_t count)
 
 static void test_a_failed_cursor_write_is_retried_without_another_ack(void)
 {
-    uint64_t last = 0, acked;
+    uint64_t seqs[20], tokens[20];
     start(4, 0);
     table.pwrite = faulty_pwrite;
     const uint64_t first = mpq_load(queue->control->oldest_generation);
     for (int i = 0; i < 20; i++) { /* These items need two segments. */
         PUT(0, 4000, 0);
-        last = take(0).seq;
+        const struct delivery item = take(0);
+        seqs[i] = item.seq;
+        tokens[i] = item.token;
     }
     fail_write = true;
-    CHECK_STATUS(mpq_ack_up_to(consumer, last + 1, &acked, &error), MPQ_OK, error);
+    CHECK_STATUS(mpq_ack_many(consumer, seqs, tokens, 20, NULL, &error), MPQ_OK, error);
     while (mpq_load(queue->control->oldest_generation) == first)
         sched_yield();
     CHECK(!fail_write);

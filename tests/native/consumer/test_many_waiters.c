@@ -198,15 +198,16 @@ static void one_commit_of_acks_reaches_every_blocked_producer(void)
     put_empty(THREADS);
     for (unsigned round = 0; round < ROUNDS; round++) {
         struct mpq_error error;
-        uint64_t end_seq = 0, acked;
+        uint64_t seqs[THREADS], tokens[THREADS];
         for (unsigned i = 0; i < THREADS; i++) {
             const struct mpq_item item = reserve_ok(consumer);
             mpq_segment_release(item.segment);
-            end_seq = item.seq + 1;
+            seqs[i] = item.seq;
+            tokens[i] = item.token;
         }
         pthread_barrier_wait(&barrier);
         let_them_fall_asleep(&queue->control->space_waiting);
-        CHECK_STATUS(mpq_ack_up_to(consumer, end_seq, &acked, &error), MPQ_OK, error);
+        CHECK_STATUS(mpq_ack_many(consumer, seqs, tokens, THREADS, NULL, &error), MPQ_OK, error);
         pthread_barrier_wait(&barrier);
     }
     end();

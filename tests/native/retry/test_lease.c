@@ -184,7 +184,7 @@ static void test_peek_expires_overdue_leases(void)
     struct mpq_consumer *consumer = open_consumer(queue);
     struct mpq_error error;
     struct mpq_item item, next;
-    uint64_t seq;
+    uint64_t dropped;
     put_ok(queue, "a", 1);
     item = reserve_ok(consumer);
     CHECK_STATUS(mpq_consumer_peek(consumer, &next, &error), MPQ_EMPTY, error);
@@ -192,8 +192,8 @@ static void test_peek_expires_overdue_leases(void)
     CHECK_STATUS(mpq_consumer_peek(consumer, &next, &error), MPQ_OK, error);
     CHECK_EQ(next.seq, item.seq);
     mpq_segment_release(next.segment);
-    CHECK_STATUS(mpq_skip(consumer, &seq, &error), MPQ_OK, error);
-    CHECK_EQ(seq, item.seq);
+    CHECK_STATUS(mpq_discard_until(consumer, item.seq + 1, &dropped, &error), MPQ_OK, error);
+    CHECK_EQ(dropped, 1);
     CHECK_STATUS(mpq_ack(consumer, item.seq, item.token, &error), MPQ_STALE, error);
     CHECK_STATUS(mpq_lease_extend(consumer, item.seq, item.token, 1, &error), MPQ_STALE, error);
     mpq_segment_release(item.segment);

@@ -60,7 +60,7 @@ def test_fd_is_readable_when_an_item_is_ready(open_queue: OpenQueue, durability:
         q.put(b"a")
         item = take(c)
         assert not not_readable(c), "the fd must stay readable until a reserve finds no item"
-        for check in (lambda: c.reserve(0), c.peek, c.skip, lambda: c.wait(0)):
+        for check in (lambda: c.reserve(0), c.peek, lambda: c.wait(0)):
             assert not check()
             assert not_readable(c)
         item.nack()

@@ -288,7 +288,7 @@ def test_undecodable_item_can_be_acked_nacked_or_skipped(open_queue: OpenQueue) 
             _ = c.reserve().value
         seq = raised.value.item.seq
         raised.value.item.nack()
-        assert c.skip() == seq
+        assert c.discard_until(seq + 1) == 1
         assert c.take().value == 3
     assert (len(q), q.stats().items_skipped) == (0, 1)
 
@@ -311,7 +311,7 @@ def test_undecodable_item_can_be_acked_in_a_loop_or_skipped_after_it(open_queue:
             for item in c.drain():
                 with item:
                     seen.append(item.value)
-        c.skip()
+        c.reserve().ack()
         seen += [item.value for item in c.drain(ack="on_read")]
     assert seen == [1, "2", 3, 5]
     assert len(q) == 0
@@ -359,7 +359,7 @@ def test_discarding_the_codec_error_nacks_its_item(open_queue: OpenQueue) -> Non
             c.take()
         with pytest.warns(RuntimeWarning, match="without ack or nack"):
             del raised
-        assert c.skip() == 1
+        assert c.discard_until(2) == 1
 
 
 def test_codec_error_pickles_without_its_item(open_queue: OpenQueue) -> None:

@@ -76,7 +76,7 @@ def test_undecodable_item_is_reported_kept_and_can_be_skipped(
         assert mixed_queue.stats().reserved_items == in_flight
         if in_flight:
             item.nack()
-        assert consumer.skip() == item.seq
+        assert consumer.discard_until(item.seq + 1) == 1
         consume(consumer)
     stats = mixed_queue.stats()
     assert (stats.items_acked, stats.items_skipped) == (2, 1)
@@ -103,9 +103,9 @@ def test_error_for_a_peeked_item_says_it_is_not_in_flight(mixed_queue: mpqueue.Q
         assert taken is not None
         peeked = consumer.peek()
         assert peeked is not None
-        with pytest.raises(mpqueue.CodecError, match=r"not in flight; .* skip\(\)"):
+        with pytest.raises(mpqueue.CodecError, match=r"not in flight; .* ack it"):
             _ = peeked.value
-        assert consumer.skip() == peeked.seq
+        consumer.reserve().ack()
         assert [item.value for item in consumer.drain(ack="on_read")] == [3]
 
 
@@ -146,7 +146,7 @@ def test_undecodable_item_does_not_affect_the_rest_of_an_async_batch(
             assert (first.value, last.value) == (1, 3)
             await consumer.ack_many([first, last])
             broken.nack()
-            assert consumer.consumer.skip() == broken.seq
+            assert consumer.consumer.discard_until(broken.seq + 1) == 1
             assert len(mixed_queue) == 0
 
     asyncio.run(main())

@@ -52,7 +52,6 @@ def test_reserve_distinguishes_an_empty_queue_from_an_empty_body(
     assert c.reserve(0.001) is None
     assert c.peek() is None
     assert c.wait(0) is False
-    assert c.skip() is None
     assert c.take(0) is None
     assert c.reserve_many(3, timeout=0) == []
     q.put(b"")
@@ -191,20 +190,6 @@ def test_context_manager_acks_or_nacks(q: mpqueue.Queue, c: mpqueue.Consumer) ->
         item.ack()
 
 
-def test_ack_up_to_is_exclusive_and_bounded(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
-    seqs = _put(q, 5)
-    items = c.reserve_many(3)
-    with pytest.raises(mpqueue.OutOfRange):
-        c.ack_up_to(seqs[4])
-    assert c.ack_up_to(seqs[2]) == 2
-    assert len(q) == 3
-    assert [item.settled for item in items] == [True, True, False]
-    items[0].ack()
-    items[2].nack()
-    del items
-    assert c.ack_up_to(seqs[0]) == 0
-
-
 def test_items_of_another_consumer_are_stale(q: mpqueue.Queue) -> None:
     q.put(b"x")
     with q.consumer() as first:
@@ -222,13 +207,13 @@ def test_items_of_another_consumer_are_stale(q: mpqueue.Queue) -> None:
             assert redelivered.id == item.id
 
 
-def test_rewind_skip_and_take(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
+def test_rewind_discard_and_take(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
     seqs = _put(q, 4)
     items = c.reserve_many(3)
     assert c.rewind() == (3, 3 * 64)
     with pytest.raises(mpqueue.StaleItem):
         items[0].ack()
-    assert c.skip() == seqs[0]
+    assert c.discard_until(seqs[1]) == 1
     taken = c.take()
     assert (taken.seq, taken.settled) == (seqs[1], True)
     assert q.stats().items_skipped == 1
@@ -387,7 +372,6 @@ def test_closed_consumer_raises_closed(q: mpqueue.Queue) -> None:
     for call in (
         c.reserve,
         c.peek,
-        c.skip,
         c.rewind,
         c.checkpoint,
         item.ack,
@@ -737,24 +721,6 @@ def test_an_empty_item_has_an_empty_view(open_queue: OpenQueue) -> None:
         c.ack_many(items[:3])
 
 
-def test_ack_up_to_affects_only_items_in_flight(open_queue: OpenQueue) -> None:
-    """An item that was nacked earlier stays unacked even if its sequence number is in range."""
-    q = open_queue()
-    q.put_many([b"a", b"b", b"c"])
-    with q.consumer() as c:
-        first, *others = c.reserve_many(3)
-        first.nack(0)
-        assert c.ack_up_to(4) == 2
-        assert [item.settled for item in others] == [True, True]
-        redelivered = c.reserve(0)
-        assert (redelivered.body, redelivered.settled) == (b"a", False)
-        with pytest.warns(RuntimeWarning):
-            del redelivered
-        with c.reserve() as item:
-            assert (item.body, item.attempts) == (b"a", 3)
-        assert len(q) == q.stats().reserved_items == 0
-
-
 def test_rewind_marks_items_as_settled(open_queue: OpenQueue) -> None:
     q = open_queue()
     q.put(b"a")
@@ -774,7 +740,7 @@ def test_ack_of_an_old_delivery_is_stale_even_after_the_item_is_removed(
     with q.consumer() as c:
         a, b = c.reserve_many(2)
         c.rewind()
-        assert c.skip() == 1
+        assert c.discard_until(2) == 1
         with pytest.raises(mpqueue.StaleItem):
             a.ack()
         redelivered = c.reserve()

@@ -64,7 +64,7 @@ def test_an_item_that_is_dropped_last_releases_the_role(q: Any) -> None:
 def test_items_that_the_consumer_acked_do_not_keep_the_role(q: Any) -> None:
     consumer = q.consumer()
     item = consumer.reserve()
-    consumer.ack_up_to(item.seq + 1)
+    consumer.ack_many([item])
     del consumer
     q.consumer().close()
     assert item.settled
@@ -115,7 +115,7 @@ def test_calls_without_an_effect_on_a_batch_do_not_raise(
 def test_an_ack_can_be_repeated_while_the_next_consumer_is_open(q: Any) -> None:
     consumer = q.consumer()
     item = consumer.reserve()
-    consumer.ack_up_to(item.seq + 1)
+    consumer.ack_many([item])
     del consumer
     with q.consumer():
         item.ack(durable=True)

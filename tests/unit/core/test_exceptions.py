@@ -47,7 +47,6 @@ def test_every_exception_is_documented_and_exported() -> None:
         (mpqueue.Sealed, getattr(queue, "ShutDown", Exception)),
         (mpqueue.Closed, ValueError),
         (mpqueue.TooLarge, ValueError),
-        (mpqueue.OutOfRange, ValueError),
         (mpqueue.OptionsMismatch, ValueError),
         (mpqueue.ConsumerBusy, BlockingIOError),
         (mpqueue.QueueInUse, BlockingIOError),

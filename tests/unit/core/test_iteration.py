@@ -155,7 +155,7 @@ def test_drain_delivers_each_item_once_however_many_fail(open_queue: OpenQueue) 
 def test_an_acked_item_cannot_be_used(filled: Filled, call: str) -> None:
     q, c = filled(3)
     items = [c.take(), next(c.drain(ack="on_read")), c.reserve()]
-    c.ack_up_to(4)
+    c.ack_many(items)
     for item in items:
         with pytest.raises(mpqueue.StaleItem):
             getattr(item, call)()
@@ -173,18 +173,7 @@ def test_an_acked_batch_cannot_be_used(open_queue: OpenQueue, call: str) -> None
             getattr(batch, call)()
 
 
-def test_ack_up_to_skips_items_held_by_a_lingering_reserve(filled: Filled) -> None:
-    q, c = filled(1)
-    with ThreadPoolExecutor(1) as pool:
-        lingering = pool.submit(c.reserve_many, 2, linger=60)
-        while q.qsize():
-            pass
-        acked = c.ack_up_to(2)
-        q.put(b"second")
-    assert (acked, len(lingering.result()), c.ack_up_to(3)) == (0, 2, 2)
-
-
-def test_ack_up_to_skips_an_item_not_yet_returned_to_an_async_task(open_queue: OpenQueue) -> None:
+def test_rewind_skips_an_item_not_yet_returned_to_an_async_task(open_queue: OpenQueue) -> None:
     async def main() -> None:
         async with AsyncQueue(open_queue()) as q, q.consumer() as c:
             waiting = asyncio.create_task(c.reserve())
@@ -192,9 +181,9 @@ def test_ack_up_to_skips_an_item_not_yet_returned_to_an_async_task(open_queue: O
             q.queue.put(b"x")
             while q.queue.qsize():
                 await asyncio.sleep(0)
-            assert (waiting.done(), c.consumer.ack_up_to(2)) == (False, 0)
+            assert (waiting.done(), c.consumer.rewind()[0]) == (False, 0)
             await waiting
-            assert c.consumer.ack_up_to(2) == 1
+            assert c.consumer.rewind()[0] == 1
 
     asyncio.run(main())
 

@@ -24,7 +24,7 @@ def test_stale_nack_reports_whether_the_item_was_acked_or_returned(open_queue: O
         two.ack()
         with pytest.raises(mpqueue.StaleItem, match="2 was already acked, so it cannot be nacked"):
             two.nack()
-        c.ack_up_to(2)
+        c.ack_many([one])
         with pytest.raises(mpqueue.StaleItem, match="item 1 was already acked"):
             c.nack(one)
         c.nack(three)

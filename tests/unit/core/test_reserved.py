@@ -517,12 +517,11 @@ def test_an_earlier_ctrl_c_does_not_keep_an_exit_stack_from_acking(
     assert len(q) == 0
 
 
-def test_ack_up_to_accepts_a_numpy_integer(open_queue: OpenQueue) -> None:
+def test_discard_until_accepts_a_numpy_integer(open_queue: OpenQueue) -> None:
     q = open_queue()
     end = np.uint64(q.put(b"job") + 1)
     with q.consumer() as consumer:
-        batch = consumer.reserve_buffer(1)
-        assert (consumer.ack_up_to(end), batch.settled) == (1, True)
+        assert consumer.discard_until(end) == 1
 
 
 def test_a_numpy_mask_is_not_mistaken_for_positions(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:

@@ -202,16 +202,15 @@ def test_peek_many_continues_after_a_corrupt_item(open_queue: OpenQueue, offset:
 
 
 @pytest.mark.parametrize("options", [{}, {"lease_timeout": 600}])
-@pytest.mark.parametrize("action", ["rewind", "ack_up_to"])
 def test_on_loss_cannot_settle_a_batch_that_is_being_collected(
-    open_queue: OpenQueue, options: dict[str, float], action: str
+    open_queue: OpenQueue, options: dict[str, float]
 ) -> None:
     q = open_queue(**options)
     q.put_many([b"a", b"victim", b"b"])
     with min(Path(q.path).glob("segment*")).open("r+b") as file:
         file.seek(file.read().index(b"victim"))
         file.write(b"damage")
-    with q.consumer(on_loss=lambda _: c.rewind() if action == "rewind" else c.ack_up_to(2)) as c:
+    with q.consumer(on_loss=lambda _: c.rewind()) as c:
         items = c.reserve_many(9)
         assert [(item.body, item.settled) for item in items] == [(b"a", False), (b"b", False)]
         c.ack_many(items)

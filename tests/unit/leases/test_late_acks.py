@@ -76,7 +76,7 @@ def expire(consumer: Any, item: Any) -> Any:
     ("call", "counts"),
     [
         (lambda c, item: item.ack(), (0, 0, 0, 0)),
-        (lambda c, item: c.ack_up_to(2), (0, 0, 0, 0)),
+        (lambda c, item: c.ack_many([item]), (0, 0, 0, 0)),
         (lambda c, item: item.__enter__().__exit__(None, None, None), (0, 0, 0, 0)),
         (lambda c, item: item.release(), (1, 0, 0, 0)),
         (lambda c, item: c.requeue(item), (1, 0, 0, 0)),
@@ -122,7 +122,7 @@ def test_a_delivery_that_has_ended_cannot_ack(q: Any, end: Any, lost: bool) -> N
         assert item.settled
         with nullcontext() if lost else pytest.raises(mpqueue.StaleItem):
             item.ack()
-        assert (c.ack_up_to(2), len(q)) == (0, 1)
+        assert len(q) == 1
 
 
 @pytest.mark.parametrize("batch", [False, True])

@@ -70,9 +70,6 @@ def test_late_ack_is_stale_after_the_ack_window_advances(open_queue: OpenQueue) 
     """A late ack still raises StaleItem, and repeating a successful ack is still a no-op."""
     q = open_queue(lease_timeout=60.0)
     with q.consumer() as c:
-        q.put(b"up to")
-        up_to = c.reserve()
-        assert c.ack_up_to(up_to.seq + 1) == 1
         q.put(b"late")
         late = c.reserve()
         expire_and_reserve(c, late).ack()
@@ -90,7 +87,6 @@ def test_late_ack_is_stale_after_the_ack_window_advances(open_queue: OpenQueue) 
                 c.ack_many([together, late])
         acked.ack()
         together.ack()
-        up_to.ack()
 
 
 def test_lease_expires_before_the_item_is_reserved_again(open_queue: OpenQueue) -> None:

@@ -80,8 +80,6 @@ def test_timeout_none_blocks_on_a_full_queue(logger: Logger, open_queue: OpenQue
     assert _messages(q)[0] == "first"
     thread.join()
     assert handler.dropped == 0
-    with q.consumer() as consumer:
-        consumer.ack_up_to(0)
 
 
 FAILURES: dict[str, Callable[[mpqueue.Queue], object]] = {

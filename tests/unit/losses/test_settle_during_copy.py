@@ -96,7 +96,8 @@ def test_body_never_contains_data_from_a_reused_segment(
                 item = c.reserve(0)
                 if item is not None:
                     item.ack()
-            c.ack_up_to(q.stats().next_seq)
+            c.rewind()
+            c.discard_until(q.stats().next_seq)
             for _ in range(3):
                 c.checkpoint()
             for n in range(2 * COUNT):

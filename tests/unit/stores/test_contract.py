@@ -143,13 +143,10 @@ def test_nacked_items_are_redelivered_first_and_stale_items_cannot_settle(open_o
         with pytest.raises(mpqueue.StaleItem):
             c.ack_many([third, second])
         assert len(q) == 3, "ack_many must still ack the valid item"
-        with pytest.raises(mpqueue.OutOfRange):
-            c.ack_up_to(seqs[3] + 1)
-        assert c.ack_up_to(seqs[1]) == 1
         again.ack()
-        assert c.skip() == seqs[1]
+        assert c.discard_until(seqs[2]) == 1
         assert c.take().body == b"3"
-        assert c.skip() is c.take(0) is None
+        assert c.take(0) is None
         put(q, 2)
         items = c.reserve_many(2)
         assert c.rewind()[0] == 2
@@ -438,7 +435,7 @@ def test_stats_fields_have_the_same_meaning(open_one: Open) -> None:
         items = c.reserve_many(3)
         items[0].nack()
         items[1].ack()
-        c.skip()
+        c.discard_until(c.peek().seq + 1)
         assert c.reserve(0) is None
         now = q.stats()
     assert (now.items_enqueued, now.items_duplicate, now.items_dropped, now.full) == (4, 1, 1, 1)
@@ -591,10 +588,10 @@ def test_settled_item_allows_only_a_repeat_of_its_own_ack(open_one: Open) -> Non
     put(q, 4)
     with q.consumer() as c:
         together, acked, skipped, overtaken = items = c.reserve_many(4)
-        c.ack_up_to(acked.seq)
+        c.ack_many([together])
         acked.ack()
         c.rewind()
-        c.skip()
+        c.discard_until(c.peek().seq + 1)
         c.reserve().ack()
         stale = [skipped.ack, overtaken.ack]
         for item in items:

@@ -40,7 +40,7 @@ def test_a_requeued_dead_letter_keeps_its_metadata(open_one: Open) -> None:
 
 @pytest.mark.each_value
 @pytest.mark.parametrize("max_attempts", [None, 4])
-def test_skip_discards_the_peeked_item_after_repeated_crashes(
+def test_a_peeked_item_can_be_discarded_after_repeated_crashes(
     open_one: Open, max_attempts: int | None
 ) -> None:
     q = open_one(max_attempts=max_attempts)
@@ -55,7 +55,7 @@ def test_skip_discards_the_peeked_item_after_repeated_crashes(
         first.release()
         raise ZeroDivisionError
     with q.consumer() as consumer, consumer.reserve():
-        assert (consumer.peek().seq, consumer.skip()) == (2, 2)
+        assert (consumer.peek().seq, consumer.discard_until(3)) == (2, 1)
     assert (len(q), q.stats().items_skipped) == (0, 1)
 
 
@@ -98,14 +98,6 @@ def test_the_delay_of_a_released_suspect_survives_a_close(open_one: Open) -> Non
         assert (len(consumer.queue), len(consumer.queue.dead)) == (1, 0)
 
 
-def test_skip_discards_a_first_item_that_has_no_attempts_left(open_one: Open) -> None:
-    first, second = put(open_one(max_attempts=1), 2)
-    crash_with(open_one(max_attempts=1), 1)
-    with open_one(max_attempts=1).consumer() as consumer:
-        assert consumer.skip() == first
-        assert consumer.take(0).seq == second
-
-
 @pytest.mark.each_value
 @pytest.mark.parametrize("reopen", [False, True])
 def test_a_redriven_item_does_not_release_the_key_of_a_new_item(
@@ -130,16 +122,12 @@ def test_a_redriven_item_does_not_release_the_key_of_a_new_item(
 
 
 @pytest.mark.each_value
-@pytest.mark.parametrize("skip", [True, False])
-def test_an_item_that_peek_many_omits_is_not_discarded(open_one: Open, skip: bool) -> None:
+def test_an_item_that_peek_many_omits_is_not_discarded(open_one: Open) -> None:
     put(open_one(max_attempts=1), 2)
     crash_with(open_one(max_attempts=1), 1)
     with open_one(max_attempts=1).consumer() as consumer:
         (peeked,) = consumer.peek_many(1)
-        if skip:
-            assert consumer.skip() == peeked.seq
-        else:
-            assert consumer.discard_until(peeked.seq + 1) == 1
+        assert consumer.discard_until(peeked.seq + 1) == 1
         assert [each.body for each in consumer.queue.dead] == [b"0"]
 
 
@@ -150,7 +138,7 @@ def test_purge_releases_only_the_keys_of_the_discarded_items(open_one: Open) -> 
         q.put(b"old", key=key, delay=3600 if key == "delayed" else None)
     with q.consumer() as consumer:
         consumer.reserve().ack()
-        consumer.skip()
+        consumer.discard_until(consumer.peek().seq + 1)
         in_flight, retried, requeued = consumer.reserve_many(3)
         retried.nack(3600)
         consumer.requeue(requeued)
@@ -329,7 +317,7 @@ def test_a_pass_that_ends_with_a_failure_makes_no_retry_overdue(open_one: Open, 
 def test_a_discarded_retry_does_not_make_later_ones_overdue(open_one: Open) -> None:
     fail_twice(open_one())
     with open_one().consumer() as consumer:
-        consumer.skip()
+        consumer.discard_until(consumer.peek().seq + 1)
     put(q := open_one(), 1100)
     with q.consumer() as consumer:
         consumer.ack_many(list(consumer.drain()))

@@ -76,7 +76,7 @@ def test_only_the_first_of_two_threads_settles_an_item(start: Start, second: str
         assert (len(q), len(q.dead)) == (0, 0)
 
 
-@pytest.mark.parametrize("ack", [lambda c, item: c.ack_up_to(2), lambda c, item: item.ack()])
+@pytest.mark.parametrize("ack", [lambda c, item: c.ack_many([item]), lambda c, item: item.ack()])
 def test_an_item_that_is_being_nacked_is_not_acked(start: Start, ack: Any) -> None:
     calls = []
     with StoreQueue(store := HookedStore()) as q, q.consumer() as c:

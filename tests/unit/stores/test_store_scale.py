@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterator
 from contextvars import Context
 from typing import Any
@@ -29,12 +28,6 @@ def next_delay(queue: Any) -> Calls:
         items = consumer.reserve_many(len(queue))
         yield consumer.next_delay
         consumer.ack_many(items)
-
-
-def ack_up_to(queue: Any) -> Calls:
-    with queue.consumer() as consumer:
-        items = iter(consumer.reserve_many(len(queue)))
-        yield lambda: consumer.ack_up_to(next(items).seq + 1)
 
 
 def iterate_over_retries(queue: Any) -> Calls:
@@ -65,7 +58,6 @@ def unpark(queue: Any) -> Calls:
     [
         duplicate_put,
         next_delay,
-        ack_up_to,
         iterate_over_retries,
         stats_after_acks,
         unpark,
@@ -93,17 +85,6 @@ def test_get_does_not_search_for_the_oldest_item() -> None:
             queue.get_nowait()
         queue.task_done()
         assert seek.call_count == 0
-
-
-def test_ack_up_to_includes_a_retry_below_an_earlier_limit() -> None:
-    with StoreQueue(MemoryStore()) as queue, queue.consumer() as consumer:
-        queue.put_many([b"item"] * 10)
-        items = consumer.reserve_many(10)
-        items[0].nack(0)
-        assert consumer.ack_up_to(items[2].seq) == 1
-        retry = consumer.reserve()
-        assert consumer.ack_up_to(items[3].seq) == 2
-        assert retry.settled
 
 
 @pytest.mark.parametrize("deleted", [range(150), range(100, 250), range(250, 400)], ids=str)
@@ -137,11 +118,3 @@ def test_a_retry_is_refused_if_another_item_has_its_key(requeued: bool, acks_oth
         consumer.ack_many([item, other])
         assert not consumer._role._moved_to
         assert not consumer._role._moved_from
-
-
-def test_ack_up_to_still_works_after_a_very_low_limit() -> None:
-    with StoreQueue(MemoryStore()) as queue, queue.consumer() as consumer:
-        queue.put(b"item")
-        item = consumer.reserve()
-        assert consumer.ack_up_to(-sys.maxsize) == 0
-        assert consumer.ack_up_to(item.seq + 1) == 1

@@ -470,6 +470,8 @@ static PyMethodDef consumer_methods[] = {
      "peek($self, /)\n"
      "--\n\n"
      "Return the next ready item without reserving it or counting a delivery.\n\n"
+     "Another item can move ahead of it at any time, as when a delay ends. To decide whether\n"
+     "to discard an item, reserve it and then ack or release it.\n\n"
      "Returns:\n"
      "    An :class:`Item` that cannot be acked, or None if no item is ready.\n\n"
      "Raises:\n"
@@ -486,15 +488,6 @@ static PyMethodDef consumer_methods[] = {
      "Returns:\n"
      "    False if the timeout expired, otherwise True.\n\n"
      "Raises:\n"
-     "    Sealed: See :meth:`reserve`."},
-    {"skip", consumer_skip, METH_NOARGS,
-     "skip($self, /)\n"
-     "--\n\n"
-     "Discard the next ready item without decoding it, and count it in `items_skipped`.\n\n"
-     "Returns:\n"
-     "    The item's sequence number, or None if no item is ready.\n\n"
-     "Raises:\n"
-     "    Corrupt: See :meth:`reserve`.\n"
      "    Sealed: See :meth:`reserve`."},
     {"ack", FAST(consumer_ack),
      "ack($self, /, item, durable=False)\n"
@@ -515,17 +508,6 @@ static PyMethodDef consumer_methods[] = {
      "Raises:\n"
      "    StaleItem: An item's reservation has ended. The other items are still acked.\n"
      "        Also raised, without acking anything, if an item belongs to another consumer."},
-    {"ack_up_to", consumer_ack_up_to, METH_O,
-     "ack_up_to($self, seq, /)\n"
-     "--\n\n"
-     "Ack every item in flight whose sequence number is less than `seq`.\n\n"
-     "Items that were nacked and are waiting for redelivery are not acked.\n\n"
-     "Args:\n"
-     "    seq: The exclusive upper bound. Pass `item.seq + 1` to include `item`.\n\n"
-     "Returns:\n"
-     "    The number of items acked.\n\n"
-     "Raises:\n"
-     "    OutOfRange: The bound is beyond the items delivered so far. Nothing is acked."},
     {"_redrive", consumer_redrive, METH_VARARGS,
      "Move one batch of dead letters, from the start of the given tuple, to the given queue.\n"
      "Returns the number moved, which is 0 if the first dead letter was corrupt."},

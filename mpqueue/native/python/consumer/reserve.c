@@ -1,4 +1,4 @@
-/* reserve.c - The Consumer methods that reserve, skip, peek at or wait for the next item.
+/* reserve.c - The Consumer methods that reserve, peek at or wait for the next item.
  *
  * A reserve that finds an item immediately keeps the GIL and does not read the clock. Otherwise
  * it sleeps in the core for short intervals and runs Python's signal handlers between them.
@@ -77,7 +77,7 @@ int wait_for_items(struct consumer_object *self, uint64_t deadline)
     return FAIL_STATUS(self->state, status, &error);
 }
 
-enum operation { OP_RESERVE, OP_PEEK, OP_WAIT, OP_SKIP };
+enum operation { OP_RESERVE, OP_PEEK, OP_WAIT };
 
 static mpq_status operation_try(struct role *role, enum operation operation,
                                 struct mpq_range *range, struct mpq_buffer *buffer,
@@ -88,7 +88,6 @@ static mpq_status operation_try(struct role *role, enum operation operation,
     switch (operation) {
     case OP_PEEK:
     case OP_WAIT: return mpq_consumer_peek(role->consumer, item, error);
-    case OP_SKIP: return mpq_skip(role->consumer, &item->seq, error);
     default: return mpq_reserve_into(role->consumer, range, buffer, item, error);
     }
 }
@@ -113,8 +112,8 @@ static int operation_wait(struct consumer_object *self, enum operation operation
         case MPQ_TOO_LARGE: return 2;
         case MPQ_CORRUPT:
             /* wait() and peek() leave the corrupt data in place. wait() returns true, so that its
-             * caller goes on to reserve, and peek() raises Corrupt. A reserve or skip has already
-             * moved past the data, so it reports the loss. */
+             * caller goes on to reserve, and peek() raises Corrupt. A reserve has already moved
+             * past the data, so it reports the loss. */
             if (operation == OP_WAIT)
                 return 1;
             if (operation == OP_PEEK)
@@ -273,15 +272,4 @@ PyObject *consumer_wait(PyObject *object, PyObject *const *args, Py_ssize_t narg
     if (found > 0)
         mpq_segment_release(item.segment);
     return PyBool_FromLong(found > 0);
-}
-
-PyObject *consumer_skip(PyObject *object, PyObject *Py_UNUSED(ignored))
-{
-    struct mpq_item item;
-    int found = operation_wait((struct consumer_object *)object, OP_SKIP, 0, NULL, NULL, &item);
-    if (found > 0)
-        return PyLong_FromUnsignedLongLong(item.seq);
-    if (found < 0)
-        return NULL;
-    Py_RETURN_NONE;
 }

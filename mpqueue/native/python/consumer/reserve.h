@@ -1,4 +1,4 @@
-/* reserve.h - The Consumer methods that reserve, skip, peek at or wait for the next item. */
+/* reserve.h - The Consumer methods that reserve, peek at or wait for the next item. */
 #ifndef MPQ_PYTHON_CONSUMER_RESERVE_H
 #define MPQ_PYTHON_CONSUMER_RESERVE_H
 
@@ -21,6 +21,5 @@ PyObject *consumer_take(PyObject *object, PyObject *const *args, Py_ssize_t narg
 PyObject *consumer_peek(PyObject *object, PyObject *ignored);
 PyObject *consumer_wait(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
                         PyObject *kwnames);
-PyObject *consumer_skip(PyObject *object, PyObject *ignored);
 
 #endif

@@ -91,8 +91,8 @@ static bool collector_complete(struct consumer_object *self, const struct collec
 }
 
 /* Sets or clears the `prefetched` flag of the collected items, which means that the application has
- * not received them yet. While the flag is set, an item's lease cannot expire, and ack_up_to() and
- * rewind() skip it.
+ * not received them yet. While the flag is set, an item's lease cannot expire, and rewind() skips
+ * it.
  *
  * Returns false if a flag cannot be changed because the item is no longer in flight. */
 static bool collector_set_prefetched(struct role *role, struct collector *collector,
@@ -140,7 +140,7 @@ static enum step collector_step(struct consumer_object *self, struct collector *
         return collector_add(self, collector, items, taken) < 0 ? STEP_ERROR : STEP_CONTINUE;
     case MPQ_CORRUPT: {
         /* Flag the items collected so far as prefetched, so that the on_loss callback cannot settle
-         * them with ack_up_to() or rewind(). */
+         * them with rewind(). */
         const bool in_flight = collector_set_prefetched(self->role, collector, true);
         if (loss_report(self, &error, collector->got > 0) < 0)
             return STEP_ERROR;

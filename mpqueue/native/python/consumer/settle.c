@@ -1,5 +1,4 @@
-/* settle.c - The Consumer methods ack, ack_many, ack_up_to, nack, rewind, checkpoint and
- * requeue.
+/* settle.c - The Consumer methods ack, ack_many, nack, rewind, checkpoint and requeue.
  *
  * To settle an item is to end its delivery.
  *
@@ -116,24 +115,6 @@ PyObject *consumer_ack_many(PyObject *object, PyObject *const *args, Py_ssize_t 
     if (failed < 0)
         return NULL;
     Py_RETURN_NONE;
-}
-
-PyObject *consumer_ack_up_to(PyObject *object, PyObject *number)
-{
-    struct consumer_object *self = (struct consumer_object *)object;
-    uint64_t seq, acked = 0;
-    if (number_parse(number, "seq", &seq) < 0)
-        return NULL;
-    struct role *role = role_of(self);
-    if (!role || items_check_ack(role, seq) < 0)
-        return NULL;
-    struct mpq_error error;
-    mpq_status status = mpq_ack_up_to(role->consumer, seq, &acked, &error);
-    if (status != MPQ_OK)
-        return error_raise(self->state, status, &error);
-    if (role_sync(role, false) < 0)
-        return NULL;
-    return PyLong_FromUnsignedLongLong(acked);
 }
 
 PyObject *consumer_nack(PyObject *object, PyObject *const *args, Py_ssize_t nargs,

@@ -1,5 +1,4 @@
-/* settle.h - The Consumer methods ack, ack_many, ack_up_to, nack, rewind, checkpoint and
- * requeue. */
+/* settle.h - The Consumer methods ack, ack_many, nack, rewind, checkpoint and requeue. */
 #ifndef MPQ_PYTHON_CONSUMER_SETTLE_H
 #define MPQ_PYTHON_CONSUMER_SETTLE_H
 
@@ -9,7 +8,6 @@ PyObject *consumer_ack(PyObject *object, PyObject *const *args, Py_ssize_t nargs
                        PyObject *kwnames);
 PyObject *consumer_ack_many(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
                             PyObject *kwnames);
-PyObject *consumer_ack_up_to(PyObject *object, PyObject *number);
 PyObject *consumer_rewind(PyObject *object, PyObject *ignored);
 PyObject *consumer_checkpoint(PyObject *object, PyObject *ignored);
 PyObject *consumer_requeue(PyObject *object, PyObject *one);

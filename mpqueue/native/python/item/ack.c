@@ -13,23 +13,11 @@
 #include "python/handle/role.h"
 #include "python/item/lease.h"
 
-/* The number of items whose `ack_refused` is set. While it is 0, items_check_ack() does not have to
- * search the list of items. */
-static long acks_refused;
-
 int item_refuse_ack(const struct item_object *item)
 {
     const unsigned long long seq = item->seq;
     Py_XDECREF(function_call("mpqueue._checks.uncommitted", "refuse_ack", "(K)", seq));
     return -1;
-}
-
-int items_check_ack(const struct role *role, uint64_t seq)
-{
-    for (struct item_object *item = role->handle->items; acks_refused && item; item = item->next)
-        if (item->ack_refused && !item->settled && item->role == role && item->seq < seq)
-            return item_refuse_ack(item);
-    return 0;
 }
 
 PyObject *item_get_ack_refused(PyObject *object, void *Py_UNUSED(closure))
@@ -40,7 +28,6 @@ PyObject *item_get_ack_refused(PyObject *object, void *Py_UNUSED(closure))
 int item_set_ack_refused(PyObject *object, PyObject *value, void *Py_UNUSED(closure))
 {
     struct item_object *self = (struct item_object *)object;
-    acks_refused += (value == Py_True) - self->ack_refused;
     self->ack_refused = value == Py_True;
     return 0;
 }

@@ -14,8 +14,5 @@ int item_ack(struct item_object *item, bool durable);
 
 PyObject *item_method_ack(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
                           PyObject *kwnames);
-/* Checks that ack_up_to(seq) is allowed. Raises UnsettledItem if it would ack an Item whose inbox
- * transaction is still open. */
-int items_check_ack(const struct role *role, uint64_t seq);
 
 #endif

@@ -41,7 +41,7 @@ static bool item_in_flight(const struct item_object *item)
 
 static bool item_needs_role(const struct item_object *item)
 {
-    /* The delivery may have ended without a call on this object, as with ack_up_to(). */
+    /* The delivery may have ended without a call on this object, as with rewind(). */
     return item_in_flight(item);
 }
 
@@ -466,7 +466,7 @@ static PyObject *item_get_extension(PyObject *object, void *Py_UNUSED(closure))
 static PyObject *item_get_settled(PyObject *object, void *Py_UNUSED(closure))
 {
     struct item_object *self = (struct item_object *)object;
-    /* The reservation may have ended through ack_up_to, rewind or a redelivery. */
+    /* The reservation may have ended through rewind() or a redelivery. */
     if (!self->settled && role_check(self->role, NULL) == MPQ_OK)
         return PyBool_FromLong(!mpq_is_in_flight(self->role->consumer, self->seq, self->token));
     return PyBool_FromLong(self->settled || self->role->auto_closed);
@@ -649,7 +649,7 @@ static PyMethodDef item_methods[] = {
     {"_set_prefetched", item_set_prefetched, METH_O,
      "_set_prefetched($self, prefetched, /)\n--\n\n"
      "Set whether the item is prefetched: reserved, but not yet passed to the application.\n"
-     "ack_up_to() ignores a prefetched item. Clearing the flag restarts the item's lease."},
+     "rewind() ignores a prefetched item. Clearing the flag restarts the item's lease."},
     {"_count_attempt", item_count_attempt, METH_NOARGS,
      "_count_attempt($self, /)\n--\n\n"
      "Count this delivery as an attempt; see Consumer._supervise()."},

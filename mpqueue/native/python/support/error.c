@@ -18,7 +18,6 @@ static const char *const exception_names[] = {
     [MPQ_TOO_LARGE] = "TooLarge",
     [MPQ_CONSUMER_BUSY] = "ConsumerBusy",
     [MPQ_STALE] = "StaleItem",
-    [MPQ_OUT_OF_RANGE] = "OutOfRange",
     [MPQ_CORRUPT] = "Corrupt",
     [MPQ_POISONED] = "Poisoned",
     [MPQ_FLUSH_FAILED] = "FlushFailed",
