@@ -56,19 +56,26 @@ mpq_status mpq_fail_version(const struct mpq_queue *queue, const char *name, uin
                     queue->path, name, version, MPQ_FORMAT_VERSION);
 }
 
+/* Reads both slots. A slot that extends past the end of the file is returned as zeros. */
+static int read_slots(mpq_io *io, int fd, struct mpq_meta_slot slots[2])
+{
+    struct stat now;
+    if (io->fstat(io, fd, &now) != 0)
+        return -1;
+    memset(slots, 0, 2 * sizeof *slots);
+    for (uint64_t i = 0; i < 2; i++)
+        if ((uint64_t)now.st_size >= (i + 1) * MPQ_PAGE &&
+            mpq_io_read(io, fd, &slots[i], MPQ_PAGE, i * MPQ_PAGE) != 0)
+            return -1;
+    return 0;
+}
+
 mpq_status mpq_meta_read(struct mpq_queue *queue, struct mpq_meta_slot *meta,
                          struct mpq_error *error)
 {
     struct mpq_meta_slot slots[2];
-    struct stat now;
-    if (queue->io->fstat(queue->io, mpq_meta_fd(queue), &now) != 0)
-        return mpq_fail_errno(error, "%s: cannot stat the meta file", queue->path);
-    memset(slots, 0, sizeof slots);
-    for (int i = 0; i < 2; i++)
-        if ((uint64_t)now.st_size >= (uint64_t)(i + 1) * MPQ_PAGE &&
-            mpq_io_read(queue->io, mpq_meta_fd(queue), &slots[i], MPQ_PAGE,
-                        (uint64_t)i * MPQ_PAGE) != 0)
-            return mpq_fail_errno(error, "%s: cannot read the meta file", queue->path);
+    if (read_slots(queue->io, mpq_meta_fd(queue), slots) != 0)
+        return mpq_fail_errno(error, "%s: cannot read the meta file", queue->path);
     const bool valid[2] = {slot_is_valid(&slots[0]), slot_is_valid(&slots[1])};
     for (int i = 0; i < 2; i++)
         if (valid[i] && !is_readable(&slots[i]))
@@ -119,8 +126,8 @@ static int sync_interrupted_write(mpq_io *io, int fd)
 static int restore_invalid_slot(mpq_io *io, int fd)
 {
     struct mpq_meta_slot slots[2];
-    if (mpq_io_read(io, fd, slots, sizeof slots, 0) != 0)
-        return 0; /* The file may be truncated, in which case the update extends it. */
+    if (read_slots(io, fd, slots) != 0)
+        return -1;
     const uint64_t invalid = slot_is_valid(&slots[0]) ? 1 : 0;
     if (slot_is_valid(&slots[invalid]) || !slot_is_valid(&slots[1 - invalid]))
         return 0;

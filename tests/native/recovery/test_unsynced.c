@@ -14,7 +14,7 @@
 
 static struct fixture fixture;
 static struct mpq_io table;
-static int syncs_left;
+static int syncs_left, replaced_segments;
 static struct {
     bool link; /* the name of meta, of a segment or of a recreated cursor file */
     bool meta[2]; /* each slot */
@@ -49,6 +49,15 @@ static int tracked_link(mpq_io *io, int dirfd, const char *from, const char *to)
 {
     unsynced->link = true;
     return mpq_io_system.link(io, dirfd, from, to);
+}
+
+static int tracked_rename(mpq_io *io, int dirfd, const char *from, const char *to)
+{
+    if (strncmp(to, "segment-", 8) == 0) {
+        unsynced->link = true;
+        replaced_segments++;
+    }
+    return mpq_io_system.rename(io, dirfd, from, to);
 }
 
 static ssize_t tracked_pwrite(mpq_io *io, int fd, const void *data, size_t bytes, uint64_t offset)
@@ -140,6 +149,35 @@ static void test_the_only_valid_slot_of_meta_is_overwritten_last(void)
     }
 }
 
+static void test_the_only_slot_of_a_truncated_meta_is_overwritten_last(void)
+{
+    fixture_make(&fixture);
+    struct mpq_queue *queue = open_tracked();
+    for (int update = 0; update < 2; update++) { /* Updates alternate their first slot. */
+        CHECK(truncate(path_of("meta"), MPQ_PAGE + 100) == 0);
+        unsynced->meta[1] = true;
+        struct mpq_error error;
+        CHECK_STATUS(mpq_raise_high_water_marks(queue, 0, 0, &FOREVER, &error), MPQ_OK, error);
+    }
+    close_queue(queue);
+    fixture_remove(&fixture);
+}
+
+static void test_a_rebuild_does_not_rely_on_the_unsynced_name_of_a_shortened_segment(void)
+{
+    fixture_make(&fixture);
+    for (char boot[] = "1"; boot[0] <= '3'; boot[0]++) {
+        CHECK(setenv("MPQ_BOOT_ID", boot, 1) == 0);
+        replaced_segments = 0;
+        struct mpq_queue *queue = open_tracked();
+        CHECK_EQ(replaced_segments, boot[0] == '3');
+        put_ok(queue, "item", 4);
+        close_queue(queue);
+    }
+    fixture_remove(&fixture);
+    CHECK(unsetenv("MPQ_BOOT_ID") == 0);
+}
+
 static void test_an_open_after_a_clean_close_syncs_no_file(void)
 {
     fixture_make(&fixture);
@@ -160,10 +198,13 @@ int main(void)
     table = mpq_io_system;
     table.sync = table.datasync = tracked_sync;
     table.link = tracked_link;
+    table.rename = tracked_rename;
     table.pwrite = tracked_pwrite;
     RUN(test_a_put_does_not_rely_on_the_unsynced_changes_of_a_killed_process);
     RUN(test_acks_do_not_rely_on_the_unsynced_name_of_a_recreated_cursor);
     RUN(test_the_only_valid_slot_of_meta_is_overwritten_last);
+    RUN(test_a_rebuild_does_not_rely_on_the_unsynced_name_of_a_shortened_segment);
+    RUN(test_the_only_slot_of_a_truncated_meta_is_overwritten_last);
     RUN(test_an_open_after_a_clean_close_syncs_no_file);
     return 0;
 }
