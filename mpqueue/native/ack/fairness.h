@@ -81,4 +81,13 @@ static inline bool mpq_scan_goes_first(const struct mpq_consumer *consumer, uint
                                                                        : MPQ_RANK_DEFERRED);
 }
 
+/* Keeps the next unread item ahead of the moved-back items. Call this when the scan has chosen that
+ * item. The scan may have passed others_end while it skipped delayed or resolved items, so the
+ * reserve that follows a peek could otherwise choose a different item. */
+static inline void mpq_scan_keep_turn(struct mpq_consumer *consumer)
+{
+    if (consumer->fairness.others_end <= consumer->read_seq)
+        consumer->fairness.others_end = consumer->read_seq + 1;
+}
+
 #endif

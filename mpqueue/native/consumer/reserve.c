@@ -156,8 +156,12 @@ static inline mpq_status next_known(struct mpq_consumer *consumer, struct mpq_sc
 {
     if (MPQ_LIKELY(scan_is_next(consumer))) {
         const mpq_status status = mpq_scan_next(consumer, out, error);
-        if (MPQ_LIKELY(status != MPQ_EMPTY || consumer->ready.count == 0))
+        if (MPQ_LIKELY(consumer->ready.count == 0))
             return status;
+        if (status != MPQ_EMPTY) {
+            mpq_scan_keep_turn(consumer);
+            return status;
+        }
     }
     if (MPQ_UNLIKELY(mpq_tree_min(&consumer->ready) >= MPQ_RANK_INHERITED)) {
         while (consumer->ready.count != 0 &&

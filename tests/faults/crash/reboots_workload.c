@@ -429,8 +429,15 @@ static void peek(void)
 {
     struct mpq_item item;
     mpq_status status = mpq_consumer_peek(consumer, &item, &error);
-    if (status == MPQ_OK)
+    if (status == MPQ_OK) {
+        const uint64_t seq = item.seq;
         mpq_segment_release(item.segment);
+        if ((status = mpq_consumer_peek(consumer, &item, &error)) == MPQ_OK) {
+            mpq_segment_release(item.segment);
+            if (item.seq != seq)
+                fail("consecutive peeks found different items", seq, item.seq);
+        }
+    }
     if (status == MPQ_CORRUPT) {
         status = mpq_reserve_try(consumer, &item, &error);
         if (status == MPQ_OK || status == MPQ_EMPTY)

@@ -371,3 +371,15 @@ def test_a_postponed_retry_follows_the_inherited_ones(open_one: Open) -> None:
     with open_one(max_attempts=9).consumer() as consumer:
         consumer.reserve().release(1e-6)
         assert [consumer.take().seq for _ in range(2)] == [2, 1]
+
+
+def test_a_peek_that_passes_delayed_items_agrees_with_the_next_reserve(open_one: Open) -> None:
+    q = open_one()
+    q.put(b"retry")
+    q.put(b"delayed", delay=3600)
+    with q.consumer() as consumer:
+        for _ in range(2):
+            consumer.reserve().nack(0)
+        q.put(b"new")
+        for _ in range(2):
+            assert consumer.peek().body == consumer.peek().body == consumer.take(0).body
