@@ -222,8 +222,8 @@ test_store_queue_matches_the_file_queue = StoreMachine.TestCase
 @pytest.mark.parametrize(
     ("options", "steps"),
     [
-        ({}, "seal peek next_delay skip peek_many"),
-        ({}, "put shutdown_now peek next_delay skip wait peek_many"),
+        ({}, "seal peek next_delay peek_many"),
+        ({}, "put shutdown_now peek next_delay wait peek_many"),
         ({}, "put reserve replace_consumer ack nack extend dead_letter block park"),
         ({}, "put reserve requeue reserve requeue put reserve"),
         ({"lease_timeout": HOUR}, "put reserve next_delay"),

@@ -132,13 +132,12 @@ def test_an_item_that_peek_many_omits_is_not_discarded(open_one: Open) -> None:
 
 
 def test_purge_releases_only_the_keys_of_the_discarded_items(open_one: Open) -> None:
-    kept, purged = ["acked", "skipped", "in flight"], ["retried", "requeued", "ready", "delayed"]
+    kept, purged = ["acked", "in flight"], ["retried", "requeued", "ready", "delayed"]
     q = open_one(key_window=100)
     for key in kept + purged:
         q.put(b"old", key=key, delay=3600 if key == "delayed" else None)
     with q.consumer() as consumer:
         consumer.reserve().ack()
-        consumer.discard_until(consumer.peek().seq + 1)
         in_flight, retried, requeued = consumer.reserve_many(3)
         retried.nack(3600)
         consumer.requeue(requeued)
