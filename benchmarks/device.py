@@ -13,6 +13,7 @@ from pathlib import Path
 
 import harness
 import systems
+from mpqueue._util import plural
 
 SECTOR = 512
 CASES = (("group", 1, 1), ("group", 8, 1), ("group", 1, 100))
@@ -69,7 +70,7 @@ def measure(options: harness.Options) -> Sequence[harness.Report]:
         measured = [
             _bytes_per_item(options, policy, producers, batch) / 1024 for _ in range(options.rounds)
         ]
-        label = f"{policy}, {producers} producer(s), put_many of {batch}"
+        label = f"{policy}, {plural.count(producers, 'producer')}, put_many of {batch}"
         key = f"device/{policy}/{producers}/{batch}"
         report.metrics.append(harness.Metric(key, label, measured, "KiB"))
     return [report]

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import harness
 import systems
+from mpqueue._util import plural
 
 FIRST_RATE = 3_000  # assumed items per second, used to size the first round
 
@@ -16,12 +17,12 @@ def _producers(options: harness.Options, producers: int) -> harness.Report:
         peers.append(systems.BareFile())
     contenders = harness.available(systems.Mpqueue("sync"), systems.Mpqueue("group"), *peers)
     report = harness.Report(
-        f"{producers} producer(s), put of 100 bytes, durable when the call returns",
+        f"{plural.count(producers, 'producer')}, put of 100 bytes, durable when the call returns",
         harness.interleave(contenders, options, producers=producers, consumers=0),
     )
     report.ratio(
         f"group-to-sync/{producers}",
-        f"group relative to sync, {producers} producer(s) each",
+        f"group relative to sync, {plural.count(producers, 'producer')} each",
         "mpqueue group",
         "mpqueue sync",
     )

@@ -52,7 +52,7 @@ def measure(options: harness.Options) -> Sequence[harness.Report]:
     mpqueue, path = load("mpqueue"), options.directory / "event_loop"
     report = harness.Report("A 1 ms timer beside `async for` tasks, default policy")
     for count, idle in CASES:
-        name = f"{count:,} {'idle ' * idle}task(s)"
+        name = f"{count:,} {'idle ' * idle}{'task' if count == 1 else 'tasks'}"
         report.rows.append(harness.Row(name, []))
         key = f"event_loop/{count}{'/idle' * idle}"
         report.metrics.append(harness.Metric(key, f"longest delay, {name}", [], "ms"))

@@ -14,6 +14,7 @@ from typing import Any
 
 import harness
 import systems
+from mpqueue._util import plural
 from systems import BODY, FRAME_BYTES, load
 
 BACKLOGS = (1_000, 100_000, 10_000_000)
@@ -106,7 +107,9 @@ def _members(options: harness.Options) -> harness.Report:
                 stack.callback(other.join)
                 stack.callback(finished.set)
                 ready.acquire()
-            queues[f"{members} handle(s)"] = stack.enter_context(load("mpqueue").Queue(path))
+            queues[plural.count(members, "handle")] = stack.enter_context(
+                load("mpqueue").Queue(path)
+            )
         rows = _alternate(options, queues)
     report = harness.Report("One process: put + reserve + ack, by open handles, policy none", rows)
     return _add_slowdown(report, "members", "slowest relative to 1 handle")
@@ -114,7 +117,7 @@ def _members(options: harness.Options) -> harness.Report:
 
 def _producers(options: harness.Options) -> harness.Report:
     system = systems.Mpqueue("none", segment_size=1 << 22, max_segments=4, keep_segments=4)
-    rows = [harness.Row(f"{producers} producer(s)", []) for producers in PRODUCERS]
+    rows = [harness.Row(plural.count(producers, "producer"), []) for producers in PRODUCERS]
     items = int(options.seconds * 4_000_000)  # enough for several time slices per producer
     for _ in range(options.rounds):
         for row, producers in zip(rows, PRODUCERS, strict=True):

@@ -11,6 +11,7 @@ from typing import Any
 
 import harness
 import systems
+from mpqueue._util import plural
 
 _RING: dict[str, Any] = {"segment_size": 1 << 22, "max_segments": 4, "keep_segments": 4}
 
@@ -24,7 +25,7 @@ def _compare(options: harness.Options, producers: int) -> harness.Report:
         systems.ZmqIpc(),
     )
     report = harness.Report(
-        f"{producers} producer(s) -> 1 consumer, 100 bytes, policy none",
+        f"{plural.count(producers, 'producer')} -> 1 consumer, 100 bytes, policy none",
         harness.interleave([single, batched, *peers], options, producers=producers, consumers=1),
     )
     for peer in peers:

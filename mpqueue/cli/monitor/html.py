@@ -177,8 +177,9 @@ def _flushes(stats: mpqueue.Stats) -> Iterator[str]:
 
 
 def _segments(now: sampling.Snapshot) -> Iterator[str]:
-    free = max(0, int(now.options["max_segments"]) - len(now.segments))
-    yield f"<h2>Segment files ({len(now.segments)} of at most {now.options['max_segments']})</h2>"
+    limit = int(now.options["max_segments"])
+    free = max(0, limit - len(now.segments))
+    yield f"<h2>Segment files ({len(now.segments)}; max_segments is {limit})</h2>"
     size, gap, row = 14, 3, 51
     shown = now.segments[:_CELLS_MAX]
     count = min(len(shown) + free, _CELLS_MAX)

@@ -32,19 +32,19 @@
 static void format_loss(struct mpq_queue *queue, uint64_t generation, uint64_t offset,
                         uint64_t items, uint64_t bytes, struct mpq_error *error)
 {
+    const char *noun = items == 1 ? "item" : "items";
     if (generation == 0) /* The segment is unknown; see held_load.c. */
         mpq_fail(error, MPQ_CORRUPT,
-                 "%s: a segment with unacked items is missing or corrupt: %llu item(s) lost. "
+                 "%s: a segment with unacked items is missing or corrupt: %llu %s lost. "
                  "The next read continues with the following item",
-                 queue->path, (unsigned long long)items);
+                 queue->path, (unsigned long long)items, noun);
     else
-        mpq_fail(
-            error, MPQ_CORRUPT,
-            "%s: corruption in segment %llu at offset %llu: %llu item(s) lost. The corrupt bytes "
-            "were saved in corrupt/ if space allowed. The next read continues with the "
-            "following item",
-            queue->path, (unsigned long long)generation, (unsigned long long)offset,
-            (unsigned long long)items);
+        mpq_fail(error, MPQ_CORRUPT,
+                 "%s: corruption in segment %llu at offset %llu: %llu %s lost. The corrupt bytes "
+                 "were saved in corrupt/ if space allowed. The next read continues with the "
+                 "following item",
+                 queue->path, (unsigned long long)generation, (unsigned long long)offset,
+                 (unsigned long long)items, noun);
     if (error != NULL) {
         error->generation = generation;
         error->offset = offset;

@@ -175,4 +175,4 @@ def test_all_items_corrupted_before_dead_lettering_are_reported(q: mpqueue.Queue
     assert c.reserve(0) is None
     c.close()
     assert sum(error.lost_items for error in reported) == 5 == q.stats().lost_items
-    assert all(f"{error.lost_items} item(s)" in str(error) for error in reported)
+    assert all(f": {error.lost_items} item" in str(error) for error in reported)
