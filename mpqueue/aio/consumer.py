@@ -117,8 +117,8 @@ class AsyncConsumer(Generic[T]):
         """Persist the acks and close the consumer. Items in flight become ready again.
 
         Tasks that are waiting in a reserve get `Closed`. The consumer closes even if this call
-        fails or is canceled, and calling it again waits for that to finish. In a forked child,
-        this method does nothing.
+        fails or is canceled. A later call to close() waits until the consumer is closed. In a
+        forked child, this method does nothing.
         """
         if self._threads.forked():
             return

@@ -409,9 +409,11 @@ class AsyncQueue(Generic[T]):
     async def close(self) -> None:
         """Close the consumer, then flush and close the queue. This method is idempotent.
 
-        Earlier puts complete unless they have to wait for space. Other waiting tasks get `Closed`.
-        The queue closes even if this call fails or is canceled, and calling it again waits for
-        that to finish. In a forked child, this method does nothing.
+        Puts that were started before this call complete, unless they have to wait for space. A put
+        that waits for space raises `Closed`, as do other waiting calls, such as reserve().
+
+        The queue closes even if this call fails or is canceled. A later call to close() waits until
+        the queue is closed. In a forked child, this method does nothing.
 
         Raises:
             FlushFailed: The final flush failed.

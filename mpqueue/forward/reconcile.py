@@ -3,8 +3,10 @@
 The reconciler turns each event into a transition of the ledger, and saves the result before the
 forwarder acts on it:
 
-- On every connection, it reads the sink offset. It refuses the sink if the offset cannot have come
-  from this queue and would cause queued items to be skipped.
+- On every connection, it reads the sink offset. It refuses the sink if the offset is beyond the
+  newest item that was put in this queue. It also refuses the sink if the offset identifies an item
+  that this queue never sent, and that item or an earlier one is still queued. The second check
+  does not apply if the offset is below the last offset that the sink confirmed.
 - If it cannot tell whether the sink should have items that are already acked, it stops until the
   operator chooses to resend or to skip them. If the sink itself reported a possible loss, the
   reconciler saves that report, because the sink may be unable to detect the loss again later.

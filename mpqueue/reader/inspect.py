@@ -451,7 +451,10 @@ class Tally:
 
     @property
     def skipped(self) -> int:
-        """The number of unresolved items that were not checked. They count as ready."""
+        """The number of unresolved items that the scan skipped because of `Scan.skip_below`.
+
+        The scan did not check these items for corruption. `counts` reports them as ready.
+        """
         return self._pending[SKIPPED]
 
     def counts(self, resolved: int) -> Counts:

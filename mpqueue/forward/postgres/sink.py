@@ -251,7 +251,9 @@ class PostgresTables:
         self.receipt = 0
         self._unverified: list[str] = []
         self._server: Server
-        self._table = b""  # The value of _IDENTITY, as last read.
+        # `_table` holds the latest result of the SQL expression _IDENTITY. The result changes if
+        # the table mpq_message, or its headers or payload column, is dropped and recreated.
+        self._table = b""
         self._location = b""  # The table's OID and files and the server's start time, as last read.
         self._acked: Callable[[], str | None]
         self._plain = False  # Whether both tables are ordinary, without triggers or partitions.
