@@ -256,8 +256,11 @@ static mpq_status open_meta(struct mpq_queue *queue, struct mpq_error *error)
     mpq_status status = mpq_meta_read(queue, &meta, error);
     if (status != MPQ_OK)
         return status;
-    if (now.st_nlink > 1 && meta.directory_inode != 0 &&
-        meta.directory_inode != mpq_directory_inode(queue))
+    const bool linked = now.st_nlink > 1 && meta.directory_inode != 0;
+    struct stat directory;
+    if (linked && io->fstat(io, mpq_dir_fd(queue), &directory) != 0)
+        return mpq_fail_errno(error, "%s: cannot stat the directory", queue->path);
+    if (linked && meta.directory_inode != (uint32_t)directory.st_ino)
         return mpq_fail(error, MPQ_NOT_A_QUEUE,
                         "%s: this copy of a queue shares its files with another directory through "
                         "hard links, so using it would change both; copy it with `cp -a` and open "
