@@ -27,7 +27,7 @@ def anonymous():
 
 held, length = int(sys.argv[2]), int(sys.argv[3])
 with mpqueue.Queue(sys.argv[1]) as q, q.consumer() as consumer:
-    consumer.discard_until(10_000)  # Leave the first segment, which is small.
+    consumer._discard_until(10_000)  # Leave the first segment, which is small.
     consumer.reserve().release()
     before = anonymous()
     items = consumer.reserve_array(held, f"V{length}")

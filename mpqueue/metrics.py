@@ -127,7 +127,7 @@ FAMILIES: tuple[Family, ...] = (
         "counter",
         "Items moved to the tail of the queue. Each also counts as acked and enqueued again.",
     ),
-    Family("items_skipped", "counter", "Items discarded by discard_until() or purge()."),
+    Family("items_skipped", "counter", "Items discarded by purge()."),
     Family(
         "items_dropped",
         "counter",

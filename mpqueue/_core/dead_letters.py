@@ -290,21 +290,19 @@ class DeadLetters(Generic[T]):
         choose = self._matching(select, PARKED)
         return self._process(choose, None, _RedriveTarget(self._queue, timeout))
 
-    def drop(self, select: Select | None = None, *, limit: int | None = None) -> int:
+    def drop(self, select: Select | None = None) -> int:
         """Delete dead letters permanently.
 
         Args:
             select: The dead letters to delete, as for redrive(), or None for all.
-            limit: The maximum number of dead letters to delete, counted from the first.
 
         Returns:
             The number of dead letters deleted.
 
         Raises:
             ConsumerBusy: Another process is consuming or redriving the dead letters.
-            ValueError: `limit` is negative.
         """
-        return self._process(self._matching(select, limit=limit), limit, None)
+        return self._process(self._matching(select), None, None)
 
     def purge(self) -> int:
         """Delete all dead letters, including parked items.

@@ -35,7 +35,7 @@ def _discard(consumer: Consumer[Any]) -> int:
     deadline = monotonic() + _PUT_TIMEOUT_S
     while True:
         limit = min(end, max(limit, position) + _STEP)
-        discarded += consumer.discard_until(limit)
+        discarded += consumer._discard_until(limit)
         now = queue._stats()
         progress.report("Discarding items", discarded, discarded + now["depth"])
         reached = now["read_seq"]

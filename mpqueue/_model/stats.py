@@ -60,7 +60,7 @@ class Stats:
             `len(q.dead)` for the current number of dead letters.
         items_moved: Counter of items copied to the end of the queue by requeue() or by compaction.
             Each also counts as acked and enqueued.
-        items_skipped: Counter of items discarded by discard_until() and purge().
+        items_skipped: Counter of items discarded by purge().
         items_dropped: Counter of puts with on_full="drop" that were discarded for lack of space,
             and of log records that a `QueueHandler` dropped.
         items_duplicate: Counter of puts that were ignored because of their deduplication key.

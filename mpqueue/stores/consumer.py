@@ -131,19 +131,6 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         """
         return self._role.peek_many(n)
 
-    def discard_until(self, seq: int, /) -> int:
-        """Discard the ready and delayed items below `seq`, with the durability of an ack.
-
-        Their deduplication keys are released. Items in flight are not affected.
-
-        Args:
-            seq: The first sequence number that is kept.
-
-        Returns:
-            The number of items discarded.
-        """
-        return self._role.discard_until(seq)
-
     def wait(self, timeout: float | None = None) -> bool:
         """Wait until an item is ready, without reserving it.
 
@@ -297,6 +284,9 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         self, items: tuple[StoreItem[T], ...], queue: stores.StoreQueue[Any], timeout: float | None
     ) -> int:
         return self._role._redrive(items, queue, timeout)
+
+    def _discard_until(self, seq: int, /) -> int:
+        return self._role._discard_until(seq)
 
     def _redrive_skip(self, item: StoreItem[T]) -> None:
         """Skip a dead letter that was not selected to be moved back or deleted.

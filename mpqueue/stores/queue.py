@@ -314,7 +314,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         """
         own = self._own_consumer()
         with self.consumer() if own is None else contextlib.nullcontext(own) as consumer:
-            discarded = consumer.discard_until(consumer._end_seq())
+            discarded = consumer._discard_until(consumer._end_seq())
             consumer.checkpoint()
         return discarded
 

@@ -9,7 +9,6 @@ This module reserves items, and settle.py settles them.
 from __future__ import annotations
 
 import math
-import operator
 import os
 import struct
 import sys
@@ -543,11 +542,11 @@ class Role(SettleMixin[T], Generic[T]):
                 self._return_all(item.seq for item in items)
         return items
 
-    def discard_until(self, seq: int, /) -> int:
-        """Implement `StoreConsumer.discard_until`."""
+    def _discard_until(self, seq: int, /) -> int:
+        """Discard the ready and delayed items below `seq` for purge(), and return their number."""
         queue, discarded = self.queue, 0
         with self._reserve_lock:
-            start, end = self._read_seq, min(operator.index(seq), self._end_seq())
+            start, end = self._read_seq, min(seq, self._end_seq())
             with self._lock:
                 read = sorted(e for e in (*self._returned, *queue._delays) if e < min(start, end))
                 for each in read:

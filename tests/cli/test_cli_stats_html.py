@@ -66,7 +66,7 @@ def test_the_page_has_every_number_and_escapes_names(tmp_path: Path) -> None:
         q.put_many([b"x" * 3000] * 40, atomic=False)
         with q.consumer() as c:
             c.take()
-            c.discard_until(c.peek().seq + 1)
+            c._discard_until(c.peek().seq + 1)
             held = c.reserve_many(3)
             done = write_page(path, file)
             assert (done.returncode, done.stdout, done.stderr) == (0, "", "")

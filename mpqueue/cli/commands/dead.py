@@ -59,7 +59,10 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "--reason", metavar="TEXT", help="select dead letters with exactly this reason"
     )
     arguments.add_count(
-        parser, "-n", "select only the oldest N matches (default: no limit)", dest="count"
+        parser,
+        "-n",
+        "list, show or retry only the oldest N matches (default: no limit)",
+        dest="count",
     )
     parser.add_argument("--all", action="store_true", help="retry or drop every dead letter")
     arguments.add_time(parser, "--older", "drop dead letters older than this, except parked items")
@@ -92,6 +95,11 @@ def run(args: argparse.Namespace) -> int:
     args.path = args.path or default_path
     if args.action != "drop" and (args.older is not None or args.keep is not None):
         raise exit_codes.UsageError(f"dead {args.action}: --older and --keep apply only to drop")
+    if args.action == "drop" and args.count is not None:
+        raise exit_codes.UsageError(
+            "dead drop: -n is not allowed, because the oldest dead letters may have changed since "
+            "you listed them; pass the sequence numbers that `dead list` prints"
+        )
     return _print_selected(args) if args.action in ("list", "show") else _remove_selected(args)
 
 
@@ -195,11 +203,11 @@ def _remove_selected(args: argparse.Namespace) -> int:
     by_choice = args.seqs or args.reason is not None or args.all or args.count
     if not (by_age or by_choice):
         raise exit_codes.UsageError(
-            f"dead {args.action}: select dead letters with SEQ, --reason, -n or --all"
+            f"dead {args.action}: select dead letters with SEQ, --reason or --all"
         )
     if by_age and by_choice:
         raise exit_codes.UsageError(
-            "dead drop: --older and --keep cannot be combined with SEQ, --reason, -n or --all; "
+            "dead drop: --older and --keep cannot be combined with SEQ, --reason or --all; "
             "use one kind of selection"
         )
     selection = _Selection(args)
@@ -211,7 +219,7 @@ def _remove_selected(args: argparse.Namespace) -> int:
         elif by_age:
             number = letters.sweep(older=args.older, keep=args.keep)
         else:
-            number = letters.drop(selection.or_all(), limit=args.count)
+            number = letters.drop(selection.or_all())
         code = exit_codes.OK if number else exit_codes.EMPTY
         if letters._found_corrupt or _losses(letters) > losses:
             code = exit_codes.CORRUPT

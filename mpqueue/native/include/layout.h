@@ -379,7 +379,7 @@ struct mpq_totals { /* Lifetime counters. The cursor preserves them across syste
     uint64_t gap_items; /* claims whose producer died or failed */
     uint64_t lost_items; /* items lost to corruption */
     uint64_t lost_bytes;
-    uint64_t skipped_items; /* items discarded without an ack, for example by purge() */
+    uint64_t skipped_items; /* items discarded by purge() */
     uint64_t torn_items; /* incomplete writes that recovery found above the durable watermark */
 };
 _Static_assert(sizeof(struct mpq_totals) == 64, "totals are 8 words");

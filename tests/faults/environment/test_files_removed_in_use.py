@@ -298,7 +298,7 @@ for _ in range(3):
     attempt(lambda: c.reserve_many(50, timeout=0))
     attempt(lambda: c.reserve(0.01))
     attempt(lambda: c.peek())
-    attempt(lambda: c.discard_until(20))
+    attempt(lambda: c._discard_until(20))
     attempt(lambda: c.wait(0))
     attempt(items[10].ack)
     attempt(items[11].nack)

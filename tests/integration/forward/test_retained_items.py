@@ -215,7 +215,7 @@ def test_a_killed_purge_neither_sends_its_items_nor_hides_a_loss(
         send(4)
     path.write_bytes(at_cut)  # The forwarder was killed.
     monkeypatch.setattr(
-        "mpqueue._core.purge._discard", lambda each: cut_power(each.discard_until(5 + purged))
+        "mpqueue._core.purge._discard", lambda each: cut_power(each._discard_until(5 + purged))
     )
     q = crash_in(q.purge)
     del items[4 : 4 + purged]

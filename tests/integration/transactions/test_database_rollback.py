@@ -110,7 +110,7 @@ def test_random_histories(backend: Backend, open_queue: OpenQueue, seed: int) ->
             elif event == "plain":
                 c.take()
             elif event == "purge":
-                c.discard_until(c.peek().seq + 1)
+                c._discard_until(c.peek().seq + 1)
             elif event == "prune":
                 inbox.prune()
             elif event == "reopen":

@@ -298,7 +298,7 @@ class Machine(RuleBasedStateMachine):
                         self.resolved([item.seq])
             elif how == "discard":
                 if due:
-                    assert self.c.discard_until(due[0] + 1) == 1
+                    assert self.c._discard_until(due[0] + 1) == 1
                     self.model.resolve(due[0], "skipped")
                     self.dirty = True
             elif how == "peek":

@@ -303,7 +303,7 @@ class RetryMachine(RuleBasedStateMachine):
     @rule()
     def discard_pending(self) -> None:
         waiting = self.states(READY, DELAYED)
-        assert self.c.discard_until(self.q.stats().next_seq) == len(waiting)
+        assert self.c._discard_until(self.q.stats().next_seq) == len(waiting)
         keyed = [self.items[name] for name in waiting if not self.items[name].released]
         for name in waiting:
             self.items[name].state = DONE

@@ -171,7 +171,7 @@ def broken(method: str, path: str) -> None:
         assert isinstance(error, mpqueue.CodecError), error
         assert (error.item, error.id.endswith(":1")) == (None, True)
         with queue.consumer(wait=60) as consumer:
-            assert consumer.discard_until(2) == 1
+            assert consumer._discard_until(2) == 1
 
 
 def _take(queue: mpqueue.Queue[Any]) -> Any:

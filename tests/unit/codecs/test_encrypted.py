@@ -429,7 +429,7 @@ def test_flipped_bit_raises_corrupt_or_codec_error_if_the_checksum_matches(
                     _ = item.value
                 assert info.value.item is item
                 item.nack()
-                assert consumer.discard_until(seq + 1) == 1
+                assert consumer._discard_until(seq + 1) == 1
             else:
                 with pytest.raises(mpqueue.Corrupt):
                     consumer.reserve(0)

@@ -288,7 +288,7 @@ def test_undecodable_item_can_be_acked_nacked_or_skipped(open_queue: OpenQueue) 
             _ = c.reserve().value
         seq = raised.value.item.seq
         raised.value.item.nack()
-        assert c.discard_until(seq + 1) == 1
+        assert c._discard_until(seq + 1) == 1
         assert c.take().value == 3
     assert (len(q), q.stats().items_skipped) == (0, 1)
 
@@ -359,7 +359,7 @@ def test_discarding_the_codec_error_nacks_its_item(open_queue: OpenQueue) -> Non
             c.take()
         with pytest.warns(RuntimeWarning, match="without ack or nack"):
             del raised
-        assert c.discard_until(2) == 1
+        assert c._discard_until(2) == 1
 
 
 def test_codec_error_pickles_without_its_item(open_queue: OpenQueue) -> None:

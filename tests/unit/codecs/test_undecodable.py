@@ -76,7 +76,7 @@ def test_undecodable_item_is_reported_kept_and_can_be_skipped(
         assert mixed_queue.stats().reserved_items == in_flight
         if in_flight:
             item.nack()
-        assert consumer.discard_until(item.seq + 1) == 1
+        assert consumer._discard_until(item.seq + 1) == 1
         consume(consumer)
     stats = mixed_queue.stats()
     assert (stats.items_acked, stats.items_skipped) == (2, 1)
@@ -146,7 +146,7 @@ def test_undecodable_item_does_not_affect_the_rest_of_an_async_batch(
             assert (first.value, last.value) == (1, 3)
             await consumer.ack_many([first, last])
             broken.nack()
-            assert consumer.consumer.discard_until(broken.seq + 1) == 1
+            assert consumer.consumer._discard_until(broken.seq + 1) == 1
             assert len(mixed_queue) == 0
 
     asyncio.run(main())

@@ -41,7 +41,7 @@ CALLS: dict[str, Call] = {
     "reserve_many(max_bytes)": lambda q, c, x: _ack_all(*c.reserve_many(1, max_bytes=x)),
     "reserve_many(linger)": lambda q, c, x: _ack_all(*c.reserve_many(1, linger=x)),
     "reserve_many(timeout)": lambda q, c, x: _ack_all(*c.reserve_many(1, timeout=x)),
-    "discard_until": lambda q, c, x: c.discard_until(x),
+    "discard_until": lambda q, c, x: c._discard_until(x),
     "consumer(wait)": lambda q, c, x: (
         _try_second_consumer(q, x) if x is None or not x > 0 else None
     ),

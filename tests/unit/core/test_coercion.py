@@ -70,13 +70,6 @@ def test_a_float32_duration_does_not_round_the_clock(monkeypatch: pytest.MonkeyP
     assert float(asyncio.run(deadline())) == 2**25 + 1
 
 
-def test_a_timestamp_is_not_a_sequence_number(queue: Any) -> None:
-    queue.put(b"a")
-    with queue.consumer() as consumer, pytest.raises(TypeError, match="integer"):
-        consumer.discard_until(time.time())
-    assert len(queue) == 1
-
-
 def test_a_dict_of_booleans_does_not_select_all_its_keys(queue: Any) -> None:
     first, second = add_dead_letter(queue), add_dead_letter(queue)
     for false in (False, np.False_):

@@ -213,7 +213,7 @@ def test_rewind_discard_and_take(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
     assert c.rewind() == (3, 3 * 64)
     with pytest.raises(mpqueue.StaleItem):
         items[0].ack()
-    assert c.discard_until(seqs[1]) == 1
+    assert c._discard_until(seqs[1]) == 1
     taken = c.take()
     assert (taken.seq, taken.settled) == (seqs[1], True)
     assert q.stats().items_skipped == 1
@@ -740,7 +740,7 @@ def test_ack_of_an_old_delivery_is_stale_even_after_the_item_is_removed(
     with q.consumer() as c:
         a, b = c.reserve_many(2)
         c.rewind()
-        assert c.discard_until(2) == 1
+        assert c._discard_until(2) == 1
         with pytest.raises(mpqueue.StaleItem):
             a.ack()
         redelivered = c.reserve()

@@ -61,6 +61,15 @@ def test_an_item_that_is_dropped_last_releases_the_role(q: Any) -> None:
 
 
 @pytest.mark.extended
+def test_a_rewound_item_does_not_keep_the_role(q: Any) -> None:
+    consumer = q.consumer()
+    item = consumer.reserve()
+    consumer.rewind()
+    del consumer
+    with q.consumer() as successor:
+        assert successor.take(0).seq == item.seq
+
+
 def test_items_that_the_consumer_acked_do_not_keep_the_role(q: Any) -> None:
     consumer = q.consumer()
     item = consumer.reserve()

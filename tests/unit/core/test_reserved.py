@@ -521,7 +521,7 @@ def test_discard_until_accepts_a_numpy_integer(open_queue: OpenQueue) -> None:
     q = open_queue()
     end = np.uint64(q.put(b"job") + 1)
     with q.consumer() as consumer:
-        assert consumer.discard_until(end) == 1
+        assert consumer._discard_until(end) == 1
 
 
 def test_a_numpy_mask_is_not_mistaken_for_positions(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:

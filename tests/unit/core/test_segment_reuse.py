@@ -33,7 +33,7 @@ def test_a_view_that_was_dropped_does_not_keep_disk_blocks(open_queue: OpenQueue
         end = q.put(HALF, delay=1000) + 1
         item.release()
         del item
-        consumer.discard_until(end)
+        consumer._discard_until(end)
         consumer.checkpoint()
         assert os.fstat(file.fileno()).st_blocks * 512 < SEGMENT
 

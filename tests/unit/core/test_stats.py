@@ -166,7 +166,7 @@ def test_each_operation_changes_only_the_expected_fields(open_queue: OpenQueue) 
     tracker.assert_changed()
     first.ack()
     tracker.assert_changed(**resolved, **acked, floor=2, floor_lag_items=-2)
-    assert c.discard_until(4) == 1
+    assert c._discard_until(4) == 1
     after = {"floor": 1, "floor_lag_items": -1, "read_seq": 1}
     tracker.assert_changed(**resolved, items_skipped=1, ready_items=-1, **after)
     assert q.stats().oldest_ready_age_seconds == 0.0
@@ -282,7 +282,7 @@ def _exercise(q: mpqueue.Queue) -> None:
         c.reserve().nack(0)
         for item in c.reserve_many(5):
             item.ack()
-        c.discard_until(c.peek().seq + 1)
+        c._discard_until(c.peek().seq + 1)
         c.rewind()
         held = c.reserve_many(2)
         assert held

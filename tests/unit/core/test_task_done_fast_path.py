@@ -130,7 +130,7 @@ class Program:
 
     def _discard(self) -> None:
         consumer: Any = self.q._own_consumer()
-        consumer.discard_until(consumer._end_seq())
+        consumer._discard_until(consumer._end_seq())
 
     def run_out(self) -> None:
         self._discard()

@@ -84,6 +84,7 @@ def test_retry_and_drop(queue_path: Path) -> None:
         run(action, queue_path, code=exit_codes.USAGE)
         run(action, queue_path, "--reason", "unknown", code=exit_codes.EMPTY)
     run("drop", queue_path, "--reason", "rejected", "--older", "1h", code=exit_codes.USAGE)
+    run("drop", queue_path, "-n", 1, code=exit_codes.USAGE)
     run("retry", queue_path, "--all", "--older", "1s", code=exit_codes.USAGE)
     assert json.loads(run("retry", queue_path, 1, "--json")) == {"redriven": 1}
     assert json.loads(run("drop", queue_path, "--keep", 1, "--json")) == {"dropped": 1}
@@ -116,7 +117,7 @@ def test_destroy_requires_confirmation_if_dead_letters_exist(queue_path: Path) -
         assert (len(q), len(q.dead)) == (1, 3)
         with q.consumer() as c:
             assert c.take().body == b"x"
-        q.dead.drop(limit=2)
+        q.dead.drop([1, 2])
     assert "holds 1 dead letter; pass --yes" in destroy(code=exit_codes.USAGE)
     destroy("--yes", code=exit_codes.OK)
     assert not queue_path.exists()

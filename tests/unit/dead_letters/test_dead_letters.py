@@ -119,7 +119,7 @@ def test_drop_and_purge_remove_dead_letters(open_queue: OpenQueue) -> None:
     q = open_queue()
     add_dead_letters(q, b"a", b"b", b"c", b"d")
     assert q.dead.drop([1, 3]) == 2
-    assert q.dead.drop(limit=1) == 1
+    assert q.dead.drop([q.dead.peek().seq]) == 1
     assert bodies(q) == [b"d"]
     assert (q.dead.purge(), len(q.dead), len(q)) == (1, 0, 0)
 
@@ -171,7 +171,6 @@ def test_invalid_limits_raise_and_drop_nothing(open_queue: OpenQueue, bad: float
     for name, act in (
         ("older", q.dead.sweep),
         ("keep", q.dead.sweep),
-        ("limit", q.dead.drop),
         ("limit", q.dead.redrive),
         ("timeout", q.dead.redrive),
     ):
@@ -695,19 +694,18 @@ def test_a_redrive_decodes_only_the_selected_and_new_dead_letters(
                 add_dead_letters(q)  # The item fails again.
         assert read.call_count <= 4 * 12
         assert [letter.id for letter in q.dead] == ids[::-1]
-        assert q.dead.drop(ids, limit=11) == 11
+        assert q.dead.drop(ids[1:]) == 11
         assert q.dead.drop(ids) == 1
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("method", ["drop", "redrive"])
 @pytest.mark.parametrize("field", ["id", "seq"])
-def test_a_search_stops_at_the_limit(open_queue: OpenQueue, method: str, field: str) -> None:
+def test_a_search_stops_at_the_limit(open_queue: OpenQueue, field: str) -> None:
     add_dead_letters(q := open_queue(), *[b"x"] * 12)
     selected = [getattr(letter, field) for letter in q.dead]
     with mock.patch.object(extension, "unpack_history", wraps=extension.unpack_history) as read:
         for _ in selected:
-            assert getattr(q.dead, method)(selected, limit=1) == 1
+            assert q.dead.redrive(selected, limit=1) == 1
     assert read.call_count <= 3 * 12
 
 

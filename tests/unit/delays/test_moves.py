@@ -1,4 +1,4 @@
-"""Tests for requeue(), park(), unpark(), peek_many() and discard_until()."""
+"""Tests for requeue(), park(), unpark(), peek_many() and discarding."""
 
 from __future__ import annotations
 
@@ -117,12 +117,12 @@ def test_discard_until_keeps_in_flight_and_later_items(open_queue: OpenQueue) ->
     with q.consumer() as c:
         held = c.reserve_many(2)
         held[0].nack()
-        assert c.discard_until(0) == 0
-        assert c.discard_until(60) == 58
-        assert c.discard_until(200) == 140
+        assert c._discard_until(0) == 0
+        assert c._discard_until(60) == 58
+        assert c._discard_until(200) == 140
         held[1].ack()
         assert drain_bodies(c) == [b"200"]
-        assert c.discard_until(10**18) == 1, "delayed items must be discarded too"
+        assert c._discard_until(10**18) == 1, "delayed items must be discarded too"
     stats = q.stats()
     assert (stats.depth, stats.items_skipped, stats.delayed_items) == (0, 199, 0)
 

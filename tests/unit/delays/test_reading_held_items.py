@@ -27,7 +27,7 @@ def check_reads(c: mpqueue.Consumer) -> None:
     rows = c.reserve_array(3, dtype="u8", timeout=0)
     assert rows.array.tobytes() == b"".join(BODIES)
     rows.nack()
-    assert c.discard_until(items[1].seq) == 1
+    assert c._discard_until(items[1].seq) == 1
     assert c.take(0).body == BODIES[1]
     assert [item.body for item in c.drain(ack="on_read")] == BODIES[2:]
     assert len(c.queue) == 0

@@ -56,7 +56,7 @@ def test_backoff_sets_the_delay_and_repeats_its_last_step(open_queue: OpenQueue)
                 c.reserve().nack()
             left = c.next_delay()
             assert left is not None and delay - 100 < left <= delay + TICK
-            assert c.discard_until(q.stats().next_seq) == 1
+            assert c._discard_until(q.stats().next_seq) == 1
 
 
 def test_jitter_only_shortens_the_delay(open_queue: OpenQueue) -> None:

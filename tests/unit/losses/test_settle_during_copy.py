@@ -97,7 +97,7 @@ def test_body_never_contains_data_from_a_reused_segment(
                 if item is not None:
                     item.ack()
             c.rewind()
-            c.discard_until(q.stats().next_seq)
+            c._discard_until(q.stats().next_seq)
             for _ in range(3):
                 c.checkpoint()
             for n in range(2 * COUNT):

@@ -120,7 +120,7 @@ def busy(open_queue: OpenQueue) -> Iterator[mpqueue.Queue]:
     with q.consumer() as c:
         c.reserve().nack()
         c.ack_many(c.reserve_many(5))
-        c.discard_until(c.peek().seq + 1)
+        c._discard_until(c.peek().seq + 1)
     q.put_many([b"x" * 2000] * 200, atomic=False)  # over several segments
     for _ in range(3):
         q.put_many([b""] * 200, block=False) if False else None

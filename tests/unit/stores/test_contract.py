@@ -144,7 +144,7 @@ def test_nacked_items_are_redelivered_first_and_stale_items_cannot_settle(open_o
             c.ack_many([third, second])
         assert len(q) == 3, "ack_many must still ack the valid item"
         again.ack()
-        assert c.discard_until(seqs[2]) == 1
+        assert c._discard_until(seqs[2]) == 1
         assert c.take().body == b"3"
         assert c.take(0) is None
         put(q, 2)
@@ -435,7 +435,7 @@ def test_stats_fields_have_the_same_meaning(open_one: Open) -> None:
         items = c.reserve_many(3)
         items[0].nack()
         items[1].ack()
-        c.discard_until(c.peek().seq + 1)
+        c._discard_until(c.peek().seq + 1)
         assert c.reserve(0) is None
         now = q.stats()
     assert (now.items_enqueued, now.items_duplicate, now.items_dropped, now.full) == (4, 1, 1, 1)
@@ -554,7 +554,7 @@ def test_peek_requeue_park_and_discard(open_one: Open) -> None:
             first.ack()
         c.park(c.reserve())
         with c.reserve():
-            assert c.discard_until(seqs[4]) == q.stats().items_skipped == 2
+            assert c._discard_until(seqs[4]) == q.stats().items_skipped == 2
         assert c.unpark() == 1
     with open_one(capacity=6).consumer() as c:
         left = list(c.drain(ack="on_read"))
@@ -591,7 +591,7 @@ def test_settled_item_allows_only_a_repeat_of_its_own_ack(open_one: Open) -> Non
         c.ack_many([together])
         acked.ack()
         c.rewind()
-        c.discard_until(c.peek().seq + 1)
+        c._discard_until(c.peek().seq + 1)
         c.reserve().ack()
         stale = [skipped.ack, overtaken.ack]
         for item in items:

@@ -55,7 +55,7 @@ def test_a_peeked_item_can_be_discarded_after_repeated_crashes(
         first.release()
         raise ZeroDivisionError
     with q.consumer() as consumer, consumer.reserve():
-        assert (consumer.peek().seq, consumer.discard_until(3)) == (2, 1)
+        assert (consumer.peek().seq, consumer._discard_until(3)) == (2, 1)
     assert (len(q), q.stats().items_skipped) == (0, 1)
 
 
@@ -127,7 +127,7 @@ def test_an_item_that_peek_many_omits_is_not_discarded(open_one: Open) -> None:
     crash_with(open_one(max_attempts=1), 1)
     with open_one(max_attempts=1).consumer() as consumer:
         (peeked,) = consumer.peek_many(1)
-        assert consumer.discard_until(peeked.seq + 1) == 1
+        assert consumer._discard_until(peeked.seq + 1) == 1
         assert [each.body for each in consumer.queue.dead] == [b"0"]
 
 
@@ -316,7 +316,7 @@ def test_a_pass_that_ends_with_a_failure_makes_no_retry_overdue(open_one: Open, 
 def test_a_discarded_retry_does_not_make_later_ones_overdue(open_one: Open) -> None:
     fail_twice(open_one())
     with open_one().consumer() as consumer:
-        consumer.discard_until(consumer.peek().seq + 1)
+        consumer._discard_until(consumer.peek().seq + 1)
     put(q := open_one(), 1100)
     with q.consumer() as consumer:
         consumer.ack_many(list(consumer.drain()))

@@ -556,16 +556,9 @@ static PyMethodDef consumer_methods[] = {
      "Returns:\n"
      "    A list of items in delivery order. They cannot be acked. The list omits corrupt\n"
      "    items. Items that have no attempts left are dead-lettered instead of listed."},
-    {"discard_until", consumer_discard_until, METH_O,
-     "discard_until($self, seq, /)\n"
-     "--\n\n"
-     "Discard every ready or delayed item whose sequence number is less than `seq`.\n\n"
-     "The items are not decoded and are counted in `items_skipped`. Their deduplication\n"
-     "keys are released, so they can be put again. Items in flight are kept.\n\n"
-     "Args:\n"
-     "    seq: The exclusive upper bound.\n\n"
-     "Returns:\n"
-     "    The number of items discarded."},
+    {"_discard_until", consumer_discard_until, METH_O,
+     "_discard_until($self, seq, /)\n--\n\n"
+     "Discard the ready and delayed items below `seq` for purge(), and return their number."},
     {"rewind", consumer_rewind, METH_NOARGS,
      "rewind($self, /)\n"
      "--\n\n"
