@@ -229,7 +229,8 @@ class Inspection:
         """Yield the intact items in sequence order. By default, resolved items are omitted.
 
         Items that fail their checksum are skipped. The unresolved ones are counted in `unreadable`,
-        and `verify` lists them.
+        and `verify` lists them. If a put is in progress, this method waits until the put is one
+        second old, and then omits its items.
 
         Args:
             from_seq: Skip items with a lower sequence number.
@@ -266,6 +267,7 @@ class Inspection:
         """Yield the items that a running consumer moved to the end of the queue during the scan.
 
         `seen` has the hashes of the IDs that were already yielded, and those items are left out.
+        New items are included, because a caller that resumes after a moved item would miss them.
         """
         known: set[int] = set()
         before, generation = self, 0
@@ -288,8 +290,7 @@ class Inspection:
                 scan.skip_to(generation)
                 for record in later._records(scan, first if generation else 0, True):
                     found += 1
-                    moved = record.seq >= first and layout.EXT_ORIGIN in record.extension
-                    if moved and hash(record.id) not in known:
+                    if record.seq >= first and hash(record.id) not in known:
                         known.add(hash(record.id))
                         yield record
                 if later._found_all(found):
@@ -309,6 +310,7 @@ class Inspection:
         unread, counted = acks.unread_from, acks.unmarked_attempts()
         data, base, stop, seed, prefix, prefix_epoch = b"", 0, 0, 0, "", -1
         all_resolved = acks.window_start if unacked_only and acks.held_items == 0 else 0
+        scan.await_puts = True
         scan.skip_below(max(from_seq, all_resolved))
         for frame in scan:
             kind, seq, span, generation, offset, _, length, ext, _, put_at, state, epoch, _ = frame

@@ -78,6 +78,7 @@ class Scan:
         self._source = source
         self._deep = deep
         self._skip_below = 0
+        self.await_puts = False  # Whether to wait briefly for the puts that are in progress.
         # How many sequence numbers in the lost ranges never belonged to an item, and must still be
         # removed by _shorten(). None means that they have not been counted yet.
         self._unissued: int | None = None
@@ -130,6 +131,7 @@ class Scan:
         self.segment = segment
         self._current = SegmentScan(self._source, segment, last_seq, window_at, limit, self._deep)
         self._current.skip_below = self._skip_below
+        self._current.await_puts = self.await_puts
         done, total = len(self.segments), len(self._detached) + len(self.generations)
         self._current.on_read = lambda part: progress.report("Reading items", done + part, total)
         return self._current

@@ -111,6 +111,10 @@ class SegmentFile:
         data, start = self.window(offset, length)
         return data[offset - start : offset - start + length]
 
+    def state_code(self, offset: int) -> int:
+        """Return the current state of the frame at `offset`, bypassing the buffer."""
+        return layout.CODE_OF_BYTE[int.from_bytes(self._pread(offset, 1))]
+
     def headers(self, offset: int, limit: int) -> Iterator[tuple[dict[str, Any], int]]:
         """Yield the header and offset of consecutive frames, up to the first corrupt header.
 
