@@ -161,7 +161,10 @@ class StateFile:
             # Discard the ranges that were sent under earlier UUIDs or names. They may be out of
             # date, and could then make the forwarder skip items that the sink lacks.
             self.rebase(())
-        self._rewrite_at = _REWRITE_BYTES + 2 * len(_snapshot(self.ledger))
+        # Count only the ranges that compaction would keep. Otherwise, each restart would raise the
+        # threshold, and a series of short runs would never reach it.
+        kept = Change(0, self.ledger.end, self.ledger.spans[-MAX_SPANS:])
+        self._rewrite_at = _REWRITE_BYTES + 2 * len(_entry(kept))
         self._unsaved = False  # Whether the file lacks a change because the disk was full.
         self._synced = time.monotonic()
         self._changed = False
@@ -354,7 +357,8 @@ class StateFile:
         journal = _departures_entry(self.departures) if self.departures else b""
         journal += _questions_entry(self.questions) if self.questions else b""
         journal += _resent_entry(self.resent) if self.resent.time_ns else b""
-        journal += _snapshot(self.ledger) + _notes_entry(self.notes) + _bases_entry(self.bases)
+        journal += _entry(Change(0, self.ledger.end, self.ledger.spans))
+        journal += _notes_entry(self.notes) + _bases_entry(self.bases)
         state = self._header(len(journal))
         data = state.pack() + journal
         temporary = self._directory / f"making-{os.urandom(8).hex()}"
@@ -461,7 +465,3 @@ def _bases_entry(bases: Bases) -> bytes:
     if earlier:
         fields["earlier"] = [base if base.name else base[:-1] for base in earlier]
     return journal_line(json.dumps(fields).encode())
-
-
-def _snapshot(ledger: Ledger) -> bytes:
-    return _entry(Change(0, ledger.end, ledger.spans))

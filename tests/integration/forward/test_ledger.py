@@ -94,6 +94,22 @@ def test_the_file_stays_small_and_restores_the_ledger(
         assert loaded.state.size < 2000
 
 
+def test_the_file_stays_small_across_short_runs(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(forward_state, "MAX_SPANS", 10)
+    monkeypatch.setattr(forward_state, "_REWRITE_BYTES", 1000)
+    q = open_queue()
+    for end in range(60, 660, 60):
+        with contextlib.closing(StateFile(q)) as file:
+            spans = [Span(seq, seq, 1) for seq in range(end - 58, end + 1, 2)]
+            file.apply(Change(end - 60, end, spans))
+            file.ledger.advance(end)
+            file.save(file.state._replace(seq=end))
+    assert Path(q.path, "forward").stat().st_size < 2000
+    assert sum(span.records for span in file.ledger.spans) == 300
+
+
 @pytest.mark.parametrize(
     ("fault", "message"),
     [
