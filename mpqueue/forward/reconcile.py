@@ -589,9 +589,18 @@ class Reconciler(Prober):
             self.confirm(found.last)
 
     def withdraw(self, offset: Offset) -> None:
-        """Remove an unconfirmed record from the ledger, because the sink has rejected it."""
-        self._file.apply(Change(position_of(offset) - 1, position_of(offset)))
-        self._file.save(self._file.state)
+        """Durably remove an unconfirmed record from the ledger, because the sink has rejected it.
+
+        After a power cut, the ack of the dead letter would otherwise count as a confirmation.
+        """
+        file, state, position = self._file, self._file.state, position_of(offset)
+        file.apply(Change(position - 1, position))
+        if self.ledger.end < position:
+            # Lower `offered` too, because a power cut extends the ledger up to that offset.
+            epoch, seq = offset_of(self.ledger.end)
+            state, self._permitted = state._replace(offered_epoch=epoch, offered_seq=seq), (0, 0)
+        file.save(state)
+        file.sync()
 
     def withdraw_after(self, position: Position) -> None:
         """Remove the records after `position` from the ledger, because none of them was stored."""

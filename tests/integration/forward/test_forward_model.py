@@ -712,17 +712,24 @@ def test_a_failed_move_is_not_repeated_for_each_item() -> None:
         assert requeue.call_count == 1
 
 
+def unrecorded_rejections() -> Any:
+    """Return a patch that keeps rejections out of the saved ledger, as a full disk can."""
+    return mock.patch.object(Reconciler, "withdraw", lambda x, offset: x._file.save(x._file.state))
+
+
 def test_a_dead_letter_that_is_presumed_sent_is_not_reported_as_an_exact_loss() -> None:
     with simulation({"retain": 3600}) as world:
         world.put(["far", "now", "bad", "now"], 20_000)
-        world.power_cut(10, 1, "header", undo_acks=True, records=0)
+        with unrecorded_rejections():
+            world.power_cut(10, 1, "header", undo_acks=True, records=0)
         world.verify()
 
 
 def test_a_kill_during_a_resend_does_not_make_an_upper_bound_exact() -> None:
     with simulation({}) as world:
         world.put(["now", "bad", "now"], 10)
-        world.power_cut(9, 512, "none", undo_acks=False, records=2)
+        with unrecorded_rejections():
+            world.power_cut(9, 512, "none", undo_acks=False, records=2)
         assert world.forward({4: "kill"})
         world.verify()
         assert world.lost > world.exactly_lost == 0

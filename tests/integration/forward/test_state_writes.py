@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -12,7 +13,7 @@ import mpqueue
 from conftest import OpenQueue
 from mpqueue._core.forward_state import StateFile
 from mpqueue._model import forward_file
-from mpqueue.forward import history
+from mpqueue.forward import RecordRefused, history
 from test_forwarder import MemorySink, run
 
 
@@ -48,6 +49,32 @@ def test_a_delayed_item_is_not_counted_as_lost_after_a_full_disk(
     sink.records.clear()
     found = run(q, sink)
     assert (found.resent, found.lost) == (sent, 0)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("later", [[], [b"3"]])
+def test_a_dead_letter_does_not_count_as_sent_after_a_power_cut(
+    spool: Path, monkeypatch: pytest.MonkeyPatch, later: list[bytes]
+) -> None:
+    def flush(file: StateFile) -> None:
+        if not len(q.dead):  # The power fails once the dead letter is durable.
+            durable.update({name: (spool / name).read_bytes() for name in ("forward", "progress")})
+
+    sink, durable = MemorySink(), dict[str, bytes]()
+    with mpqueue.Queue(spool) as q:
+        q.put(b"1")
+        run(q, sink)
+        q.put_many([b"2", *later])
+        sink.errors = [RecordRefused("invalid")]
+        with mock.patch.object(StateFile, "_flush", flush):
+            run(q, sink)
+    for name, data in durable.items():
+        (spool / name).write_bytes(data)
+    monkeypatch.setenv("MPQ_BOOT_ID", "next")
+    with mpqueue.Queue(spool) as q:
+        assert run(q, sink, strict=True).lost == 0
+        assert sink.bodies() == [b"1", *later]
+        assert forward_file.read(q.path, q.uuid).sent == len(sink.records)
 
 
 def test_a_loss_stays_unreported_until_the_last_write(open_queue: OpenQueue) -> None:
