@@ -24,12 +24,19 @@ I6  An inbox that cannot create or fully use the table stops using both the rows
     commits therefore neither look like a loss to other inboxes nor hide one from them.
 I7  A backup of the queue includes the copies. The restored queue checks the counters that it has
     inherited, but advances only its own, because the original queue may still be in use.
+I8  I2 holds only for the queue's current copies. After the file was deleted or the queue was rolled
+    back, a backup may have a newer copy, and advancing the row would hide a loss from that backup.
+    A counter without a copy from the current epoch therefore continues in a new row, called a
+    *branch*. The old row is kept unchanged, and a copy is compared with the row of its own branch.
+I9  A check replaces a missing copy with the counter's row. Deleting the file therefore accepts only
+    the losses that occur before the next check.
 """
 
 from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 import os
 import sqlite3
 import time
@@ -61,6 +68,9 @@ _PRIVILEGES = ("SELECT", "INSERT", "UPDATE", "DELETE")
 # The owner of each counter that a transaction is using, by counter ID. Other processes need not be
 # excluded, because a queue has only one consumer.
 _owners: dict[str, object] = {}
+# The IDs of the counters whose last copy could not be written. They begin no branch, because each
+# transaction would then add a row.
+_uncopied: set[str] = set()
 # The database address and the name of each unusable counter table that was reported in a warning.
 _reported: set[tuple[str, str]] = set()
 
@@ -75,9 +85,21 @@ class _Counter(NamedTuple):
     # back. A row and its copy are compared by this time, because two databases that have diverged
     # can reach the same value of `items` through different commits.
     time: int = 0
+    branch: str = ""  # The suffix that follows the counter ID in the row's `id` column (I8).
+    epoch: int = 0  # The queue's epoch at the commit, or 0 if the value was read from a row.
 
     def advanced(self, items: int) -> _Counter:
-        return _Counter(self.items + items, max(self.time + 1, time.time_ns() // 1000))
+        now = max(self.time + 1, time.time_ns() // 1000)
+        return _Counter(self.items + items, now, self.branch, self.epoch) if items else self
+
+
+# The rows by counter ID and branch. The rows of each counter are ordered by time.
+_Rows = dict[str, dict[str, _Counter]]
+
+
+def _newest(rows: _Rows, counter_id: str, before: float = math.inf) -> _Counter:
+    candidates = reversed(rows.get(counter_id, {}).values())
+    return next((row for row in candidates if row.time < before), _Counter())
 
 
 def _counter_table(inbox_table: str) -> str:
@@ -113,17 +135,15 @@ class CommitCounters:
         # The rows and the file of copies are identified by the queue's UUID. A queue that was
         # restored from a backup has a new UUID (I7).
         self._key = queue.uuid
-        self._keys = [self._key]
+        self._keys, self._epoch = [self._key], -1
         with contextlib.suppress(MpqueueError, OSError):  # The queue itself reports these errors.
+            self._epoch = queue.stats().epoch
             self._keys += [uuid for uuid, _ in read_meta(self._directory)[0].previous_uuids]
         self._insert = (
             f"INSERT INTO {self._table} (queue, id, items, advanced_at_us) VALUES (?, ?, ?, ?)"
         )
         self._enabled = True
-        self._names = self._find_names(self._key)
-        for key in self._keys[1:]:
-            names = self._find_names(key)
-            self._names += [name for name in names if os.path.exists(self._directory / name)]
+        self._names = [name for key in self._keys for name in self._find_names(key)]
 
     @property
     def _directory(self) -> Path:
@@ -154,7 +174,11 @@ class CommitCounters:
         # Read the copies before the rows. In the opposite order, another thread could commit in
         # between, and its row would appear to be older than its copy.
         copies = self._read_copies()
-        if self._current_loss(copies) is None:
+        if (rows := self._usable_rows()) is None:
+            return
+        if not self._find_loss(copies, rows):
+            for counter_id in rows.keys() - copies.keys():
+                self._replace_missing_copy(counter_id, _newest(rows, counter_id))
             return
         # The rows may only appear to be old, because the connection read them from a stale
         # snapshot. Check again in a new transaction. The DELETE removes no row, but makes this a
@@ -162,7 +186,8 @@ class CommitCounters:
         try:
             with contextlib.suppress(TransactionError), self._database.transaction():
                 self._database.run(f"DELETE FROM {self._inbox_table} WHERE 0 = 1")
-                if error := self._current_loss(copies):
+                rows = self._usable_rows()
+                if rows is not None and (error := self._find_loss(copies, rows)):
                     raise error
         except sqlite3.OperationalError as failure:
             if not is_locked(failure):
@@ -198,25 +223,45 @@ class CommitCounters:
             if (last := copies.get(counter_id)) is None:
                 self._database.require_idle()
                 self._create_table()
-                last = self._read_rows().get(counter_id, _Counter())
+                last = _newest(self._read_rows(), counter_id)
             with self._database.transaction(before_commit):
-                counter = self._advance(counter_id, last, items, copies)
+                if last.time and (last.epoch == self._epoch or counter_id in _uncopied):
+                    counter = self._advance(counter_id, last, items, copies)
+                else:
+                    counter = self._begin_branch(counter_id, last, items, copies)
                 yield
-            directory = self._directory
-            path, meta = directory / self._names[0], directory / "meta"
-            with (
-                self._tolerating_errors(),
-                contextlib.closing(descriptors.open_like(str(path), str(meta))) as file,
-            ):
-                sector = sector_record.pack(counter._asdict())
-                os.pwrite(file.fileno(), sector, number * sector_record.SIZE)
+            self._write_copy(counter_id, counter)
         finally:
             del _owners[counter_id]
 
-    def sync(self) -> None:
-        """Make the copies durable."""
+    def _replace_missing_copy(self, counter_id: str, row: _Counter) -> None:
+        """Copy a row to the file (I9), unless a transaction is using the counter."""
+        name, owner = counter_id.partition("/")[0], object()
+        if name in self._names and _owners.setdefault(counter_id, owner) is owner:
+            try:
+                if counter_id not in self._read_copies():  # Another thread may have committed.
+                    self._write_copy(counter_id, row)
+            finally:
+                del _owners[counter_id]
+            self.sync(name)
+
+    def _write_copy(self, counter_id: str, counter: _Counter) -> None:
+        name, _, number = counter_id.partition("/")
+        directory = self._directory
+        path, meta = str(directory / name), str(directory / "meta")
+        _uncopied.add(counter_id)
+        with (
+            self._tolerating_errors(),
+            contextlib.closing(descriptors.open_like(path, meta)) as file,
+        ):
+            sector = sector_record.pack(counter._asdict())
+            os.pwrite(file.fileno(), sector, int(number) * sector_record.SIZE)
+            _uncopied.discard(counter_id)
+
+    def sync(self, name: str = "") -> None:
+        """Make a file of copies durable. The default is the file that transactions write."""
         with self._tolerating_errors():
-            with descriptors.closing(open_file(self._directory / self._names[0])) as file:
+            with descriptors.closing(open_file(self._directory / (name or self._names[0]))) as file:
                 os.fdatasync(file)
             with descriptors.directory(self._directory) as directory:
                 os.fsync(directory)
@@ -281,11 +326,21 @@ class CommitCounters:
                 ", ".join(_PRIVILEGES),
             )
 
-    def _current_loss(self, copies: dict[str, _Counter]) -> DatabaseRolledBack | None:
+    def _usable_rows(self) -> _Rows | None:
         if self._enabled:
             with self._disabling_if_refused():
-                return self._find_loss(copies, self._read_rows())
+                return self._read_rows()
         return None
+
+    def _begin_branch(
+        self, counter_id: str, last: _Counter, items: int, copies: dict[str, _Counter]
+    ) -> _Counter:
+        """Like `_advance()`, but only verify the current row, and store the sum in a new one."""
+        if counter_id in copies:
+            last = self._advance(counter_id, last, 0, copies)
+        new = last.advanced(items)._replace(branch=f"@{os.urandom(8).hex()}", epoch=self._epoch)
+        self._database.run(self._insert, [self._key, counter_id + new.branch, new.items, new.time])
+        return new
 
     def _advance(
         self, counter_id: str, last: _Counter, items: int, copies: dict[str, _Counter]
@@ -295,32 +350,32 @@ class CommitCounters:
         `last` is the value that the row is expected to have. If the row has another value or is
         missing, compare the rows with `copies`, and raise DatabaseRolledBack if one is older.
         """
-        if last.time:
-            if self._replace(counter_id, last, counter := last.advanced(items)):
-                return counter
-            if error := self._find_loss(copies, rows := self._read_rows()):
-                raise error
-            last = rows.get(counter_id, last)  # The copy was out of date (I1).
-            sql = f"DELETE FROM {self._table} WHERE queue = ? AND id = ?"
-            self._database.run(sql, [self._key, counter_id])
-        counter = last.advanced(items)
-        self._database.run(self._insert, [self._key, counter_id, *counter])
+        key = [self._key, counter_id + last.branch]
+        if self._replace(key, last, counter := last.advanced(items)):
+            return counter
+        if error := self._find_loss(copies, rows := self._read_rows()):
+            raise error
+        row = rows.get(counter_id, {}).get(last.branch, last)  # The copy was out of date (I1).
+        counter = row.advanced(items)._replace(epoch=last.epoch)
+        self._database.run(f"DELETE FROM {self._table} WHERE queue = ? AND id = ?", key)
+        self._database.run(self._insert, [*key, counter.items, counter.time])
         return counter
 
-    def _replace(self, counter_id: str, old: _Counter, new: _Counter) -> bool:
+    def _replace(self, key: list[str], old: _Counter, new: _Counter) -> bool:
         """Change a counter from `old` to `new`. Return False if its value is not `old`."""
-        key, change = [self._key, counter_id], "SET items = ?, advanced_at_us = ?"
+        values, change = [new.items, new.time], "SET items = ?, advanced_at_us = ?"
         if self._database.kind == "sqlite":
             sql = f"UPDATE {self._table} {change} WHERE queue = ? AND id = ? AND advanced_at_us = ?"
-            return self._database.run(sql, [*new, *key, old.time]) == 1
+            return self._database.run(sql, [*values, *key, old.time]) == 1
         # Update the row with an upsert, because a SELECT or a plain UPDATE would make serializable
         # transactions conflict. If no row has the old value, the upsert inserts a placeholder with
         # 0 items, which the caller removes.
         sql = f"{self._insert} ON CONFLICT (queue, id, advanced_at_us) DO UPDATE {change}"
-        return bool(self._database.read(f"{sql} RETURNING items", [*key, 0, old.time, *new])[0][0])
+        [(items,)] = self._database.read(f"{sql} RETURNING items", [*key, 0, old.time, *values])
+        return bool(items)
 
-    def _read_rows(self, key: str = "") -> dict[str, _Counter]:
-        """Return the newest row of each counter, by counter ID. Placeholders are ignored.
+    def _read_rows(self, key: str = "") -> _Rows:
+        """Return the newest row of each branch. Placeholders are ignored.
 
         `key` restricts the result to one of the queue's UUIDs.
         """
@@ -332,7 +387,12 @@ class CommitCounters:
             f"WHERE queue IN ({', '.join('?' * len(keys))}) AND items > 0 ORDER BY advanced_at_us",
             keys,
         )
-        return {text(row[0]): _Counter(*row[1:]) for row in rows}
+        found: _Rows = {}
+        for row_id, items, advanced_at in rows:
+            counter_id = text(row_id).partition("@")[0]
+            branch = text(row_id).removeprefix(counter_id)
+            found.setdefault(counter_id, {})[branch] = _Counter(items, advanced_at, branch)
+        return found
 
     def _read_copies(self) -> dict[str, _Counter]:
         copies, size = {}, sector_record.SIZE
@@ -359,11 +419,13 @@ class CommitCounters:
                 error.strerror,
             )
 
-    def _find_loss(
-        self, copies: dict[str, _Counter], rows: dict[str, _Counter]
-    ) -> DatabaseRolledBack | None:
-        pairs = [(copy, rows.get(counter_id, _Counter())) for counter_id, copy in copies.items()]
-        if not (lost := [(copy, row) for copy, row in pairs if row.time < copy.time]):
+    def _find_loss(self, copies: dict[str, _Counter], rows: _Rows) -> DatabaseRolledBack | None:
+        lost = [
+            (copy, _newest(rows, counter_id, before=copy.time))
+            for counter_id, copy in copies.items()
+            if rows.get(counter_id, {}).get(copy.branch, _Counter()).time < copy.time
+        ]
+        if not lost:
             return None
         items = sum(max(1, copy.items - row.items) for copy, row in lost)
         start, end = min(row.time for _, row in lost), max(copy.time for copy, _ in lost)

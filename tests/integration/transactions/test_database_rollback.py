@@ -80,6 +80,7 @@ def test_random_histories(backend: Backend, open_queue: OpenQueue, seed: int) ->
     stored: set[int] = set()
     recorded: set[int] = set()
     backups: list[tuple[list[Any], set[int]]] = [([], set())]
+    resets = 0  # Each loss of the copies begins a new branch of both counters.
     with q.consumer() as c:
         inbox = Inbox(connection, c)
         for step, event in enumerate(rng.choices(EVENTS, k=size(150, full=3000))):
@@ -101,7 +102,7 @@ def test_random_histories(backend: Backend, open_queue: OpenQueue, seed: int) ->
             elif event == "power cut":
                 for file in Path(q.path).glob("inbox-*"):
                     file.write_bytes(rng.choice([b"", bytes(512), file.read_bytes()[:100]]))
-                recorded.clear()
+                recorded, resets = set(stored), resets + 1
             elif event == "retry":
                 with suppress(LookupError), inbox.once(c.reserve()):
                     raise LookupError
@@ -125,9 +126,36 @@ def test_random_histories(backend: Backend, open_queue: OpenQueue, seed: int) ->
                     with pytest.raises(DatabaseRolledBack) as caught:
                         Inbox(connection, c)
                     _accept(caught.value)
-                    recorded.clear()
+                    recorded, resets = set(stored), resets + 1
             Inbox(connection, c)
-    assert backend.count(COUNTERS) <= 2
+    assert backend.count(COUNTERS) <= 2 * (1 + resets)
+
+
+@pytest.mark.extended
+def test_the_counter_table_grows_by_one_row_per_reboot(
+    backend: Backend, spool: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    connection = backend.connect()
+    for boot in "aabb":
+        monkeypatch.setenv("MPQ_BOOT_ID", boot)
+        with mpqueue.Queue(spool) as q, q.consumer() as c:
+            _process(Inbox(connection, c), c)
+    assert backend.count(COUNTERS) == 2
+    monkeypatch.setenv("MPQ_BOOT_ID", "c")
+    full = mock.patch("os.pwrite", side_effect=OSError(errno.ENOSPC, "full"))
+    with mpqueue.Queue(spool) as q, q.consumer() as c, full:
+        for _ in range(3):
+            _process(Inbox(connection, c), c)
+    assert backend.count(COUNTERS) == 3
+
+
+@pytest.mark.extended
+def test_an_uncommitted_counter_is_not_copied(sqlite: Backend, open_queue: OpenQueue) -> None:
+    with open_queue().consumer() as c, Inbox(connection := sqlite.connect(), c) as inbox:
+        c.queue.put(b"job")
+        with suppress(LookupError), inbox.once(c.reserve()):
+            Inbox(connection, c)
+            raise LookupError
 
 
 @pytest.mark.parametrize("kept", [0, 2])

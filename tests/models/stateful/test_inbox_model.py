@@ -61,6 +61,7 @@ class World:
         self.dumps: list[tuple[sqlite3.Connection, set[int]]] = []
         self.copies: list[tuple[Path, set[bytes], set[int]]] = []
         self.options: dict[str, float] = {}
+        self.same_epoch = False  # Whether the queue was rolled back without beginning an epoch.
         self.path = next(self.paths)
         mpqueue.Queue(self.path, segment_size=1 << 16).close()  # Small files are fast to copy.
         stack.callback(lambda: mpqueue.destroy(self.path))
@@ -92,8 +93,8 @@ class World:
                     raise Crash
             self.commits.add(commit := next(self.numbers))
             self.recorded.add(commit)
-            # A later commit hides a loss from the copies of the queue that were not in use.
-            self.copies = [copy for copy in self.copies if copy[2] <= self.commits]
+            if self.same_epoch:  # This commit hides a loss from the newer copies of the queue.
+                self.copies = [copy for copy in self.copies if copy[2] <= self.commits]
         if outcome in ("nack", "requeue", "dead_letter"):
             for item in items:
                 self.consumer.requeue(item) if outcome == "requeue" else getattr(item, outcome)()
@@ -132,6 +133,7 @@ class World:
 
     def reboot(self) -> None:
         os.environ["MPQ_BOOT_ID"] = f"boot {next(self.numbers)}"
+        self.same_epoch = False
         self.restart()
 
     def back_up_database(self) -> None:
@@ -158,7 +160,8 @@ class World:
         if self.copies:
             self.session.close()
             copy, accepted, recorded = self.copies[index % len(self.copies)]
-            if (copy / "control").exists():  # The queue cannot detect a rollback to a snapshot.
+            self.same_epoch = (copy / "control").exists()
+            if self.same_epoch:  # The queue cannot detect a rollback to a snapshot.
                 shutil.rmtree(self.path / "dead", ignore_errors=True)
                 for name in set(os.listdir(self.path)) - set(os.listdir(copy)):
                     os.unlink(self.path / name)
@@ -172,17 +175,21 @@ class World:
 
     def _connect(self) -> None:
         """Create an inbox. If it reports a loss, accept the loss as the error describes."""
+        files = self._files()
         try:
             self.inbox = Inbox(self.db, self.consumer, **self.options)
+            if self._files() != files:  # The inbox has replaced a missing copy.
+                self.recorded |= self.commits
         except DatabaseRolledBack as error:
             assert self.recorded - self.commits, "the database has lost nothing"
             for name in re.findall(r"/\S+/inbox-\w{16}\b", str(error)):
                 os.unlink(name)
             self.accepted -= self._missing()
-            self.recorded.clear()
+            self.recorded, self.same_epoch = set(self.commits), False
             self.inbox = Inbox(self.db, self.consumer, **self.options)
-            self.put("plain")  # Detection resumes with the next commit.
-            self.process(1, "ack")
+
+    def _files(self) -> set[Path]:
+        return set(self.path.glob("inbox-*"))
 
     def _effects(self) -> Counter[bytes]:
         return Counter(body for (body,) in self.db.execute("SELECT body FROM effects"))
@@ -221,6 +228,8 @@ EVENTS = st.one_of(
 PUT, ACK, LOSE = ("put", "plain"), ("process", 1, "ack"), ("restore_database", 0, False)
 DEAD = "process", 1, "dead_letter"
 SNAPSHOT, RESTORE = ("back_up_queue", True), ("restore_queue", 0)
+BACKUP, JOB = ("back_up_queue", False), (PUT, ACK)
+DUMP, REWIND = ("back_up_database",), ("restore_database", 1, False)
 
 
 def run(history: list[tuple[Any, ...]]) -> None:
@@ -241,6 +250,14 @@ def test_random_histories(history: list[tuple[Any, ...]]) -> None:
 HISTORIES = {
     "renamed while open": [("rename",), PUT, ACK, LOSE],
     "both restored": [PUT, ACK, ("back_up_queue", False), RESTORE, LOSE],
+    "second loss": [*JOB, DUMP, *JOB, REWIND, LOSE],
+    "second inherited loss": [*JOB, DUMP, *JOB, BACKUP, RESTORE, REWIND, LOSE],
+    "commit after an accepted loss": [*JOB, DUMP, *JOB, BACKUP, REWIND, *JOB, RESTORE],
+    "commit after both were rolled back": [
+        *(*JOB, DUMP, SNAPSHOT, *JOB, BACKUP),
+        *(RESTORE, REWIND, ("reboot",), *JOB, ("restore_queue", 1)),
+    ],
+    "backup from an earlier epoch": [*JOB, BACKUP, *JOB, ("reboot",), *JOB, RESTORE],
     "reused ID": [PUT, ACK, SNAPSHOT, PUT, SNAPSHOT, RESTORE, PUT, ACK, ("restore_queue", 1)],
     "reused ID and clock ahead": [PUT, ACK, SNAPSHOT, ("prune", 1), PUT, ACK, RESTORE, PUT],
     "copy in the queue": [PUT, DEAD, ("redrive", True), ("redrive", False), ACK, ("prune", 0)],
