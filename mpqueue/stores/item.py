@@ -57,13 +57,13 @@ class StoreItem(Generic[T]):
 
     def __init__(
         self,
-        consumer: stores.role.Role[T],
+        role: stores.role.Role[T],
         seq: int,
         entry: Entry,
         attempts: int,
         delivery: Delivery | None,
     ) -> None:
-        self._role = consumer
+        self._role = role
         self._entry = entry
         self._delivery = delivery
         self._settled = delivery is None  # A peeked item needs no ack or nack.
@@ -383,20 +383,20 @@ class StoreItem(Generic[T]):
     def __del__(self) -> None:
         if getattr(self, "_settled", True):
             return
-        consumer = self._role
+        role = self._role
         try:
-            if consumer.closed or consumer.queue._closed or not consumer._is_valid(self):
+            if role.closed or role.queue._closed or not role._is_valid(self):
                 return
         except ReferenceError:  # The interpreter is exiting and has already freed the queue.
             return
         reported = self._on_drop is not None and self._on_drop(self.seq)
-        consumer._abandon(self)
+        role._abandon(self)
         # Do not warn about the items that are left over when an exception ends a loop over a batch.
         # A finalizer cannot see that exception. Assume that there was one if, since the delivery,
         # any `with item:` block has raised or a signal has interrupted the program.
         if not reported and self._count_exceptions() == self._exceptions:
             warnings.warn(
-                f"{consumer.queue.path}: an item was dropped without ack or nack and will be "
+                f"{role.queue.path}: an item was dropped without ack or nack and will be "
                 "delivered again; use `with item:`, or call item.ack() or item.release()",
                 RuntimeWarning,
                 stacklevel=2,

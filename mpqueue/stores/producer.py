@@ -334,10 +334,10 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         the number that a duplicate put returns. If several items in flight have that put's key,
         prefer the one that the caller is processing.
         """
-        if (consumer := self._own_consumer()) is None:
+        if (role := self._own_consumer()) is None:
             return None
-        moved = consumer._moved_to.get(first, set()).copy()  # The lock is not held.
-        deliveries = map(consumer._in_flight.get, (first, *moved))
+        moved = role._moved_to.get(first, set()).copy()  # The lock is not held.
+        deliveries = map(role._in_flight.get, (first, *moved))
         read_ids = (each.read_id for each in deliveries if each and each.read_id)
         return max(read_ids, key=retries.is_current, default=None)
 
@@ -480,11 +480,11 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         the larger put might then never fit. `woken_at` is when space was last freed. The caller
         holds the lock.
         """
-        consumer = self._own_consumer()
+        role = self._own_consumer()
         return (
             count < next(iter(self._blocked_puts.values()))
-            and consumer is not None
-            and not 0 < self._depth <= len(consumer._in_flight) + len(self._delays)
+            and role is not None
+            and not 0 < self._depth <= len(role._in_flight) + len(self._delays)
             and monotonic() - woken_at < _NO_PROGRESS_S
         )
 

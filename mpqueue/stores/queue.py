@@ -284,8 +284,8 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
 
         The queue refers to it weakly, so dropping the consumer allows another one to be opened.
         """
-        consumer = self._role_ref()
-        return None if consumer is None or consumer.closed else consumer
+        role = self._role_ref()
+        return None if role is None or role.closed else role
 
     def _new_tasks(self) -> Tasks:
         # The queue owns this consumer, so the consumer gets a weak proxy to avoid a cycle.
@@ -323,22 +323,22 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         """Return the number of ready items, which excludes delayed items and items in flight."""
         self._expire_leases()
         with self._state_lock:
-            consumer = self._own_consumer()
-            in_flight = len(consumer._in_flight) if consumer else 0
+            role = self._own_consumer()
+            in_flight = len(role._in_flight) if role else 0
             return max(0, self._depth - in_flight - self._count_delayed())
 
     def _expire_leases(self) -> None:
         """End the deliveries whose lease has expired, unless this thread is inside the queue."""
         reentrant = self._state_lock._is_owned()  # type: ignore[attr-defined]
         with self._state_lock:
-            consumer = self._own_consumer()
-            if consumer and consumer._pid == os.getpid() and not reentrant:
-                consumer._check()
+            role = self._own_consumer()
+            if role and role._pid == os.getpid() and not reentrant:
+                role._check()
 
     def _count_delayed(self) -> int:
         """Make the due items ready, and return the number still delayed. The lock is held."""
-        if (due := self._delays.pop_due()) and (consumer := self._own_consumer()):
-            consumer._make_ready(due)
+        if (due := self._delays.pop_due()) and (role := self._own_consumer()):
+            role._make_ready(due)
         return len(self._delays)
 
     @defer_signals()
@@ -533,8 +533,8 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         queue is closed.
         """
         if self._prefix != ITEMS:
-            if consumer := self._own_consumer():
-                consumer.close()
+            if role := self._own_consumer():
+                role.close()
             self._tasks.clear()
             return
         self._guard.check(self._state_lock, self._committing)
@@ -542,10 +542,10 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
             if self._closed:
                 return
             can_flush = not self._poison and self._pid == os.getpid()
-            consumers = self._own_consumer(), self._dead_queue._own_consumer()
+            roles = self._own_consumer(), self._dead_queue._own_consumer()
         self._retry_dead_letters()
-        for consumer in filter(None, consumers):
-            consumer.close()
+        for role in filter(None, roles):
+            role.close()
         self._tasks.clear()
         try:
             if can_flush:

@@ -61,7 +61,7 @@ def stats_of(queue: stores.StoreQueue[Any], oldest: tuple[int, bytes] | None) ->
     """
     with queue._state_lock:
         now = queue._counters.snapshot()
-        consumer = queue._own_consumer()
+        role = queue._own_consumer()
         now.update(
             durability=DURABILITIES.index(queue.durability),
             epoch=queue.epoch,
@@ -71,18 +71,18 @@ def stats_of(queue: stores.StoreQueue[Any], oldest: tuple[int, bytes] | None) ->
             keys_remembered=len(queue._dedup),
             sealed=queue._sealed,
             poison_errno=queue._poison[0].errno if queue._poison else 0,
-            consumer_attached=consumer is not None,
-            consumer_pid=0 if consumer is None else queue._pid,
-            reserved_items=0 if consumer is None else len(consumer._in_flight),
+            consumer_attached=role is not None,
+            consumer_pid=0 if role is None else queue._pid,
+            reserved_items=0 if role is None else len(role._in_flight),
             delayed_items=queue._count_delayed(),
-            read_seq=queue._oldest if consumer is None else consumer._read_seq,
+            read_seq=queue._oldest if role is None else role._read_seq,
         )
         start = 0
         # Start the search for the oldest non-delayed item at the first item that is in flight,
         # ready for redelivery or unread. All earlier items are delayed, and skipping them one by
         # one could take a store lookup for each.
-        if consumer is not None and oldest is not None and oldest[0] in queue._delays:
-            start = min([*consumer._in_flight, *consumer._returned, consumer._read_seq])
+        if role is not None and oldest is not None and oldest[0] in queue._delays:
+            start = min([*role._in_flight, *role._returned, role._read_seq])
     if oldest is not None:
         now["floor"] = oldest[0]
         if now["depth"] > now["delayed_items"]:
