@@ -12,6 +12,7 @@ import time
 import weakref
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
+from traceback import walk_tb
 from typing import Any
 
 from mpqueue._core.consumer import Item
@@ -35,6 +36,20 @@ def _forget_workers() -> None:
 
 
 os.register_at_fork(after_in_child=_forget_workers)
+
+
+def _close_launch_pipes(error: BaseException) -> None:
+    """Close the two pipes that the "fork" start method of `multiprocessing` leaks if it fails.
+
+    The pool retries a failed fork() indefinitely, so it would run out of descriptors. Only the
+    local variables of the failed call have their numbers.
+    """
+    for frame, _ in walk_tb(error.__traceback__):
+        module, variables = frame.f_globals.get("__name__"), frame.f_locals
+        if module == "multiprocessing.popen_fork" and not hasattr(variables.get("self"), "pid"):
+            for name in variables.keys() & {"parent_r", "child_w", "child_r", "parent_w"}:
+                with contextlib.suppress(OSError):  # A later Python may close them itself.
+                    os.close(variables[name])
 
 
 @dataclass
@@ -84,7 +99,8 @@ class Worker(Child):
             _processes.add(self._process)
             with fork_signals.inherited():  # A signal must not end a worker that is starting.
                 self._process.start()
-        except BaseException:
+        except BaseException as error:
+            _close_launch_pipes(error)
             self.channel.close()
             if self.stdout is not None:
                 self.stdout.close()

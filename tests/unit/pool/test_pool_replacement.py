@@ -190,3 +190,19 @@ def test_sigterm_stops_a_pool_whose_initializer_hangs(rig: Rig, serial: int) -> 
     with pytest.raises(SystemExit, match="143"):
         make_pool(rig, {serial}, hang).run()
     assert len(rig.q) == 2 - serial
+
+
+@pytest.mark.extended
+def test_a_failed_fork_leaks_no_pipes(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    pipes, original = {}, os.pipe
+
+    def pipe() -> tuple[int, int]:
+        for end in (ends := original()):
+            pipes[end] = os.path.realpath(f"/proc/self/fd/{end}")
+        return ends
+
+    monkeypatch.setattr(os, "pipe", pipe)
+    fail_forks(monkeypatch, {1})
+    rig.put("ok", "ok")
+    assert make_pool(rig, ()).run(until_empty=True).done == 2
+    assert not [n for n, name in pipes.items() if os.path.realpath(f"/proc/self/fd/{n}") == name]
