@@ -2,9 +2,48 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Callable
 from dataclasses import dataclass
-from threading import get_ident
+from threading import get_ident, local
 from typing import Any, NamedTuple
+
+
+@dataclass(slots=True, eq=False)
+class ThreadState:
+    """The state of get() and task_done() for one thread and one queue.
+
+    Compare these objects instead of thread IDs. A new thread usually gets the ID of one that has
+    ended, and must not inherit its unfinished items.
+    """
+
+    id: int
+    # The application's functions that were on the stack when the thread's last get() raised an
+    # exception. It is None if that get() succeeded.
+    failed_get: set[int] | None = None
+    # The number of interruptions, such as Ctrl-C, at the time of the thread's last get().
+    interrupts: int | None = None
+    # The process-wide count of started puts at the time of the thread's last get(). task_done()
+    # uses it to check that the puts that began after that get() have finished.
+    puts_started: int = 0
+    put_blocked_at: float = -math.inf  # When the thread last waited for space.
+
+
+class PerThread(local):
+    """Creates a `state` for each thread, and calls `owner()._thread_ended(state)` when it ends."""
+
+    def __init__(self, owner: Callable[[], Any]) -> None:
+        self.state = ThreadState(get_ident())
+        self._end = _ThreadEnd(owner, self.state)
+
+
+class _ThreadEnd(NamedTuple):
+    owner: Callable[[], Any]
+    state: ThreadState
+
+    def __del__(self) -> None:
+        if (owner := self.owner()) is not None:
+            owner._thread_ended(self.state)
 
 
 @dataclass(slots=True, eq=False)
@@ -12,7 +51,7 @@ class Delivery:
     """An item that get() has returned."""
 
     item: Any
-    thread: int  # The thread that called get().
+    thread: ThreadState  # The thread that called get().
     number: int  # The number of items that get() had returned, including this one.
 
 
@@ -36,12 +75,12 @@ def failed_items(deliveries: list[Delivery], calls: list[Call]) -> dict[Any, str
     failure = next((call.failure for call in calls if call.failure), None)
     if failure is None:
         return {}
-    deliveries = sorted(deliveries, key=lambda each: (each.thread, each.number))
+    deliveries = sorted(deliveries, key=lambda each: (each.thread.id, each.number))
     calls = sorted(calls, key=lambda call: call.thread)
     failed, previous = {}, Call(0, 0, None)
     for delivery, call in zip(deliveries, calls, strict=True):
         after = previous.delivered if previous.thread == call.thread else 0
-        if delivery.thread != call.thread or not after < delivery.number <= call.delivered:
+        if delivery.thread.id != call.thread or not after < delivery.number <= call.delivered:
             reason = (
                 f"{reason_for(failure)} for this item or another one in progress; call "
                 "task_done(value) to identify the item"
@@ -58,12 +97,12 @@ def reason_for(failure: str) -> str:
     return f"{failure} was raised before task_done()"
 
 
-def choose(same: list[Delivery]) -> Delivery:
+def choose(same: list[Delivery], thread: ThreadState) -> Delivery:
     """Choose the item for task_done(value) if get() has returned that object several times.
 
     Prefer a delivery to the calling thread, and then one that is still in flight.
     """
-    candidates = [each for each in same if each.thread == get_ident()] or same
+    candidates = [each for each in same if each.thread is thread] or same
     chosen = min(candidates, key=lambda each: each.item.settled)
     # An item whose lease expired can have several deliveries here, and it is unknown which one each
     # caller is finishing. Give all of them the chosen delivery's Item object, so that no

@@ -30,17 +30,24 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import islice
-from threading import get_ident
 from types import CodeType
 from typing import TYPE_CHECKING, Any
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary, WeakSet, ref
 
 from mpqueue._checks import blame, call_stack, executors, task_groups, uncommitted, unwinding
 from mpqueue._checks.task_flow import TaskFlow, Verdict
 from mpqueue._core.iteration import ack_on_read, release_if_interrupted
 from mpqueue._core.kept_items import KeptItems
 from mpqueue._core.stall import item_due_soon
-from mpqueue._core.task_matching import Call, Delivery, choose, failed_items, reason_for
+from mpqueue._core.task_matching import (
+    Call,
+    Delivery,
+    PerThread,
+    ThreadState,
+    choose,
+    failed_items,
+    reason_for,
+)
 from mpqueue._native import FastTasks, interrupts, is_exiting_after_ctrl_c
 from mpqueue._util import log, threads
 from mpqueue._util.deadlines import deadline_after, monotonic, time_left
@@ -97,14 +104,6 @@ def warn_at_exit() -> None:
         tasks.warn_unacked()
 
 
-class _PerThread(threading.local):
-    # The application's functions that were on the stack when this thread's last get() raised an
-    # exception. It is None if that get() succeeded.
-    failed_get: set[int] | None = None
-    # The number of interruptions, such as Ctrl-C, at the time of this thread's last get().
-    interrupts: int | None = None
-
-
 def _out_of_space(queue: StdlibMixin[Any]) -> bool:
     return queue._exhausted() or queue._producer_blocked()
 
@@ -135,19 +134,17 @@ class Tasks(FastTasks):
         self._latest: dict[int, Any] = {}  # The most recent delivery of each seq.
         # While only one item is unfinished, its delivery is stored here as (item, thread, number)
         # instead of in `_by_value` and `_latest`, which are much slower to update.
-        self._sole: tuple[Any, int, int] | None = None
+        self._sole: tuple[Any, ThreadState, int] | None = None
         self._count = 0
         # For each thread, how many of its deliveries in `_by_value` still lack a task_done() call.
-        self._owed: dict[int, int] = {}
-        self._this_thread = _PerThread()
+        self._owed: dict[ThreadState, int] = {}
+        self._local = PerThread(ref(self))
+        self._fast_thread = self._local.state  # The last thread for which the fast path was opened.
         self.kept = KeptItems(self._path, self._lock)
         # The threads that are presumably working on an item, because they got one and have not
         # called get() again. Each maps to the serial number of its get() call.
-        self._workers: dict[int, int] = {}
-        self._put_blocked_at: dict[int, float] = {}  # When each thread last waited for space.
-        # For each thread, the process-wide count of started puts when the thread last called get().
-        # task_done() uses it to check that the puts that began after that get() have finished.
-        self._puts_started: dict[int, int] = {}
+        self._workers: dict[ThreadState, int] = {}
+        self._worker_ended = False  # Whether a thread has ended while it was in `_workers`.
         # For each asyncio task, the items that it received through `await to_thread(q.get)`. Each
         # is paired with the number of puts that the process had started at that get(), so that
         # task_done() can check that the later puts have finished.
@@ -242,13 +239,30 @@ class Tasks(FastTasks):
         are then unknown.
         """
         self._leave_fast_path()
-        workers = self._workers.copy().keys()
-        return bool(workers) and not self._handed_off and workers.isdisjoint(threads.running_ids())
+        workers = {thread.id for thread in self._workers.copy()}
+        known = (bool(workers) or self._worker_ended) and not self._handed_off
+        return known and workers.isdisjoint(threads.running_ids())
+
+    def _thread_ended(
+        self, thread: ThreadState, is_finalizing: Callable[[], bool] = sys.is_finalizing
+    ) -> None:
+        """Forget a thread that is ending. Its unfinished items stay tracked."""
+        if is_finalizing() or self._pid != os.getpid():
+            return
+        # Close the fast path, which would accept a new thread with the same ID. The wait is
+        # limited, because a signal handler may be joining this thread while it holds the lock.
+        if thread is self._fast_thread and self._lock.acquire(timeout=STALL_WARN_SECONDS):
+            try:
+                self._merge_fast_path()
+            finally:
+                self._lock.release()
+        if self._workers.pop(thread, None) is not None:
+            self._worker_ended = True
 
     def get(self, queue: StdlibMixin[Any], timeout: float | None) -> Any:
         """Return the next item's value. With `auto_ack`, ack the item; otherwise, track it."""
         self._leave_fast_path()
-        thread, item = get_ident(), None
+        thread, item = self._local.state, None
         self._workers.pop(thread, None)
         try:
             item = None if self._count or self.kept.by_seq else self.consumer.reserve(0)
@@ -260,8 +274,8 @@ class Tasks(FastTasks):
         except BaseException as error:
             self._get_failed(item, type(error))
             raise
-        self._this_thread.failed_get = None
-        self._this_thread.interrupts = interrupts()
+        thread.failed_get = None
+        thread.interrupts = interrupts()
         if queue._auto_ack:
             self._ack_in_get(item)
             self._workers[thread] = self.delivered
@@ -310,21 +324,21 @@ class Tasks(FastTasks):
             # calls get() or task_done() cannot switch back to the fast path.
             self._count += 1
             self._merge_fast_path()
-            thread = get_ident()
+            thread = self._local.state
             self._workers[thread] = self.delivered = number = self.delivered + 1
-            self._puts_started[thread] = uncommitted.puts_started()
+            thread.puts_started = uncommitted.puts_started()
             self._store(item, thread, number)
             if self.kept.by_seq:
                 self.kept.by_seq.pop(item.seq, None)
 
-    def _store(self, item: Any, thread: int, number: int) -> None:
+    def _store(self, item: Any, thread: ThreadState, number: int) -> None:
         if self._count == 1:
             self._sole = item, thread, number
         else:
             self._index_sole()
             self._index(Delivery(item, thread, number))
 
-    def _enter_fast_path(self, stack: call_stack.Stack) -> None:
+    def _enter_fast_path(self, stack: call_stack.Stack, thread: ThreadState) -> None:
         """Let the fast path handle this thread's next get() and task_done(), if that is safe.
 
         `stack` belongs to a task_done() call that finished the only item and needed no checks. The
@@ -337,9 +351,9 @@ class Tasks(FastTasks):
         # get() and task_done().
         if self.kept.by_seq or (stack.task and getter is not finisher):
             return
-        if self._nowait and getter and finisher and self._this_thread.failed_get is None:
-            seen = self._this_thread.interrupts or 0
-            self._open_fast_path(self.consumer, get_ident(), seen, getter, finisher, self._nowait)
+        if self._nowait and getter and finisher and thread.failed_get is None:
+            self._fast_thread, seen = thread, thread.interrupts or 0
+            self._open_fast_path(self.consumer, thread.id, seen, getter, finisher, self._nowait)
 
     def _leave_fast_path(self) -> None:
         if self._nowait and not self._count:  # The fast path is closed while items are tracked.
@@ -354,13 +368,14 @@ class Tasks(FastTasks):
         """
         if (state := self._close_fast_path()) is None:
             return
-        thread, delivered, finished, item, puts = state
+        _, delivered, finished, item, puts = state
+        thread = self._fast_thread
         self.finished += finished
         if delivered:
             self._workers[thread] = self.delivered = self.delivered + delivered
         if item is not None:
             self._count += 1
-            self._puts_started[thread] = puts
+            thread.puts_started = puts
             self._store(item, thread, self.delivered)
 
     def _get_failed(self, item: Any, error: type[BaseException]) -> None:
@@ -371,29 +386,30 @@ class Tasks(FastTasks):
         self._leave_fast_path()
         if item is not None:
             release_if_interrupted(item, error)
-        self._workers.pop(get_ident(), None)
+        thread = self._local.state
+        self._workers.pop(thread, None)
         # Update the count of interrupts, so that a Ctrl-C during get() is not mistaken for an
         # interruption of an item's work.
-        self._this_thread.interrupts = interrupts()
+        thread.interrupts = interrupts()
         # Remember the callers, so that a task_done() from them can be rejected. Do not do so in an
         # event loop, where a task_done() may be valid: the coroutine can retry the get() in another
         # thread, as in `await to_thread(q.get)`.
         in_loop = call_stack.running_loop() is not None
-        self._this_thread.failed_get = None if in_loop else call_stack.application_functions()
+        thread.failed_get = None if in_loop else call_stack.application_functions()
 
-    def _follows_failed_get(self) -> bool:
+    def _follows_failed_get(self, thread: ThreadState) -> bool:
         """Return whether this thread has no item to finish, because its last get() raised.
 
         The thread of an executor may run one caller's get() and then another caller's task_done().
         The two calls therefore count as related only if the same application function is on the
         stack during both.
         """
-        stack = self._this_thread.failed_get
-        if not stack or get_ident() in self._owed:
+        stack = thread.failed_get
+        if not stack or thread in self._owed:
             return False
         return not stack.isdisjoint(call_stack.application_functions())
 
-    def _reduce_owed(self, thread: int) -> None:
+    def _reduce_owed(self, thread: ThreadState) -> None:
         if (owed := self._owed.pop(thread, 0)) > 1:
             self._owed[thread] = owed - 1
 
@@ -456,14 +472,14 @@ class Tasks(FastTasks):
         If the work on an item raised an exception, the item is dead-lettered. If the work was
         interrupted, for example by Ctrl-C, the item stays unacked.
         """
-        stack = call_stack.capture(2)
+        stack, thread = call_stack.capture(2), self._local.state
         # Keep a failed TaskGroup from making its task look canceled (see `task_groups`). get()
         # installs the same workaround, but not on the fast path.
         task_groups.repair()
         in_callback, found = unwinding.done_callback(stack)
         found = found or unwinding.current(stack)
         verdict = Verdict.FINISHED if found else self._flow.check_done(stack.frames)
-        caught_ctrl_c = not found and self._this_thread.interrupts not in (None, interrupts())
+        caught_ctrl_c = not found and thread.interrupts not in (None, interrupts())
         # Treat the work as interrupted if the process is exiting after Ctrl-C. Executors reject new
         # work at that point, so the job may have failed unnoticed.
         if caught_ctrl_c or verdict is Verdict.INTERRUPTED or is_exiting_after_ctrl_c():
@@ -481,25 +497,25 @@ class Tasks(FastTasks):
         if executors.has_rejected() and (found is None or issubclass(found.kind, Exception)):
             with self._lock:
                 self._merge_fast_path()
-            executors.refuse_rejected(self._puts_started.get(get_ident(), 0))
+            executors.refuse_rejected(thread.puts_started)
         with self._lock:
             self._merge_fast_path()
-            sole, thread = self._sole, get_ident()
-            simple = sole and sole[1] == thread and found is None
+            sole = self._sole
+            simple = sole and sole[1] is thread and found is None
             # Refuse to finish the item if a put that began after its get() is unfinished, as in an
             # uncommitted Batch. Check this only if the thread has exactly one item, because
             # otherwise the put may be part of the work on a different item.
             if simple or (found is None and self._owed.get(thread) == 1):
-                uncommitted.refuse_uncommitted(self._puts_started[thread])
+                uncommitted.refuse_uncommitted(thread.puts_started)
             elif found is None and value is not ...:
                 uncommitted.record_unchecked_ack()
             if sole and simple and (value is ... or value is sole[0].value):
                 self._sole, self._count = None, 0
                 items, failed = [sole[0]], None
                 if verdict is Verdict.PLAIN and not in_callback:
-                    self._enter_fast_path(stack)
+                    self._enter_fast_path(stack, thread)
             else:
-                items, failed = self._finish(value, found)
+                items, failed = self._finish(value, found, thread)
             calls = self._deferred_calls
             interrupted = found and not items and (not calls or calls[-1].interrupted)
             if thread not in self._workers:
@@ -520,7 +536,7 @@ class Tasks(FastTasks):
                 self.finished += 1
 
     def _finish(
-        self, value: object, found: unwinding.Unwinding | None
+        self, value: object, found: unwinding.Unwinding | None, thread: ThreadState
     ) -> tuple[list[Any], dict[Any, str]]:
         """Record a task_done() call, and return the items to ack and the items to dead-letter.
 
@@ -534,10 +550,10 @@ class Tasks(FastTasks):
         if not self._count:
             raise ValueError(TOO_MANY)
         self._index_sole()
-        if value is ... and self._follows_failed_get():
+        if value is ... and self._follows_failed_get(thread):
             raise ValueError(NOT_ITS_OWN)
         if found is None or not found.count(-1):
-            call = Call(get_ident(), self.delivered, None)
+            call = Call(thread.id, self.delivered, None)
         elif found.is_failure:
             call = Call(found.thread, self.delivered, found.kind.__name__)
         else:
@@ -547,7 +563,7 @@ class Tasks(FastTasks):
             if not calls:
                 self._deferred_at = monotonic()
             calls.append(call)
-            self._reduce_owed(get_ident())
+            self._reduce_owed(thread)
         elif call.interrupted:
             self.kept.interrupt(self._remove(value))
         elif call.failure:
@@ -585,7 +601,8 @@ class Tasks(FastTasks):
         # Several items can have the same object as their value, such as None, and it does not
         # matter which of them is acked. Take the first one. If it is no longer in flight because
         # its lease has expired, let choose() look for a better one.
-        delivery = choose(same) if len(same) > 1 and same[0].item.settled else same[0]
+        expired = len(same) > 1 and same[0].item.settled
+        delivery = choose(same, self._local.state) if expired else same[0]
         same.remove(delivery)
         self._reduce_owed(delivery.thread)
         item, seq = delivery.item, delivery.item.seq
@@ -686,8 +703,8 @@ class Tasks(FastTasks):
         Do nothing if no such item exists, or if this thread is not working on an item.
         """
         self._leave_fast_path()
-        if self._count and get_ident() in self._workers:
-            self._put_blocked_at[get_ident()] = monotonic()
+        if self._count and self._local.state in self._workers:
+            self._local.state.put_blocked_at = monotonic()
             stats = queue.stats()
             expects_item = not stats.ready_items and item_due_soon(self.consumer, stats)
             self._check_stall(queue, stats, math.inf, expects_item)
@@ -754,10 +771,12 @@ class Tasks(FastTasks):
         A thread is ignored if it is waiting for space in this queue, or if its item was not among
         the first `since` items that get() returned.
         """
-        others = {thread for thread, number in self._workers.copy().items() if number <= since}
-        recently = monotonic() - 2 * STALL_WARN_SECONDS
-        others -= {thread for thread, at in self._put_blocked_at.copy().items() if at > recently}
-        others.discard(get_ident())
+        own, recently = self._local.state, monotonic() - 2 * STALL_WARN_SECONDS
+        others = {
+            thread.id
+            for thread, number in self._workers.copy().items()
+            if thread is not own and number <= since and thread.put_blocked_at <= recently
+        }
         return bool(others and others & threads.live_ids())
 
     def _warn(self, problem: str) -> None:
