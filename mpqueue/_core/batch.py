@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import operator
-import os
 import threading
 import warnings
 from functools import partial
@@ -17,6 +16,7 @@ from mpqueue import _native
 from mpqueue._checks.uncommitted import puts_started, record_append
 from mpqueue._core.stdlib_compat import check_delay
 from mpqueue._util.deadlines import monotonic
+from mpqueue._util.process_key import process_key
 from mpqueue.exceptions import Closed, LockTimeout, Poisoned, TooLarge
 
 T = TypeVar("T", default=bytes)
@@ -51,7 +51,7 @@ class Batch(Generic[T]):
         self._timeout = timeout
         self._entries: list[_Entry] = []
         self._committed = [0]  # The value of puts_started() at the last successful commit.
-        self._pid = os.getpid()
+        self._process = process_key()
         self._committing = threading.RLock()
         self.seqs: range | list[int] | None = None
 
@@ -177,7 +177,7 @@ class Batch(Generic[T]):
         try:
             if kind is None:
                 # The batch also looks empty during another thread's commit, which can still fail.
-                if self._entries or self._pid == os.getpid():
+                if self._entries or self._process == process_key():
                     self._commit(even_if_empty=False)
                 discard = False  # Another thread may have appended during the commit.
             elif kind is GeneratorExit or (isinstance(error, SystemExit) and not error.code):
@@ -196,7 +196,7 @@ class Batch(Generic[T]):
         self._warn_discarded(lost, "use `with q.batch()` or call commit()")
 
     def _warn_discarded(self, lost: int, remedy: str) -> None:
-        if lost and self._pid == os.getpid():
+        if lost and self._process == process_key():
             warnings.warn(
                 f"{self._queue.path}: a batch was dropped without commit(): {lost} "
                 f"appended items were not put; {remedy}",
@@ -205,7 +205,7 @@ class Batch(Generic[T]):
             )
 
     def _check_process(self) -> None:
-        if self._pid != os.getpid():
+        if self._process != process_key():
             raise Closed(
                 f"{self._queue.path}: this batch belongs to the parent process; create a new batch"
             )

@@ -7,7 +7,6 @@ the consumer closes.
 
 from __future__ import annotations
 
-import os
 import sys
 import threading
 from collections import Counter
@@ -19,6 +18,7 @@ from mpqueue._native import is_exiting_after_ctrl_c
 from mpqueue._util import log
 from mpqueue._util.deadlines import deadline_after
 from mpqueue._util.plural import count
+from mpqueue._util.process_key import process_key
 from mpqueue.exceptions import MpqueueError, StaleItem
 
 _RETRY_SECONDS = 0.1
@@ -35,7 +35,7 @@ class KeptItems:
     def __init__(self, path: str, lock: threading.RLock) -> None:
         self._path = path
         self._lock = lock
-        self._pid = os.getpid()
+        self._process = process_key()
         self.by_seq: dict[int, Any] = {}
         # The kept items that could not be dead-lettered yet, each with its failure reason.
         self.failed: dict[Any, str] = {}
@@ -83,7 +83,7 @@ class KeptItems:
 
     def retry_dead_letters(self) -> None:
         """Try again to dead-letter the items in `self.failed`. Stop at the first error."""
-        if not self.failed or self._pid != os.getpid():
+        if not self.failed or self._process != process_key():
             return
         with self._lock:
             self.retry_at = deadline_after(_RETRY_SECONDS)

@@ -42,6 +42,7 @@ from mpqueue._util.deadlines import monotonic
 from mpqueue._util.numpy_types import Array
 from mpqueue._util.paths import absolute
 from mpqueue._util.plural import count
+from mpqueue._util.process_key import process_key
 from mpqueue.codecs import Aes, Codec, registry
 from mpqueue.exceptions import Closed, ConsumerBusy, Corrupt, MpqueueError, NotAQueue
 
@@ -238,7 +239,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         self._create = create
         self._on_loss = on_loss
         self._consumer: Callable[[], Consumer[T] | None] = lambda: None
-        self._consumer_pid = -1
+        self._consumer_process = -1
         self._init_tasks(auto_ack)
         self._has_semaphore = False
         where = absolute_path(path)
@@ -342,24 +343,24 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
     def _init_tasks(self, auto_ack: bool) -> None:
         super()._init_tasks(auto_ack)
-        # Both dictionaries are keyed by pid. See _temporary_consumer().
+        # Both dictionaries are keyed by process. See _temporary_consumer().
         self._temporary = weakref.WeakValueDictionary[int, Any]()
         self._temporary_locks: dict[int, threading.RLock] = {}
 
     @contextmanager
     def _temporary_consumer(self) -> Iterator[Consumer[T]]:
         """Yield this handle's consumer, or a temporary one that get() may take over and keep."""
-        pid = os.getpid()
-        with self._temporary_locks.setdefault(pid, threading.RLock()):
+        process = process_key()
+        with self._temporary_locks.setdefault(process, threading.RLock()):
             with self._role_lock():
                 own = consumer = self._own_consumer()
                 if consumer is None:
-                    consumer = self._temporary[pid] = self._internal_consumer()
+                    consumer = self._temporary[process] = self._internal_consumer()
             try:
                 yield consumer
             finally:
                 with self._role_lock():
-                    if own is None and self._temporary.pop(pid, None):
+                    if own is None and self._temporary.pop(process, None):
                         consumer.close()
 
     def _internal_consumer(self) -> Consumer[T]:
@@ -371,21 +372,21 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         return self._register(Consumer(alias, on_loss=self._on_loss))
 
     def _new_tasks(self) -> Tasks:
-        consumer = self._temporary.pop(os.getpid(), None) or self._internal_consumer()
+        consumer = self._temporary.pop(process_key(), None) or self._internal_consumer()
         tasks = Tasks(consumer, self.options, StdlibMixin.get_nowait.__code__)
         self._set_tasks(tasks)
         return tasks
 
     def _register(self, consumer: Consumer[T]) -> Consumer[T]:
         self._consumer = weakref.ref(consumer)
-        self._consumer_pid = os.getpid()
+        self._consumer_process = process_key()
         consuming_handles[self.uuid] = self
         return consumer
 
     def _own_consumer(self) -> Consumer[T] | None:
         """Return the open consumer that this process created from this handle, or None."""
         consumer = self._consumer()
-        if consumer is None or consumer.closed or self._consumer_pid != os.getpid():
+        if consumer is None or consumer.closed or self._consumer_process != process_key():
             return None
         return consumer
 

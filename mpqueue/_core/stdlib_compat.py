@@ -18,11 +18,11 @@ from mpqueue._checks import call_stack, unwinding
 from mpqueue._core.ready_count import ReadyCount
 from mpqueue._core.stall import NO_PROGRESS_S
 from mpqueue._core.tasks import SLOW_WARN_SECONDS, STALL_WARN_SECONDS, TOO_MANY, Tasks
-from mpqueue._native import getpid
 from mpqueue._util import blocked_puts, log, threads
 from mpqueue._util.deadlines import deadline_after, monotonic, time_left
 from mpqueue._util.durations import as_seconds
 from mpqueue._util.plural import count
+from mpqueue._util.process_key import process_key
 from mpqueue.exceptions import (
     Closed,
     ConsumerBusy,
@@ -135,28 +135,28 @@ class StdlibMixin(Generic[T]):
             raise TypeError(f"auto_ack must be True or False, not {auto_ack!r}")
         self._auto_ack = auto_ack
         self._ready_count = ReadyCount()
-        # Keyed by pid: a forked child must not use its parent's items or locks.
+        # Keyed by process: a forked child must not use its parent's items or locks.
         self._tasks: dict[int, Tasks] = {}
         self._role_locks: dict[int, threading.RLock] = {}
 
     def _role_lock(self) -> threading.RLock:
         """Return the lock that is held while the consumer of get() is being opened."""
-        return self._role_locks.setdefault(getpid(), threading.RLock())
+        return self._role_locks.setdefault(process_key(), threading.RLock())
 
     def _take_role(self) -> Tasks:
         """Open the consumer that get() uses, and return the object that tracks its items.
 
         If another thread has just opened the consumer, that thread's object is returned.
         """
-        pid = getpid()
+        process = process_key()
         with self._role_lock():
-            tasks = self._tasks.get(pid)
+            tasks = self._tasks.get(process)
             if tasks is None:
                 try:
-                    tasks = self._tasks[pid] = self._new_tasks()
+                    tasks = self._tasks[process] = self._new_tasks()
                 except ConsumerBusy:
                     # A signal handler may have called get() in the meantime.
-                    tasks = self._tasks.get(pid)
+                    tasks = self._tasks.get(process)
                     if tasks is None:
                         raise
             return tasks
@@ -174,7 +174,7 @@ class StdlibMixin(Generic[T]):
 
         This is called periodically while a put without a timeout waits for space.
         """
-        if not (tasks := self._tasks.get(getpid())):
+        if not (tasks := self._tasks.get(process_key())):
             self._refuse_blocked_loop()
             self._refuse_deadlock()
         elif (self._auto_ack or not tasks.unfinished) and not _expects_signal():
@@ -331,7 +331,7 @@ class StdlibMixin(Generic[T]):
             timeout = 0
         elif timeout is not None:
             check_timeout(timeout)
-        value: T = (self._tasks.get(getpid()) or self._take_role()).get(self, timeout)
+        value: T = (self._tasks.get(process_key()) or self._take_role()).get(self, timeout)
         return value
 
     def get_nowait(self) -> T:
@@ -364,7 +364,7 @@ class StdlibMixin(Generic[T]):
                 that the caller appended to since get() is not committed. Nothing was acked.
             Closed: The queue is closed, so the finished item cannot be acked.
         """
-        if tasks := self._tasks.get(getpid()):
+        if tasks := self._tasks.get(process_key()):
             if self._auto_ack:
                 tasks.count_done()
             else:
@@ -388,7 +388,7 @@ class StdlibMixin(Generic[T]):
 
         After `shutdown(immediate=True)`, only items that get() has returned are counted.
         """
-        tasks = self._tasks.get(getpid())
+        tasks = self._tasks.get(process_key())
         deferred = tasks.deferred if tasks and not self._immediate_shutdown else 0
         return max(0, self._pending() - deferred)
 
@@ -397,7 +397,7 @@ class StdlibMixin(Generic[T]):
         if self._auto_ack and not self._immediate_shutdown:
             return sum(self._depth_and_unfinished())
         queued = 0 if self._immediate_shutdown else len(self)
-        tasks = self._tasks.get(getpid())
+        tasks = self._tasks.get(process_key())
         if tasks is None:
             return queued
         if self._immediate_shutdown:
@@ -452,18 +452,18 @@ class StdlibMixin(Generic[T]):
 
     def _depth_and_unfinished(self) -> tuple[int, int]:
         """Return the queue's depth and the number of auto-acked items that await task_done()."""
-        depth, tasks = len(self), self._tasks.get(getpid())
+        depth, tasks = len(self), self._tasks.get(process_key())
         return depth, tasks.unfinished if tasks else 0
 
     def _awaited_calls(self) -> int:
         """Return the number of task_done() calls that join() is known to be waiting for."""
-        if tasks := self._tasks.get(getpid()):
+        if tasks := self._tasks.get(process_key()):
             return tasks.unfinished
         return self._depth_and_unfinished()[1] if self._auto_ack else 0
 
     def _join_progress(self) -> tuple[int, int, bool]:
         """Return values that change when an item finishes or a consumer starts or stops."""
-        tasks, stats = self._tasks.get(getpid()), self.stats()
+        tasks, stats = self._tasks.get(process_key()), self.stats()
         calls = tasks.finished if tasks else self._awaited_calls()
         return stats.items_resolved, calls, stats.consumer_attached
 
@@ -471,7 +471,7 @@ class StdlibMixin(Generic[T]):
         """Warn or raise because no item has finished for `seconds`."""
         # Check for other threads before counting the items. In the opposite order, the last worker
         # thread could finish its item and exit in between, which would look like a deadlock.
-        alone, tasks = _sleeps_alone(), self._tasks.get(getpid())
+        alone, tasks = _sleeps_alone(), self._tasks.get(process_key())
         workers_ended = tasks and not _uses_greenlets() and tasks.workers_have_ended()
         consumes, unfinished = self._process_consumes(), self._awaited_calls()
         if not (pending := self._pending()):
@@ -509,7 +509,7 @@ class StdlibMixin(Generic[T]):
             )
 
     def _retry_dead_letters(self) -> None:
-        if tasks := self._tasks.get(getpid()):
+        if tasks := self._tasks.get(process_key()):
             tasks.kept.retry_dead_letters()
 
     def join_thread(self) -> None:

@@ -22,7 +22,6 @@ from __future__ import annotations
 
 import atexit
 import math
-import os
 import sys
 import threading
 import time
@@ -52,6 +51,7 @@ from mpqueue._native import FastTasks, interrupts, is_exiting_after_ctrl_c
 from mpqueue._util import log, threads
 from mpqueue._util.deadlines import deadline_after, monotonic, time_left
 from mpqueue._util.plural import count
+from mpqueue._util.process_key import process_key
 from mpqueue.exceptions import Empty, MpqueueError, Sealed, UnfinishedTasks
 
 if TYPE_CHECKING:
@@ -123,7 +123,7 @@ class Tasks(FastTasks):
         self.finished = 0
         self._deferred_calls: list[Call] = []
         self._path = consumer.queue.path
-        self._pid = os.getpid()
+        self._process = process_key()
         self._lease = options.lease_timeout or math.inf
         self._capacity = options.capacity or math.inf
         self._lock = threading.RLock()  # Reentrant for signal handlers.
@@ -195,12 +195,12 @@ class Tasks(FastTasks):
         A forked child does not warn. There is also no warning while an exception is being handled,
         unless it comes from sys.exit(0).
         """
-        if self._pid != os.getpid():
+        if self._process != process_key():
             return
         self._leave_fast_path()
         unacked = self._count + len(self.kept.by_seq)
         if unacked and sys.exception() is None:
-            self._pid = 0  # Warn only once.
+            self._process = 0  # Warn only once.
             advice = _INTERRUPTED_ADVICE if self.kept.by_seq else _UNFINISHED_ADVICE
             if self.kept.failed:
                 advice = f"Failed items could not be dead-lettered: {self.kept.last_error}"
@@ -247,7 +247,7 @@ class Tasks(FastTasks):
         self, thread: ThreadState, is_finalizing: Callable[[], bool] = sys.is_finalizing
     ) -> None:
         """Forget a thread that is ending. Its unfinished items stay tracked."""
-        if is_finalizing() or self._pid != os.getpid():
+        if is_finalizing() or self._process != process_key():
             return
         # Close the fast path, which would accept a new thread with the same ID. The wait is
         # limited, because a signal handler may be joining this thread while it holds the lock.

@@ -15,7 +15,7 @@ from typing import ParamSpec, TypeVar
 
 from mpqueue._checks.executors import OWN_THREAD_PREFIX
 from mpqueue._core.stdlib_compat import check_timeout
-from mpqueue._native import getpid
+from mpqueue._util.process_key import process_key
 from mpqueue.exceptions import Closed
 
 P = ParamSpec("P")
@@ -31,7 +31,7 @@ class ThreadPool:
 
     def __init__(self, path: str) -> None:
         self._path = path
-        self._pid = getpid()
+        self._process = process_key()
         self._pool = ThreadPoolExecutor(THREADS, thread_name_prefix=OWN_THREAD_PREFIX)
 
     def start(
@@ -67,7 +67,7 @@ class ThreadPool:
 
         The child has none of the threads, and it shares the loop's selector with the parent.
         """
-        return self._pid != getpid()
+        return self._process != process_key()
 
     def fork_error(self) -> Closed:
         """Return the exception to raise in a forked child."""

@@ -19,8 +19,8 @@ from typing import Any, cast
 import mpqueue
 from mpqueue._core.queue import Path
 from mpqueue._core.stdlib_compat import PUT_WARNING
-from mpqueue._native import getpid
 from mpqueue._util.plural import count
+from mpqueue._util.process_key import process_key
 from mpqueue.codecs.registry import decode_body
 from mpqueue.logging import record as records
 from mpqueue.logging.output import (
@@ -96,7 +96,7 @@ class QueueHandler(logging.handlers.QueueHandler):
         super().__init__(opened)
         self.listener: logging.handlers.QueueListener | None = None
         self._timeout = float("inf") if timeout is None else timeout
-        self._pid = getpid()
+        self._process = process_key()
         self.dropped = self._unreported_drops = 0
         self._dropping = False  # True from a drop until the warning about it has been put.
         self._too_large = False  # Whether an unreported drop was due to the record's size.
@@ -125,7 +125,7 @@ class QueueHandler(logging.handlers.QueueHandler):
         """
         cause = None
         try:
-            if self._pid != getpid():
+            if self._process != process_key():
                 self._after_fork()
             if record.msg is PUT_WARNING and self.queue.path in (record.args or ()):
                 # This is mpqueue's warning that a put into this very queue is waiting for space.
@@ -286,7 +286,7 @@ class QueueHandler(logging.handlers.QueueHandler):
     def _after_fork(self) -> None:
         """Reset the counters, which a forked child must not inherit, and reattach to the queue."""
         with self.lock:
-            if self._pid == getpid():
+            if self._process == process_key():
                 return
             self.dropped = self._unreported_drops = 0
             self._dropping = self._too_large = False
@@ -294,7 +294,7 @@ class QueueHandler(logging.handlers.QueueHandler):
             # that. Ignore any error here, because the put will report it.
             with contextlib.suppress(mpqueue.MpqueueError, OSError):
                 self.queue.stats()
-            self._pid = getpid()
+            self._process = process_key()
 
     def flush(self) -> None:
         """Make all accepted records durable, regardless of the durability policy.
@@ -312,7 +312,7 @@ class QueueHandler(logging.handlers.QueueHandler):
         A later record opens the queue again.
         """
         try:
-            if self._pid == getpid():
+            if self._process == process_key():
                 self._report_drops(0, closing=True)
             if self._path is not None:
                 self.queue.close()

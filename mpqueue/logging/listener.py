@@ -19,7 +19,6 @@ import inspect
 import logging
 import logging.handlers
 import math
-import os
 import pathlib
 import random
 import sys
@@ -32,6 +31,7 @@ from typing import Any, Self
 import mpqueue
 from mpqueue._core.queue import Path
 from mpqueue._util import state_file
+from mpqueue._util.process_key import process_key
 from mpqueue.codecs.registry import require_key
 from mpqueue.logging import files, watch, wrappers
 from mpqueue.logging import record as records
@@ -158,7 +158,7 @@ class QueueListener(logging.handlers.QueueListener):
             if self._opened is not None:
                 self._opened.close()
             raise
-        self._pid = os.getpid()
+        self._process = process_key()
         monkey = sys.modules.get("gevent.monkey")
         self._is_greenlet = monkey is not None and monkey.is_module_patched("threading")
         self._stopping = threading.Event()
@@ -215,7 +215,7 @@ class QueueListener(logging.handlers.QueueListener):
             self._opened.close()
 
     def _running(self) -> bool:
-        return self._thread is not None and self._pid == os.getpid()
+        return self._thread is not None and self._process == process_key()
 
     def enqueue_sentinel(self) -> None:
         """Ask the thread to stop after the current record. Nothing is put into the queue."""

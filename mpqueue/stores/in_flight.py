@@ -25,6 +25,7 @@ from typing_extensions import TypeVar
 from mpqueue import stores
 from mpqueue._checks.interrupts import defer_signals
 from mpqueue._util.durations import as_seconds
+from mpqueue._util.process_key import process_key
 from mpqueue.exceptions import Closed, ConsumerGone, StaleItem
 from mpqueue.stores import attempts
 from mpqueue.stores.isolation import Isolation
@@ -53,7 +54,7 @@ class InFlight(Generic[T]):
         self.closed = False
         self._auto_closed = False  # _close_if_dropped() has closed the consumer.
         self._closing = False  # close() is still writing to the store.
-        self._pid = os.getpid()
+        self._process, self._pid = process_key(), os.getpid()
         self._read_seq = queue._oldest  # The lowest sequence number that has not been read yet.
         self._lowest_skipped = 1 << 64  # See Role.skip_to().
         self._raised_blocks = 0  # The number of `with item:` blocks that ended with an exception.
@@ -127,7 +128,7 @@ class InFlight(Generic[T]):
             if self._auto_closed:  # The caller treats its item like any other settled item.
                 return
             raise error(f"{self.queue.path}: this consumer was closed")
-        if self._pid != os.getpid():
+        if self._process != process_key():
             raise error(f"{self.queue.path}: this consumer belongs to the parent process")
         self.queue._check()
         while self._dropped:

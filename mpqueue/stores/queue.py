@@ -29,6 +29,7 @@ from mpqueue._core.tasks import Tasks
 from mpqueue._model.options import delays_of, to_native
 from mpqueue._model.stats import Stats
 from mpqueue._util.deadlines import deadline_after, time_left
+from mpqueue._util.process_key import process_key
 from mpqueue.codecs import Aes, Codec, registry
 from mpqueue.codecs.keys import KeyState
 from mpqueue.exceptions import Closed, ConsumerBusy, OptionsMismatch, QueueInUse
@@ -197,7 +198,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
     def _start(self, prefix: bytes, auto_ack: bool = False) -> None:
         """Initialize the in-memory state from the keys that start with `prefix`."""
         self._prefix = prefix
-        self._pid = os.getpid()
+        self._process = process_key()
         self._closed = self._is_shutdown = self._wants_space = False
         self._blocked_puts = {}
         # This is an RLock so that `_guard` can check whether the current thread holds it.
@@ -332,7 +333,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         reentrant = self._state_lock._is_owned()  # type: ignore[attr-defined]
         with self._state_lock:
             role = self._own_consumer()
-            if role and role._pid == os.getpid() and not reentrant:
+            if role and role._process == process_key() and not reentrant:
                 role._check()
 
     def _count_delayed(self) -> int:
@@ -405,7 +406,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
     def _check(self, writes: bool = False) -> None:
         if self._closed:
             raise Closed(f"{self.path}: this queue was closed")
-        if self._pid != os.getpid():
+        if self._process != process_key():
             self._take_over()
         if writes and self._poison:
             raise copy(self._poison[0])
@@ -417,15 +418,15 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         """
         if not hasattr(self.store, "_database"):
             raise Closed(f"{self.path}: this queue belongs to the parent process")
-        with self._role_locks.setdefault(os.getpid(), threading.RLock()):
-            if self._pid != os.getpid():
+        with self._role_locks.setdefault(process_key(), threading.RLock()):
+            if self._process != process_key():
                 # The parent may have used the queue since the fork.
                 _, self.epoch, sealed = entries.begin_epoch(self.store)
                 if self._prefix == ITEMS:
                     self._sealed = sealed
                     self._dedup = DedupWindow(self.store, self._dedup.window)
                 self._load()
-                self._pid = os.getpid()
+                self._process = process_key()
 
     def _check_exists(self) -> None:
         self._check()
@@ -541,7 +542,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         with self._state_lock:
             if self._closed:
                 return
-            can_flush = not self._poison and self._pid == os.getpid()
+            can_flush = not self._poison and self._process == process_key()
             roles = self._own_consumer(), self._dead_queue._own_consumer()
         self._retry_dead_letters()
         for role in filter(None, roles):

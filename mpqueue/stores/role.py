@@ -9,7 +9,6 @@ This module reserves items, and settle.py settles them.
 from __future__ import annotations
 
 import math
-import os
 import struct
 import sys
 import time
@@ -25,6 +24,7 @@ from mpqueue._checks.interrupts import defer_signals
 from mpqueue._core.stdlib_compat import check_timeout
 from mpqueue._native import is_shutdown, xxh64
 from mpqueue._util.deadlines import deadline_after, time_left
+from mpqueue._util.process_key import process_key
 from mpqueue.exceptions import NoSpace, Sealed
 from mpqueue.stores import attempts
 from mpqueue.stores import entry as entries
@@ -614,7 +614,7 @@ class Role(SettleMixin[T], Generic[T]):
             if self.closed:
                 return
             self.closed = True
-            if self._pid != os.getpid():
+            if self._process != process_key():
                 return
             unread = min(self._read_seq, self._lowest_skipped)
             queue._oldest = min([*self._in_flight, *self._returned, *queue._delays, unread])

@@ -30,6 +30,7 @@ from typing import Any
 
 from mpqueue._util import descriptors, linux
 from mpqueue._util.deadlines import monotonic
+from mpqueue._util.process_key import process_key
 from mpqueue.exceptions import Closed, NotAQueue, QueueInUse, QueueRemoved
 from mpqueue.stores.headroom import Headroom
 
@@ -47,14 +48,14 @@ class _Session:
 
     def __init__(self, lock: descriptors.Descriptor) -> None:
         self.lock = lock
-        self.pid, self.sid = os.getpid(), os.getsid(0)
+        self.process, self.sid = process_key(), os.getsid(0)
         self.id = _ID_PREFIX + os.urandom(16)
         self.handles: list[Any] = []
 
     @property
     def stale(self) -> bool:
         """Whether this process is a forked child, or other code has closed the descriptors."""
-        return self.pid != os.getpid() or self.lock.lost
+        return self.process != process_key() or self.lock.lost
 
     def close(self) -> None:
         """Close the database and then its lock.
@@ -104,7 +105,7 @@ class Database:
         self._path, self._lock_path = path, lock_path
         self._connect, self._headroom, self._resumable = connect, headroom, resumable
         self._closed = False
-        # One lock per process ID, because a forked child could inherit a lock that is held.
+        # One lock per process, because a forked child could inherit a lock that is held.
         self._resuming: dict[int, threading.RLock] = {}
         self._open(_lock_file(lock_path, 0, descriptors.stat_first(path)))
         self._watched = data_file or path
@@ -153,7 +154,7 @@ class Database:
                 f"{self._path}: the store is closed; keep it open until its queue has been closed"
             )
         if self._session.stale:
-            with self._resuming.setdefault(os.getpid(), threading.RLock()):
+            with self._resuming.setdefault(process_key(), threading.RLock()):
                 if self._session.stale:
                     self._resume()
         return self._session.handles
@@ -214,7 +215,7 @@ def _release(lock_path: str, session: _Session) -> None:
     """
     if session.stale:
         _leak(session.handles)
-        if session.pid != os.getpid():
+        if session.process != process_key():
             session.lock.close()
     elif _SESSIONS.get(lock_path) is session:
         del _SESSIONS[lock_path]

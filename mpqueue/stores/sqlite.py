@@ -17,6 +17,7 @@ from typing import Any
 
 from mpqueue._util import descriptors, linux
 from mpqueue._util.paths import absolute, file_type
+from mpqueue._util.process_key import process_key
 from mpqueue.exceptions import LockTimeout, NoSpace, NotAQueue, QueueRemoved
 from mpqueue.stores.base import Op
 from mpqueue.stores.headroom import Headroom, disk_full, preallocate
@@ -65,7 +66,7 @@ class _WalGuard:
     """
 
     def __init__(self, path: str) -> None:
-        self._path, self._pid = f"{path}-wal", os.getpid()
+        self._path, self._process = f"{path}-wal", process_key()
         self._opened = descriptors.stat_first(self._path)
         self._files: list[descriptors.Descriptor] = []
         if self._opened is None:  # The filesystem does not support WAL mode.
@@ -88,7 +89,7 @@ class _WalGuard:
 
     def close(self) -> None:
         for file in self._files:
-            if self._pid == os.getpid() and not (file.closed or file.lost):
+            if self._process == process_key() and not (file.closed or file.lost):
                 # Unlock explicitly, because a forked child may share the descriptor.
                 linux.set_lock(file.fileno(), fcntl.F_UNLCK, 0, 0)
             file.close()

@@ -72,7 +72,7 @@ def stats_of(queue: stores.StoreQueue[Any], oldest: tuple[int, bytes] | None) ->
             sealed=queue._sealed,
             poison_errno=queue._poison[0].errno if queue._poison else 0,
             consumer_attached=role is not None,
-            consumer_pid=0 if role is None else queue._pid,
+            consumer_pid=0 if role is None else role._pid,
             reserved_items=0 if role is None else len(role._in_flight),
             delayed_items=queue._count_delayed(),
             read_seq=queue._oldest if role is None else role._read_seq,
