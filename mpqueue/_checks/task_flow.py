@@ -16,7 +16,9 @@ the task_done() call.
 from __future__ import annotations
 
 import enum
+import functools
 import inspect
+import weakref
 from types import CodeType, FrameType
 
 from mpqueue._checks.call_stack import is_application
@@ -42,14 +44,21 @@ class Verdict(enum.IntEnum):
     YIELDS = 3
 
 
+# The code objects that need no checking, by id(). Most frames are skipped with one lookup here.
+_unchecked: dict[int, weakref.ref[CodeType]] = {}
+
+
 def _new_offsets(code: CodeType) -> set[int] | None:
     """Return an empty set for the bytecode offsets of a function's get() calls, or None.
 
     None means that the function needs no checking. `TaskFlow.record_get()` lists those that do.
     """
     flags, name = code.co_flags, code.co_name
-    relevant = flags & _GENERATOR or name in _NEXT or not _INTERRUPTS.isdisjoint(code.co_names)
-    return set() if relevant else None
+    if flags & _GENERATOR or name in _NEXT or not _INTERRUPTS.isdisjoint(code.co_names):
+        return set()
+    # Remove the entry when the code object is freed, because its id() can be reused.
+    _unchecked[id(code)] = weakref.ref(code, functools.partial(_unchecked.pop, id(code)))
+    return None
 
 
 class TaskFlow:
@@ -65,7 +74,8 @@ class TaskFlow:
         a `__next__()` or `__anext__()` method, or mentions one of the exceptions in _INTERRUPTS.
         """
         for frame in frames:
-            if (gets := self._gets(frame.f_code)) is not None:
+            code = frame.f_code
+            if id(code) not in _unchecked and (gets := self._gets(code)) is not None:
                 gets.add(frame.f_lasti)
 
     def check_done(self, frames: list[FrameType]) -> Verdict:
@@ -76,8 +86,10 @@ class TaskFlow:
         """
         worst = Verdict.PLAIN
         for index, frame in enumerate(frames):
+            if id(code := frame.f_code) in _unchecked:
+                continue
             # Skip the event loop's own frames. Trio, for example, runs its loop in a generator.
-            if (gets := self._gets(code := frame.f_code)) is None or not is_application(frame):
+            if (gets := self._gets(code)) is None or not is_application(frame):
                 continue
             verdict = _judge(code, frozenset(gets), frame.f_lasti)
             if verdict is Verdict.YIELDS:
