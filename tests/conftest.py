@@ -76,6 +76,7 @@ def pytest_runtest_teardown() -> None:
 def pytest_runtest_setup() -> None:
     """Keep a batch that one test leaves uncommitted from blocking an ack in a later test."""
     uncommitted._thread_puts.set(None)
+    uncommitted._block.set(None)
     uncommitted._loop_puts.entries.clear()
 
 
