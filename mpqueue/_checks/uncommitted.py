@@ -38,7 +38,9 @@ F = TypeVar("F", bound=Callable[..., Any])
 _PRUNE_MIN = 16
 _ENDED_TASKS_MAX = 256
 _KEEP_SECONDS = 10.0
-_DISCARDED = 1  # The key of a put that _refuse_discarded() rejected. Such a put never finishes.
+_DISCARDED = 1  # The key of a put that _refuse_discarded() rejected.
+# The state of an unfinished put that can never finish, because its batch or coroutine was freed.
+_ABANDONED = object()
 
 _UNCOMMITTED = "appended to a batch that is not committed", "Commit the batch"
 _IN_TRANSACTION = "called Outbox.add() in a transaction that is still open", "Commit it"
@@ -59,16 +61,20 @@ class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
     # The key of the unfinished put that record_unchecked_ack() found, or 0.
     unfinished_at_ack: object = 0
 
-    def is_unfinished(self, key: object) -> bool:
-        """Return whether there is an unfinished put with this key."""
-        return bool((entry := self.get(key)) and entry[1]())
+    def state(self, key: object) -> object:
+        """Return a true value, which may be _ABANDONED, if the put with this key is unfinished."""
+        return (entry := self.get(key)) and entry[1]()
+
+    def can_finish(self, key: object) -> bool:
+        """Return whether the put with this key is unfinished and has not been abandoned."""
+        return bool(state := self.state(key)) and state is not _ABANDONED
 
     def checks_suspended(self) -> bool:
         """Return whether acks are temporarily allowed despite unfinished puts.
 
         record_unchecked_ack() explains when that is necessary.
         """
-        if not self.is_unfinished(self.unfinished_at_ack):
+        if not self.can_finish(self.unfinished_at_ack):
             self.unfinished_at_ack = 0
         return bool(self.unfinished_at_ack)
 
@@ -81,13 +87,19 @@ class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
     def add_from_child(self, task: weakref.ref[Any], puts: _Puts, key: int) -> None:
         """Record the put that has this key in the `puts` of a child task."""
         if entry := puts.get(key):
-            self.add((key, task), entry[0], lambda: puts.is_unfinished(key), entry[2])
+            self.add((key, task), entry[0], lambda: puts.state(key), entry[2])
 
     def prune(self) -> None:
-        """Forget the finished puts."""
-        for key, (_, is_unfinished, _) in list(self.items()):
-            if not is_unfinished():
+        """Forget the finished puts, and the abandoned ones that precede another abandoned put.
+
+        The newer put prevents every ack that the older ones would prevent.
+        """
+        superseded = False
+        for key, (_, is_unfinished, _) in reversed(list(self.items())):
+            if not (state := is_unfinished()) or (state is _ABANDONED and superseded):
                 self.pop(key, None)
+            elif state is _ABANDONED:
+                superseded = not _in_running_child(key)
         self.prune_at = 2 * len(self) + _PRUNE_MIN
 
 
@@ -205,7 +217,7 @@ def _share_with_parent(puts: _Puts, key: int) -> None:
         _loop_puts.add(task, puts, puts[key][0])
 
 
-def record_append(entries: list[Any], committed: list[int]) -> None:
+def record_append(batch: object, entries: list[Any], committed: list[int]) -> None:
     """Record an append to a batch, so that the caller's item is not acked before the commit.
 
     `entries` is the batch's list of pending items. `committed[0]` is the value that
@@ -214,8 +226,12 @@ def record_append(entries: list[Any], committed: list[int]) -> None:
     The append is finished once `entries` is empty. Other threads can keep that list from becoming
     empty, so the append is also finished once a later commit has succeeded.
     """
-    before = puts_started()
-    _record(id(entries), lambda: entries and committed[0] <= before, _UNCOMMITTED)
+    before, alive = puts_started(), weakref.ref(batch)
+    _record(
+        id(entries),
+        lambda: entries and committed[0] <= before and (alive() is not None or _ABANDONED),
+        _UNCOMMITTED,
+    )
 
 
 def record_row(connection_id: int, is_uncommitted: Callable[[], bool]) -> None:
@@ -233,7 +249,7 @@ def _record(key: int, is_unfinished: Callable[[], object], advice: tuple[str, st
 
 
 def _cancel_unstarted(puts: _Puts, number: int) -> None:
-    del puts[-number]
+    puts.pop(-number, None)
     _warn_if_exiting()
 
 
@@ -256,7 +272,8 @@ def _refuse_discarded(caller: FrameType | None, name: str) -> None:
     A producer has no ack to refuse, and would otherwise continue as if its item were in the queue.
     """
     if caller and unawaited.statement_name(caller.f_code, caller.f_lasti) == name:
-        _record(_DISCARDED, object, _NOT_AWAITED)  # Prevent an ack even if the error is caught.
+        # Prevent an ack even if the error is caught.
+        _record(_DISCARDED, lambda: _ABANDONED, _NOT_AWAITED)
         raise TypeError(
             f"AsyncQueue.{name}() was called without `await`, so nothing was added to the queue. "
             f"Write `await q.{name}(...)`, or `q.queue.{name}(...)` in synchronous code"
@@ -297,8 +314,6 @@ def recorded(function: F) -> F:
             # may never see this exception. Treat the put as unfinished until the exception is
             # retrieved.
             if task := own_task(puts):
-                if len(puts) >= puts.prune_at:
-                    puts.prune()
                 unseen = functools.partial(_has_unseen_error, weakref.ref(task), type(error))
                 puts[-number] = number, unseen, _FAILED
                 # Avoid duplicate callbacks, because one task can run many puts.
@@ -307,17 +322,20 @@ def recorded(function: F) -> F:
             del task  # The traceback refers to this frame, so the variable would form a cycle.
             raise
         finally:
-            if puts[-number][2] is _NOT_AWAITED:
-                del puts[-number]
+            # The garbage collector clears `alive` before it closes a suspended coroutine, so the
+            # entry may have been pruned.
+            if (entry := puts.get(-number)) and entry[2] is _NOT_AWAITED:
+                puts.pop(-number, None)
 
     @functools.wraps(function)
     def start(*args: Any, **options: Any) -> Any:
         _refuse_discarded(sys._getframe().f_back, function.__name__)
         puts, number = _own_puts(), count_put()
-        # Negate the key, so that it cannot collide with the id() of a batch or a connection.
-        puts[-number] = number, object, _NOT_AWAITED
-        _share_with_parent(puts, -number)
         put = run(id(call_stack.calling_task()), puts, number, args, options)
+        alive = weakref.ref(put)
+        # Negate the key, so that it cannot collide with the id() of a batch or a connection.
+        puts.add(-number, number, lambda: alive() is not None or _ABANDONED, _NOT_AWAITED)
+        _share_with_parent(puts, -number)
         return WatchedCoroutine(put, lambda: _cancel_unstarted(puts, number))
 
     # Flag the wrapper as a coroutine function, because libraries such as unittest.mock check that.
@@ -360,6 +378,12 @@ def _source(key: Any) -> Any:
     return key[0] if isinstance(key, tuple) else key
 
 
+def _in_running_child(key: Any) -> bool:
+    """Return whether a key of `_Puts` belongs to a child task that has not ended."""
+    child = key[1]() if isinstance(key, tuple) else None
+    return bool(child and not child.done())
+
+
 def record_unchecked_ack() -> None:
     """Record an ack that did not go through refuse_uncommitted().
 
@@ -369,10 +393,7 @@ def record_unchecked_ack() -> None:
     would be lost.
     """
     if puts_started() and not (puts := _own_puts()).checks_suspended():
-        unfinished = (
-            key for key in list(puts) if _source(key) != _DISCARDED and puts.is_unfinished(key)
-        )
-        puts.unfinished_at_ack = next(unfinished, 0)
+        puts.unfinished_at_ack = next(filter(puts.can_finish, list(puts)), 0)
 
 
 def refuse_uncommitted(before: int, exempt: Container[int] = ()) -> None:
@@ -397,8 +418,7 @@ def refuse_uncommitted(before: int, exempt: Container[int] = ()) -> None:
     for key, (number, is_unfinished, (cause, remedy)) in reversed(list(puts.items())):
         if number <= before:
             break
-        child = key[1]() if isinstance(key, tuple) else None
-        if _source(key) in exempt or (child and not child.done()):
+        if _source(key) in exempt or _in_running_child(key):
             continue
         if is_unfinished() and not (cause == _NOT_AWAITED[0] and _is_canceled(number)):
             raise UnsettledItem(

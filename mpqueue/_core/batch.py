@@ -92,7 +92,7 @@ class Batch(Generic[T]):
             self._queue._check_key(key)
         check_delay(delay)
         self._entries.append((body, key, delay))
-        record_append(self._entries, self._committed)
+        record_append(self, self._entries, self._committed)
 
     def commit(self) -> range | list[int]:
         """Put the appended items atomically, and empty the batch so that it can be reused.

@@ -19,6 +19,7 @@ import pytest
 
 import mpqueue
 from mpqueue import pipeline
+from mpqueue._checks import uncommitted
 from mpqueue.aio import AsyncQueue
 from mpqueue.inbox import Inbox
 from mpqueue.stores import MemoryStore, StoreQueue
@@ -556,3 +557,34 @@ def test_many_tasks_under_asyncio_run_do_not_hide_an_append(
 
     with pytest.raises(mpqueue.UnsettledItem), out.batch() as batch, source[1]:
         asyncio.run(handle())
+
+
+@pytest.fixture(params=["batch", "coroutine"])
+def drop_a_put(request: pytest.FixtureRequest, out: mpqueue.Queue) -> Any:
+    """Return a function that starts a put and drops it, as a handler that fails halfway does."""
+    target = AsyncQueue(out)
+
+    def drop() -> None:
+        with pytest.warns(RuntimeWarning):
+            id(out.batch().append(b"x") if request.param == "batch" else target.put(b"x"))
+
+    return drop
+
+
+def test_a_dropped_put_does_not_disable_later_checks(
+    source: Any, out: mpqueue.Queue, drop_a_put: Any
+) -> None:
+    drop_a_put()
+    out.put_many([b"first", b"second"])
+    for value in out.get(), out.get():
+        out.task_done(value)
+    test_an_ack_before_the_commit_is_refused(source, out)
+
+
+def test_dropped_puts_do_not_accumulate(out: mpqueue.Queue, drop_a_put: Any) -> None:
+    out.put_many([b"job"] * 60)
+    with out.consumer() as consumer:
+        for item in consumer.drain():
+            with pytest.raises(mpqueue.UnsettledItem), item:
+                drop_a_put()
+    assert len(uncommitted._own_puts()) < 30
