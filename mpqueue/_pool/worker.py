@@ -47,9 +47,13 @@ def _close_launch_pipes(error: BaseException) -> None:
     for frame, _ in walk_tb(error.__traceback__):
         module, variables = frame.f_globals.get("__name__"), frame.f_locals
         if module == "multiprocessing.popen_fork" and not hasattr(variables.get("self"), "pid"):
-            for name in variables.keys() & {"parent_r", "child_w", "child_r", "parent_w"}:
-                with contextlib.suppress(OSError):  # A later Python may close them itself.
-                    os.close(variables[name])
+            for read, write in ("parent_r", "child_w"), ("child_r", "parent_w"):
+                # A later Python may close the pipes itself, and other files could then reuse the
+                # numbers. Close them only if they are still the two ends of one pipe.
+                with contextlib.suppress(KeyError, OSError):
+                    if os.path.sameopenfile(variables[read], variables[write]):
+                        os.close(variables[read])
+                        os.close(variables[write])
 
 
 @dataclass
