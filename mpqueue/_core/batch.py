@@ -15,8 +15,8 @@ import mpqueue
 from mpqueue import _native
 from mpqueue._checks.uncommitted import puts_started, record_append
 from mpqueue._core.stdlib_compat import check_delay
+from mpqueue._native import process_key
 from mpqueue._util.deadlines import monotonic
-from mpqueue._util.process_key import process_key
 from mpqueue.exceptions import Closed, LockTimeout, Poisoned, TooLarge
 
 T = TypeVar("T", default=bytes)

@@ -14,11 +14,10 @@ from contextlib import suppress
 from typing import Any
 
 from mpqueue._checks import blame, unwinding
-from mpqueue._native import is_exiting_after_ctrl_c
+from mpqueue._native import is_exiting_after_ctrl_c, process_key
 from mpqueue._util import log
 from mpqueue._util.deadlines import deadline_after
 from mpqueue._util.plural import count
-from mpqueue._util.process_key import process_key
 from mpqueue.exceptions import MpqueueError, StaleItem
 
 _RETRY_SECONDS = 0.1

@@ -37,12 +37,12 @@ from mpqueue._model.options import (
 )
 from mpqueue._model.stats import Member, Stats, member
 from mpqueue._model.stats import from_native as stats_from_native
+from mpqueue._native import process_key
 from mpqueue._util import log
 from mpqueue._util.deadlines import monotonic
 from mpqueue._util.numpy_types import Array
 from mpqueue._util.paths import absolute
 from mpqueue._util.plural import count
-from mpqueue._util.process_key import process_key
 from mpqueue.codecs import Aes, Codec, registry
 from mpqueue.exceptions import Closed, ConsumerBusy, Corrupt, MpqueueError, NotAQueue
 

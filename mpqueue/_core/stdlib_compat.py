@@ -18,11 +18,11 @@ from mpqueue._checks import call_stack, unwinding
 from mpqueue._core.ready_count import ReadyCount
 from mpqueue._core.stall import NO_PROGRESS_S
 from mpqueue._core.tasks import SLOW_WARN_SECONDS, STALL_WARN_SECONDS, TOO_MANY, Tasks
+from mpqueue._native import process_key
 from mpqueue._util import blocked_puts, log, threads
 from mpqueue._util.deadlines import deadline_after, monotonic, time_left
 from mpqueue._util.durations import as_seconds
 from mpqueue._util.plural import count
-from mpqueue._util.process_key import process_key
 from mpqueue.exceptions import (
     Closed,
     ConsumerBusy,

@@ -47,11 +47,10 @@ from mpqueue._core.task_matching import (
     failed_items,
     reason_for,
 )
-from mpqueue._native import FastTasks, interrupts, is_exiting_after_ctrl_c
+from mpqueue._native import FastTasks, interrupts, is_exiting_after_ctrl_c, process_key
 from mpqueue._util import log, threads
 from mpqueue._util.deadlines import deadline_after, monotonic, time_left
 from mpqueue._util.plural import count
-from mpqueue._util.process_key import process_key
 from mpqueue.exceptions import Empty, MpqueueError, Sealed, UnfinishedTasks
 
 if TYPE_CHECKING:

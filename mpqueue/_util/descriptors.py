@@ -11,7 +11,7 @@ import select
 import weakref
 from collections.abc import Iterator
 
-from mpqueue._native import file_status
+from mpqueue._native import file_status, process_key
 from mpqueue._util import linux
 
 _TAGS = itertools.cycle(range(1, 62))
@@ -161,7 +161,8 @@ class Descriptor:
         self._fd, self._path, self._identity = fd, path, _identify(fd)
         self._closer = weakref.finalize(self, _close, fd, self._identity)
         self._closer.atexit = False  # Other exit handlers may still use the file.
-        self._locker = 0  # The ID of the process that took the lock, or 0.
+        self._locker = 0  # The process_key() of the process that took the lock, or 0.
+        self._locker_pid = 0
 
     @property
     def closed(self) -> bool:
@@ -185,8 +186,8 @@ class Descriptor:
             who = "" if self.closed else " by other code in this process"
             text = f"the file was closed{who}; open it again"
             raise OSError(errno.EBADF, text, os.fspath(self._path))
-        if self._locker not in (0, os.getpid()):
-            shared = linux.process_exists(self._locker)
+        if self._locker not in (0, process_key()):
+            shared = self._locker_pid != os.getpid() and linux.process_exists(self._locker_pid)
             if not (self.lock() or shared):
                 text = (
                     "another process has locked the file since this process was forked; stop the "
@@ -205,7 +206,7 @@ class Descriptor:
             fcntl.flock(self._fd, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
         except BlockingIOError:
             return False
-        self._locker = os.getpid()
+        self._locker, self._locker_pid = process_key(), os.getpid()
         return True
 
     def close(self) -> None:

@@ -15,7 +15,7 @@ from typing import ParamSpec, TypeVar
 
 from mpqueue._checks.executors import OWN_THREAD_PREFIX
 from mpqueue._core.stdlib_compat import check_timeout
-from mpqueue._util.process_key import process_key
+from mpqueue._native import process_key
 from mpqueue.exceptions import Closed
 
 P = ParamSpec("P")

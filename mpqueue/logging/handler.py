@@ -19,8 +19,8 @@ from typing import Any, cast
 import mpqueue
 from mpqueue._core.queue import Path
 from mpqueue._core.stdlib_compat import PUT_WARNING
+from mpqueue._native import process_key
 from mpqueue._util.plural import count
-from mpqueue._util.process_key import process_key
 from mpqueue.codecs.registry import decode_body
 from mpqueue.logging import record as records
 from mpqueue.logging.output import (

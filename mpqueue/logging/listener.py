@@ -30,8 +30,8 @@ from typing import Any, Self
 
 import mpqueue
 from mpqueue._core.queue import Path
+from mpqueue._native import process_key
 from mpqueue._util import state_file
-from mpqueue._util.process_key import process_key
 from mpqueue.codecs.registry import require_key
 from mpqueue.logging import files, watch, wrappers
 from mpqueue.logging import record as records

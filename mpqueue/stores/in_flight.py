@@ -24,8 +24,8 @@ from typing_extensions import TypeVar
 
 from mpqueue import stores
 from mpqueue._checks.interrupts import defer_signals
+from mpqueue._native import process_key
 from mpqueue._util.durations import as_seconds
-from mpqueue._util.process_key import process_key
 from mpqueue.exceptions import Closed, ConsumerGone, StaleItem
 from mpqueue.stores import attempts
 from mpqueue.stores.isolation import Isolation

@@ -28,8 +28,8 @@ from mpqueue._core.stdlib_compat import check_timeout
 from mpqueue._core.tasks import Tasks
 from mpqueue._model.options import delays_of, to_native
 from mpqueue._model.stats import Stats
+from mpqueue._native import process_key
 from mpqueue._util.deadlines import deadline_after, time_left
-from mpqueue._util.process_key import process_key
 from mpqueue.codecs import Aes, Codec, registry
 from mpqueue.codecs.keys import KeyState
 from mpqueue.exceptions import Closed, ConsumerBusy, OptionsMismatch, QueueInUse

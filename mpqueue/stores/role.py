@@ -22,9 +22,8 @@ from typing_extensions import TypeVar
 from mpqueue._checks import blame
 from mpqueue._checks.interrupts import defer_signals
 from mpqueue._core.stdlib_compat import check_timeout
-from mpqueue._native import is_shutdown, xxh64
+from mpqueue._native import is_shutdown, process_key, xxh64
 from mpqueue._util.deadlines import deadline_after, time_left
-from mpqueue._util.process_key import process_key
 from mpqueue.exceptions import NoSpace, Sealed
 from mpqueue.stores import attempts
 from mpqueue.stores import entry as entries

@@ -28,9 +28,9 @@ import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from mpqueue._native import process_key
 from mpqueue._util import descriptors, linux
 from mpqueue._util.deadlines import monotonic
-from mpqueue._util.process_key import process_key
 from mpqueue.exceptions import Closed, NotAQueue, QueueInUse, QueueRemoved
 from mpqueue.stores.headroom import Headroom
 

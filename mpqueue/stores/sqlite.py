@@ -15,9 +15,9 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
+from mpqueue._native import process_key
 from mpqueue._util import descriptors, linux
 from mpqueue._util.paths import absolute, file_type
-from mpqueue._util.process_key import process_key
 from mpqueue.exceptions import LockTimeout, NoSpace, NotAQueue, QueueRemoved
 from mpqueue.stores.base import Op
 from mpqueue.stores.headroom import Headroom, disk_full, preallocate

@@ -99,9 +99,9 @@ static PyObject *module_xxh64(PyObject *Py_UNUSED(module), PyObject *args)
     return PyLong_FromUnsignedLongLong(hash);
 }
 
-static PyObject *module_getpid(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(ignored))
+static PyObject *module_process_key(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(ignored))
 {
-    return PyLong_FromLong(current_pid());
+    return PyLong_FromUnsignedLongLong(process_key());
 }
 
 static PyObject *module_pidfd_open(PyObject *Py_UNUSED(module), PyObject *args)
@@ -186,7 +186,8 @@ static PyMethodDef functions[] = {
     {"check_semaphore", module_check_semaphore, METH_VARARGS,
      "Raise OSError unless a named semaphore can be opened."},
     {"unlink_semaphore", module_unlink_semaphore, METH_VARARGS, "Remove a named semaphore."},
-    {"getpid", module_getpid, METH_NOARGS, "Return the process ID without a system call."},
+    {"process_key", module_process_key, METH_NOARGS,
+     "Return a number that identifies this process, even if an ancestor had the same process ID."},
     {"pidfd_open", module_pidfd_open, METH_VARARGS,
      "Like os.pidfd_open(), which some builds of Python lack, such as those of conda-forge."},
     {"has_value", module_has_value, METH_VARARGS,

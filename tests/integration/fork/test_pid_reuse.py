@@ -1,17 +1,14 @@
 """A daemon's child can get the process ID of the exited process that opened a queue."""
 
+import os
 import subprocess
 import sys
 from pathlib import Path
 
-# Choosing a process ID needs privileges, so the script simulates the IDs.
+# Choosing a process ID needs privileges, so a preloaded library makes every ID the same.
+GETPID = b"int getpid(void) { return 4242; }"
 SCRIPT = """
 import os
-from mpqueue import _native
-
-pid = first = os.getpid()
-os.getpid = _native.getpid = lambda: pid
-os.register_at_fork(after_in_child=lambda: globals().update(pid=next_pid))
 
 import mpqueue
 from mpqueue.stores import SqliteStore, StoreQueue
@@ -20,7 +17,7 @@ q, stored = mpqueue.Queue("queue"), StoreQueue(SqliteStore("store"))
 q.put_many([b"a", b"b"])
 q.get()
 (batch := q.batch()).append(b"c")
-for next_pid in first + 1, first:
+for _ in range(2):
     if os.fork():
         os._exit(os.waitstatus_to_exitcode(os.wait()[1]))
 for call in q.get, q.purge, batch.commit, lambda: stored.put(b"d"):
@@ -33,5 +30,10 @@ os._exit(0)
 
 
 def test_a_descendant_does_not_use_the_state_of_its_ancestor(tmp_path: Path) -> None:
-    output = subprocess.check_output([sys.executable, "-c", SCRIPT], cwd=tmp_path, text=True)
+    library = tmp_path / "getpid.so"
+    subprocess.run(["cc", "-shared", "-fPIC", "-xc", "-", "-o", library], input=GETPID, check=True)
+    env = os.environ | {"LD_PRELOAD": f"{os.environ.get('LD_PRELOAD', '')} {library}"}
+    output = subprocess.check_output(
+        [sys.executable, "-c", SCRIPT], cwd=tmp_path, env=env, text=True
+    )
     assert output.split() == ["ConsumerBusy", "ConsumerBusy", "Closed", "Closed"]

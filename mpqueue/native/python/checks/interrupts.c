@@ -20,9 +20,9 @@
 static atomic_uint received;
 atomic_uint signals_handled;
 static atomic_bool watching; /* whether the main thread has wrapped Python's signal handlers */
-/* Set to the current PID if this thread has failed to wrap the signal handlers, so that it does not
- * try again. A forked child has another PID, and therefore does try again. */
-static _Thread_local pid_t tried_in;
+/* Set to process_key() if this thread has failed to wrap the signal handlers, so that it does not
+ * try again. A forked child has another key, and therefore does try again. */
+static _Thread_local uint64_t tried_in;
 static void (*_Atomic next_handler[2])(int); /* the previous C handlers of SIGINT and SIGTERM */
 
 static void note_signal(int number)
@@ -59,7 +59,7 @@ static bool watch(PyObject *module, int number)
 
 void interrupts_watch(void)
 {
-    if (LIKELY(atomic_load_explicit(&watching, memory_order_relaxed)) || tried_in == current_pid())
+    if (LIKELY(atomic_load_explicit(&watching, memory_order_relaxed)) || tried_in == process_key())
         return;
     PyObject *module = PyImport_ImportModule("mpqueue._checks.interrupts");
     error_ignore();
@@ -74,7 +74,7 @@ void interrupts_watch(void)
     /* If wrapping failed in the main thread, a signal may have interrupted it, so the next call
      * tries again. In any other thread it would fail again, so do not retry there. */
     if (!atomic_load_explicit(&watching, memory_order_relaxed) && !is_main_thread())
-        tried_in = current_pid();
+        tried_in = process_key();
 }
 
 unsigned interrupts_count(void)

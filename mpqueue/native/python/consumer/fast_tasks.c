@@ -32,7 +32,7 @@ struct tasks_object {
     PyObject *item, *value; /* the unfinished item and its value, or NULL */
     unsigned long long puts; /* the value of `puts_started` when get() returned `item` */
     unsigned long thread;
-    pid_t pid;
+    uint64_t process;
     unsigned interrupts; /* the value of interrupts_count() that the general path has seen */
     /* The numbers of get() and task_done() calls that the fast path has served since it was last
      * closed. */
@@ -44,7 +44,7 @@ struct tasks_object {
 static bool is_open_here(const struct tasks_object *tasks)
 {
     return tasks && tasks->consumer && tasks->thread == PyThread_get_thread_ident() &&
-           tasks->pid == current_pid() && tasks->interrupts == interrupts_count();
+           tasks->process == process_key() && tasks->interrupts == interrupts_count();
 }
 
 static bool is_handling_exception(void)
@@ -241,7 +241,7 @@ static PyObject *tasks_open(PyObject *object, PyObject *args)
         field_replace(&self->nowait, Py_NewRef(nowait));
         self->thread = thread;
         self->interrupts = interrupts;
-        self->pid = current_pid();
+        self->process = process_key();
         self->consumer = (struct consumer_object *)Py_NewRef(consumer);
     }
     Py_RETURN_NONE;

@@ -1,34 +1,36 @@
 /* process.c - Identify the calling process and thread.
  *
- * I1. The cached process ID is updated in a forked child before fork() returns. */
+ * I1. The cached key is updated in a forked child before fork() returns. */
 #include "python/support/process.h"
 
 #include <pthread.h>
 #include <unistd.h>
 
-static pid_t cached_pid; /* 0 if fork() does not keep it up to date */
+/* The lower half is the process ID, and the upper half increases with each fork. The key is 0 if
+ * fork() does not keep it up to date. */
+static uint64_t cached_key;
 
-static void update_pid(void)
+static void update_key(void)
 {
-    cached_pid = getpid();
+    cached_key = ((cached_key >> 32) + 1) << 32 | (uint32_t)getpid();
 }
 
 /* Unlike os.register_at_fork(), pthread_atfork() also covers a fork by an embedding C program. */
-static void cache_pid(void)
+static void cache_key(void)
 {
-    if (pthread_atfork(NULL, NULL, update_pid) == 0)
-        update_pid();
+    if (pthread_atfork(NULL, NULL, update_key) == 0)
+        update_key();
 }
 
-pid_t current_pid(void)
+uint64_t process_key(void)
 {
     static pthread_once_t once = PTHREAD_ONCE_INIT;
-    (void)pthread_once(&once, cache_pid);
-    return cached_pid != 0 ? cached_pid : getpid();
+    (void)pthread_once(&once, cache_key);
+    return cached_key != 0 ? cached_key : (uint32_t)getpid();
 }
 
 bool is_main_thread(void)
 {
     /* On Linux, the ID of the main thread is the process ID. */
-    return (pid_t)PyThread_get_thread_native_id() == current_pid();
+    return PyThread_get_thread_native_id() == (uint32_t)process_key();
 }

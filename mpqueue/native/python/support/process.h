@@ -4,8 +4,10 @@
 
 #include "python/support/cpython.h"
 
-/* Returns the process ID, normally without a system call. */
-pid_t current_pid(void);
+/* Returns a number that distinguishes this process from its ancestors, normally without a system
+ * call. The process ID is not enough: after a program has daemonized, the kernel can give the ID of
+ * the original process to one of the daemon's children. */
+uint64_t process_key(void);
 
 bool is_main_thread(void);
 
