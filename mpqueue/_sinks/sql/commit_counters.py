@@ -21,7 +21,8 @@ I5  A row's primary key includes the counter's time, so it changes with each com
     snapshot is open, as during pg_dump, PostgreSQL visits every row version that has had the
     requested key. A constant key would make each transaction slower than the previous one.
 I6  An inbox that cannot create or fully use the table stops using both the rows and the copies. Its
-    commits therefore neither look like a loss to other inboxes nor hide one from them.
+    commits therefore neither look like a loss to other inboxes nor hide one from them. The same
+    applies while the inbox cannot read the file of copies.
 I7  A backup of the queue includes the copies. The restored queue checks the counters that it has
     inherited, but advances only its own, because the original queue may still be in use.
 I8  I2 holds only for the queue's current copies. After the file was deleted or the queue was rolled
@@ -143,6 +144,7 @@ class CommitCounters:
             f"INSERT INTO {self._table} (queue, id, items, advanced_at_us) VALUES (?, ?, ?, ?)"
         )
         self._enabled = True
+        self._unreadable: set[str] = set()  # The files that the last `_read_copies()` omitted.
         self._names = [name for key in self._keys for name in self._find_names(key)]
 
     @property
@@ -220,6 +222,10 @@ class CommitCounters:
                 break
         try:
             copies = self._read_copies()
+            if self._names[0] in self._unreadable:  # The file may prove a loss (I6).
+                with self._database.transaction(before_commit):
+                    yield
+                return
             if (last := copies.get(counter_id)) is None:
                 self._database.require_idle()
                 self._create_table()
@@ -239,7 +245,8 @@ class CommitCounters:
         name, owner = counter_id.partition("/")[0], object()
         if name in self._names and _owners.setdefault(counter_id, owner) is owner:
             try:
-                if counter_id not in self._read_copies():  # Another thread may have committed.
+                copies = self._read_copies()  # Another thread may have committed.
+                if counter_id not in copies and name not in self._unreadable:
                     self._write_copy(counter_id, row)
             finally:
                 del _owners[counter_id]
@@ -396,9 +403,14 @@ class CommitCounters:
 
     def _read_copies(self) -> dict[str, _Counter]:
         copies, size = {}, sector_record.SIZE
+        self._unreadable = set(self._names)
         for name in self._names:
             with self._tolerating_errors():
-                data = read_file(self._directory / name)
+                try:
+                    data = read_file(self._directory / name)
+                except FileNotFoundError:
+                    data = b""
+                self._unreadable.discard(name)
                 for start in range(0, len(data), size):
                     if counter := sector_record.unpack(data[start : start + size], _Counter):
                         copies[f"{name}/{start // size}"] = counter

@@ -150,6 +150,26 @@ def test_the_counter_table_grows_by_one_row_per_reboot(
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("commits", [0, 2])
+def test_an_unreadable_copy_is_not_overwritten(
+    sqlite: Backend, open_queue: OpenQueue, commits: int
+) -> None:
+    error = OSError(errno.EIO, "read error")
+    with open_queue().consumer() as c:
+        _process(inbox := Inbox(sqlite.connect(), c), c)
+        rows = _dump(sqlite)
+        _process(inbox, c, 3)
+        _restore(sqlite, rows)
+        with mock.patch("mpqueue._sinks.sql.commit_counters.read_file", side_effect=error):
+            inbox.prune()
+            for _ in range(commits):
+                _process(inbox, c)
+        assert sqlite.count(COUNTERS) == 1
+        with pytest.raises(DatabaseRolledBack, match="3 items"):
+            _process(inbox, c)
+
+
+@pytest.mark.extended
 def test_an_uncommitted_counter_is_not_copied(sqlite: Backend, open_queue: OpenQueue) -> None:
     with open_queue().consumer() as c, Inbox(connection := sqlite.connect(), c) as inbox:
         c.queue.put(b"job")
