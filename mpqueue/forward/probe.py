@@ -573,7 +573,7 @@ class Prober:
         if queue._encode is not None:
             source = source._replace(decrypted_from=queue.options.codec)
         saved = self._file.state
-        # `offered` normally bounds the items that were sent, but counting a loss resets it to 0.
+        # `offered` normally bounds the items that were sent, but a loss or rejection can reset it.
         # The queue's newest item is then used as the bound.
         if not source.inherited:
             sent_until = saved.offered[1] if saved.offered_seq else queue.stats().next_seq - 1

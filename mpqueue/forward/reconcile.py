@@ -596,9 +596,9 @@ class Reconciler(Prober):
         file, state, position = self._file, self._file.state, position_of(offset)
         file.apply(Change(position - 1, position))
         if self.ledger.end < position:
-            # Lower `offered` too, because a power cut extends the ledger up to that offset.
-            epoch, seq = offset_of(self.ledger.end)
-            state, self._permitted = state._replace(offered_epoch=epoch, offered_seq=seq), (0, 0)
+            # Reset `offered` too, because a power cut extends the ledger up to that offset. The end
+            # of the ledger is not a valid bound, because it excludes records that were lost.
+            state, self._permitted = state._replace(offered_epoch=0, offered_seq=0), (0, 0)
         file.save(state)
         file.sync()
 

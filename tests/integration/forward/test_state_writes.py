@@ -77,6 +77,20 @@ def test_a_dead_letter_does_not_count_as_sent_after_a_power_cut(
         assert forward_file.read(q.path, q.uuid).sent == len(sink.records)
 
 
+@pytest.mark.extended
+def test_lost_records_still_count_as_possibly_sent_after_a_rejection(open_queue: OpenQueue) -> None:
+    q, sink = open_queue(), MemorySink()
+    q.put_many([b"1", b"2"])
+    run(q, sink)
+    lost = sink.records.pop()
+    q.put(b"3")
+    sink.errors = [RecordRefused("invalid")] * 2
+    found = run(q, sink)
+    assert (found.lost, found.dead) == (1, 1)
+    run(q, sink)
+    assert sink.opened[-1].sent_until >= lost.offset[1]
+
+
 def test_a_loss_stays_unreported_until_the_last_write(open_queue: OpenQueue) -> None:
     def observed(call: Any) -> Any:
         def wrapper(*arguments: Any) -> Any:
