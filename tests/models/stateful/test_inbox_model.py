@@ -61,6 +61,7 @@ class World:
         self.dumps: list[tuple[sqlite3.Connection, set[int]]] = []
         self.copies: list[tuple[Path, set[bytes], set[int]]] = []
         self.options: dict[str, float] = {}
+        self.reserved: list[Any] = []  # Garbage collection would release an item in flight.
         self.same_epoch = False  # Whether the queue was rolled back without beginning an epoch.
         self.path = next(self.paths)
         mpqueue.Queue(self.path, segment_size=1 << 16).close()  # Small files are fast to copy.
@@ -85,6 +86,7 @@ class World:
         """Run a block. With a method of `Item` as the outcome, that method replaces the ack."""
         if not (items := self.consumer.reserve_many(count, timeout=0)):
             return
+        self.reserved += items
         no_ack = mock.patch.object(Inbox, "_ack")
         with suppress(Crash), nullcontext() if outcome == "ack" else no_ack:
             with self.inbox.once_many(items) as fresh:
