@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
 from itertools import takewhile
 from signal import SIGINT
-from threading import get_ident
 from traceback import walk_stack
 from types import CodeType, FrameType, MethodType
 from typing import Any, NamedTuple, TypeVar, cast
@@ -19,6 +18,7 @@ from mpqueue._checks.call_stack import Stack, calling_task, capture, is_applicat
 from mpqueue._checks.code_cache import code_cache
 from mpqueue._checks.control_flow import ControlFlow
 from mpqueue._native import is_shutdown
+from mpqueue._util import threads
 
 F = TypeVar("F", bound=Callable[..., Any])
 _CLOSERS = {"ExitStack.close", "AsyncExitStack.aclose"}
@@ -30,7 +30,7 @@ class Unwinding(NamedTuple):
     """An exception that is ending the caller's work, and the thread in which it was raised."""
 
     kind: type[BaseException]
-    thread: int
+    thread: int  # The value of `threads.current.key`.
     notes: dict[str, Any]  # The exception's __dict__, in which count() keeps its counter.
 
     @property
@@ -77,10 +77,10 @@ def current(stack: Stack | None = None) -> Unwinding | None:
     # An ExitStack catches the exception of one callback before it calls the next, so
     # sys.exception() does not report it. Read it from the ExitStack's frame instead.
     if stack and (wrapper := _exit_stack_frame(stack)) and (error := wrapper.f_locals.get("exc")):
-        return Unwinding(type(error), get_ident(), vars(error))
+        return Unwinding(type(error), threads.current.key, vars(error))
     for error in (sys.exception(), stack.error if stack else None):
         if error is not None and (error := _unhandled(error, stack)) is not None:
-            return Unwinding(type(error), get_ident(), vars(error))
+            return Unwinding(type(error), threads.current.key, vars(error))
     return _forwarded.get() or _cancellation()
 
 
@@ -215,7 +215,9 @@ def _failure(error: BaseException | None) -> Unwinding | None:
         return None
     if not isinstance(error, Exception) or isinstance(error, BrokenExecutor):
         return interruption()
-    return Unwinding(type(error), get_ident(), {"returncode": vars(error).get("returncode")})
+    return Unwinding(
+        type(error), threads.current.key, {"returncode": vars(error).get("returncode")}
+    )
 
 
 def job_canceled() -> bool:
@@ -230,7 +232,7 @@ def job_canceled() -> bool:
 
 def interruption() -> Unwinding:
     """Describe work that was ended by a cancellation or Ctrl-C whose exception is unavailable."""
-    return Unwinding(BaseException, get_ident(), {})
+    return Unwinding(BaseException, threads.current.key, {})
 
 
 def _cancellation() -> Unwinding | None:

@@ -7,9 +7,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from threading import get_ident, local
 from typing import Any, NamedTuple
+from weakref import WeakValueDictionary
+
+from mpqueue._util import threads
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, weakref_slot=True, eq=False)
 class ThreadState:
     """The state of get() and task_done() for one thread and one queue.
 
@@ -18,6 +21,7 @@ class ThreadState:
     """
 
     id: int
+    key: int  # The value of `threads.current.key`.
     # The application's functions that were on the stack when the thread's last get() raised an
     # exception. It is None if that get() succeeded.
     failed_get: set[int] | None = None
@@ -30,10 +34,17 @@ class ThreadState:
 
 
 class PerThread(local):
-    """Creates a `state` for each thread, and calls `owner()._thread_ended(state)` when it ends."""
+    """Creates a `state` for each thread, and calls `owner()._thread_ended(state)` when it ends.
 
-    def __init__(self, owner: Callable[[], Any]) -> None:
-        self.state = ThreadState(get_ident())
+    A thread that C code has started appears to end after each callback into Python. If it has
+    unfinished items, its next callback finds the same state in `states`.
+    """
+
+    def __init__(
+        self, owner: Callable[[], Any], states: WeakValueDictionary[int, ThreadState]
+    ) -> None:
+        key = threads.current.key
+        self.state = states.setdefault(key, ThreadState(get_ident(), key))
         self._end = _ThreadEnd(owner, self.state)
 
 
@@ -58,7 +69,7 @@ class Delivery:
 class Call(NamedTuple):
     """A task_done() call without an argument."""
 
-    thread: int
+    thread: int  # The key of the thread.
     delivered: int  # The number of items that get() had returned before this call.
     failure: str | None  # The type of the ordinary exception that was propagating.
     interrupted: bool = False  # Whether an exit or a cancellation was propagating.
@@ -75,12 +86,12 @@ def failed_items(deliveries: list[Delivery], calls: list[Call]) -> dict[Any, str
     failure = next((call.failure for call in calls if call.failure), None)
     if failure is None:
         return {}
-    deliveries = sorted(deliveries, key=lambda each: (each.thread.id, each.number))
+    deliveries = sorted(deliveries, key=lambda each: (each.thread.key, each.number))
     calls = sorted(calls, key=lambda call: call.thread)
     failed, previous = {}, Call(0, 0, None)
     for delivery, call in zip(deliveries, calls, strict=True):
         after = previous.delivered if previous.thread == call.thread else 0
-        if delivery.thread.id != call.thread or not after < delivery.number <= call.delivered:
+        if delivery.thread.key != call.thread or not after < delivery.number <= call.delivered:
             reason = (
                 f"{reason_for(failure)} for this item or another one in progress; call "
                 "task_done(value) to identify the item"

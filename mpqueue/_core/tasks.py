@@ -31,7 +31,7 @@ from contextlib import suppress
 from itertools import islice
 from types import CodeType
 from typing import TYPE_CHECKING, Any
-from weakref import WeakKeyDictionary, WeakSet, ref
+from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary, ref
 
 from mpqueue._checks import blame, call_stack, executors, task_groups, uncommitted, unwinding
 from mpqueue._checks.task_flow import TaskFlow, Verdict
@@ -137,7 +137,7 @@ class Tasks(FastTasks):
         self._count = 0
         # For each thread, how many of its deliveries in `_by_value` still lack a task_done() call.
         self._owed: dict[ThreadState, int] = {}
-        self._local = PerThread(ref(self))
+        self._local = PerThread(ref(self), WeakValueDictionary())
         self._fast_thread = self._local.state  # The last thread for which the fast path was opened.
         self.kept = KeptItems(self._path, self._lock)
         # The threads that are presumably working on an item, because they got one and have not
@@ -552,7 +552,7 @@ class Tasks(FastTasks):
         if value is ... and self._follows_failed_get(thread):
             raise ValueError(NOT_ITS_OWN)
         if found is None or not found.count(-1):
-            call = Call(thread.id, self.delivered, None)
+            call = Call(thread.key, self.delivered, None)
         elif found.is_failure:
             call = Call(found.thread, self.delivered, found.kind.__name__)
         else:

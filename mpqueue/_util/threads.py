@@ -1,11 +1,31 @@
 """Find the threads of this process, including those that libraries such as Qt have started."""
 
 import gc
+import itertools
 import operator
 import sys
 import threading
 from types import FrameType
 from typing import Any
+
+from mpqueue._native import thread_key
+
+
+class _Current(threading.local):
+    """Provides a `key` that identifies the calling thread and, unlike its ID, is never reused.
+
+    A thread that C code has started keeps its key, although Python discards its thread-local data
+    after each callback. If gevent has patched `threading`, each greenlet has its own key.
+    """
+
+    _is_patched = threading.local.__module__ != "_thread"
+    _greenlet_keys = itertools.count(1)
+
+    def __init__(self) -> None:
+        self.key = next(self._greenlet_keys) if self._is_patched else thread_key()
+
+
+current = _Current()
 
 
 def current_frames() -> dict[int, FrameType]:

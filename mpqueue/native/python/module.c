@@ -104,6 +104,11 @@ static PyObject *module_process_key(PyObject *Py_UNUSED(module), PyObject *Py_UN
     return PyLong_FromUnsignedLongLong(process_key());
 }
 
+static PyObject *module_thread_key(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(ignored))
+{
+    return PyLong_FromUnsignedLongLong(thread_key());
+}
+
 static PyObject *module_pidfd_open(PyObject *Py_UNUSED(module), PyObject *args)
 {
     int pid;
@@ -188,6 +193,8 @@ static PyMethodDef functions[] = {
     {"unlink_semaphore", module_unlink_semaphore, METH_VARARGS, "Remove a named semaphore."},
     {"process_key", module_process_key, METH_NOARGS,
      "Return a number that identifies this process, even if an ancestor had the same process ID."},
+    {"thread_key", module_thread_key, METH_NOARGS,
+     "Return a number that identifies the operating system's thread and is never reused."},
     {"pidfd_open", module_pidfd_open, METH_VARARGS,
      "Like os.pidfd_open(), which some builds of Python lack, such as those of conda-forge."},
     {"has_value", module_has_value, METH_VARARGS,

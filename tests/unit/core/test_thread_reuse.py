@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 import pytest
 
@@ -92,3 +93,56 @@ def test_a_new_worker_does_not_count_as_ended(q: mpqueue.Queue, successor: Succe
     q.put_many([b"finish", b"finish", b"slow"])
     successor(work, q, 2).submit(work, q, 1).result()
     assert not q._take_role().workers_have_ended()
+
+
+def test_a_failure_is_not_matched_with_the_item_of_an_ended_thread(
+    q: mpqueue.Queue, successor: Successor
+) -> None:
+    def fail() -> None:
+        try:
+            raise KeyError
+        finally:
+            q.task_done()
+
+    q.put_many([b"fails", b"succeeds"])
+    q.get()
+    assert isinstance(successor(q.get).submit(fail).exception(), KeyError)
+    q.task_done()
+    assert b"fails" in [letter.body for letter in q.dead]
+
+
+def call_from_c_thread(first: Callable[[], object], second: Callable[[], object]) -> None:
+    """Run two callbacks in one C thread. Python resets its thread-local data between them."""
+    libc, key, thread = ctypes.CDLL(None), ctypes.c_uint(), ctypes.c_void_p()
+    callback = ctypes.CFUNCTYPE(None, ctypes.c_void_p)
+    start = callback(lambda _: (first(), libc.pthread_setspecific(key, ctypes.c_void_p(1))))
+    destructor = callback(lambda _: second())
+    assert libc.pthread_key_create(ctypes.byref(key), destructor) == 0
+    assert libc.pthread_create(ctypes.byref(thread), None, start, None) == 0
+    libc.pthread_join(thread, None)
+    libc.pthread_key_delete(key)
+
+
+@pytest.mark.parametrize("finished", [0, 2])
+def test_a_c_thread_cannot_ack_before_its_batch_is_committed(
+    q: mpqueue.Queue, finished: int
+) -> None:
+    def ack_too_early() -> None:
+        with q.batch() as batch, suppress(mpqueue.UnsettledItem):
+            batch.append(b"output")
+            q.task_done()
+
+    q.put_many([b"finish"] * finished + [b"input"])
+    call_from_c_thread(lambda: work(q, finished + 1), ack_too_early)
+    assert len(q) == 2
+
+
+def test_a_c_thread_can_finish_its_item_after_a_failed_get(q: mpqueue.Queue) -> None:
+    def finish() -> None:
+        with suppress(mpqueue.Empty):
+            q.get_nowait()
+        q.task_done()
+
+    q.put(b"input")
+    call_from_c_thread(q.get, finish)
+    assert len(q) == 0

@@ -4,6 +4,7 @@
 #include "python/support/process.h"
 
 #include <pthread.h>
+#include <stdatomic.h>
 #include <unistd.h>
 
 /* The lower half is the process ID, and the upper half increases with each fork. The key is 0 if
@@ -27,6 +28,15 @@ uint64_t process_key(void)
     static pthread_once_t once = PTHREAD_ONCE_INIT;
     (void)pthread_once(&once, cache_key);
     return cached_key != 0 ? cached_key : (uint32_t)getpid();
+}
+
+uint64_t thread_key(void)
+{
+    static _Atomic uint64_t next_key = 1;
+    static _Thread_local uint64_t key;
+    if (key == 0)
+        key = atomic_fetch_add_explicit(&next_key, 1, memory_order_relaxed);
+    return key;
 }
 
 bool is_main_thread(void)

@@ -9,6 +9,9 @@
  * the original process to one of the daemon's children. */
 uint64_t process_key(void);
 
+/* Returns a positive number that identifies this thread. Unlike a thread ID, it is never reused. */
+uint64_t thread_key(void);
+
 bool is_main_thread(void);
 
 #endif
