@@ -27,6 +27,7 @@ import forked
 import mpqueue
 from conftest import OpenQueue
 from mpqueue._core import tasks as _tasks
+from mpqueue._native import process_key
 from mpqueue.stores import MemoryStore, StoreQueue
 
 Open = Callable[..., Any]
@@ -56,7 +57,7 @@ def _no_timed_pause(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def expire_lease(q: Any) -> None:
     """End the lease of the only unfinished item."""
-    q._tasks[os.getpid()]._sole[0].extend_lease(1e-6)
+    q._tasks[process_key()]._sole[0].extend_lease(1e-6)
 
 
 def jobs(count: int) -> list[bytes]:

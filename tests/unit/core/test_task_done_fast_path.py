@@ -26,6 +26,7 @@ from instruments import size
 from mpqueue import codecs
 from mpqueue._core.stdlib_compat import StdlibMixin
 from mpqueue._core.tasks import Tasks
+from mpqueue._native import process_key
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*unacked item")
 
@@ -171,7 +172,7 @@ def _run(q: mpqueue.Queue[Any], threads: list[ThreadPoolExecutor], seed: int) ->
         thread = index > 2 + unfinished and rng.random() < 0.2
         outcome = threads[thread].submit(_outcome, getattr(program, name)).result()
         history.append((name, thread, outcome, len(q), q.unfinished_tasks))
-    tasks = q._tasks.pop(os.getpid())
+    tasks = q._tasks.pop(process_key())
     history.append((tasks.unfinished, tasks.delivered, tasks._handed_off, len(tasks._workers)))
     tasks.consumer.close()
     q._set_tasks(None)
