@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import heapq
 import os
 import struct
 from array import array
@@ -37,6 +38,8 @@ from mpqueue.reader.scan import Scan, start_after_detached
 # takes longer, but if one of them finds as many items as the queue's depth, none was missed.
 _MOVE_PASSES = 12
 _TAIL_PASSES = 4
+_MOVE_BUFFER_BYTES = 32 << 20  # The memory for moved items that have not been yielded yet.
+_RECORD_BYTES = 1024  # The approximate size of a QueueRecord without its body.
 _BODY_HASH = struct.Struct("<40xQ").unpack_from
 
 
@@ -256,20 +259,46 @@ class Inspection:
             yield record
         if not self._found_all(len(seen)):
             self._count_skipped()
-            yield from self._moved_items(from_seq or 0, seen)
+            yield from self._later_items(from_seq or 0, seen)
 
     def _found_all(self, found: int) -> bool:
         """Return whether a scan that found `found` unresolved items is known to be complete."""
         control = self.source.control
         return control is not None and found == control.depth and not self._uncounted
 
-    def _moved_items(self, from_seq: int, seen: array[int]) -> Iterator[QueueRecord]:
+    def _later_items(self, from_seq: int, seen: array[int]) -> Iterator[QueueRecord]:
+        """Yield the items that were moved during the scan, and the new items that precede them.
+
+        A caller that resumes after a moved item would otherwise miss those new items. They are read
+        after the search for moved items, because a search that waited for a slow caller would never
+        catch up with the consumer.
+        """
+        known: set[int] = set()
+        control = self.source.control
+        start = max(from_seq, control.tail["next_seq"] if control else 0)
+        for moved in _buffered(self._moved_items(from_seq, seen, known)):
+            new = self._new_items(start, moved[-1].seq, known)
+            yield from heapq.merge(moved, new, key=lambda record: record.seq)
+            start = max(start, moved[-1].seq + 1)
+
+    def _new_items(self, start: int, end: int, known: set[int]) -> Iterator[QueueRecord]:
+        """Yield the items in a range of seqs that are not in `known`, and add them to it."""
+        with Inspection(self.path) as later:
+            for record in later._records(later.scan(), start, True):
+                if record.seq >= end:
+                    return
+                if hash(record.id) not in known:
+                    known.add(hash(record.id))
+                    yield record
+
+    def _moved_items(
+        self, from_seq: int, seen: array[int], known: set[int]
+    ) -> Iterator[QueueRecord]:
         """Yield the items that a running consumer moved to the end of the queue during the scan.
 
         `seen` has the hashes of the IDs that were already yielded, and those items are left out.
-        New items are included, because a caller that resumes after a moved item would miss them.
+        Those hashes, and the hashes of the moved items, are added to `known`.
         """
-        known: set[int] = set()
         before, generation = self, 0
         for number in range(_MOVE_PASSES):
             with Inspection(self.path) as later:
@@ -285,12 +314,14 @@ class Inspection:
                 if number < _TAIL_PASSES and (control := before.source.control) is not None:
                     generation = layout.position_parts(control.tail["position"])[0]
                     first = max(from_seq, control.tail["next_seq"])
-                known = known or set(seen)
+                if not known:
+                    known.update(seen)
                 scan = later.scan()
                 scan.skip_to(generation)
                 for record in later._records(scan, first if generation else 0, True):
                     found += 1
-                    if record.seq >= first and hash(record.id) not in known:
+                    moved = record.seq >= first and layout.EXT_ORIGIN in record.extension
+                    if moved and hash(record.id) not in known:
                         known.add(hash(record.id))
                         yield record
                 if later._found_all(found):
@@ -387,6 +418,24 @@ class Inspection:
                 for frame in self._uncounted:
                     self._unreadable += frame.still_unresolved(self.source, later.acks)
             self._uncounted = []
+
+
+def _buffered(records: Iterator[QueueRecord]) -> Iterator[list[QueueRecord]]:
+    """Group records into lists of limited size. Yield all of them before raising an OSError."""
+    group, size = [], 0
+    try:
+        for record in records:
+            group.append(record)
+            size += _RECORD_BYTES + len(record.body)
+            if size >= _MOVE_BUFFER_BYTES:
+                yield group
+                group, size = [], 0
+    except OSError:
+        if group:
+            yield group
+        raise
+    if group:
+        yield group
 
 
 def inspect(path: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> Inspection:

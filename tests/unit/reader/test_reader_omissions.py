@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -69,7 +70,11 @@ def test_moved_items_are_found(spool: Path, unacked_only: bool, recovered: bool)
         assert view.unreadable == 0
 
 
-def test_a_scan_can_be_resumed_after_a_moved_item(spool: Path) -> None:
+@pytest.mark.parametrize("buffer", [1, 1 << 20])
+def test_a_scan_can_be_resumed_after_a_moved_item(
+    spool: Path, monkeypatch: pytest.MonkeyPatch, buffer: int
+) -> None:
+    monkeypatch.setattr(sys.modules[Inspection.items.__module__], "_MOVE_BUFFER_BYTES", buffer)
     fill(spool)
     with inspect(spool) as view:
         items = view.items()
@@ -80,6 +85,19 @@ def test_a_scan_can_be_resumed_after_a_moved_item(spool: Path) -> None:
     with inspect(spool) as view:
         found += view.items(found[-1].seq + 1)
     assert {record.id for record in found} == set(expected)
+
+
+def test_a_slow_caller_does_not_chase_the_end_of_a_busy_queue(spool: Path) -> None:
+    fill(spool, 40)
+    with mpqueue.Queue(spool) as queue, queue.consumer() as consumer, inspect(spool) as view:
+        seqs = []
+        for record in view.items():
+            seqs.append(record.seq)
+            for _ in range(9):
+                queue.put(b"x" * 9000)
+                consumer.reserve().ack()
+            consumer.requeue(consumer.reserve())
+    assert seqs == sorted(set(seqs))
 
 
 def test_items_that_move_faster_than_the_scan_are_reported(
