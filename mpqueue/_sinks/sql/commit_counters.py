@@ -144,7 +144,6 @@ class CommitCounters:
             f"INSERT INTO {self._table} (queue, id, items, advanced_at_us) VALUES (?, ?, ?, ?)"
         )
         self._enabled = True
-        self._unreadable: set[str] = set()  # The files that the last `_read_copies()` omitted.
         self._names = [name for key in self._keys for name in self._find_names(key)]
 
     @property
@@ -175,7 +174,7 @@ class CommitCounters:
         """
         # Read the copies before the rows. In the opposite order, another thread could commit in
         # between, and its row would appear to be older than its copy.
-        copies = self._read_copies()
+        copies, _ = self._read_copies()
         if (rows := self._usable_rows()) is None:
             return
         if not self._find_loss(copies, rows):
@@ -221,8 +220,8 @@ class CommitCounters:
             if _owners.setdefault(counter_id, owner) is owner:
                 break
         try:
-            copies = self._read_copies()
-            if self._names[0] in self._unreadable:  # The file may prove a loss (I6).
+            copies, unreadable = self._read_copies()
+            if self._names[0] in unreadable:  # The file may prove a loss (I6).
                 with self._database.transaction(before_commit):
                     yield
                 return
@@ -245,8 +244,8 @@ class CommitCounters:
         name, owner = counter_id.partition("/")[0], object()
         if name in self._names and _owners.setdefault(counter_id, owner) is owner:
             try:
-                copies = self._read_copies()  # Another thread may have committed.
-                if counter_id not in copies and name not in self._unreadable:
+                copies, unreadable = self._read_copies()  # Another thread may have committed.
+                if counter_id not in copies and name not in unreadable:
                     self._write_copy(counter_id, row)
             finally:
                 del _owners[counter_id]
@@ -401,20 +400,21 @@ class CommitCounters:
             found.setdefault(counter_id, {})[branch] = _Counter(items, advanced_at, branch)
         return found
 
-    def _read_copies(self) -> dict[str, _Counter]:
+    def _read_copies(self) -> tuple[dict[str, _Counter], set[str]]:
+        """Return the copies by counter ID, and the names of the files that could not be read."""
         copies, size = {}, sector_record.SIZE
-        self._unreadable = set(self._names)
+        unreadable = set(self._names)
         for name in self._names:
             with self._tolerating_errors():
                 try:
                     data = read_file(self._directory / name)
                 except FileNotFoundError:
                     data = b""
-                self._unreadable.discard(name)
+                unreadable.discard(name)
                 for start in range(0, len(data), size):
                     if counter := sector_record.unpack(data[start : start + size], _Counter):
                         copies[f"{name}/{start // size}"] = counter
-        return copies
+        return copies, unreadable
 
     @contextlib.contextmanager
     def _tolerating_errors(self) -> Iterator[None]:
