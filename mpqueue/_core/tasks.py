@@ -367,7 +367,7 @@ class Tasks(FastTasks):
         """
         if (state := self._close_fast_path()) is None:
             return
-        _, delivered, finished, item, puts = state
+        delivered, finished, item, puts = state
         thread = self._fast_thread
         self.finished += finished
         if delivered:

@@ -31,8 +31,7 @@ struct tasks_object {
     PyObject *nowait; /* the code object of get_nowait() */
     PyObject *item, *value; /* the unfinished item and its value, or NULL */
     unsigned long long puts; /* the value of `puts_started` when get() returned `item` */
-    unsigned long thread;
-    uint64_t process;
+    uint64_t thread, process; /* the values of thread_key() and process_key() */
     unsigned interrupts; /* the value of interrupts_count() that the general path has seen */
     /* The numbers of get() and task_done() calls that the fast path has served since it was last
      * closed. */
@@ -43,7 +42,7 @@ struct tasks_object {
 
 static bool is_open_here(const struct tasks_object *tasks)
 {
-    return tasks && tasks->consumer && tasks->thread == PyThread_get_thread_ident() &&
+    return tasks && tasks->consumer && tasks->thread == thread_key() &&
            tasks->process == process_key() && tasks->interrupts == interrupts_count();
 }
 
@@ -239,7 +238,7 @@ static PyObject *tasks_open(PyObject *object, PyObject *args)
         field_replace(&self->caller, Py_NewRef(caller));
         field_replace(&self->finisher, Py_NewRef(finisher));
         field_replace(&self->nowait, Py_NewRef(nowait));
-        self->thread = thread;
+        self->thread = thread_key();
         self->interrupts = interrupts;
         self->process = process_key();
         self->consumer = (struct consumer_object *)Py_NewRef(consumer);
@@ -259,8 +258,7 @@ static PyObject *tasks_close(PyObject *object, PyObject *Py_UNUSED(ignored))
     PyObject *item = self->item ? self->item : Py_NewRef(Py_None), *value = self->value;
     self->delivered = self->finished = 0;
     self->item = self->value = NULL;
-    PyObject *result =
-        Py_BuildValue("(kKKNK)", self->thread, delivered, finished, item, self->puts);
+    PyObject *result = Py_BuildValue("(KKNK)", delivered, finished, item, self->puts);
     Py_XDECREF(value);
     return result;
 }
@@ -303,7 +301,7 @@ static PyMethodDef tasks_methods[] = {
     {"_close_fast_path", tasks_close, METH_NOARGS,
      "_close_fast_path($self, /)\n--\n\n"
      "Close the fast path. Return None if it served no call since it was last closed. Otherwise\n"
-     "return (thread, get() calls, task_done() calls, the unfinished item or None,\n"
+     "return (get() calls, task_done() calls, the unfinished item or None,\n"
      "the value of puts_started() at the last get())."},
     {NULL, NULL, 0, NULL},
 };
