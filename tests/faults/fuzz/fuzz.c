@@ -285,7 +285,6 @@ static void expect(mpq_status status, const char *what, const struct mpq_error *
     case MPQ_FULL:
     case MPQ_SEALED:
     case MPQ_TOO_LARGE:
-    case MPQ_OUT_OF_RANGE:
     case MPQ_CORRUPT:
     case MPQ_POISONED:
     case MPQ_NO_SPACE:
