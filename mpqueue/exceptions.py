@@ -280,7 +280,8 @@ class QueueInUse(_SystemError, BlockingIOError):
     """`destroy()` or `repair()` needs exclusive access, but the queue is open. It was not changed.
 
     Opening a `StoreQueue` also raises this error if its store is already in use, and so does
-    `Inspection.items()` if the consumer moves items faster than they can be read.
+    `Inspection.items()` if a producer is stalled or the consumer moves items faster than they can
+    be read.
 
     Attributes:
         pid: The ID of one process that has the queue open, or -1 if it is unknown.

@@ -714,7 +714,7 @@ def _as_container(select: Any) -> Container[int | str]:
 def records_of(view: Inspection, from_seq: int = 0) -> Iterator[QueueRecord]:
     """Yield the intact items in a read-only view of a dead-letter queue. Log any corruption."""
     try:
-        yield from view.items(from_seq)
+        yield from view._items(from_seq)
     finally:  # The caller may stop early.
         if view.unreadable:
             text = "%s: %s corrupt and left out; run `mpqueue verify --deep`"

@@ -18,6 +18,7 @@ from mpqueue._model import forward_file, layout
 from mpqueue._model.forward_file import State
 from mpqueue._model.ledger import Change, Kind, Ledger, Position, Span, offset_of, position_of
 from mpqueue.exceptions import MpqueueError
+from mpqueue.reader.inspect import UnfinishedPuts
 from mpqueue.reader.segment import read_rolls
 
 if TYPE_CHECKING:
@@ -98,7 +99,7 @@ def resolved_in_place(queue: Queue[Any], first_seq: int, until: Position) -> set
     """
     seqs: dict[str, int] = {}
     with reader.inspect(queue.path) as view:
-        for found in view.items(first_seq, unacked_only=False):
+        for found in view._items(first_seq, unacked_only=False):
             seqs.pop(found.id, None)
             if position_of((found.epoch, found.seq)) > until:
                 if not seqs:
@@ -121,7 +122,7 @@ def _confirmed_spans(
     ledger.spans = possibly_sent(queue, after, until)
     in_place, delayed, acked = resolved_in_place(queue, first_seq, until), [], 0
     with reader.inspect(queue.path) as view:
-        for found in view.items(first_seq, unacked_only=False):
+        for found in view._items(first_seq, unacked_only=False):
             if (position := position_of((found.epoch, found.seq))) > until:
                 break
             if found.state == "resolved":
@@ -176,9 +177,9 @@ def reconstruct(queue: Queue[Any], ledger: Ledger, state: State) -> tuple[Change
         elif 0 < roll.previous_seq < roll.base_seq:  # Recovery skipped these sequence numbers.
             spans += presumed.clip(start, position_of((epoch, roll.previous_seq - 1)))
             start = max(start, position_of((epoch, roll.base_seq - 1)))
-    in_place = resolved_in_place(queue, state.seq + 1, limit)
+    in_place, puts = resolved_in_place(queue, state.seq + 1, limit), UnfinishedPuts()
     with reader.inspect(queue.path) as view:
-        for found in view.items(state.seq + 1, unacked_only=False):
+        for found in view._items(state.seq + 1, unacked_only=False, puts=puts):
             position = position_of((found.epoch, found.seq))
             if position > max(limit, ledger.end):
                 break
@@ -187,6 +188,7 @@ def reconstruct(queue: Queue[Any], ledger: Ledger, state: State) -> tuple[Change
                 start = max(start, position)
             elif found.state != "resolved" and found.seq > state.rejected:
                 unresolved = min(unresolved, position)
+    unresolved = min(unresolved, position_of((epoch, puts.first_seq)))
     spans += presumed.clip(start, limit)
 
     acked = [part.last for span in spans for part in span.clip(0, unresolved - 1)]

@@ -462,7 +462,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
                     f"{self.path}: another queue is now at this path; close the queue, then open "
                     "it again"
                 )
-            yield from view.items()
+            yield from view._items()
 
     def _exhausted(self) -> bool:
         return sizing.is_full(self._stats()["free_bytes"], 0, 0)

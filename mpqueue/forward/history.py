@@ -22,16 +22,31 @@ from mpqueue.forward.record import Record
 from mpqueue.pipeline import _sink_headers
 from mpqueue.reader.control import read_control
 from mpqueue.reader.files import read_meta
+from mpqueue.reader.inspect import UnfinishedPuts
 from mpqueue.reader.segment import list_segments, read_rolls
 
 
 def oldest_queued(queue: Queue[Any]) -> Position:
     """Return the lowest position that an unresolved or future item can have."""
-    stats = queue.stats()
+    return _first_queued(queue, lambda _: True)
+
+
+def _first_queued(
+    queue: Queue[Any], accept: Callable[[reader.QueueRecord], bool], until: Position = 0
+) -> Position:
+    """Return the position of the first item that `accept` selects or that is still being put.
+
+    If there is none, return the position of the next put. The search ends at `until`, if given.
+    """
+    stats, puts = queue.stats(), UnfinishedPuts()
     with reader.inspect(queue.path) as view:
-        for found in view.items():
-            return position_of((found.epoch, found.seq))
-    return position_of((stats.epoch, stats.next_seq))
+        for found in view._items(puts=puts):
+            position = position_of((found.epoch, found.seq))
+            if puts.first_seq < found.seq or 0 < until < position:
+                break
+            if accept(found):
+                return position
+    return position_of((stats.epoch, min(stats.next_seq, puts.first_seq)))
 
 
 def recovered_end(queue: Queue[Any]) -> int:
@@ -50,7 +65,7 @@ def queued_until(queue: Queue[Any], until: Position, since: float = 0) -> Iterat
     If the Unix time `since` is given, yield only the items that were put after it.
     """
     with reader.inspect(queue.path) as view:
-        for found in view.items():
+        for found in view._items():
             if (position := position_of((found.epoch, found.seq))) > until:
                 return
             if not since or found.enqueued_at > since:
@@ -65,14 +80,11 @@ def next_to_send(queue: Queue[Any], rejected: int, until: Position = 0) -> Posit
     If no other item is queued, return the position that the next put will get. If `until` is
     given, later items are ignored.
     """
-    stats = queue.stats()
-    with reader.inspect(queue.path) as view:
-        for found in view.items():
-            if 0 < until < position_of((found.epoch, found.seq)):
-                break
-            if found.seq > rejected and layout.EXT_NOT_BEFORE not in found.extension:
-                return position_of((found.epoch, found.seq))
-    return position_of((stats.epoch, stats.next_seq))
+
+    def keeps_its_number(found: reader.QueueRecord) -> bool:
+        return found.seq > rejected and layout.EXT_NOT_BEFORE not in found.extension
+
+    return _first_queued(queue, keeps_its_number, until)
 
 
 def newest_resolved(queue: Queue[Any]) -> Position:
@@ -90,7 +102,7 @@ def newest_resolved(queue: Queue[Any]) -> Position:
         if reclaimed and roll.previous_seq > 1:
             newest = max(newest, position_of((roll.epoch, roll.previous_seq - 1)))
     with reader.inspect(queue.path) as view:
-        for found in view.items(unacked_only=False):
+        for found in view._items(unacked_only=False):
             if found.state == "resolved":
                 newest = max(newest, position_of((found.epoch, found.seq)))
     return newest
@@ -108,7 +120,7 @@ def presumed_items(queue: Queue[Any], spans: Sequence[Span]) -> Iterator[Positio
     if not presumed.spans:
         return
     with reader.inspect(queue.path) as view:
-        for found in view.items(offset_of(presumed.spans[0].first)[1], unacked_only=False):
+        for found in view._items(offset_of(presumed.spans[0].first)[1], unacked_only=False):
             if (position := position_of((found.epoch, found.seq))) > presumed.end:
                 return
             if presumed.was_sent(position) and layout.EXT_NOT_BEFORE not in found.extension:
@@ -118,7 +130,7 @@ def presumed_items(queue: Queue[Any], spans: Sequence[Span]) -> Iterator[Positio
 def is_delayed(queue: Queue[Any], position: Position) -> bool:
     """Return whether the item at `position` is still queued and was put with a delay."""
     with reader.inspect(queue.path) as view:
-        for found in view.items(offset_of(position)[1]):
+        for found in view._items(offset_of(position)[1]):
             same = (found.epoch, found.seq) == offset_of(position)
             return same and layout.EXT_NOT_BEFORE in found.extension
     return False
@@ -135,7 +147,7 @@ def verified_until(queue: Queue[Any], ledger: Ledger, stored: Iterable[Offset]) 
     spans, found = ledger.between(0, ledger.confirmed), map(position_of, stored)
     verified = next_kept = 0
     with reader.inspect(queue.path) as view:
-        kept = (position_of((each.epoch, each.seq)) for each in view.items(unacked_only=False))
+        kept = (position_of((each.epoch, each.seq)) for each in view._items(unacked_only=False))
         for position in (each for span in spans for each in range(span.first, span.last + 1)):
             if next(filter(position.__le__, found), None) != position:
                 break
@@ -163,7 +175,7 @@ def missing_records(
     first_seq = min(offset_of(span.first)[1] for span in missing)
     in_place: set[int] | None = None
     with reader.inspect(queue.path) as view:
-        for found in view.items(first_seq, unacked_only=False):
+        for found in view._items(first_seq, unacked_only=False):
             offset = (found.epoch, found.seq)
             position = position_of(offset)
             if position > missing[-1].last:

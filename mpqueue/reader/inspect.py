@@ -9,10 +9,13 @@ import struct
 from array import array
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
 from mpqueue._model import extension, layout, mark
+from mpqueue._util import log
+from mpqueue._util.deadlines import monotonic
 from mpqueue.exceptions import QueueInUse
 from mpqueue.reader.acks import Acks
 from mpqueue.reader.control import Liveness, Member, members, read_control
@@ -40,6 +43,7 @@ _MOVE_PASSES = 12
 _TAIL_PASSES = 4
 _MOVE_BUFFER_BYTES = 32 << 20  # The memory for moved items that have not been yielded yet.
 _RECORD_BYTES = 1024  # The approximate size of a QueueRecord without its body.
+_PUT_TIMEOUT_S = 1.0
 _BODY_HASH = struct.Struct("<40xQ").unpack_from
 
 
@@ -112,6 +116,14 @@ class Counts(NamedTuple):
     resolved: int
     depth: int
     backlog_bytes: int
+
+
+@dataclass
+class UnfinishedPuts:
+    """How long a scan waits for puts that are in progress, and the first one that it left out."""
+
+    timeout: float = 0.0
+    first_seq: int = layout.SEQ_MAX  # SEQ_MAX means that no put was left out.
 
 
 class Inspection:
@@ -232,8 +244,11 @@ class Inspection:
         """Yield the intact items in sequence order. By default, resolved items are omitted.
 
         Items that fail their checksum are skipped. The unresolved ones are counted in `unreadable`,
-        and `verify` lists them. If a put is in progress, this method waits until the put is one
-        second old, and then omits its items.
+        and `verify` lists them.
+
+        This method waits up to one second for puts that are in progress. If a put takes longer and
+        other items follow it, the put is left out with a logged warning. If `from_seq` is given,
+        `QueueInUse` is raised instead, so you can always resume after the last item that you read.
 
         Args:
             from_seq: Skip items with a lower sequence number.
@@ -242,12 +257,34 @@ class Inspection:
         Raises:
             OSError: A segment cannot be read.
             QueueInUse: The consumer keeps moving items to the end of the queue before they can be
-                read, so some of them may not have been yielded.
+                read, so some of them may not have been yielded. Also raised for a slow put.
         """
+        puts, warned = UnfinishedPuts(_PUT_TIMEOUT_S), False
+        for record in self._items(from_seq, unacked_only, puts):
+            if record.seq > puts.first_seq and not warned:
+                problem = (
+                    f"{self.path}: item {puts.first_seq} cannot be read because its put is still "
+                    "in progress; run `mpqueue doctor` to look for a stopped producer, then read "
+                    "again from that sequence number"
+                )
+                if from_seq is not None:
+                    raise QueueInUse(errno.EAGAIN, problem)
+                log.warn("%s", problem)
+                warned = True
+            yield record
+
+    def _items(
+        self,
+        from_seq: int | None = None,
+        unacked_only: bool = True,
+        puts: UnfinishedPuts | None = None,
+    ) -> Iterator[QueueRecord]:
+        """Yield the same items as `items`, but by default skip puts in progress without waiting."""
+        puts = puts or UnfinishedPuts()
         seen = array("q")  # Hashes of the IDs take far less memory than the IDs.
         earlier: set[int] = set()
         scan = self.scan(resolved=not unacked_only)
-        for record in self._records(scan, from_seq or 0, unacked_only):
+        for record in self._records(scan, from_seq or 0, unacked_only, puts):
             if record.state == "ready":
                 # If the queue awaits recovery, the scan does not know where the queue ended. It
                 # can then meet an item twice if a consumer starts and moves it to the end.
@@ -259,14 +296,16 @@ class Inspection:
             yield record
         if not self._found_all(len(seen)):
             self._count_skipped()
-            yield from self._later_items(from_seq or 0, seen)
+            yield from self._later_items(from_seq or 0, seen, puts)
 
     def _found_all(self, found: int) -> bool:
         """Return whether a scan that found `found` unresolved items is known to be complete."""
         control = self.source.control
         return control is not None and found == control.depth and not self._uncounted
 
-    def _later_items(self, from_seq: int, seen: array[int]) -> Iterator[QueueRecord]:
+    def _later_items(
+        self, from_seq: int, seen: array[int], puts: UnfinishedPuts
+    ) -> Iterator[QueueRecord]:
         """Yield the items that were moved during the scan, and the new items that precede them.
 
         A caller that resumes after a moved item would otherwise miss those new items. They are read
@@ -276,15 +315,17 @@ class Inspection:
         known: set[int] = set()
         control = self.source.control
         start = max(from_seq, control.tail["next_seq"] if control else 0)
-        for moved in _buffered(self._moved_items(from_seq, seen, known)):
-            new = self._new_items(start, moved[-1].seq, known)
+        for moved in _buffered(self._moved_items(from_seq, seen, known, puts)):
+            new = self._new_items(start, moved[-1].seq, known, puts)
             yield from heapq.merge(moved, new, key=lambda record: record.seq)
             start = max(start, moved[-1].seq + 1)
 
-    def _new_items(self, start: int, end: int, known: set[int]) -> Iterator[QueueRecord]:
+    def _new_items(
+        self, start: int, end: int, known: set[int], puts: UnfinishedPuts
+    ) -> Iterator[QueueRecord]:
         """Yield the items in a range of seqs that are not in `known`, and add them to it."""
         with Inspection(self.path) as later:
-            for record in later._records(later.scan(), start, True):
+            for record in later._records(later.scan(), start, True, puts):
                 if record.seq >= end:
                     return
                 if hash(record.id) not in known:
@@ -292,7 +333,7 @@ class Inspection:
                     yield record
 
     def _moved_items(
-        self, from_seq: int, seen: array[int], known: set[int]
+        self, from_seq: int, seen: array[int], known: set[int], puts: UnfinishedPuts
     ) -> Iterator[QueueRecord]:
         """Yield the items that a running consumer moved to the end of the queue during the scan.
 
@@ -318,7 +359,7 @@ class Inspection:
                     known.update(seen)
                 scan = later.scan()
                 scan.skip_to(generation)
-                for record in later._records(scan, first if generation else 0, True):
+                for record in later._records(scan, first if generation else 0, True, puts):
                     found += 1
                     moved = record.seq >= first and layout.EXT_ORIGIN in record.extension
                     if moved and hash(record.id) not in known:
@@ -333,7 +374,9 @@ class Inspection:
             "items to the end of the queue; stop the consumer, or use `mpqueue backup`",
         )
 
-    def _records(self, scan: Scan, from_seq: int, unacked_only: bool) -> Iterator[QueueRecord]:
+    def _records(
+        self, scan: Scan, from_seq: int, unacked_only: bool, puts: UnfinishedPuts
+    ) -> Iterator[QueueRecord]:
         """Yield the intact items that `scan` finds, and remember the corrupt and missing ones."""
         # This loop runs for every item of an export, so it avoids calls in the common case.
         self._unreadable, self._uncounted = 0, []
@@ -341,7 +384,8 @@ class Inspection:
         unread, counted = acks.unread_from, acks.unmarked_attempts()
         data, base, stop, seed, prefix, prefix_epoch = b"", 0, 0, 0, "", -1
         all_resolved = acks.window_start if unacked_only and acks.held_items == 0 else 0
-        scan.await_puts = True
+        if puts.timeout and puts.first_seq == layout.SEQ_MAX:
+            scan.put_deadline = monotonic() + puts.timeout
         scan.skip_below(max(from_seq, all_resolved))
         for frame in scan:
             kind, seq, span, generation, offset, _, length, ext, _, put_at, state, epoch, _ = frame
@@ -352,6 +396,8 @@ class Inspection:
             if kind != ITEM:
                 if kind in (CORRUPT, LOST, LOST_HELD) and frame.unresolved(acks):
                     self._uncounted.append(frame)
+                elif kind == CLAIMED:
+                    puts.first_seq = min(puts.first_seq, seq)
                 continue
             resolved = seq < unread and acks.resolved(seq, state)
             if resolved and unacked_only:

@@ -78,7 +78,7 @@ class Scan:
         self._source = source
         self._deep = deep
         self._skip_below = 0
-        self.await_puts = False  # Whether to wait briefly for the puts that are in progress.
+        self.put_deadline = 0.0  # The monotonic time until which to wait for puts in progress.
         # How many sequence numbers in the lost ranges never belonged to an item, and must still be
         # removed by _shorten(). None means that they have not been counted yet.
         self._unissued: int | None = None
@@ -131,7 +131,7 @@ class Scan:
         self.segment = segment
         self._current = SegmentScan(self._source, segment, last_seq, window_at, limit, self._deep)
         self._current.skip_below = self._skip_below
-        self._current.await_puts = self.await_puts
+        self._current.put_deadline = self.put_deadline
         done, total = len(self.segments), len(self._detached) + len(self.generations)
         self._current.on_read = lambda part: progress.report("Reading items", done + part, total)
         return self._current

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from mpqueue._model import layout, mark
+from mpqueue._util.deadlines import monotonic
 from mpqueue.reader.files import xxh64
 from mpqueue.reader.frame import (
     CLAIMED,
@@ -28,8 +29,7 @@ from mpqueue.reader.frame import (
 )
 from mpqueue.reader.segment import SegmentFile, read_roll
 
-_PUT_TIMEOUT_S = 1.0
-_PUT_POLLS = 200
+_PUT_POLL_S = 0.005
 _HEADER = struct.Struct("<QQIHHQQQ")
 # The fields of a frame header that are needed to find the next frame.
 _LINK = struct.Struct("<B7xQIHH")
@@ -81,7 +81,7 @@ class SegmentScan:
         self._start = window_at or layout.SEGMENT_FIRST
         self._batch: list[Frame] = []
         self.skip_below = 0  # Frames with lower sequence numbers may be skipped without a check.
-        self.await_puts = False
+        self.put_deadline = 0.0  # The monotonic time until which to wait for puts in progress.
         self.on_read: Callable[[float], None] | None = None  # Receives the fraction scanned.
         self.last_seq = last_seq
         self.expected = -1  # The next sequence number, or -1 before the first frame.
@@ -354,9 +354,7 @@ class SegmentScan:
         if code == layout.GAP:
             return GAP
         if code == layout.CLAIMED and self._source.control is not None:
-            if self._source.liveness.alive(header.state >> 8) and not self._await_put(
-                offset, header
-            ):
+            if not self._await_put(offset, header):
                 return CLAIMED
             # The producer may have published the frame since the buffer was read.
             self._segment.discard_buffer()
@@ -369,20 +367,14 @@ class SegmentScan:
         return GAP if code == layout.CLAIMED else CORRUPT
 
     def _await_put(self, offset: int, header: _Header) -> bool:
-        """Wait briefly for a put in progress if `await_puts` is set. Return whether it has ended.
-
-        A caller that resumes after the last item it has read would never see an omitted put.
-        """
-        if not self.await_puts:
-            return False
-        for _ in range(_PUT_POLLS):
+        """Return whether a put ends or its producer dies, waiting until `put_deadline` at most."""
+        while self._source.liveness.alive(header.state >> 8):
             if self._segment.state_code(offset) != layout.CLAIMED:
-                return True
-            if abs(time.time() - header.enqueued_at / 1e9) > _PUT_TIMEOUT_S:
+                break
+            if header.seq < self.skip_below or monotonic() >= self.put_deadline:
                 return False
-            time.sleep(_PUT_TIMEOUT_S / _PUT_POLLS)
-        self.await_puts = False  # The clock is not advancing, so it cannot limit further waits.
-        return False
+            time.sleep(_PUT_POLL_S)
+        return True
 
     def _body_is_valid(self, offset: int, header: _Header) -> bool:
         body = self._segment.read(offset + layout.FRAME_HEADER, header.ext_length + header.length)

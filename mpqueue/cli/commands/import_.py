@@ -490,7 +490,7 @@ class _Importer:
         if self._ids is None:
             self.flush()
             with inspect(self._queue.path) as view:
-                items = view.items(unacked_only=bool(self._key_suffix))
+                items = view._items(unacked_only=bool(self._key_suffix))
                 self._ids = {id for each in items if each.key for id in self._identities(each)}
         return self._ids
 
@@ -502,7 +502,7 @@ class _Importer:
                 locate = framing.locator(view.meta)
                 self._queued = {
                     id: location
-                    for each in view.items()
+                    for each in view._items()
                     if (location := locate(each))  # An item that never moved is not a copy.
                     for id in self._identities(each)
                 }

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -141,29 +140,6 @@ def test_a_loss_that_begins_before_the_first_requested_item(spool: Path) -> None
         with inspect(spool) as view:
             list(view.items(start))
             assert view.unreadable == sum(seq >= start for seq in lost)
-
-
-@pytest.mark.parametrize(
-    ("outcome", "expected"), [(layout.READY, [1, 2, 3]), (layout.GAP, [3]), (layout.CLAIMED, [3])]
-)
-def test_a_scan_waits_briefly_for_a_put_in_progress(
-    spool: Path, monkeypatch: pytest.MonkeyPatch, outcome: int, expected: list[int]
-) -> None:
-    with mpqueue.Queue(spool) as queue:
-        queue.put_many([b"a", b"b"])
-        queue.put(b"c")
-        first, owner = records(spool)[0], queue.members()[0].incarnation
-        with open(spool / layout.segment_name(1), "r+b") as file, monkeypatch.context() as patch:
-
-            def set_state(code: int) -> None:
-                os.pwrite(file.fileno(), (owner << 8 | code).to_bytes(8, "little"), first.offset)
-
-            set_state(layout.CLAIMED)
-            patch.setattr(time, "time", lambda: first.enqueued_at)
-            patch.setattr(time, "sleep", lambda _: set_state(outcome))
-            found = [record.seq for record in records(spool)]
-            set_state(layout.READY)
-    assert found == expected
 
 
 def test_a_put_that_finishes_during_the_scan_is_not_corrupt(

@@ -157,7 +157,7 @@ def _awaiting_dead_letter(view: Inspection) -> QueueRecord | None:
     control = view.source.control
     if control is None or not (seq := control.values["refused_dead_seq"]):
         return None
-    item = next(view.items(from_seq=seq), None)
+    item = next(view._items(from_seq=seq), None)
     return item if item is not None and item.seq == seq else None
 
 
@@ -308,7 +308,7 @@ def _backlog(view: Inspection, report: Report) -> Iterator[Advice]:
         age, waiting = now.oldest_ready_age_seconds, now.ready_items > 0
     else:  # The statistics are unavailable after a reboot, so find the first item that is due.
         at = time.time()
-        due = (each for each in view.items() if (each.due_at or 0) <= at)
+        due = (each for each in view._items() if (each.due_at or 0) <= at)
         first = next(due, None) if counts.ready else None
         age = 0.0 if first is None else max(0.0, at - (first.due_at or first.enqueued_at))
         waiting = first is not None
@@ -361,7 +361,7 @@ def _is_sparse(view: Inspection, generation: int) -> bool:
 def _retries(view: Inspection) -> Iterator[Advice]:
     if view.options["max_attempts"]:
         return
-    oldest = islice(view.items(), _RETRY_SAMPLE)
+    oldest = islice(view._items(), _RETRY_SAMPLE)
     if failing := [(item.seq, item.attempts) for item in oldest if item.attempts >= _MANY_ATTEMPTS]:
         remedy = blockage.command(view, "set", f"max_attempts={_MANY_ATTEMPTS}")
         text = (
