@@ -138,6 +138,37 @@ static void test_a_failed_rebuild_unmaps_every_segment(void)
     stop(queue);
 }
 
+static int stats_left;
+
+static int failing_fstat(mpq_io *io, int fd, struct stat *out)
+{
+    if (--stats_left != 0)
+        return mpq_io_system.fstat(io, fd, out);
+    errno = EIO;
+    return -1;
+}
+
+static void test_a_failed_stat_is_not_mistaken_for_a_linked_copy(void)
+{
+    struct mpq_queue *queue = start(), *other;
+    CHECK(linkat(mpq_dir_fd(queue), "meta", mpq_dir_fd(queue), ".link", 0) == 0);
+    struct mpq_io table = mpq_io_system;
+    table.fstat = failing_fstat;
+    struct mpq_open_args args = fixture_args(&fixture, MPQ_DURABILITY_NONE);
+    args.io = &table;
+    for (int failing = 1; stats_left <= 0; failing++) {
+        stats_left = failing;
+        const mpq_status status = mpq_open(&args, &FOREVER, &other, &error);
+        CHECK(status != MPQ_NOT_A_QUEUE);
+        if (status == MPQ_OK) {
+            (void)mpq_close(other, &FOREVER, NULL);
+            mpq_free(other);
+        }
+    }
+    CHECK(unlinkat(mpq_dir_fd(queue), ".link", 0) == 0);
+    stop(queue);
+}
+
 int main(void)
 {
     RUN(test_a_peek_quarantines_nothing);
@@ -145,5 +176,6 @@ int main(void)
     RUN(test_a_poisoned_queue_reports_its_first_failure);
     RUN(test_an_unknown_process_is_not_named);
     RUN(test_a_failed_rebuild_unmaps_every_segment);
+    RUN(test_a_failed_stat_is_not_mistaken_for_a_linked_copy);
     return 0;
 }

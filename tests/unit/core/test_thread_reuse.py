@@ -80,6 +80,22 @@ def test_an_uncommitted_batch_prevents_the_ack(q: mpqueue.Queue, successor: Succ
         successor(q.get).submit(ack_too_early).result()
 
 
+def test_a_new_thread_does_not_inherit_the_fast_path(
+    q: mpqueue.Queue, successor: Successor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def finish_after_failed_get() -> None:
+        work(q, 1)
+        with suppress(mpqueue.Empty):
+            q.get_nowait()
+        q.task_done()
+
+    # A thread that ends while the lock is busy cannot close the fast path.
+    monkeypatch.setattr("mpqueue._core.tasks.Tasks._thread_ended", lambda *_: None)
+    q.put_many([b"finish", b"finish", b"input"])
+    successor(work, q, 2).submit(finish_after_failed_get).result()
+    assert len(q) == 0
+
+
 def test_join_does_not_mistake_another_thread_for_a_worker(
     q: mpqueue.Queue, successor: Successor
 ) -> None:

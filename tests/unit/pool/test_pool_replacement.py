@@ -6,6 +6,7 @@ import itertools
 import multiprocessing
 import os
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable, Container
@@ -206,3 +207,26 @@ def test_a_failed_fork_leaks_no_pipes(rig: Rig, monkeypatch: pytest.MonkeyPatch)
     rig.put("ok", "ok")
     assert make_pool(rig, ()).run(until_empty=True).done == 2
     assert not [n for n, name in pipes.items() if os.path.realpath(f"/proc/self/fd/{n}") == name]
+
+
+@pytest.mark.extended
+def test_a_failed_fork_does_not_close_reused_descriptors(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reused: list[int] = []
+
+    def reuse_and_fail() -> int:
+        with open(os.devnull) as other:
+            launch = sys._getframe(1).f_locals
+            reused.extend(launch[end] for end in ("parent_r", "child_w", "child_r", "parent_w"))
+            for read in reused[::2]:
+                os.dup2(other.fileno(), read)
+        raise BlockingIOError(errno.EAGAIN, "no more processes")
+
+    monkeypatch.setattr(os, "fork", reuse_and_fail)
+    rig.put("ok", "ok")
+    with pytest.raises(mpqueue.WorkerStartError):
+        make_pool(rig, ()).run(until_empty=True)
+    assert [os.path.realpath(f"/proc/self/fd/{fd}") for fd in reused[::2]] == [os.devnull] * 2
+    for fd in reused:
+        os.close(fd)
