@@ -61,7 +61,9 @@ def test_an_item_is_kept_if_its_background_output_cannot_be_written(rig: Rig) ->
 @pytest.mark.parametrize(
     ("command", "warnings"),
     [
-        (["rm", "-f", "{}"], 1),
+        (["sh", "-c", "echo $1", "sh", "given"], 1),
+        (["sh", "-c", "echo {} $MPQUEUE_ID"], 1),
+        (["xargs", "-I{}", "echo", "{}"], 0),
         (["sh", "-c", "test $MPQUEUE_ATTEMPT = 2"], 1),
         (["cat"], 0),
         (["cat", "/dev/stdin"], 0),
@@ -72,3 +74,10 @@ def test_an_unread_item_causes_one_warning(rig: Rig, command: list[str], warning
     rig.q.put_many([b"a", b"b"])
     stderr = rig.run("--", *command, stdout=subprocess.DEVNULL)
     assert (stderr.count("without reading"), len(rig.q)) == (warnings, 0)
+
+
+@pytest.mark.parametrize("command", [["rm", "-f", "{}"], ["sh", "-c", 'echo "$1"']])
+def test_a_command_that_expects_an_argument_acks_nothing(rig: Rig, command: list[str]) -> None:
+    rig.q.put_many([b"file"] * 8)
+    assert "passed on stdin" in rig.run("-j4", "--", *command, code=2)
+    assert (len(rig.q), rig.dead_letters()) == (8, [])

@@ -46,6 +46,10 @@ _REPORT_AFTER_S = 5.0
 REJECT = (os.EX_DATAERR, 100)
 _NOT_STARTED = (errno.ENOENT, errno.EACCES, errno.ENOEXEC, errno.ENOTDIR, errno.EISDIR)
 _CANNOT_RUN = (126, 127)  # Shells, env(1) and the dynamic linker use these exit statuses.
+_UNREAD = (
+    "succeeded without reading its item, which is passed on stdin and not as {} or $1; to pass it "
+    """as an argument, use sh -c 'CMD "$(cat)"'"""
+)
 # Without -S, env(1) takes the whole rest of a "#!" line as the name of the interpreter.
 _ENV_LINE = re.compile(rb"#![ \t]*\S*/env[ \t]+(?:-S *([\w/][\w./-]*)\s|([\w/].*?)[ \t]*\n)")
 _BINARY_CODEC = re.compile(r"^(msgpack|numpy|unsafe-pickle)\b|\+zstd\b")
@@ -117,6 +121,9 @@ class Runner(Supervisor):
         # The runner warns if this command exits with status 0 without reading stdin. Only one
         # command is watched: the first one or, if it fails, the next one to start.
         self._watched: Command | None = None
+        # If the command line appears to expect the item as an argument, an unread item is an error,
+        # and every command is watched until one has read its item.
+        self._expects_argument = _has_placeholder(args.command)
 
     def busy(self) -> Collection[Command]:
         return self._running.values()
@@ -232,7 +239,7 @@ class Runner(Supervisor):
                 environ,
                 self._relay,
                 self.output,
-                watch_input=self._watched is None,
+                watch_input=self._watched is None or self._expects_argument,
                 secret=self._args.key_file is not None,
             )
         except OSError as error:
@@ -333,16 +340,14 @@ class Runner(Supervisor):
         if command.used_terminal:
             cause = "killed because it waited for the terminal (make the command non-interactive)"
         refusals = self._search.record(items, succeeded=code == 0)
-        if code == 0 and not (command.canceled or command.timed_out or command.skipped_input):
+        unread = command.skipped_input or (command.ignored_input and self._expects_argument)
+        if code == 0 and not (command.canceled or command.timed_out or unread):
+            self._expects_argument = False
             if outputs and isinstance(self.output, StdoutRelay):
                 self.output.announce(self._output_format(items[0], outputs[0]))
             self.deliveries.ack(items, outputs)
-            if command.ignored_input:
-                self._relay.report(
-                    f"warning: {self._args.command[0]} succeeded without reading its item, which "
-                    "is passed on stdin and not as {} or $1; to pass it as an argument, use "
-                    """sh -c 'CMD "$(cat)"'"""
-                )
+            if command.ignored_input and command is self._watched:
+                self._relay.report(f"warning: {self._args.command[0]} {_UNREAD}")
             return
         if command.stdout:
             command.stdout.close()
@@ -355,6 +360,11 @@ class Runner(Supervisor):
             self._handle_failure(items, cause, command.pipe.tail)
         elif self.shutdown.caused(code):
             self.deliveries.release(items)
+        elif code == 0 and command.ignored_input:
+            self._refuse_command(
+                items,
+                f"{self._args.command[0]} {_UNREAD}, or discard it with `cat >/dev/null`",
+            )
         elif code == 0:
             self._refuse_command(
                 items,
@@ -418,6 +428,16 @@ class Runner(Supervisor):
             self._relay.report(f"{describe(items)}: {cause}; pausing for {POSTPONE_S:g} s")
             self._batches.appendleft(items)
             self._resume_at = time.monotonic() + POSTPONE_S
+
+
+def _has_placeholder(command: list[str]) -> bool:
+    """Return whether a command line seems to expect its item as an argument, as with xargs(1).
+
+    A shell parameter such as $1 counts only in the last word, because later words would set it. A
+    command that uses the item's environment variables may have no need for the body.
+    """
+    line = " ".join(command)
+    return "MPQUEUE_" not in line and bool("{}" in line or re.search(r"\$\{?[1@*]", command[-1]))
 
 
 def _is_unrunnable(program: str, command: Command) -> bool:
