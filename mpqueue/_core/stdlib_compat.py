@@ -251,31 +251,33 @@ class StdlibMixin(Generic[T]):
             log.warn(PUT_WARNING, self.path, PUT_WARN_SECONDS)
 
     def _reserve_blocked(self, blocks_thread: bool = True) -> None:
-        """Warn or raise if the consumer is waiting for an item while its own items fill the queue.
+        """Warn or raise if the consumer is waiting for an item that cannot arrive.
 
+        That is the case if the queue is full, sealed or shut down, and all its items are in flight.
         This is called periodically during a wait without a timeout.
         """
         # Check for other threads before reading the statistics. In the opposite order, the last
         # worker thread could ack its item and exit in between, which would look like a deadlock.
         alone = blocks_thread and _sleeps_alone() and not _expects_signal()
-        if not ((full := self._exhausted()) or self._producer_blocked()):
+        sealed = self._is_shutdown or self._quick_stats().sealed
+        if not ((refuses_puts := sealed or self._exhausted()) or self._producer_blocked()):
             return
         options: Any = getattr(self, "options", self)
         stats = self.stats()
         if options.lease_timeout or not 0 < stats.depth <= stats.reserved_items:
             return
+        state = "sealed or shut down, and has only" if sealed else "full because of"
         problem = (
-            f"{self.path}: the consumer is waiting for another item, but the queue is full because "
-            f"of the consumer's {count(stats.depth, 'unacked item')}"
+            f"{self.path}: the consumer is waiting for another item, but the queue is {state} "
+            f"the consumer's {count(stats.depth, 'unacked item')}"
         )
-        remedy = (
-            "Ack items before waiting for more, collect batches with reserve_many(), or raise the "
-            "queue's limit"
+        remedy = "Ack items before waiting for more, collect batches with reserve_many(), or " + (
+            "receive all items in one `for` loop" if sealed else "raise the queue's limit"
         )
         seconds = self._stall()[0]
         # Raise only if no item of any size fits. If the queue merely lacks space for one large put,
         # another producer can still put a smaller item, which would end the consumer's wait.
-        if alone and full and seconds >= STALL_WARN_SECONDS:
+        if alone and refuses_puts and seconds >= STALL_WARN_SECONDS:
             self._self_blocked = 0.0, 0.0, 0
             raise UnsettledItem(f"{problem}, and the process has no other thread. {remedy}")
         if seconds >= SLOW_WARN_SECONDS and not self._warned_in_reserve:

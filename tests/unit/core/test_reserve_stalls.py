@@ -99,3 +99,16 @@ def test_a_signal_handler_may_end_the_wait(
     with q.consumer() as c, c.reserve(), c.reserve():
         q._reserve_blocked()
     assert "may wait forever" in caplog.text
+
+
+@pytest.mark.parametrize("end", ["seal", "shutdown"])
+def test_an_incomplete_last_batch_raises(q: Any, end: str) -> None:
+    with q.consumer() as c:
+        c.reserve().ack()
+        getattr(q, end)()
+        [last] = list(c)
+        with pytest.raises(mpqueue.UnsettledItem, match=r"sealed .* 1 unacked item"):
+            c.reserve()
+        last.ack()
+        with pytest.raises(mpqueue.Sealed):
+            c.reserve()
