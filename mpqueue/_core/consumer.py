@@ -162,7 +162,7 @@ class Consumer(_native.Consumer[T], IterationMixin[T]):
         Durability and errors are those of `DeadLetters.redrive()`.
 
         Args:
-            select: The items to move, as for `DeadLetters.redrive()`, or None for all.
+            select: A collection of item IDs, a predicate on a `DeadLetter`, or None for all.
             timeout: The number of seconds to wait for space, or None for no limit.
 
         Returns:

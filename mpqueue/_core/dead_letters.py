@@ -287,21 +287,31 @@ class DeadLetters(Generic[T]):
     def _unpark(self, select: Select | None, timeout: float | None) -> int:
         """Redrive the parked items in `select`."""
         _check(timeout=timeout)
+        if isinstance(select, Iterable) and not callable(select):
+            select = cast("set[int | str]", _as_container(select))
+            if seqs := [one for one in select if not isinstance(one, str)]:
+                raise TypeError(
+                    f"unpark() cannot select by the sequence number {seqs[0]}, because parking "
+                    "gives an item a new one; pass item.id"
+                )
         choose = self._matching(select, PARKED)
         return self._process(choose, None, _RedriveTarget(self._queue, timeout))
 
-    def drop(self, select: Select | None = None) -> int:
+    def drop(self, select: Select) -> int:
         """Delete dead letters permanently.
 
         Args:
-            select: The dead letters to delete, as for redrive(), or None for all.
+            select: The dead letters to delete, as for redrive(). To delete all, use purge().
 
         Returns:
             The number of dead letters deleted.
 
         Raises:
             ConsumerBusy: Another process is consuming or redriving the dead letters.
+            TypeError: `select` is None.
         """
+        if select is None:
+            raise TypeError("drop() requires a selection, not None; use purge() to delete all")
         return self._process(self._matching(select), None, None)
 
     def purge(self) -> int:
@@ -313,7 +323,7 @@ class DeadLetters(Generic[T]):
         Raises:
             ConsumerBusy: Another process is consuming or redriving the dead letters.
         """
-        return self.drop()
+        return self._process(None, None, None)
 
     def sweep(self, *, older: float | None = None, keep: int | None = None) -> int:
         """Delete old dead letters. Parked items are neither deleted nor counted.

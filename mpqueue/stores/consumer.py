@@ -233,7 +233,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         An item that has reached `max_attempts` gets one more attempt.
 
         Args:
-            select: The items to move, as for `mpqueue.DeadLetters.redrive`, or None for all.
+            select: A collection of item IDs, a predicate on a `DeadLetter`, or None for all.
             timeout: Seconds to wait for space, or None to wait indefinitely.
 
         Returns:

@@ -219,7 +219,7 @@ def _remove_selected(args: argparse.Namespace) -> int:
         elif by_age:
             number = letters.sweep(older=args.older, keep=args.keep)
         else:
-            number = letters.drop(selection.or_all())
+            number = letters.drop(selection) if selection.or_all() else letters.purge()
         code = exit_codes.OK if number else exit_codes.EMPTY
         if letters._found_corrupt or _losses(letters) > losses:
             code = exit_codes.CORRUPT

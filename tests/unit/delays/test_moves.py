@@ -227,3 +227,18 @@ def test_rewind_skips_a_batch_that_is_waiting_for_more_items(open_queue: OpenQue
         q.put(b"b")
         assert [item.body for item in batch.result()] == [b"a", b"b"]
         c.ack_many(batch.result())
+
+
+def test_an_ambiguous_selection_changes_no_parked_item(open_queue: OpenQueue) -> None:
+    q = open_queue()
+    q.put_many([b"a", b"b"])
+    with q.consumer() as c:
+        a, b = c.reserve_many(2)
+        c.park(b)
+        c.park(a)
+        with pytest.raises(TypeError, match=r"item\.id"):
+            c.unpark([a.seq])
+        with pytest.raises(TypeError, match="purge"):
+            q.dead.drop(None)
+        assert c.unpark(iter([a.id])) == 1
+    assert [letter.body for letter in q.dead] == [b"b"]

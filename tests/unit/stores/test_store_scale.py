@@ -45,12 +45,12 @@ def stats_after_acks(queue: Any) -> Calls:
         yield queue.stats
 
 
-def unpark(queue: Any) -> Calls:
+def redrive_parked(queue: Any) -> Calls:
     with queue.consumer() as consumer:
         for item in consumer.drain():
             consumer.park(item)
         letters = iter(queue.dead)
-        yield lambda: consumer.unpark([next(letters).seq])
+        yield lambda: queue.dead.redrive([next(letters).seq])
 
 
 @pytest.mark.parametrize(
@@ -60,7 +60,7 @@ def unpark(queue: Any) -> Calls:
         next_delay,
         iterate_over_retries,
         stats_after_acks,
-        unpark,
+        redrive_parked,
     ],
 )
 def test_the_cost_does_not_grow_with_the_queue(scenario: Callable[[Any], Calls]) -> None:
