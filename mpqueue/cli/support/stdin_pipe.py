@@ -86,7 +86,13 @@ def chunks(
     with attribute_errors_to("stdin"), contextlib.ExitStack() as stack:
         mode = os.fstat(descriptor).st_mode
         if stat.S_ISFIFO(mode):
+            # Announce before checking, so that two readers cannot both miss each other.
             pipe_format.announce_reader(descriptor, form)
+            if pipe_format.reader_format(descriptor):
+                raise UsageError(
+                    "another `mpqueue put` or `import` is reading from the same pipe, so nothing "
+                    "was read; stop that process, or give each process its own pipe"
+                )
             stream: _Pipe | _Socket = _Pipe(descriptor, stack)
         elif stat.S_ISSOCK(mode):
             stream = _Socket(descriptor, stack)
