@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import os
 import pathlib
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import mpqueue
@@ -14,6 +16,7 @@ from mpqueue import _native
 from mpqueue._core import dead_letters, semaphore
 from mpqueue._core.queue import Path, absolute_path
 from mpqueue._model.stats import Backup, Repair
+from mpqueue._util import log
 
 
 def destroy(path: Path) -> None:
@@ -21,7 +24,8 @@ def destroy(path: Path) -> None:
 
     Unlike ``rm -r``, this also removes the queue's semaphore from ``/dev/shm``. The directory is
     kept if it contains unrelated files. If the call is interrupted, the next call that destroys or
-    creates a queue at this path completes the deletion.
+    creates a queue at this path completes the deletion. If the empty directory cannot be removed,
+    for example because it is a mount point, a warning is logged.
 
     Args:
         path: The queue directory.
@@ -32,8 +36,22 @@ def destroy(path: Path) -> None:
         LockTimeout: Another process is still destroying the queue.
         OSError: A file could not be deleted.
     """
-    if name := _native.destroy(absolute_path(path)):
+    destroy_checked(path, lambda: None)
+
+
+def destroy_checked(path: Path, check: Callable[[], None]) -> None:
+    """Delete a queue unless `check` raises. It runs under a lock that keeps out producers."""
+    if name := _native.destroy(directory := absolute_path(path), check):
         semaphore.unlink(name)
+    # A remaining directory is not an error, because a queue is often a mount point or has a parent
+    # that only root can change.
+    with suppress(OSError):
+        if not os.listdir(directory):
+            log.warn(
+                "%s: the queue was deleted, but its empty directory could not be removed; remove "
+                "it yourself if you no longer need it",
+                os.fsdecode(directory),
+            )
 
 
 def inspect(path: Path) -> mpqueue.reader.Inspection:

@@ -6,10 +6,8 @@ import argparse
 import os
 
 import mpqueue
-from mpqueue import _native
-from mpqueue._core import semaphore
+from mpqueue._core.admin import destroy_checked
 from mpqueue._core.dead_letters import DIRECTORY
-from mpqueue._core.queue import absolute_path
 from mpqueue._util.plural import count
 from mpqueue._util.queue_files import has_queue
 from mpqueue.cli.support import arguments, exit_codes
@@ -36,9 +34,8 @@ def run(args: argparse.Namespace) -> int:
     """Delete the queue without prompting. A queue with items or dead letters requires --yes."""
     if args.yes:
         mpqueue.destroy(args.path)
-    # The check runs while the queue is locked, so that no item can be put before the deletion.
-    elif name := _native.destroy(absolute_path(args.path), lambda: _check_empty(args.path)):
-        semaphore.unlink(name)
+    else:
+        destroy_checked(args.path, lambda: _check_empty(args.path))
     return exit_codes.OK
 
 

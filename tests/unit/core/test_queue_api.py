@@ -436,6 +436,16 @@ def test_queue_pickles_to_path_and_options(open_queue: OpenQueue) -> None:
     assert len(q) == 2
 
 
+def test_destroy_reports_a_directory_that_remains(
+    spool: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (link := spool.with_name("link")).symlink_to(spool)
+    for path in spool, link:
+        mpqueue.Queue(spool).close()
+        mpqueue.destroy(path)
+        assert ("could not be removed" in caplog.text) == spool.exists() == (path is link)
+
+
 def test_destroy_requires_exclusive_access(open_queue: OpenQueue, spool: Path) -> None:
     q = open_queue()
     name = q._semaphore_name
