@@ -287,6 +287,8 @@ class DeadLetters(Generic[T]):
     def _unpark(self, select: Select | None, timeout: float | None) -> int:
         """Redrive the parked items in `select`."""
         _check(timeout=timeout)
+        if isinstance(select, range):  # The check below must not expand a huge range.
+            select = select[:1]
         if isinstance(select, Iterable) and not callable(select):
             select = cast("set[int | str]", _as_container(select))
             if seqs := [one for one in select if not isinstance(one, str)]:
