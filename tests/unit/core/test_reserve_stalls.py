@@ -101,7 +101,7 @@ def test_a_signal_handler_may_end_the_wait(
     assert "may wait forever" in caplog.text
 
 
-@pytest.mark.parametrize("end", ["seal", "shutdown"])
+@pytest.mark.parametrize("end", ["seal", pytest.param("shutdown", marks=pytest.mark.extended)])
 def test_an_incomplete_last_batch_raises(q: Any, end: str) -> None:
     with q.consumer() as c:
         c.reserve().ack()
