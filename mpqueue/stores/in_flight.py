@@ -23,6 +23,7 @@ from typing import Any, Generic, NoReturn
 from typing_extensions import TypeVar
 
 from mpqueue import stores
+from mpqueue._checks import blame
 from mpqueue._checks.interrupts import defer_signals
 from mpqueue._native import process_key
 from mpqueue._util.durations import as_seconds
@@ -33,6 +34,7 @@ from mpqueue.stores.item import Delivery, StoreItem
 from mpqueue.stores.ready import OTHERS_PER_FAILURE, ReadyItems
 
 T = TypeVar("T", default=bytes)
+BUSY_LOOP_PAUSE_S = 0.001
 
 # Leases that expire within this many seconds of each other count as expiring together. This is far
 # longer than the time between two reserves of a batch.
@@ -392,6 +394,8 @@ class InFlight(Generic[T]):
                     self._in_flight[item.seq] = replace(self._in_flight[item.seq], received=False)
                     item._rejected = True
                 self._lease(item.seq, self._in_flight[item.seq], seconds)
+        if seconds == 0 and item.attempts >= blame.RELEASE_LOOP:
+            time.sleep(BUSY_LOOP_PAUSE_S)
 
     def _record_failure(self, seq: int, text: str | None) -> None:
         """Record a failure reason in memory, if there is one and `max_attempts` is set.

@@ -23,12 +23,11 @@ from mpqueue.stores import entry as entries
 from mpqueue.stores.base import Op
 from mpqueue.stores.dedup import hash_of
 from mpqueue.stores.entry import ATTEMPTS, ITEMS, KEYS, key_of
-from mpqueue.stores.in_flight import InFlight
+from mpqueue.stores.in_flight import BUSY_LOOP_PAUSE_S, InFlight
 from mpqueue.stores.item import Delivery, StoreItem
 
 T = TypeVar("T", default=bytes)
 _DEAD_LETTER_RETRY_S = 10.0
-_BUSY_LOOP_PAUSE_S = 0.001
 
 
 class SettleMixin(InFlight[T], Generic[T]):
@@ -211,7 +210,7 @@ class SettleMixin(InFlight[T], Generic[T]):
         if counted:
             self._retire_if_exhausted(item)
             if not delay and item.attempts >= blame.RELEASE_LOOP:
-                time.sleep(_BUSY_LOOP_PAUSE_S)
+                time.sleep(BUSY_LOOP_PAUSE_S)
 
     @defer_signals()
     def _fail_shared(self, item: StoreItem[T], reason: str) -> None:
@@ -270,7 +269,7 @@ class SettleMixin(InFlight[T], Generic[T]):
             self._nack(item, delay, None, counted=False, move_back=looping)
         if looping:
             blame.report_release_loop(self.queue.path, self._released[0])
-            time.sleep(_BUSY_LOOP_PAUSE_S)
+            time.sleep(BUSY_LOOP_PAUSE_S)
 
     @defer_signals()
     def _note_release(self, seq: int) -> bool:
@@ -310,7 +309,7 @@ class SettleMixin(InFlight[T], Generic[T]):
                 looping |= excess >= 0
                 self._delay_item(seq, attempts.backoff(self.queue, excess) if excess > 0 else 0)
         if looping:  # Sleep to avoid a busy loop, because the backoff may be zero.
-            time.sleep(_BUSY_LOOP_PAUSE_S)
+            time.sleep(BUSY_LOOP_PAUSE_S)
         return len(seqs), size
 
     @defer_signals()

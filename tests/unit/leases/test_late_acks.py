@@ -172,6 +172,19 @@ def test_a_release_loop_in_strict_order_does_not_spin(open_queue: OpenQueue, sto
         assert time.monotonic() - began >= 0.05
 
 
+@pytest.mark.parametrize("store", [False, True])
+def test_a_loop_that_ends_each_lease_does_not_spin(open_queue: OpenQueue, store: bool) -> None:
+    with StoreQueue(MemoryStore()) if store else open_queue() as q, q.consumer() as c:
+        q.put(b"item")
+        for deliveries in 1000, 50:
+            began = time.monotonic()
+            for _ in range(deliveries):
+                item = c.reserve()
+                assert item.body == b"item"
+                item.extend_lease(0)
+        assert time.monotonic() - began >= 0.05
+
+
 def test_a_job_that_lost_its_lease_while_waiting_does_not_start(q: Any) -> None:
     with q.consumer() as c:
         waiting = expire(c, c.reserve())

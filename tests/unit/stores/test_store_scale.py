@@ -45,12 +45,12 @@ def stats_after_acks(queue: Any) -> Calls:
         yield queue.stats
 
 
-def redrive_parked(queue: Any) -> Calls:
+def unpark(queue: Any) -> Calls:
     with queue.consumer() as consumer:
         for item in consumer.drain():
             consumer.park(item)
         letters = iter(queue.dead)
-        yield lambda: queue.dead.redrive([next(letters).seq])
+        yield lambda: consumer.unpark([next(letters).seq])
 
 
 @pytest.mark.parametrize(
@@ -60,7 +60,7 @@ def redrive_parked(queue: Any) -> Calls:
         next_delay,
         iterate_over_retries,
         stats_after_acks,
-        redrive_parked,
+        unpark,
     ],
 )
 def test_the_cost_does_not_grow_with_the_queue(scenario: Callable[[Any], Calls]) -> None:

@@ -13,6 +13,16 @@
 #include "python/handle/objects.h"
 #include "python/handle/role.h"
 
+/* mpqueue/stores/in_flight.py uses the same value. */
+#define BUSY_LOOP_PAUSE_NS 1000000
+
+void pause_busy_loop(void)
+{
+    PyThreadState *thread = PyEval_SaveThread();
+    (void)nanosleep(&(struct timespec){.tv_nsec = BUSY_LOOP_PAUSE_NS}, NULL);
+    PyEval_RestoreThread(thread);
+}
+
 PyObject *item_extend_lease(PyObject *object, PyObject *seconds)
 {
     struct item_object *item = (struct item_object *)object;
@@ -35,9 +45,11 @@ PyObject *item_extend_lease(PyObject *object, PyObject *seconds)
     }
     /* extend_lease(0) ends the delivery, so an enclosing `with` block must not try to ack it. */
     item->rejected |= status == MPQ_OK && ns == 0;
-    if (status == MPQ_OK)
-        Py_RETURN_NONE;
-    return error_raise_item(item->role->state, status, &error);
+    if (status != MPQ_OK)
+        return error_raise_item(item->role->state, status, &error);
+    if (ns == 0 && item->attempts >= MPQ_BUSY_LOOP_ATTEMPTS)
+        pause_busy_loop();
+    Py_RETURN_NONE;
 }
 
 void item_report(struct role *role, const char *name, uint64_t seq)

@@ -5,6 +5,8 @@
 #include "python/handle/objects.h"
 
 PyObject *item_extend_lease(PyObject *object, PyObject *seconds);
+/* Sleeps briefly without the GIL, so that a loop that keeps returning an item does not spin. */
+void pause_busy_loop(void);
 
 /* Calls the function `name` of mpqueue._checks.blame to log a warning about an item. This runs
  * Python code, but never raises. */

@@ -13,9 +13,6 @@
 #include "python/handle/role.h"
 #include "python/item/lease.h"
 
-/* mpqueue/stores/settle.py uses the same value. */
-#define BUSY_LOOP_PAUSE_NS 1000000
-
 /* Encodes a failure reason as UTF-8, encrypting it if the handle has a cipher. Returns the encoded
  * text, or NULL with an exception set. The text is stored in the bytes object *kept, which the
  * caller must release. */
@@ -92,13 +89,6 @@ void item_dead_letter_if_exhausted(struct item_object *item)
     }
     PyThreadState *thread = PyEval_SaveThread();
     mpq_dead_letter_if_exhausted(item->role->consumer, item->seq, item->ext ? &in : NULL);
-    PyEval_RestoreThread(thread);
-}
-
-void pause_busy_loop(void)
-{
-    PyThreadState *thread = PyEval_SaveThread();
-    (void)nanosleep(&(struct timespec){.tv_nsec = BUSY_LOOP_PAUSE_NS}, NULL);
     PyEval_RestoreThread(thread);
 }
 

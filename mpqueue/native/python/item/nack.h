@@ -17,8 +17,6 @@ void item_record_failure(struct item_object *item, PyObject *type, PyObject *val
 PyObject *failure_text(const struct role *role, PyObject *type, PyObject *value);
 /* Nacks the item and flags it as rejected. `delay_ns` may be DELAY_FROM_BACKOFF. */
 int item_nack(struct item_object *item, uint64_t delay_ns);
-/* Sleeps briefly without the GIL, so that a loop that keeps returning an item does not spin. */
-void pause_busy_loop(void);
 /* Dead-letters a nacked item if it has no attempts left. Never raises. */
 void item_dead_letter_if_exhausted(struct item_object *item);
 /* Implements nack(delay, reason). Each of these two arguments may be NULL or None. */
