@@ -12,12 +12,11 @@ from __future__ import annotations
 
 import errno
 import inspect
-import numbers
 import os
 import sys
 import time
 from array import array
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from heapq import heappop, heappush
@@ -56,7 +55,7 @@ class DeadLetter:
     """An item in the dead-letter queue. All times are in seconds since the Unix epoch.
 
     Attributes:
-        seq: The sequence number in the dead-letter queue.
+        seq: The sequence number in the dead-letter queue, which is unrelated to `Item.seq`.
         id: The ID of the original item, in the form "uuid:epoch:seq". A redrive preserves it.
         body: The stored bytes. Use `DeadLetters.value()` to decode them.
         headers: The item's headers.
@@ -87,7 +86,10 @@ class DeadLetter:
     last_failed_at: float | None
 
 
-Select = Callable[[DeadLetter], bool] | Container[int | str] | Iterable[int | str]
+Select = Callable[[DeadLetter], bool] | Iterable[DeadLetter | str]
+# A selection of item IDs, and of individual dead letters as (seq, ID). The ID in the pair keeps a
+# dead letter of another queue from matching.
+_Keys = set[str | tuple[int, str]]
 # A function that is given all dead letters and an exclusive upper bound on their seqs. It returns
 # the seqs to process in ascending order.
 _Choose = Callable[[Iterator[DeadLetter], int], Iterable[int]]
@@ -265,8 +267,8 @@ class DeadLetters(Generic[T]):
         To move many dead letters, select them all in one call, which is much faster than a loop.
 
         Args:
-            select: A predicate, a collection of sequence numbers and IDs, or None for all dead
-                letters. The selection is made before anything is moved.
+            select: A predicate, a collection of `DeadLetter` objects or item IDs, or None for all
+                dead letters. The selection is made before anything is moved.
             limit: The maximum number of dead letters to move, counted from the first.
             timeout: The number of seconds to wait for space, or None for no limit.
 
@@ -287,15 +289,6 @@ class DeadLetters(Generic[T]):
     def _unpark(self, select: Select | None, timeout: float | None) -> int:
         """Redrive the parked items in `select`."""
         _check(timeout=timeout)
-        if isinstance(select, range):  # The check below must not expand a huge range.
-            select = select[:1]
-        if isinstance(select, Iterable) and not callable(select):
-            select = cast("set[int | str]", _as_container(select))
-            if seqs := [one for one in select if not isinstance(one, str)]:
-                raise TypeError(
-                    f"unpark() cannot select by the sequence number {seqs[0]}, because parking "
-                    "gives an item a new one; pass item.id"
-                )
         choose = self._matching(select, PARKED)
         return self._process(choose, None, _RedriveTarget(self._queue, timeout))
 
@@ -310,7 +303,7 @@ class DeadLetters(Generic[T]):
 
         Raises:
             ConsumerBusy: Another process is consuming or redriving the dead letters.
-            TypeError: `select` is None.
+            TypeError: `select` is None or contains a sequence number.
         """
         if select is None:
             raise TypeError("drop() requires a selection, not None; use purge() to delete all")
@@ -414,30 +407,27 @@ class DeadLetters(Generic[T]):
         self, select: Select | None, reason: str | None = None, limit: int | None = None
     ) -> _Choose | None:
         def choose(letters: Iterator[DeadLetter], end: int) -> Iterator[int]:
-            chosen = select
-            if not (select is None or callable(select) or isinstance(select, range)):
-                chosen = _as_container(select)
-            if isinstance(chosen, set):
-                return iter(self._find(chosen, reason, end, limit))
+            if select is not None and not callable(select):
+                return iter(self._find(_keys_of(select), reason, end, limit))
             letters = (each for each in letters if reason in (None, each.reason))
-            return (each.seq for each in _selected(chosen, letters))
+            return (each.seq for each in letters if select is None or _truth(select(each)))
 
         return None if select is None and reason is None else choose
 
-    def _find(
-        self, chosen: set[int | str], reason: str | None, end: int, limit: int | None
-    ) -> list[int]:
-        """Return the sorted seqs below `end` of the dead letters whose seq or ID is in `chosen`.
+    def _find(self, chosen: _Keys, reason: str | None, end: int, limit: int | None) -> list[int]:
+        """Return the sorted seqs below `end` of the dead letters that `chosen` selects.
 
         The search stops once it has found `limit` dead letters.
         """
         missing = {one for one in chosen if isinstance(one, str)}
-        seqs = {int(one) for one in chosen - missing}
+        seqs = {one[0] for one in chosen if isinstance(one, tuple)}
         had_index = (queue := self.queue) in _id_indexes
         if missing:
             seqs.update(self._look_up(queue, missing, end))
         found = []
-        for letter in _selected(chosen, self._letters_at(sorted(n for n in seqs if 0 < n < end))):
+        for letter in self._letters_at(sorted(n for n in seqs if n < end)):
+            if letter.id not in chosen and (letter.seq, letter.id) not in chosen:
+                continue
             missing.discard(letter.id)
             if reason in (None, letter.reason):
                 found.append(letter.seq)
@@ -661,18 +651,6 @@ def _expired(
                 yield heappop(newest)[1]
 
 
-def _selected(select: Select | None, letters: Iterator[DeadLetter]) -> Iterator[DeadLetter]:
-    if select is None:
-        return letters
-    if callable(select):
-        return (each for each in letters if _truth(select(each)))
-    # If `select` is a range, test only the seq. Testing whether a range contains a string, such as
-    # an ID, takes linear time.
-    if isinstance(select, range):
-        return (each for each in letters if each.seq in select)
-    return (each for each in letters if each.seq in select or each.id in select)
-
-
 def _truth(result: object) -> bool:
     """Convert the result of a predicate to a bool.
 
@@ -686,38 +664,37 @@ def _truth(result: object) -> bool:
             result.close()
         raise TypeError(
             f"select returned {result!r:.100}, which cannot be awaited here; pass an ordinary "
-            "function, or a list of the selected seqs"
+            "function, or a list of the selected dead letters"
         )
     return bool(result)
 
 
-def _as_container(select: Any) -> Container[int | str]:
-    """Validate a selection of sequence numbers and IDs, and prepare it for fast lookups."""
-    if isinstance(select, (str, bytes, DeadLetter)) or not (
-        hasattr(select, "__contains__") or hasattr(select, "__iter__")
-    ):
+def _keys_of(select: object) -> _Keys:
+    """Validate a collection of dead letters and item IDs, and prepare it for fast lookups."""
+    if isinstance(select, (str, bytes)) or not isinstance(select, Iterable):
         raise TypeError(
-            f"select must be a predicate or a collection of seqs or ids, not {select!r:.100}"
+            "select must be a predicate or a collection of dead letters or ids, "
+            f"not {select!r:.100}"
         )
-    # Prefer iteration, because `in` searches the index of a pandas Series instead of its values.
-    if not hasattr(select, "__iter__"):
-        return select  # type: ignore[no-any-return]
     if isinstance(select, Mapping):
         for one, value in select.items():
             if type(value).__name__ in ("bool", "bool_") and not value:  # This includes numpy.
                 raise TypeError(
                     f"select maps {one!r:.100} to False, but every key of a mapping is selected; "
-                    "pass a list of the selected seqs or ids"
+                    "pass a list of the selected ids"
                 )
-    chosen = list(select)
-    for one in chosen:
-        if isinstance(one, bool) or not isinstance(one, (str, numbers.Integral)):
-            raise TypeError(
-                f"select contains {one!r:.100}; identify each dead letter by its seq or its id"
-            )
-        if isinstance(one, str) and one.isdecimal():
-            raise TypeError(f"the string {one!r:.100} is not an id; convert a seq with int()")
-    return set(chosen)
+    return set(map(_key_of, select))
+
+
+def _key_of(one: object) -> str | tuple[int, str]:
+    if isinstance(one, DeadLetter):
+        return one.seq, one.id
+    if isinstance(one, str) and not one.isdecimal():
+        return one
+    raise TypeError(
+        f"select contains {one!r:.100}; pass a DeadLetter or an item's id. A sequence number is "
+        "not accepted, because items and dead letters are numbered separately"
+    )
 
 
 # ---- decoding

@@ -581,7 +581,7 @@ class Forwarder:
 
     def _reject(self, feed: Feed, reconciler: Reconciler, item: Item[Any]) -> None:
         if _is_dead_letter_queue(path := os.path.realpath(self._queue.path)):
-            arguments = f"{shlex.quote(os.path.dirname(path))} {item.seq}"
+            arguments = f"{shlex.quote(os.path.dirname(path))} d{item.seq}"
             raise SinkRefused(
                 f"item {item.seq} was rejected and is already a dead letter, so it and the later "
                 f"items stay in {path}. Make the sink accept the item, or remove it with `mpqueue "

@@ -41,7 +41,9 @@ def test_the_api_refuses_an_empty_path(
             call("")
 
 
-@pytest.mark.parametrize("line", ["purge --yes", "destroy --yes", "dead drop --all", "dead drop 1"])
+@pytest.mark.parametrize(
+    "line", ["purge --yes", "destroy --yes", "dead drop --all", "dead drop d1"]
+)
 def test_deleting_never_uses_the_default_path(line: str, spool: Path) -> None:
     with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
         queue.put_many([b"a", b"b"])

@@ -6,6 +6,7 @@ import argparse
 import dataclasses
 import json
 import os
+import re
 import time
 from itertools import islice
 from typing import Any
@@ -31,10 +32,22 @@ from mpqueue.reader import inspect
 
 EXAMPLES = """
 mpqueue dead list jobs
-mpqueue dead show jobs 3
+mpqueue dead show jobs d3
 mpqueue dead retry jobs --all
 mpqueue dead drop jobs --older 30d
 """
+
+_LABEL = re.compile(r"d[0-9]{1,20}")
+
+
+def _seq_of(label: str) -> int:
+    """Return the sequence number in a dead letter's label, such as "d3"."""
+    if not _LABEL.fullmatch(label):
+        raise argparse.ArgumentTypeError(
+            f"{label!r} is not the label of a dead letter. Items and dead letters are numbered "
+            "separately, so look up the label in the first column of `mpqueue dead list`"
+        )
+    return int(label[1:])
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
@@ -50,10 +63,10 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.set_defaults(path=None)  # Whether MPQUEUE_PATH applies depends on the action.
     parser.add_argument(
         "seqs",
-        metavar="SEQ",
+        metavar="LABEL",
         nargs="*",
-        type=arguments.seq,
-        help="select by sequence number, the first column of `dead list`",
+        type=_seq_of,
+        help="select by the label in the first column of `dead list`, such as d3",
     )
     parser.add_argument(
         "--reason", metavar="TEXT", help="select dead letters with exactly this reason"
@@ -79,17 +92,17 @@ def run(args: argparse.Namespace) -> int:
     """Run the action, and return the exit code.
 
     The code is 5 if corrupt dead letters were found, or else 8 if `list` or `show` could not
-    decrypt one. Otherwise it is 1 if nothing matched. It is also 1 if a requested SEQ was not
+    decrypt one. Otherwise it is 1 if nothing matched. It is also 1 if a requested LABEL was not
     found, unless -n was given.
     """
     default_path = os.environ.get("MPQUEUE_PATH")
-    if default_path and args.path not in (None, default_path) and args.path.isdecimal():
+    if default_path and args.path not in (None, default_path) and _LABEL.fullmatch(args.path):
         if has_queue(args.path):
             raise exit_codes.UsageError(
-                f"{args.path} could be a queue or a sequence number; write `./{args.path}` for the "
+                f"{args.path} could be a queue or a dead letter; write `./{args.path}` for the "
                 f"queue, or `{default_path} {args.path}` for the dead letter"
             )
-        args.path, args.seqs = None, [int(args.path), *args.seqs]
+        args.path, args.seqs = None, [_seq_of(args.path), *args.seqs]
     if args.path is None and args.action == "drop":
         raise exit_codes.UsageError("dead drop: PATH is required, even if MPQUEUE_PATH is set")
     args.path = args.path or default_path
@@ -98,15 +111,15 @@ def run(args: argparse.Namespace) -> int:
     if args.action == "drop" and args.count is not None:
         raise exit_codes.UsageError(
             "dead drop: -n is not allowed, because the oldest dead letters may have changed since "
-            "you listed them; pass the sequence numbers that `dead list` prints"
+            "you listed them; pass the labels that `dead list` prints"
         )
     return _print_selected(args) if args.action in ("list", "show") else _remove_selected(args)
 
 
 class _Selection:
-    """A predicate that tests whether a dead letter matches the SEQ and --reason arguments.
+    """A predicate that tests whether a dead letter matches the LABEL and --reason arguments.
 
-    The predicate also records which of the requested sequence numbers it has not seen. It does not
+    The predicate also records which of the requested labels it has not seen. It does not
     do so with -n, which can end the search early.
     """
 
@@ -126,12 +139,12 @@ class _Selection:
         return self if self._seqs or self._reason is not None else None
 
     def exit_code(self, code: int) -> int:
-        """Report each requested sequence number that was not found, and return the exit code.
+        """Report each requested label that was not found, and return the exit code.
 
-        The result is `code`, except that 0 becomes 1 if a sequence number was not found.
+        The result is `code`, except that 0 becomes 1 if a label was not found.
         """
         for seq in sorted(self._missing):
-            output.report(f"there is no dead letter {seq}")
+            output.report(f"there is no dead letter d{seq}")
         return code or (exit_codes.EMPTY if self._missing else exit_codes.OK)
 
 
@@ -175,7 +188,7 @@ def _print_line(letter: DeadLetter) -> None:
     body = letter.body[:40].decode("utf-8", "backslashreplace")
     failure = f"  {letter.last_failure[:60]!r}" if letter.last_failure else ""
     print(
-        f"{letter.seq}  {age} ago  item {item_name(letter.id)}  "
+        f"d{letter.seq}  {age} ago  item {item_name(letter.id)}  "
         f"{count(letter.attempts, 'attempt')}  {letter.reason[:40]!r}{failure}  {body!r}"
     )
 
@@ -203,11 +216,11 @@ def _remove_selected(args: argparse.Namespace) -> int:
     by_choice = args.seqs or args.reason is not None or args.all or args.count
     if not (by_age or by_choice):
         raise exit_codes.UsageError(
-            f"dead {args.action}: select dead letters with SEQ, --reason or --all"
+            f"dead {args.action}: select dead letters with LABEL, --reason or --all"
         )
     if by_age and by_choice:
         raise exit_codes.UsageError(
-            "dead drop: --older and --keep cannot be combined with SEQ, --reason or --all; "
+            "dead drop: --older and --keep cannot be combined with LABEL, --reason or --all; "
             "use one kind of selection"
         )
     selection = _Selection(args)
@@ -219,7 +232,7 @@ def _remove_selected(args: argparse.Namespace) -> int:
         elif by_age:
             number = letters.sweep(older=args.older, keep=args.keep)
         else:
-            number = letters.drop(selection) if selection.or_all() else letters.purge()
+            number = letters.purge() if selection.or_all() is None else letters.drop(selection)
         code = exit_codes.OK if number else exit_codes.EMPTY
         if letters._found_corrupt or _losses(letters) > losses:
             code = exit_codes.CORRUPT

@@ -519,7 +519,7 @@ def test_a_rejected_dead_letter_stops_the_forwarder_with_a_remedy(
     forward_once("exec:exit 65", code=9)
     url, dead = "exec:! grep wrong || exit 65", Path(q.path, "dead")
     for _ in range(2):
-        assert f"`mpqueue dead drop {q.path} 2`" in forward_once(url, path=dead, code=7)
+        assert f"`mpqueue dead drop {q.path} d2`" in forward_once(url, path=dead, code=7)
         assert len(q.dead) == 2
-    assert main(["dead", "drop", q.path, "2"]) == 0
+    assert main(["dead", "drop", q.path, "d2"]) == 0
     assert "1 sent, 0 skipped" in forward_once(url, path=dead)

@@ -121,7 +121,7 @@ CALLS: dict[str, Callable[[Side], object]] = {
     "redrive": lambda s: s.q.dead.redrive(),
     "redrive_one": lambda s: s.q.dead.redrive(limit=1),
     "letters": lambda s: [(d.body, d.attempts, d.reason, d.headers) for d in s.q.dead.letters()],
-    "drop": lambda s: s.q.dead.drop([letter.seq for letter in s.q.dead][:1]),
+    "drop": lambda s: s.q.dead.drop(list(s.q.dead)[:1]),
     "unpark": lambda s: s.c.unpark(),
     "reopen": Side.reopen,
     "replace_consumer": Side.replace_consumer,

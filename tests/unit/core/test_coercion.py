@@ -74,8 +74,8 @@ def test_a_dict_of_booleans_does_not_select_all_its_keys(queue: Any) -> None:
     first, second = add_dead_letter(queue), add_dead_letter(queue)
     for false in (False, np.False_):
         with pytest.raises(TypeError, match="to False"):
-            queue.dead.drop({first.seq: false, second.seq: True})
-    assert queue.dead.drop({second.seq: second}) == 1
+            queue.dead.drop({first.id: false, second.id: True})
+    assert queue.dead.drop({second.id: second}) == 1
     assert list(queue.dead) == [first]
 
 

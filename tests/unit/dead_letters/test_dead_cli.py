@@ -38,28 +38,35 @@ def run(*words: object, code: int = 0, **env: str) -> str:
 
 def test_list_and_show(queue_path: Path) -> None:
     lines = run("list", queue_path).splitlines()
-    assert [line.split()[0] for line in lines] == ["1", "2", "3"]
+    assert [line.split()[0] for line in lines] == ["d1", "d2", "d3"]
     assert "'attempts'  'no user'  'one'" in lines[0]
     assert "  item 1  1 attempt  " in lines[0], "the item number must match the one exec prints"
     (one, two, _) = map(json.loads, run("list", queue_path, "--json").splitlines())
     assert (one["reason"], one["attempts"], one["last_failure"]) == ("attempts", 1, "no user")
     assert (two["body_base64"], two["headers"], two["first_failure"]) == ("dHdvIP8=", {}, None)
     assert len(run("list", queue_path, "--reason", "rejected").splitlines()) == 2
-    assert json.loads(run("show", queue_path, 3, "--json"))["body"] == "three"
-    assert "no user" in run("show", queue_path, 1)
+    assert json.loads(run("show", queue_path, "d3", "--json"))["body"] == "three"
+    assert "no user" in run("show", queue_path, "d1")
     with mpqueue.Queue(queue_path) as q, q.consumer() as c:
         q.put(b"\x1b[2J", headers={"h": "\x1b[2J"})
         c.reserve().dead_letter("\x1b[2J")
     assert "\x1b" not in run("show", queue_path) + run("list", queue_path), "ESC must be escaped"
-    run("drop", queue_path, 4)
-    assert run("show", queue_path, 99, code=exit_codes.EMPTY) == ""
-    assert json.loads(run("show", 3, "--json", MPQUEUE_PATH=str(queue_path)))["seq"] == 3
+    run("drop", queue_path, "d4")
+    assert run("show", queue_path, "d99", code=exit_codes.EMPTY) == ""
+    assert json.loads(run("show", "d3", "--json", MPQUEUE_PATH=str(queue_path)))["seq"] == 3
+
+
+def test_an_item_number_does_not_select_a_dead_letter(queue_path: Path) -> None:
+    done = run_cli("dead", "drop", queue_path, 2)
+    assert (done.returncode, b"numbered separately" in done.stderr) == (exit_codes.USAGE, True)
+    with mpqueue.Queue(queue_path) as q:
+        assert len(q.dead) == 3
 
 
 def test_unknown_dead_letter_is_reported(queue_path: Path) -> None:
     for action in ("show", "retry", "drop"):
-        done = run_cli("dead", action, queue_path, 99, *([3] if action == "drop" else []))
-        assert (done.returncode, b"there is no dead letter 99" in done.stderr) == (1, True)
+        done = run_cli("dead", action, queue_path, "d99", *(["d3"] if action == "drop" else []))
+        assert (done.returncode, b"there is no dead letter d99" in done.stderr) == (1, True)
 
 
 def test_dead_letters_of_an_encrypted_queue(spool: Path, tmp_path: Path) -> None:
@@ -86,7 +93,7 @@ def test_retry_and_drop(queue_path: Path) -> None:
     run("drop", queue_path, "--reason", "rejected", "--older", "1h", code=exit_codes.USAGE)
     run("drop", queue_path, "-n", 1, code=exit_codes.USAGE)
     run("retry", queue_path, "--all", "--older", "1s", code=exit_codes.USAGE)
-    assert json.loads(run("retry", queue_path, 1, "--json")) == {"redriven": 1}
+    assert json.loads(run("retry", queue_path, "d1", "--json")) == {"redriven": 1}
     assert json.loads(run("drop", queue_path, "--keep", 1, "--json")) == {"dropped": 1}
     assert json.loads(run("drop", queue_path, "--older", "1h", "--json", code=1)) == {"dropped": 0}
     with mpqueue.Queue(queue_path) as q:
@@ -117,7 +124,7 @@ def test_destroy_requires_confirmation_if_dead_letters_exist(queue_path: Path) -
         assert (len(q), len(q.dead)) == (1, 3)
         with q.consumer() as c:
             assert c.take().body == b"x"
-        q.dead.drop([1, 2])
+        q.dead.drop(list(q.dead)[:2])
     assert "holds 1 dead letter; pass --yes" in destroy(code=exit_codes.USAGE)
     destroy("--yes", code=exit_codes.OK)
     assert not queue_path.exists()
@@ -200,12 +207,14 @@ def test_items_cannot_be_added_to_a_dead_letter_queue(queue_path: Path, command:
     assert len(run("list", queue_path).splitlines()) == 3
 
 
-def test_numeric_queue_name_does_not_select_from_the_default_queue(
+def test_a_queue_named_like_a_label_does_not_select_from_the_default_queue(
     queue_path: Path, tmp_path: Path
 ) -> None:
-    mpqueue.Queue(tmp_path / "2").close()
-    done = run_cli("dead", "drop", 2, "--all", cwd=tmp_path, env={"MPQUEUE_PATH": str(queue_path)})
-    assert done.returncode == 2 and b"./2" in done.stderr
+    mpqueue.Queue(tmp_path / "d2").close()
+    done = run_cli(
+        "dead", "drop", "d2", "--all", cwd=tmp_path, env={"MPQUEUE_PATH": str(queue_path)}
+    )
+    assert done.returncode == 2 and b"./d2" in done.stderr
     assert len(run("list", queue_path).splitlines()) == 3
 
 
@@ -239,7 +248,7 @@ def test_retry_includes_dead_letters_that_were_nacked_with_a_delay(queue_path: P
     with mpqueue.Queue(queue_path / "dead") as dead, dead.consumer() as consumer:
         for item in consumer.drain():
             item.nack(delay=3600)
-    run("retry", queue_path, 2)
+    run("retry", queue_path, "d2")
     run("retry", queue_path, "--all")
     assert run_cli("get", queue_path, "-n", "all").stdout == b"two \xff\none\nthree\n"
 

@@ -84,10 +84,10 @@ def test_item_keeps_its_id_through_repeated_dead_lettering(open_queue: OpenQueue
         assert (letter.id, letter.attempts, letter.reason) == (name, 1, "attempts")
 
 
-def test_redrive_selects_by_seq_id_predicate_and_limit(open_queue: OpenQueue) -> None:
+def test_redrive_selects_by_letter_id_predicate_and_limit(open_queue: OpenQueue) -> None:
     q = open_queue()
     ids = add_dead_letters(q, *(b"%d" % number for number in range(8)))
-    assert q.dead.redrive({2}) == 1
+    assert q.dead.redrive(list(q.dead)[1:2]) == 1
     assert q.dead.redrive([ids[4]]) == 1
     assert q.dead.redrive(lambda letter: letter.body in (b"0", b"6")) == 2
     assert q.dead.redrive(lambda letter: letter.reason != "test") == 0
@@ -102,24 +102,24 @@ def test_redrive_selects_by_seq_id_predicate_and_limit(open_queue: OpenQueue) ->
 
 
 def test_selector_accepts_any_iterable_and_rejects_invalid_types(open_queue: OpenQueue) -> None:
-    """An invalid selector, such as a list of DeadLetter objects, must raise TypeError."""
+    """An invalid selector, such as a list of sequence numbers, must raise TypeError."""
     q = open_queue()
     ids = add_dead_letters(q, *(b"%d" % number for number in range(6)))
     letter = q.dead.peek()
-    for wrong in (5, ids[0], letter, [letter], [None], (b"x",)):
-        with pytest.raises(TypeError, match=r"must be a predicate|letter by its seq or its id"):
+    for wrong in (5, ids[0], letter, [1], ["1"], range(10**15), [None], (b"x",)):
+        with pytest.raises(TypeError, match=r"must be a predicate|numbered separately"):
             q.dead.drop(wrong)  # type: ignore[arg-type]
     assert len(q.dead) == 6
-    assert q.dead.drop(letter.seq for letter in q.dead if letter.body in (b"1", b"4")) == 2
-    assert q.dead.drop(range(3, 10**15)) == 3
+    assert q.dead.drop(letter for letter in q.dead if letter.body in (b"1", b"4")) == 2
+    assert q.dead.drop([replace(letter, id="from another queue")]) == 0
     assert q.dead.drop({ids[0]: "a mapping"}) == 1
 
 
 def test_drop_and_purge_remove_dead_letters(open_queue: OpenQueue) -> None:
     q = open_queue()
     add_dead_letters(q, b"a", b"b", b"c", b"d")
-    assert q.dead.drop([1, 3]) == 2
-    assert q.dead.drop([q.dead.peek().seq]) == 1
+    assert q.dead.drop(list(q.dead)[::2]) == 2
+    assert q.dead.drop([q.dead.peek()]) == 1
     assert bodies(q) == [b"d"]
     assert (q.dead.purge(), len(q.dead), len(q)) == (1, 0, 0)
 
@@ -475,8 +475,8 @@ def test_unselected_dead_letters_stay_in_place_however_many(open_queue: OpenQueu
     add_dead_letters(q, b"first")
     assert q.dead.queue is not None
     q.dead.queue.put_many([b"kept"] * 33_000, atomic=False)
-    add_dead_letters(q, b"far", b"last")
-    assert q.dead.redrive([33_002]) == 1
+    far, _ = add_dead_letters(q, b"far", b"last")
+    assert q.dead.redrive([far]) == 1
     assert [body for body, _, _ in drain(q)] == [b"far"]
     with q.dead.queue.consumer() as c:
         rest = [(item.seq, item.attempts) for item in c.drain(ack="on_read")]
@@ -536,16 +536,16 @@ def test_a_deleted_dead_letter_queue_is_reported_and_replaced(spool: Path) -> No
 
 
 def test_a_collection_selects_by_its_elements(open_queue: OpenQueue) -> None:
-    class Column(UserList[int]):
+    class Column(UserList[str]):
         def __contains__(self, index: object) -> bool:  # A pandas Series searches its index.
             return index in range(len(self))
 
-    add_dead_letters(q := open_queue(), b"a", b"b", b"c")
-    with pytest.raises(TypeError, match="by its seq or its id"):
+    ids = add_dead_letters(q := open_queue(), b"a", b"b", b"c")
+    with pytest.raises(TypeError, match="numbered separately"):
         q.dead.drop(numpy.array([False, False, True]))
-    assert q.dead.drop(Column([2, 3])) == 2
+    assert q.dead.drop(Column(ids[1:])) == 2
     assert bodies(q) == [b"a"]
-    assert q.dead.drop(numpy.array([1])) == 1
+    assert q.dead.drop(numpy.array(ids[:1])) == 1
 
 
 def test_a_closed_handle_does_not_report_zero_dead_letters(open_queue: OpenQueue) -> None:
@@ -587,34 +587,15 @@ def test_an_open_consumer_uses_the_current_dead_letter_directory(spool: Path, ch
             assert (len(archived), archived.get()) == (1, b"old")
 
 
-def test_selecting_by_seq_does_not_read_all_dead_letters(open_queue: OpenQueue) -> None:
+def test_selecting_a_letter_does_not_read_all_dead_letters(open_queue: OpenQueue) -> None:
     q = open_queue()
     add_dead_letters(q, *[b"x"] * 20)
     letters = list(q.dead)
     convert = dead_letters.to_dead_letter
     with mock.patch.object(dead_letters, "to_dead_letter", wraps=convert) as read:
         for letter in letters:
-            assert q.dead.redrive([letter.seq]) == 1
+            assert q.dead.redrive([letter]) == 1
     assert read.call_count <= 2 * len(letters)
-
-
-def test_a_seq_in_a_string_is_rejected(open_queue: OpenQueue) -> None:
-    q = open_queue()
-    add_dead_letters(q, b"x")
-    with pytest.raises(TypeError, match=r"'1'.*int\(\)"):
-        q.dead.redrive(["1"])
-    assert bodies(q) == [b"x"]
-
-
-def test_a_boolean_of_an_older_numpy_does_not_select_item_1(open_queue: OpenQueue) -> None:
-    class Boolean(float):
-        def __index__(self) -> int:  # numpy.bool_ has this method in numpy 1.26.
-            return int(self)
-
-    add_dead_letters(q := open_queue(), b"a", b"b")
-    with pytest.raises(TypeError, match="by its seq or its id"):
-        q.dead.drop([Boolean(False), Boolean(True)])
-    assert bodies(q) == [b"a", b"b"]
 
 
 def test_a_dead_letter_cannot_be_dead_lettered_again(open_queue: OpenQueue, tmp_path: Path) -> None:
@@ -635,7 +616,7 @@ def test_redrive_ignores_the_max_attempts_of_the_dead_letter_queue(open_queue: O
     with q.dead.queue.consumer() as consumer:
         for item in consumer.reserve_many(3):
             item.nack()
-    assert (q.dead.redrive([3]), q.dead.redrive()) == (1, 2)
+    assert (q.dead.redrive(list(q.dead)[2:]), q.dead.redrive()) == (1, 2)
 
 
 def test_an_exhausted_dead_letter_is_explained_and_blocks_no_others(
@@ -680,9 +661,9 @@ def test_a_loop_that_redrives_by_id_takes_linear_time(open_queue: OpenQueue) -> 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("store", [False, True])
-@pytest.mark.parametrize("field", ["id", "seq"])
+@pytest.mark.parametrize("by_id", [True, False])
 def test_a_redrive_decodes_only_the_selected_and_new_dead_letters(
-    open_queue: OpenQueue, store: bool, field: str
+    open_queue: OpenQueue, store: bool, by_id: bool
 ) -> None:
     q: Any = StoreQueue(MemoryStore()) if store else open_queue()
     with q:
@@ -690,7 +671,7 @@ def test_a_redrive_decodes_only_the_selected_and_new_dead_letters(
         letters = list(q.dead)
         with mock.patch.object(extension, "unpack_history", wraps=extension.unpack_history) as read:
             for letter in reversed(letters):
-                assert q.dead.redrive([getattr(letter, field)]) == 1
+                assert q.dead.redrive([letter.id if by_id else letter]) == 1
                 add_dead_letters(q)  # The item fails again.
         assert read.call_count <= 4 * 12
         assert [letter.id for letter in q.dead] == ids[::-1]
@@ -699,10 +680,10 @@ def test_a_redrive_decodes_only_the_selected_and_new_dead_letters(
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("field", ["id", "seq"])
-def test_a_search_stops_at_the_limit(open_queue: OpenQueue, field: str) -> None:
+@pytest.mark.parametrize("by_id", [True, False])
+def test_a_search_stops_at_the_limit(open_queue: OpenQueue, by_id: bool) -> None:
     add_dead_letters(q := open_queue(), *[b"x"] * 12)
-    selected = [getattr(letter, field) for letter in q.dead]
+    selected = [letter.id if by_id else letter for letter in q.dead]
     with mock.patch.object(extension, "unpack_history", wraps=extension.unpack_history) as read:
         for _ in selected:
             assert q.dead.redrive(selected, limit=1) == 1
@@ -715,7 +696,7 @@ def test_an_id_is_found_although_an_earlier_scan_missed_it(open_queue: OpenQueue
     read = dead_letters.records_of
     with mock.patch.object(dead_letters, "records_of", lambda view, seq: read(view, max(seq, 2))):
         assert q.dead.drop([ids[1]]) == 1
-    assert q.dead.drop([ids[0], "unknown", -1, 2**70]) == 1
+    assert q.dead.drop([ids[0], "unknown"]) == 1
     assert bodies(q) == [b"c"]
 
 

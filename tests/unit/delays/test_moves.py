@@ -236,7 +236,7 @@ def test_an_ambiguous_selection_changes_no_parked_item(open_queue: OpenQueue) ->
         a, b = c.reserve_many(2)
         c.park(b)
         c.park(a)
-        with pytest.raises(TypeError, match=r"item\.id"):
+        with pytest.raises(TypeError, match="numbered separately"):
             c.unpark([a.seq])
         with pytest.raises(TypeError, match="purge"):
             q.dead.drop(None)

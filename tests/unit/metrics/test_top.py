@@ -210,7 +210,7 @@ def test_top_and_stats_show_delayed_items_and_current_dead_letters(
         for item in c.reserve_many(3):
             item.dead_letter()
         c.checkpoint()
-        assert main(["dead", "drop", str(spool), "1"]) == 0
+        assert main(["dead", "drop", str(spool), "d1"]) == 0
         item = c.reserve()
         now = sampling.try_snapshot(str(spool))
         capsys.readouterr()

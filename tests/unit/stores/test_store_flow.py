@@ -311,7 +311,7 @@ def test_loop_over_dead_letters_excludes_newer_ones() -> None:
         queue.put(b"x")
         consumer.reserve().dead_letter()
         letters = iter(queue.dead)
-        queue.dead.redrive([next(letters).seq])
+        queue.dead.redrive([next(letters)])
         consumer.reserve().dead_letter()
         assert list(letters) == []
 
@@ -329,7 +329,7 @@ def test_dead_letter_numbers_are_not_reused(older_version: bool) -> None:
             store.commit([(b"\0\5", None)], False)
             queue = StoreQueue(store)
         with queue:
-            assert queue.dead.drop([1]) == dropped
+            assert queue.dead.drop(lambda letter: letter.seq == 1) == dropped
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt, ValueError])

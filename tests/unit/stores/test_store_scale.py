@@ -50,7 +50,7 @@ def unpark(queue: Any) -> Calls:
         for item in consumer.drain():
             consumer.park(item)
         letters = iter(queue.dead)
-        yield lambda: consumer.unpark([next(letters).seq])
+        yield lambda: consumer.unpark([next(letters)])
 
 
 @pytest.mark.parametrize(
