@@ -33,6 +33,7 @@ from mpqueue.reader import control
 HOURS = 3600.0
 SOON = 1e-9
 SEGMENTS = 8
+SEPARATE_ATTEMPTS = 3  # See MPQ_SEPARATE_ATTEMPTS.
 MARK_TICK = 0.068  # The stored due time of a retry is rounded up by less than this.
 READY, IN_FLIGHT, DELAYED, PARKED, DEAD, DONE = (
     "ready",
@@ -230,6 +231,9 @@ class RetryMachine(RuleBasedStateMachine):
     def reserve(self, number: int) -> None:
         ready = len(self.states(READY))
         items = self.c.reserve_many(number, timeout=0)
+        while len(items) < number and (more := self.c.reserve_many(number - len(items), timeout=0)):
+            assert more[0].attempts > SEPARATE_ATTEMPTS, "only a repeated retry may end a batch"
+            items += more
         assert len(items) >= min(number, ready), "a ready item was not delivered"
         assert not self.exact or len(items) == min(number, ready)
         for item in items:
@@ -312,8 +316,15 @@ class RetryMachine(RuleBasedStateMachine):
             if name := self.put_one(None, 0, known.body):
                 assert self.items[name].seq > known.seq
 
+    def nack_repeated_deliveries(self) -> None:
+        """Avoid the random delay of items that are in flight during many restarts."""
+        for name, item in list(self.in_flight.items()):
+            if item.attempts >= SEPARATE_ATTEMPTS:
+                self.settle_one(name, "nack")
+
     @rule()
     def restart_consumer(self) -> None:
+        self.nack_repeated_deliveries()
         self.c.close()
         for name in list(self.in_flight):
             self.items[name].state = READY
@@ -337,6 +348,7 @@ class RetryMachine(RuleBasedStateMachine):
     @rule(clean=st.booleans())
     def reboot(self, clean: bool) -> None:
         """Reopen a copy of the queue with a new boot id. If `clean`, close it before copying."""
+        self.nack_repeated_deliveries()
         self.boots += 1
         after = self.directory / str(self.boots)
         if clean:
