@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 _FLOCK = struct.Struct("hhqqi4x")  # struct flock: type, whence, start, length and pid.
 _SYS_CLOSE_RANGE, _CLOSE_RANGE_UNSHARE = 436, 2  # These numbers are the same on every architecture.
 _NETWORKED = ("nfs", "cifs", "smb")
+_IPPROTO_TCP, _TCP_INFO = 6, 11
 TCP_ESTABLISHED, TCP_CLOSED, TCP_CLOSE_WAIT = 1, 7, 8
 POLL_PEER_CLOSED = select.POLLRDHUP
 
@@ -243,11 +244,19 @@ def unacknowledged_bytes(descriptor: int) -> int:
     return int(struct.unpack("i", fcntl.ioctl(descriptor, termios.TIOCOUTQ, bytes(4)))[0])
 
 
+def tcp_received_bytes(sock: Any) -> int:
+    """Return the number of bytes that have arrived, or 0 if `sock` is not an open TCP socket."""
+    try:
+        info = sock.getsockopt(_IPPROTO_TCP, _TCP_INFO, 136)
+        return int(struct.unpack_from("Q", info, 128)[0])  # The field tcpi_bytes_received.
+    except (OSError, struct.error):
+        return 0
+
+
 def tcp_state(sock: Any) -> int | None:
     """Return the state of a connection, or None if `sock` is not an open TCP socket."""
-    ipproto_tcp, tcp_info = 6, 11
     try:
-        return int(sock.getsockopt(ipproto_tcp, tcp_info, 1)[0])
+        return int(sock.getsockopt(_IPPROTO_TCP, _TCP_INFO, 1)[0])
     except (AttributeError, OSError):
         return None
 

@@ -66,6 +66,7 @@ _IDLE_CHECK_S = 5.0
 _BUSY_CHECK_S = 1.0
 _BUSY_CHECK_SHARE = 0.05  # The largest share of the time that checks may take from sending.
 _REPLICA_WAIT_S = 1.5  # A Redis replica reports its progress once a second.
+_STOP_MAX_S = 24.0  # The longest time for the last check of a distant sink during a shutdown.
 
 _Limit = Callable[[], AbstractContextManager[object]]
 
@@ -152,6 +153,7 @@ class Forwarder:
     # The time limit for the last check of the sink during a shutdown. It grows in proportion if
     # more than 512 records are unconfirmed.
     _stop_timeout_s = 3.0
+    _connect_s = 0.0  # How long the last successful connection attempt took.
     # Given a time.monotonic() deadline, returns a context manager that raises SinkUnavailable at
     # that time. It limits the last check of the sink during a shutdown.
     _interrupt_at: Callable[[float], AbstractContextManager[object]] = nullcontext
@@ -375,7 +377,9 @@ class Forwarder:
         # back. The NATS sink does so, and one of its writes has at most 4,096 records.
         spans = file.ledger.between(file.ledger.confirmed, file.ledger.end)
         unconfirmed = min(sum(span.records for span in spans), self._batch, 4096)
-        deadline = time.monotonic() + self._stop_timeout_s * max(1, unconfirmed / 512)
+        allowed_s = self._stop_timeout_s * max(1, unconfirmed / 512)
+        # The check opens a new connection, which takes dozens of round trips.
+        deadline = time.monotonic() + max(allowed_s, min(3 * self._connect_s, _STOP_MAX_S))
         reconciler.limit = lambda: self._interrupt_at(deadline)
         try:
             with closing(self._sink):
@@ -635,11 +639,11 @@ class Forwarder:
         Records that cannot be resent are counted in `lost`, or raise SinkLost if `strict` is set.
         """
         resent, unreported = self.resent, file.state.unreported - self._removed
-        started = time.time_ns()
+        started, began = time.time_ns(), time.monotonic()
         try:
             with self._reporting_choice():
                 reconciler.connect()
-            self._connected = True
+            self._connected, self._connect_s = True, time.monotonic() - began
             if self._acked is not None and not self._problems:
                 self._warn(
                     f"{self._sink.name}: --acked {self._acked} has no effect, because the "

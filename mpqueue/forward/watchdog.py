@@ -11,15 +11,28 @@ import threading
 import time
 from collections.abc import Iterator
 
+from mpqueue._util import linux
 from mpqueue.forward.sink import SinkUnavailable
+
+_POLLS = 10  # The number of polls in each timeout period.
+
+
+def discard_on_close(sock: socket.socket, *, enable: bool = True) -> None:
+    """Choose whether closing a socket discards its unsent data and resets the connection.
+
+    By default, the kernel keeps sending an abandoned request. That request competes with the next
+    connection for a slow link, and can reach the server long after it was retried.
+    """
+    with contextlib.suppress(OSError):
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", enable, 0))
 
 
 class Watchdog:
-    """Shut down a socket when a `limit()` block exceeds the timeout.
+    """Shut down a socket when the server does not respond in time during a `limit()` block.
 
     The library then raises a connection error that blames the server, and `limit()` replaces it
-    with SinkUnavailable. A background thread polls twice per timeout period, which keeps `limit()`
-    cheap but may delay the shutdown by half a period.
+    with SinkUnavailable. A background thread polls the socket, which keeps `limit()` cheap but may
+    delay the shutdown by a fifth of the default timeout.
     """
 
     def __init__(self, descriptor: int, timeout_s: float) -> None:
@@ -27,14 +40,20 @@ class Watchdog:
         self._socket = socket.socket(fileno=os.dup(descriptor))
         self._timeout_s = timeout_s
         self._deadline = math.inf
+        self._extension_s = 0.0  # How long to keep waiting after data has arrived.
         self._expired = False
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._poll, daemon=True)
         self._thread.start()
 
     @contextlib.contextmanager
-    def limit(self, timeout_s: float | None = None) -> Iterator[None]:
-        """Apply `timeout_s`, or else the default timeout, to the entire block."""
+    def limit(self, timeout_s: float | None = None, *, total: bool = False) -> Iterator[None]:
+        """Apply `timeout_s`, or else the default timeout, to the block.
+
+        Unless `total` is true, the timeout restarts whenever data arrives over TCP. On a slow link,
+        a block with many requests or a large response could otherwise never complete.
+        """
+        self._extension_s = 0 if total else timeout_s or self._timeout_s
         self._deadline = time.monotonic() + (timeout_s or self._timeout_s)
         try:
             yield
@@ -52,12 +71,13 @@ class Watchdog:
         self._socket.close()
 
     def _poll(self) -> None:
-        while not self._closed.wait(self._timeout_s / 2):
-            if time.monotonic() > self._deadline:
+        received, received_at = 0, -math.inf
+        while not self._closed.wait(self._timeout_s / _POLLS):
+            now = time.monotonic()
+            if (latest := linux.tcp_received_bytes(self._socket)) != received:
+                received, received_at = latest, now
+            if now >= max(self._deadline, received_at + self._extension_s):
                 self._expired = True
+                discard_on_close(self._socket)
                 with contextlib.suppress(OSError):
-                    # Discard unsent data on close. Otherwise, the kernel would keep sending it, and
-                    # the server would hold the transaction's locks until it had all arrived.
-                    linger = struct.pack("ii", 1, 0)
-                    self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
                     self._socket.shutdown(socket.SHUT_RDWR)

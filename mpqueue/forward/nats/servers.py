@@ -16,14 +16,17 @@ from urllib.parse import urlsplit
 from nats import errors
 from nats.aio.client import Client as BaseClient
 
+from mpqueue._util import linux
 from mpqueue.forward.nats.errors import FORBIDDEN, NO_GREETING, sink_error
 from mpqueue.forward.sink import SinkError, SinkRefused, SinkUnavailable
 from mpqueue.forward.url import combine, redacted, servers, shared_login
+from mpqueue.forward.watchdog import discard_on_close
 
 _PING = "$SYS.REQ.ACCOUNT.PING.STATZ"  # Every server answers this request from any account.
 _PING_INTERVAL_S = 1.0
 _CONTACT_NS = 10**9  # A replica answers a heartbeat at this interval.
 _LATE_REPLY_S = 0.25
+_LARGE_RESPONSE = 1 << 14
 _GREETING_S = 1.0  # A server that is down must not delay a failover for long.
 
 
@@ -40,6 +43,15 @@ class Client(BaseClient):
         """The size of the largest message that this connection can publish, in bytes."""
         limit = self._announced_limit
         return limit if 0 < limit < self.max_payload else self.max_payload
+
+    def explain(self, error: SinkError) -> SinkError:
+        """Add a remedy to an error if the server has disconnected during a large response."""
+        if self.is_closed and len(self._ps.buf) > _LARGE_RESPONSE:
+            error.args = (
+                f"{error} while a large message was being read back; if the link is slow, increase "
+                "write_deadline in the server's configuration",
+            )
+        return error
 
     def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> Any:
         self._announced_limit = info.get("max_payload", self._announced_limit)
@@ -138,7 +150,11 @@ async def connect(
 def _abort(client: Any) -> None:
     """Drop the connection, because closing it normally would wait for a stalled server."""
     with contextlib.suppress(AttributeError):  # The client has no connection.
-        client._transport._io_writer.transport.abort()
+        transport = client._transport._io_writer.transport
+        sock = transport.get_extra_info("socket")
+        with contextlib.suppress(OSError, ValueError):  # The socket is already closed.
+            discard_on_close(sock, enable=linux.unacknowledged_bytes(sock.fileno()) > 0)
+        transport.abort()
 
 
 async def disconnect(client: Any, timeout_s: float) -> None:
@@ -306,11 +322,18 @@ class Servers:
         await self._await_replies(len(self._names))
 
     def check_answered(self) -> None:
-        """Raise if the leader has not reported its id."""
+        """Raise unless the leader and a majority of the replicas have reported their ids."""
         if self._names and self._leader not in self._replies:
             raise (SinkRefused if self._denied else SinkUnavailable)(
                 "the stream's replicas did not report their ids, so a restart of the cluster would "
                 f"go unnoticed; permit the user to publish to {_PING}, or pass --allow-weak"
+            )
+        # Without their ids, replicas that have only stalled would appear to have restarted.
+        silent = self._names - self._replies.keys()
+        if silent and 2 * len(silent) >= len(self._names):
+            raise SinkUnavailable(
+                f"the replica {min(silent)} did not report its id; check that a majority of the "
+                "stream's replicas are running and can reach each other"
             )
 
     def note_denial(self, error: Exception) -> bool:

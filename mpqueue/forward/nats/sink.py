@@ -161,7 +161,6 @@ class NatsSubject:
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`."""
         work = self._publish(batch[: GAP_SEARCH_LIMIT // 2])
-        work = unless_stalled(self._client, work, self.write_timeout)
         return self._run(unless_server_gone(self._client, work, self._check_same_leader))
 
     def close(self) -> None:
@@ -170,9 +169,10 @@ class NatsSubject:
             return
         work, self._client = disconnect(self._client, self._options.timeout_s), None
         asyncio.run_coroutine_threadsafe(work, self._loop).result()
+        # If a signal interrupts this call, the next one must not wait for a stopped event loop.
+        thread, self._thread = self._thread, None
         self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join()
-        self._thread = None
+        thread.join()
         self._loop.close()
 
     def _read_back(self, first: Offset) -> Iterator[Offset]:
@@ -189,9 +189,10 @@ class NatsSubject:
                     self._heartbeat()
             return future.result()
         except CancelledError:
-            raise sink_error(OSError("the connection was closed"), self._failures) from None
+            closed = OSError("the connection was closed")
+            raise self._client.explain(sink_error(closed, self._failures)) from None
         except (errors.Error, OSError) as error:
-            raise sink_error(error, self._failures) from error
+            raise self._client.explain(sink_error(error, self._failures)) from error
         finally:
             self._scanning = False
             future.cancel()
@@ -780,7 +781,8 @@ class NatsSubject:
         """Send records, and return the number of leading ones that the stream has stored."""
         resent = batch[0].offset <= max(self._resend_until, self._repair_until)
         after = predecessors(batch, self._last, self.receipt, self._state.last_seq, resent)
-        acks = await self._publisher.send(batch, after, self.write_timeout)
+        work = self._publisher.send(batch, after, self.write_timeout)
+        acks = await unless_stalled(self._client, work, self.write_timeout)
         await self._check_nothing_discarded(min(ack["seq"] for ack in acks))
         before = self._baselines[self._subject]
         fresh = sum(not ack.get("duplicate") for ack in acks)

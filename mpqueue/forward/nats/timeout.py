@@ -27,7 +27,10 @@ _POLLS_MAX = 8
 
 
 async def unless_stalled(client: Any, work: Awaitable[T], timeout_s: float) -> T:
-    """Await `work`. Raise TimeoutError if less than 32 KiB arrives in a period of `timeout_s`."""
+    """Await `work`. Raise TimeoutError if less than 32 KiB arrives in a period of `timeout_s`.
+
+    While a message is incomplete, any amount of data counts as progress.
+    """
 
     def received() -> int:
         # The client counts only complete messages. Its parser holds the incomplete one.
@@ -41,7 +44,7 @@ async def unless_stalled(client: Any, work: Awaitable[T], timeout_s: float) -> T
             await asyncio.wait([task], timeout=timeout_s)
             if task.done():
                 return task.result()
-            if received() - before < _PROGRESS_BYTES:
+            if received() - before < (1 if client._ps.buf else _PROGRESS_BYTES):
                 raise TimeoutError
     finally:
         _abandon(task)

@@ -15,6 +15,7 @@ from contextlib import ExitStack, closing, suppress
 from typing import Any, NamedTuple
 
 import psycopg
+from psycopg import waiting
 from psycopg.conninfo import make_conninfo
 
 from mpqueue._util.plural import count
@@ -111,10 +112,25 @@ def identify(session: Any) -> Server:
     return Server(f"{info.host}:{info.port}", str(cluster or ""), started, info.hostaddr)
 
 
+class _Session(psycopg.Connection[Any]):
+    """A connection that closes at once if a signal interrupts a request.
+
+    The base class would cancel the request and wait for a server that may be unreachable.
+    """
+
+    def wait(self, gen: Any, interval: Any = 0.1, *args: Any, **options: Any) -> Any:
+        try:
+            return waiting.wait(gen, self.pgconn.socket, interval, *args, **options)
+        except BaseException as error:
+            if not isinstance(error, Exception):
+                self.close()
+            raise
+
+
 def connect(url: str, timeout_s: float, **settings: Any) -> Any:
     """Open a session in which psycopg prepares no statements. See `postgres.prepared`."""
     timeout = math.ceil(timeout_s)
-    return psycopg.connect(
+    return _Session.connect(
         url, autocommit=True, prepare_threshold=None, connect_timeout=timeout, **settings
     )
 

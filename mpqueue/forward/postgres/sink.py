@@ -484,7 +484,7 @@ class PostgresTables:
             before, last = (self._table, self._location), (epoch, next_seq - 1)
             with self._errors(), self._watchdog.limit():
                 extra = self._repair_key, "(repair)", uuid.uuid4().hex
-                self._session.execute(_REPAIR, [epoch, next_seq, self._queue, resend, *extra])
+                self._commit(_REPAIR, [epoch, next_seq, self._queue, resend, *extra])
                 # The random value that was just stored is part of the table's identity, so read
                 # that identity again.
                 self._table_was_replaced(last)
@@ -510,7 +510,7 @@ class PostgresTables:
                 stored = self._stored_offsets(batch) or None
             while True:
                 try:
-                    with self._watchdog.limit(self.write_timeout):
+                    with self._watchdog.limit(self.write_timeout, total=True):
                         self._copy(batch, stored or set())
                     return len(batch)
                 except psycopg.Error as error:
@@ -539,7 +539,8 @@ class PostgresTables:
         """Implement `Sink.close`."""
         self._hosts.close()
         if self._session is not None:
-            self._watchdog.close()
+            if hasattr(self, "_watchdog"):  # A signal may have interrupted the first open().
+                self._watchdog.close()
             self._session.close()
             self._session = None
 
@@ -557,7 +558,16 @@ class PostgresTables:
 
     def _save_omissions(self, text: str) -> None:
         with self._errors(), self._watchdog.limit():
-            self._session.execute(_SET_EXTRA, [uuid.uuid5(self._queue, _OMITTED), _OMITTED, text])
+            self._commit(_SET_EXTRA, [uuid.uuid5(self._queue, _OMITTED), _OMITTED, text])
+
+    def _commit(self, statement: str, values: Sequence[object]) -> None:
+        """Run a statement that must not overwrite the changes of a later connection.
+
+        COMMIT is a separate request, so a statement that arrives late is never committed. If COMMIT
+        itself is late, the statement's row locks make the later connection wait.
+        """
+        with self._session.transaction():
+            self._session.execute(statement, values)
 
     def _check_overflow(self, record: Record, error: psycopg.Error) -> None:
         """Raise SinkUnavailable if an empty record causes the same overflow as `record` did."""

@@ -8,6 +8,7 @@ because Redis accepts only higher ids and remembers the last id even after entri
 from __future__ import annotations
 
 import json
+import re
 import time
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
@@ -21,7 +22,7 @@ from mpqueue._model.ledger import Kind, Sent, count_certain, offset_of
 from mpqueue._model.offset import Offset
 from mpqueue._util.plural import count
 from mpqueue.forward.record import Record, Source
-from mpqueue.forward.redis import replicas, requirements, scripts
+from mpqueue.forward.redis import omissions, replicas, requirements, scripts
 from mpqueue.forward.redis.foreign import LastWrite
 from mpqueue.forward.redis.foreign import entry_offset as _offset
 from mpqueue.forward.redis.groups import (
@@ -55,15 +56,12 @@ from mpqueue.forward.sink import (
     SinkUnavailable,
     WriteConflict,
 )
+from mpqueue.forward.watchdog import discard_on_close
 
 _OVERHEAD = 1 << 16
 _SIZE_LIMITS = {"proto-max-bulk-len": 512 << 20, "client-query-buffer-limit": 1 << 30}
 """The settings that limit the size of a body, with their defaults."""
 _LOWEST_LIMIT = 1 << 20  # The lowest value that Redis accepts for those settings.
-# The key that lists the lost and dead-lettered items. It is a stream, so that the Redis user needs
-# permission for no other commands. The braces put it in the same cluster slot as the queue's
-# stream. The prefix differs so that readers that scan for mpq:* do not find it.
-_OMITTED = "mpq-omitted:{%s}"
 _PENDING_MAX = 10_000  # The number of pending entries in one response.
 # The number of pending entries that a routine check lists for each group. It limits the cost of the
 # check and the size of the history. Acks of later entries are not recorded until a later check.
@@ -196,15 +194,18 @@ class RedisStream:
         start += [_STRING % (len(word), word) for word in words]
         connection = self._client.connection
         try:
-            with _timeout(connection, self.write_timeout):
+            with _writing(connection, self.write_timeout):
                 connection.send_packed_command([b"".join(start + entries)])
                 self.prefetch()
                 accepted = int(connection.read_response())
         except errors.TimeoutError:
             raise SinkUnavailable("the server did not respond within --timeout") from None
         except FAILURES as error:
-            if "the stream ends at" in str(error):
-                raise WriteConflict(str(error)) from None
+            if ends := re.search(rb"the stream ends at (\S+)", str(error).encode()):
+                conflict, end = WriteConflict(str(error)), _offset(ends[1])
+                if end and end >= batch[0].offset:
+                    conflict._kept = end  # An earlier write that arrives late is not a loss.
+                raise conflict from None
             if type(error) is errors.ConnectionError and sum(map(len, entries)) > _LOWEST_LIMIT:
                 raise SinkUnavailable(
                     f"{str(sink_error(error, reached=True)).rstrip('.')}; if this repeats, check "
@@ -245,21 +246,10 @@ class RedisStream:
         return f"{count(behind, 'replica')} did not confirm them" if behind > 0 else ""
 
     def _load_omissions(self) -> str:
-        key = _OMITTED % self._key
-        try:
-            entry = self._client.exists(key) and self._client.xinfo_stream(key)["last-entry"]
-        except FAILURES as error:
-            raise sink_error(error, reached=True, key=key) from None
-        if not entry:
-            return ""
-        return str(entry[1].get(b"omitted", b"").decode(errors="replace") or entry[1])
+        return omissions.load(self._client, self._key)
 
     def _save_omissions(self, text: str) -> None:
-        key = _OMITTED % self._key
-        try:
-            self._client.xadd(key, {"omitted": text}, maxlen=1, approximate=False)
-        except FAILURES as error:
-            raise sink_error(error, reached=True, key=key) from None
+        omissions.save(self._client, self._key, text)
 
     def _offsets_between(self, end: bytes, start: bytes) -> Iterator[Offset]:
         """Yield the offsets of the entries from the id `end` back to the id `start`."""
@@ -777,15 +767,16 @@ def _if_permitted() -> Iterator[None]:
 
 
 @contextmanager
-def _timeout(connection: Any, seconds: float) -> Iterator[None]:
-    """Change the timeout of an open connection, for which the client has no public method."""
-    sock = connection._sock
-    if sock is None or seconds == connection.socket_timeout:
+def _writing(connection: Any, seconds: float) -> Iterator[None]:
+    """Change the timeout of an open connection, and discard its unsent data if the block fails."""
+    if (sock := connection._sock) is None:  # The client has no public method for either.
         yield
         return
     sock.settimeout(seconds)
+    discard_on_close(sock)
     try:
         yield
+        discard_on_close(sock, enable=False)
     finally:
         with suppress(OSError):  # The client closes the socket after an error.
             sock.settimeout(connection.socket_timeout)

@@ -528,7 +528,7 @@ def test_the_session_that_finds_the_primary_is_used_for_writing(
     with (
         mock.patch("mpqueue.forward.background._ANSWER_WAIT_S", 600),
         mock.patch("mpqueue.forward.forwarder._IDLE_CHECK_S", 600),
-        mock.patch.object(hosts.psycopg, "connect", wraps=hosts.psycopg.connect) as connect,
+        mock.patch.object(hosts._Session, "connect", wraps=hosts._Session.connect) as connect,
     ):
         assert "1 sent" in forward_once(url.replace("host=", "host=/nowhere,"))
     (login,) = (call for call in connect.call_args_list if call.kwargs.get("host") != "/nowhere")

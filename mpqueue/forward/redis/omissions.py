@@ -1,0 +1,43 @@
+"""Store the list of a queue's lost and dead-lettered items in Redis.
+
+The list is the only entry of a second stream, so that the Redis user needs permission for no other
+commands.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from mpqueue.forward.redis.info import NO_ID, last_id_of
+from mpqueue.forward.redis.primary import FAILURES, sink_error
+
+# The braces put the key in the same cluster slot as the queue's stream. The prefix differs so that
+# readers that scan for mpq:* do not find it.
+_KEY = "mpq-omitted:{%s}"
+
+
+def load(client: Any, stream: str) -> str:
+    """Return the list that was saved for a stream, or ""."""
+    key = _KEY % stream
+    try:
+        entry = client.exists(key) and client.xinfo_stream(key)["last-entry"]
+    except FAILURES as error:
+        raise sink_error(error, reached=True, key=key) from None
+    if not entry:
+        return ""
+    return str(entry[1].get(b"omitted", b"").decode(errors="replace") or entry[1])
+
+
+def save(client: Any, stream: str, text: str) -> None:
+    """Replace the list.
+
+    The entry has an explicit id, so that Redis rejects the request if the network delays it until
+    another connection has saved a newer list.
+    """
+    key = _KEY % stream
+    try:
+        last_id = last_id_of(client.xinfo_stream(key)) if client.exists(key) else NO_ID
+        next_id = b"%d-0" % (int(last_id.partition(b"-")[0]) + 1)
+        client.xadd(key, {"omitted": text}, next_id, maxlen=1, approximate=False)
+    except FAILURES as error:
+        raise sink_error(error, reached=True, key=key) from None

@@ -1,0 +1,245 @@
+"""Forwarding copes with late requests, unresponsive servers and links with high latency."""
+
+from __future__ import annotations
+
+import asyncio
+import select
+import socket
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, suppress
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from brokers import Broker, Proxy
+from conftest import OpenQueue
+from forward_rig import broker
+from mpqueue.cli.support.exit_codes import Terminated
+from mpqueue.forward import Forwarder, SinkUnavailable, Source, forwarder, open_sink, watchdog
+from test_forwarder import MemorySink, no_backoff
+
+__all__ = ["broker", "no_backoff"]  # fixtures
+
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("no_backoff")]
+
+
+def only(*kinds: str) -> Any:
+    return pytest.mark.parametrize("broker", kinds, indirect=True)
+
+
+class Link(Proxy):
+    """A proxy that stops relaying a connection when `stop_at` is true for its data."""
+
+    def __init__(self, broker: Broker) -> None:
+        super().__init__(broker.upstream())
+        self.sink: Any = open_sink(broker.proxy_url(self.port), create=True)
+        self.stop_at: Callable[[bytes], object] = lambda data: False
+        self.disconnects = True  # Whether the client is told that its connection has stopped.
+        self.held: list[tuple[socket.socket, socket.socket, bytes]] = []
+        self.sockets = ExitStack()
+
+    def deliver(self) -> None:
+        """Send the first request that was held, and wait for the server to finish with it."""
+        _, server, data = self.held[0]
+        server.sendall(data)
+        server.recv(1)
+        server.shutdown(socket.SHUT_WR)
+        while server.recv(1 << 16):
+            pass
+
+    def _relay(self, client: socket.socket) -> None:
+        with ExitStack() as sockets, suppress(OSError):
+            client, server = map(sockets.enter_context, (client, self._connect()))
+            while data := (sock := select.select([client, server], [], [])[0][0]).recv(1 << 16):
+                if self.stop_at(data):
+                    self.held.append((client, server, data))
+                    self.sockets.push(sockets.pop_all())
+                    self.dropped.set()
+                    if self.disconnects:
+                        client.shutdown(socket.SHUT_RDWR)
+                    return
+                (server if sock is client else client).sendall(data)
+
+
+@pytest.fixture
+def link(broker: Broker) -> Iterator[Link]:
+    with closing(Link(broker)) as link, link.sockets, closing(link.sink):
+        yield link
+
+
+@only("postgres", "redis")
+def test_a_late_request_does_not_replace_the_list_of_omissions(link: Link) -> None:
+    sink, source = link.sink, Source("1" * 32, "spool", "host", None)
+    link.stop_at = lambda data: b"outdated" in data and not link.held
+    sink.open(source)
+    with pytest.raises(SinkUnavailable):
+        sink._save_omissions("outdated")
+    sink.open(source)
+    sink._save_omissions("current")
+    with suppress(ConnectionError):  # The sink may have terminated the abandoned session.
+        link.deliver()
+    assert sink._load_omissions() == "current"
+
+
+@only("redis")
+def test_a_late_batch_before_an_outage_is_not_a_loss(link: Link, open_queue: OpenQueue) -> None:
+    def stop_at(data: bytes) -> bool:
+        if b"late item" in data and link.held:
+            link.deliver()
+            link.stop_at = lambda data: b"the stream ends at" not in data
+            return False
+        return b"late item" in data
+
+    (q := open_queue()).put_many([b"first", b"late item"])
+    link.stop_at = stop_at
+    running = Forwarder(q, link.sink, batch=1, retry_timeout=0, on_warning=print)
+    for cause in "closed", "the stream ends at":
+        with pytest.raises(SinkUnavailable, match=cause):
+            running.run(once=True)
+    assert (running.sent, running.missing) == (1, 0)
+
+
+@only("nats", "redis")
+def test_an_abandoned_batch_is_not_left_to_the_kernel(link: Link, open_queue: OpenQueue) -> None:
+    (q := open_queue()).put(b"large item" * 150_000)
+    link._listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 14)
+    link.stop_at, link.disconnects = lambda data: b"large item" in data, False
+    link.sink.write_timeout = 0.05
+    while not link.dropped.is_set():  # The timeout can expire before any data is sent.
+        with pytest.raises(SinkUnavailable, match="did not respond"):
+            Forwarder(q, link.sink, retry_timeout=0).run(once=True)
+    with link.held[0][0].makefile("rb") as rest, pytest.raises(ConnectionResetError):
+        rest.read()
+
+
+@only("postgres")
+def test_ctrl_c_does_not_wait_for_postgres(link: Link) -> None:
+    def interrupt(request: Any, *args: Any, **options: Any) -> None:
+        next(request)
+        raise KeyboardInterrupt
+
+    link.sink.open(Source("2" * 32, "spool", "host", None))
+    link.stop_at, link.disconnects = bool, False
+    with (
+        mock.patch("psycopg.waiting.wait", side_effect=interrupt) as wait,
+        pytest.raises(KeyboardInterrupt),
+    ):
+        link.sink.last_offset()
+    assert wait.call_count == 1
+
+
+@only("postgres")
+def test_an_interrupted_connection_attempt_can_be_closed(link: Link) -> None:
+    with (
+        mock.patch("mpqueue.forward.postgres.sink.Watchdog", side_effect=Terminated),
+        pytest.raises(Terminated),
+    ):
+        link.sink.open(Source("3" * 32, "spool", "host", None))
+    link.sink.close()
+
+
+@pytest.mark.parametrize(("total", "expected"), [(False, 40), (True, 10)])
+def test_responses_restart_the_timeout_of_a_check(total: bool, expected: int) -> None:
+    def tick(seconds: float) -> bool:
+        if dog._expired:
+            return True
+        clock.monotonic.return_value += seconds
+        if clock.monotonic() <= 30:
+            server.send(b"x")
+            client.recv(1)
+        return False
+
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        socket.create_connection(listener.getsockname()) as client,
+        listener.accept()[0] as server,
+        mock.patch.object(watchdog, "threading") as threads,
+        mock.patch.object(watchdog, "time") as clock,
+        closing(watchdog.Watchdog(client.fileno(), 10)) as dog,
+    ):
+        clock.monotonic.return_value, threads.Event().wait = 0, tick
+        with dog.limit(total=total):
+            dog._poll()
+        assert clock.monotonic() == expected
+
+
+@only("nats")
+def test_the_timeout_of_a_write_excludes_its_checks(link: Link, open_queue: OpenQueue) -> None:
+    def delay(data: bytes) -> None:
+        if b"STREAM.INFO" in data:
+            loop, now = link.sink._loop, link.sink._loop.time() + 4
+            loop.time = lambda: now
+
+    (q := open_queue()).put_many([b"1", b"2"])
+    link.stop_at = delay
+    Forwarder(q, link.sink, retry_timeout=0).run(once=True)
+    assert not len(q)
+
+
+def test_a_message_that_arrives_slowly_does_not_time_out() -> None:
+    async def wait(tasks: Any, timeout: float) -> None:
+        client._ps.buf += bytes(1000 if len(client._ps.buf) < 5000 else 0)
+
+    async def read() -> None:
+        await timeout.unless_stalled(client, asyncio.Future(), 10)
+
+    timeout = pytest.importorskip("mpqueue.forward.nats.timeout")
+    client = SimpleNamespace(stats={"in_bytes": 0}, _ps=SimpleNamespace(buf=b""))
+    with mock.patch("asyncio.wait", wait), pytest.raises(TimeoutError):
+        asyncio.run(read())
+    assert len(client._ps.buf) == 5000
+
+
+@only("nats")
+def test_a_disconnect_during_a_large_response_has_a_remedy(
+    link: Link, open_queue: OpenQueue
+) -> None:
+    (q := open_queue()).put(bytes(300_000) + b"\xff" * 30)
+    link.stop_at = lambda data: b"////////" in data  # The end of the body in Base64.
+    with pytest.raises(SinkUnavailable, match="increase write_deadline"):
+        Forwarder(q, link.sink, retry_timeout=0).run(once=True)
+
+
+@only("nats")
+def test_an_interrupted_close_can_be_repeated(broker: Broker) -> None:
+    sink: Any = open_sink(broker.url, create=True)
+    sink.open(Source("4" * 32, "spool", "host", None))
+    with (
+        mock.patch.object(thread := sink._thread, "join", side_effect=Terminated),
+        pytest.raises(Terminated),
+    ):
+        sink.close()
+    thread.join()
+    hang = AssertionError("no thread runs the event loop")
+    with closing(sink._loop), mock.patch("asyncio.run_coroutine_threadsafe", side_effect=hang):
+        sink.close()
+
+
+@pytest.mark.parametrize(("connect_s", "allowed_s"), [(0, 3), (4, 12), (600, 24)])
+def test_the_check_after_sigterm_has_time_to_reach_a_distant_sink(
+    open_queue: OpenQueue, connect_s: int, allowed_s: int
+) -> None:
+    def connect(source: Source) -> None:
+        clock.monotonic.return_value = connect_s
+
+    running = Forwarder(open_queue(), sink := MemorySink())
+    running._reported_after = (Terminated,)
+    running._interrupt_at = limit = mock.MagicMock()
+    with mock.patch.object(forwarder, "time", wraps=time) as clock:
+        clock.monotonic.return_value, sink.open = 0, connect
+        with pytest.raises(Terminated):
+            running.run(heartbeat=mock.Mock(side_effect=Terminated))
+    assert limit.call_args.args == (connect_s + allowed_s,)
+
+
+def test_replicas_that_do_not_answer_are_not_assumed_to_have_restarted() -> None:
+    running = pytest.importorskip("mpqueue.forward.nats.servers").Servers(None, 10)
+    running._leader, running._names = "a", {"a", "b", "c"}
+    running._replies = {name: (name, "2.15.3") for name in ("a", "spare")}
+    with pytest.raises(SinkUnavailable, match="a majority"):
+        running.check_answered()
+    running._replies["c"] = "c", "2.15.3"
+    running.check_answered()
