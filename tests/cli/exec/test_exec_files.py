@@ -65,6 +65,8 @@ def test_an_item_is_kept_if_its_background_output_cannot_be_written(rig: Rig) ->
         (["sh", "-c", "echo {} $MPQUEUE_ID"], 1),
         (["xargs", "-I{}", "echo", "{}"], 0),
         (["sh", "-c", "test $MPQUEUE_ATTEMPT = 2"], 1),
+        (["find", "/dev/null", "-exec", "echo", "{}", ";"], 1),
+        (["sh", "-c", "date | awk '{print $1}' | xargs -I{} echo {}"], 1),
         (["cat"], 0),
         (["cat", "/dev/stdin"], 0),
         ([sys.executable, "-Sc", "import mmap; mmap.mmap(0, 0)[0]"], 0),
@@ -76,8 +78,23 @@ def test_an_unread_item_causes_one_warning(rig: Rig, command: list[str], warning
     assert (stderr.count("without reading"), len(rig.q)) == (warnings, 0)
 
 
-@pytest.mark.parametrize("command", [["rm", "-f", "{}"], ["sh", "-c", 'echo "$1"']])
+@pytest.mark.parametrize(
+    "command",
+    [
+        ["rm", "-f", "{}"],
+        ["sh", "-c", 'echo "$1"'],
+        ["sh", "-c", 'echo "$1"', "_"],
+        ["sh", "-c", "echo {} $MPQUEUE_ATTEMPT"],
+        ["sh", "-c", """date | awk -v name="$1" '{print name}'"""],
+    ],
+)
 def test_a_command_that_expects_an_argument_acks_nothing(rig: Rig, command: list[str]) -> None:
     rig.q.put_many([b"file"] * 8)
     assert "passed on stdin" in rig.run("-j4", "--", *command, code=2)
     assert (len(rig.q), rig.dead_letters()) == (8, [])
+
+
+def test_an_empty_item_does_not_count_as_read(rig: Rig) -> None:
+    rig.q.put_many([b"", b"file"])
+    assert "passed on stdin" in rig.run("--raw", "--", "rm", "-f", "{}", code=2)
+    assert len(rig.q) == 1

@@ -92,6 +92,8 @@ class Command(Child):
         """Whether the command left part of its batch unread. `finish` sets it."""
         self.ignored_input = False
         """Whether the command is known not to have read its single item. `finish` sets it."""
+        self.watches_input = watch_input and bool(data)
+        """Whether `finish` checks for an unread item. An empty item cannot be checked."""
         self._input: int | None = None
         self.exited_at = math.inf
         """The monotonic time at which the command exited. Subprocesses may still use its stdout."""
@@ -118,7 +120,7 @@ class Command(Child):
                 file.write(data)
                 file.seek(0)
                 stdin = file.fileno()
-                if watch_input and data:
+                if self.watches_input:
                     with contextlib.suppress(OSError):
                         os.utime(stdin, (0, time.time()))
                         self._input = os.dup(stdin)

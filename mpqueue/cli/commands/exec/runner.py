@@ -248,7 +248,8 @@ class Runner(Supervisor):
         if self.policy.timeout is not None:
             command.deadline = time.monotonic() + self.policy.timeout
         self._running[command.pid] = command
-        self._watched = self._watched or command
+        if command.watches_input:
+            self._watched = self._watched or command
         return command
 
     def _body(self, item: mpqueue.Item) -> bytes | memoryview | None:
@@ -342,7 +343,8 @@ class Runner(Supervisor):
         refusals = self._search.record(items, succeeded=code == 0)
         unread = command.skipped_input or (command.ignored_input and self._expects_argument)
         if code == 0 and not (command.canceled or command.timed_out or unread):
-            self._expects_argument = False
+            if command.watches_input:
+                self._expects_argument = False
             if outputs and isinstance(self.output, StdoutRelay):
                 self.output.announce(self._output_format(items[0], outputs[0]))
             self.deliveries.ack(items, outputs)
@@ -433,11 +435,19 @@ class Runner(Supervisor):
 def _has_placeholder(command: list[str]) -> bool:
     """Return whether a command line seems to expect its item as an argument, as with xargs(1).
 
-    A shell parameter such as $1 counts only in the last word, because later words would set it. A
-    command that uses the item's environment variables may have no need for the body.
+    A command that uses the item's ID, key or headers may have no need for the body.
     """
     line = " ".join(command)
-    return "MPQUEUE_" not in line and bool("{}" in line or re.search(r"\$\{?[1@*]", command[-1]))
+    if re.search(r"MPQUEUE_(ID|KEY|H)", line):
+        return False
+    # find(1) and xargs(1) replace {} themselves.
+    if "{}" in re.sub(r"(\s-exec(dir)?|\bxargs)\s[^;|&\n]*", "", line):
+        return True
+    # In `sh -c SCRIPT NAME`, NAME sets only $0. Another word after it would set $1.
+    has_name = len(command) > 3 and re.fullmatch(r"-[a-z]*c", command[-3])
+    script = " ".join(command[-2:]) if has_name else command[-1]
+    # In an awk program, $1 is a field.
+    return bool(re.search(r"\$\{?[1@*]", re.sub(r"awk\s[^{$|]*\{[^}]*\}", "", script)))
 
 
 def _is_unrunnable(program: str, command: Command) -> bool:
