@@ -335,9 +335,17 @@ class DeadLetters(Generic[T]):
 
         Raises:
             ConsumerBusy: Another process is consuming or redriving the dead letters.
-            ValueError: An argument is negative.
+            TypeError: An argument is a bool.
+            ValueError: An argument is negative, or `older` is a timestamp instead of an age.
         """
+        for name, value in ("older", older), ("keep", keep):
+            if isinstance(value, bool):
+                raise TypeError(f"{name} is {value}: it must be a number, or None for no limit")
         _check(older=older)
+        if older is not None and 1e9 < as_seconds(older) < float("inf"):
+            raise ValueError(
+                f"older is {older}, which looks like a timestamp; pass an age of up to 1e9 seconds"
+            )
         _check_count(keep=keep)
         if older is None and keep is None and (older := self._retain()) is None:
             return 0

@@ -78,7 +78,12 @@ def configure(parser: argparse.ArgumentParser) -> None:
         dest="count",
     )
     parser.add_argument("--all", action="store_true", help="retry or drop every dead letter")
-    arguments.add_time(parser, "--older", "drop dead letters older than this, except parked items")
+    arguments.add_time(
+        parser,
+        "--older",
+        "drop dead letters older than this, except parked items",
+        type=arguments.retention,
+    )
     keep = arguments.int_range(0, arguments.COUNT_MAX)
     arguments.add_count(
         parser, "--keep", "drop all but the newest N, except parked items", type=keep

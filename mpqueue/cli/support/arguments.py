@@ -38,6 +38,16 @@ def positive_duration(text: str) -> float:
     raise argparse.ArgumentTypeError(f"must be greater than zero, got {text!r}")
 
 
+def retention(text: str) -> float:
+    """Parse the age at which data is deleted. Unlike `duration`, require a unit except for zero."""
+    seconds, number = duration(text), text.strip()
+    if seconds and not number[-1].isalpha():
+        raise argparse.ArgumentTypeError(
+            f"{text!r} has no unit; write {number}d for days or {number}s for seconds"
+        )
+    return seconds
+
+
 def delays(text: str) -> tuple[float, ...]:
     """Parse a list such as "1s,30s,5m" into seconds. "none" is the empty list."""
     return () if text.strip() == "none" else tuple(duration(each) for each in text.split(","))
@@ -165,7 +175,7 @@ OPTIONS: Mapping[str, Option] = {
     "key_window": Option(
         _or_none(positive_int), "number of deduplication keys to keep, 1 to 4194304", "N", "none"
     ),
-    "retain": Option(duration, "how long to keep fully acked segments on disk", "TIME", "0s"),
+    "retain": Option(retention, "how long to keep fully acked segments on disk", "TIME", "0s"),
     "lease_timeout": Option(
         _or_none(duration),
         "redeliver an item after this much time in flight (above 0)",
@@ -185,7 +195,7 @@ OPTIONS: Mapping[str, Option] = {
         "0",
     ),
     "dead_retain": Option(
-        _or_none(duration), "age (above 0) after which dead letters can be deleted", "TIME", "none"
+        _or_none(retention), "age (above 0) after which dead letters can be deleted", "TIME", "none"
     ),
     "codec": Option(
         _codec, "codec that the Python API uses, such as json or msgpack", "NAME", "bytes"

@@ -285,3 +285,13 @@ def test_exec_exits_if_only_failed_dead_letters_remain_in_a_sealed_queue(
             finally:
                 process.kill()
     assert all(line.endswith("; it remains a dead letter\n") for line in lines)
+
+
+def test_a_retention_period_requires_a_unit(queue_path: Path) -> None:
+    for done in (
+        run_cli("dead", "drop", queue_path, "--older", 30),
+        run_cli("set", queue_path, "dead_retain=30"),
+        run_cli("set", queue_path, "retain=30"),
+    ):
+        assert done.returncode == exit_codes.USAGE and "30d" in str(done.stderr)
+    assert run_cli("set", queue_path, "retain=0").returncode == exit_codes.OK

@@ -711,3 +711,14 @@ def test_an_id_selects_every_dead_letter_that_shares_it(
     assert [q.dead.drop([name]) for name in "ab"] == [1, 2]
     add_dead_letters(q, b"c")
     assert q.dead.drop(["c"]) == 2
+
+
+def test_sweep_refuses_a_flag_or_a_timestamp(open_queue: OpenQueue) -> None:
+    q = open_queue()
+    add_dead_letters(q, b"a")
+    for name in ("older", "keep"):
+        with pytest.raises(TypeError, match=f"{name} is False"):
+            q.dead.sweep(**{name: False})
+    with pytest.raises(ValueError, match="timestamp"):
+        q.dead.sweep(older=q.dead.peek().dead_at)
+    assert (q.dead.sweep(older=float("inf")), len(q.dead)) == (0, 1)
