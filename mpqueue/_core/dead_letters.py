@@ -18,7 +18,7 @@ import time
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from itertools import compress, islice, takewhile
 from typing import TYPE_CHECKING, Any, Generic, cast
@@ -75,7 +75,7 @@ class DeadLetter:
     seq: int
     id: str
     body: bytes
-    headers: dict[str, str]
+    headers: dict[str, str] = field(hash=False)
     reason: str
     attempts: int
     dead_at: float
@@ -697,11 +697,11 @@ def _keys_of(select: object) -> _Keys:
 def _key_of(one: object) -> str | tuple[int, str]:
     if isinstance(one, DeadLetter):
         return one.seq, one.id
-    if isinstance(one, str) and not one.isdecimal():
+    if isinstance(one, str) and not one.removeprefix("d").isdecimal():
         return one
     raise TypeError(
-        f"select contains {one!r:.100}; pass a DeadLetter or an item's id. A sequence number is "
-        "not accepted, because items and dead letters are numbered separately"
+        f"select contains {one!r:.100}; pass a DeadLetter or an item's id. A sequence number or "
+        "label is not accepted, because items and dead letters are numbered separately"
     )
 
 

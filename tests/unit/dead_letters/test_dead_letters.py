@@ -106,7 +106,7 @@ def test_selector_accepts_any_iterable_and_rejects_invalid_types(open_queue: Ope
     q = open_queue()
     ids = add_dead_letters(q, *(b"%d" % number for number in range(6)))
     letter = q.dead.peek()
-    for wrong in (5, ids[0], letter, [1], ["1"], range(10**15), [None], (b"x",)):
+    for wrong in (5, ids[0], letter, [1], ["1"], ["d1"], range(10**15), [None], (b"x",)):
         with pytest.raises(TypeError, match=r"must be a predicate|numbered separately"):
             q.dead.drop(wrong)  # type: ignore[arg-type]
     assert len(q.dead) == 6
@@ -722,3 +722,10 @@ def test_sweep_refuses_a_flag_or_a_timestamp(open_queue: OpenQueue) -> None:
     with pytest.raises(ValueError, match="timestamp"):
         q.dead.sweep(older=q.dead.peek().dead_at)
     assert (q.dead.sweep(older=float("inf")), len(q.dead)) == (0, 1)
+
+
+def test_a_set_of_dead_letters_is_a_selection(open_queue: OpenQueue) -> None:
+    q = open_queue()
+    add_dead_letters(q, b"a", b"b")
+    assert q.dead.drop(set(q.dead) - {q.dead.peek()}) == 1
+    assert bodies(q) == [b"a"]
