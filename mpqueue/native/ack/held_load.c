@@ -63,7 +63,7 @@ static mpq_status load_segment(struct mpq_consumer *consumer, struct mpq_held_se
         const struct mpq_frame *header = &iter.frame.header;
         const struct mpq_mark mark = mpq_mark_decode(header->state);
         const uint64_t position = MPQ_POSITION(segment->generation, iter.offset);
-        if (!mark.present || header->seq < *next_seq ||
+        if (!mark.present || header->seq == 0 || header->seq < *next_seq ||
             header->seq >= consumer->record.window_start)
             continue;
         mpq_held_dirty(consumer, segment, position);

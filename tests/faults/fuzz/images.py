@@ -18,10 +18,13 @@ PACKED = [*GOLDEN.glob("v2/*.tar.xz"), GOLDEN / "v1/delayed.tar.xz", GOLDEN / "v
 # 0x20 repair, 0x40 reboot, 0x80 open before editing, 0x10 leave held items in that open
 FLAGS = (0x00, 0x20, 0x40, 0x60, 0x80, 0xC0, 0x90, 0xB0, 0xD0)
 EDIT = 12
-REGRESSIONS = (  # Regression inputs: the core once iterated over a loss of 2**60 items.
+REGRESSIONS = (
+    # The core once iterated over a loss of 2**60 items.
     "22c951d6aabac2b43b13f28105",
     "01c073ced71b0aa2e240815ae6",
     "40c00d387dd45ce301ffff99ab",
+    # A held item with the sequence number 0 was mistaken for an unused entry.
+    "0bc0ff01616eff01616e6f7468",
 )
 
 
