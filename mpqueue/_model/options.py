@@ -235,6 +235,8 @@ def _assignment(name: str, value: Any) -> str:
     """Format an option as an argument of `mpqueue set`."""
     if name == "backoff":
         value = ",".join(map(str, value)) or None
+    elif name == "dead_retain" and value is not None:
+        value = f"{value}s"
     elif name == "mode":
         value = f"{value:04o}"
     return f"{name}={'none' if value is None else value}"

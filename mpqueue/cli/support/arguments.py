@@ -175,7 +175,7 @@ OPTIONS: Mapping[str, Option] = {
     "key_window": Option(
         _or_none(positive_int), "number of deduplication keys to keep, 1 to 4194304", "N", "none"
     ),
-    "retain": Option(retention, "how long to keep fully acked segments on disk", "TIME", "0s"),
+    "retain": Option(duration, "how long to keep fully acked segments on disk", "TIME", "0s"),
     "lease_timeout": Option(
         _or_none(duration),
         "redeliver an item after this much time in flight (above 0)",

@@ -291,7 +291,14 @@ def test_a_retention_period_requires_a_unit(queue_path: Path) -> None:
     for done in (
         run_cli("dead", "drop", queue_path, "--older", 30),
         run_cli("set", queue_path, "dead_retain=30"),
-        run_cli("set", queue_path, "retain=30"),
     ):
         assert done.returncode == exit_codes.USAGE and "30d" in str(done.stderr)
-    assert run_cli("set", queue_path, "retain=0").returncode == exit_codes.OK
+
+
+def test_the_suggested_command_sets_the_retention_period(queue_path: Path) -> None:
+    with pytest.warns(RuntimeWarning, match="mpqueue set") as caught:
+        mpqueue.Queue(queue_path, dead_retain=60).close()
+    command = str(caught[0].message).split("`")[1]
+    assert run_cli(*command.split()[1:]).returncode == exit_codes.OK
+    with mpqueue.Queue(queue_path) as q:
+        assert q.options.dead_retain == 60
