@@ -508,7 +508,7 @@ class Reserved:
     def __iter__(self) -> Iterator[bytes]: ...
     def ack(
         self,
-        which: SupportsIndex | slice | Iterable[SupportsIndex] | None = None,
+        which: SupportsIndex | slice | Iterable[SupportsIndex] = ...,
         *,
         durable: bool = False,
     ) -> None: ...

@@ -98,7 +98,7 @@ def test_a_settled_batch_releases_the_role(open_queue: OpenQueue, whole: bool) -
         batch.ack(0)
         with pytest.raises(mpqueue.ConsumerBusy):
             other.consumer()
-        batch.ack(None if whole else 1)
+        batch.ack(... if whole else 1)
     other.consumer().close()
     batch.ack()
     batch.ack(0)
@@ -113,7 +113,7 @@ def test_calls_without_an_effect_on_a_batch_do_not_raise(
     q = open_queue()
     q.put_many([b"a", b"b"])
     batch = q.consumer().reserve_buffer(2)
-    batch.ack(None if whole else [0, 1])
+    batch.ack(... if whole else [0, 1])
     batch.nack([] if whole else None)  # No item has failed.
     batch.ack(0, durable=True)
     with pytest.raises(mpqueue.StaleItem, match="already settled"):

@@ -524,6 +524,17 @@ def test_discard_until_accepts_a_numpy_integer(open_queue: OpenQueue) -> None:
         assert consumer._discard_until(end) == 1
 
 
+@pytest.mark.parametrize("which", [None, [0, 0, 1], [0, 0, 0]])
+def test_an_ambiguous_selection_acks_nothing(
+    q: mpqueue.Queue, c: mpqueue.Consumer, which: Any
+) -> None:
+    q.put_many([b"a", b"b", b"c"])
+    with c.reserve_buffer(3) as batch:
+        with pytest.raises(TypeError, match="expected positions"):
+            batch.ack(which)
+        assert len(q) == 3
+
+
 def test_a_numpy_mask_is_not_mistaken_for_positions(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
     class Boolean(float):  # This class converts like numpy.bool_ in numpy 1.26.
         __index__ = float.__int__

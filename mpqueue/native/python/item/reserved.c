@@ -295,6 +295,16 @@ static int refuse_false_values(PyObject *dict)
         "expected positions, not a dict of booleans; pass a list of the selected positions");
 }
 
+/* Returns true if there is a 0 or 1 for every item. [0, 1] and [1, 0] are valid positions. */
+static bool is_integer_mask(const struct reserved_object *self, const Py_ssize_t *values,
+                            size_t count)
+{
+    bool mask = count == self->count && (count > 2 || (count == 2 && values[0] == values[1]));
+    for (size_t i = 0; mask && i < count; i++)
+        mask = values[i] <= 1;
+    return mask;
+}
+
 /* Converts an index, slice or iterable of indexes to an array, which the caller must free. */
 static Py_ssize_t *positions_of(struct reserved_object *self, PyObject *which, Py_ssize_t *count)
 {
@@ -324,6 +334,13 @@ static Py_ssize_t *positions_of(struct reserved_object *self, PyObject *which, P
         }
     }
     Py_XDECREF(many);
+    if (found && is_integer_mask(self, found, (size_t)*count)) {
+        PyErr_SetString(PyExc_TypeError,
+                        "expected positions, not a mask of zeros and ones; convert a mask with "
+                        "numpy.flatnonzero(), or remove repeated positions");
+        PyMem_Free(found);
+        return NULL;
+    }
     return found;
 }
 
@@ -498,8 +515,14 @@ static PyObject *reserved_ack(PyObject *object, PyObject *args, PyObject *kwargs
     static char *names[] = {"which", "durable", NULL};
     PyObject *which = NULL;
     int durable = 0;
-    if (!PyArg_ParseTupleAndKeywords(args, kwargs, "|O$p:ack", names, &which, &durable) ||
-        settle((struct reserved_object *)object, which, OUTCOME_ACK, durable != 0) < 0)
+    if (!PyArg_ParseTupleAndKeywords(args, kwargs, "|O$p:ack", names, &which, &durable))
+        return NULL;
+    if (which == Py_None)
+        return PyErr_Format(
+            PyExc_TypeError,
+            "ack() expected positions, not None; omit the argument to ack all items");
+    if (settle((struct reserved_object *)object, which == Py_Ellipsis ? NULL : which, OUTCOME_ACK,
+               durable != 0) < 0)
         return NULL;
     Py_RETURN_NONE;
 }
@@ -703,12 +726,12 @@ SETTLING_METHOD(reserved, reserved_exit)
 
 static PyMethodDef reserved_methods[] = {
     {"ack", (PyCFunction)(void (*)(void))reserved_ack_settling, METH_VARARGS | METH_KEYWORDS,
-     "ack($self, /, which=None, *, durable=False)\n"
+     "ack($self, /, which=..., *, durable=False)\n"
      "--\n\n"
      "Acknowledge items as processed and remove them from the queue.\n\n"
      "Args:\n"
-     "    which: A position in the batch, a slice, or an iterable of positions. None selects\n"
-     "        all items that have not been acked or nacked.\n"
+     "    which: A position in the batch, a slice, or an iterable of positions. Positions\n"
+     "        start at 0. Omit it to select all items that have not been acked or nacked.\n"
      "    durable: If true, wait until the acks are on disk. See :meth:`Item.ack`.\n\n"
      "Raises:\n"
      "    IndexError: A position is out of range. Nothing is acked.\n"
