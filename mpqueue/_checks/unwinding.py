@@ -115,8 +115,10 @@ def _unhandled(innermost: BaseException, stack: Stack | None) -> BaseException |
         propagates = None
         if frame and _is_caller(frame, error, stack):
             level = list(seen.values()).count(frame)
-            # `level` can be too high, because `seen` includes exceptions whose clauses have ended.
-            # Limit it for an exit, so that the exit is not overlooked.
+            # `level` estimates how many running clauses are nested inside this exception's clause.
+            # It can be too high, because `seen` includes exceptions whose clauses have ended. The
+            # exception would then appear inactive, so cap `level` for the three types below, which
+            # must not be missed.
             if isinstance(error, SystemExit | KeyboardInterrupt | GeneratorExit):
                 level = min(level, 1)
             propagates = _propagates(frame.f_code, frame.f_lasti, level)
@@ -125,8 +127,10 @@ def _unhandled(innermost: BaseException, stack: Stack | None) -> BaseException |
             if propagates is None and error is innermost and _is_context_manager(frame):
                 propagates = False
         elif error is sys.exception():
-            # Other code has raised the same object again, which replaced its traceback and context.
-            # Any outer exception is now unknown, so require that no other clause is running.
+            # Another thread or task has raised the same exception object, which overwrote its
+            # traceback and `__context__`. They no longer describe the caller, so examine the call
+            # stack instead. The exception counts as handled only if exactly one exception handler
+            # is running and that handler does not re-raise.
             callers = (each for each, _ in walk_stack(sys._getframe()))
             clauses = [_propagates(f.f_code, f.f_lasti, n) for f in callers for n in (0, 1)]
             propagates = any(clauses) or clauses.count(False) != 1
@@ -243,9 +247,10 @@ def _cancellation() -> Unwinding | None:
     callback is not part of a task, so CancelledError is never raised in it.
     """
     if (loop := running_loop()) is None:
-        # In to_thread(), report the cancellation of the calling task. The task has normally
-        # suspended itself, which clears the record (see below). From Python 3.14 on, however, it
-        # keeps running if the thread finishes quickly.
+        # In a to_thread() call, report the cancellation of the task that made the call. Normally
+        # the task suspends itself to wait for the thread, which clears its cancellation in
+        # `_cancellations` (see below). From Python 3.14 on, the task does not suspend itself if the
+        # thread finishes quickly.
         task = (reference := _canceled_task.get()) and reference()
         return None if task is None else _cancellations[task][1]
     asyncio: Any = sys.modules["asyncio"]
@@ -279,8 +284,9 @@ def _propagates(code: CodeType, offset: int, level: int) -> bool | None:
     flow = ControlFlow(code)
     exits, starts = flow.named("POP_EXCEPT"), {flow.at(offset)}
     # Count the `except` and `finally` blocks that contain `offset`. The compiler gives each one a
-    # cleanup handler whose second instruction, two bytes in, is POP_EXCEPT. The list also has the
-    # blocks that an exception at `offset` would enter. Those start with PUSH_EXC_INFO.
+    # cleanup handler whose second instruction, two bytes in, is POP_EXCEPT. `handlers` also
+    # includes blocks that are not running, but that an exception at `offset` would enter. Those
+    # start with PUSH_EXC_INFO, and are subtracted from the count.
     handlers = flow.handlers_of(offset)
     not_entered = len(flow.named("PUSH_EXC_INFO").intersection(handlers))
     if level >= sum(target + 2 in exits for target in handlers) - not_entered:

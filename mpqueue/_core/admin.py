@@ -40,11 +40,11 @@ def destroy(path: Path) -> None:
 
 
 def destroy_checked(path: Path, check: Callable[[], None]) -> None:
-    """Delete a queue unless `check` raises. It runs under a lock that keeps out producers."""
+    """Call `check` while producers are locked out, and delete the queue unless `check` raises."""
     if name := _native.destroy(directory := absolute_path(path), check):
         semaphore.unlink(name)
-    # A remaining directory is not an error, because a queue is often a mount point or has a parent
-    # that only root can change.
+    # Failing to remove the directory is not an error, because it is often a mount point or has a
+    # parent that only root can write to.
     with suppress(OSError):
         if not os.listdir(directory):
             log.warn(

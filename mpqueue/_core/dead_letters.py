@@ -87,8 +87,9 @@ class DeadLetter:
 
 
 Select = Callable[[DeadLetter], bool] | Iterable[DeadLetter | str]
-# A selection of item IDs, and of individual dead letters as (seq, ID). The ID in the pair keeps a
-# dead letter of another queue from matching.
+# The keys of the selected dead letters. An item ID selects every dead letter of that item. A pair
+# (seq, item ID) selects one dead letter. The pair includes the ID because a dead letter from
+# another queue could have the same seq.
 _Keys = set[str | tuple[int, str]]
 # A function that is given all dead letters and an exclusive upper bound on their seqs. It returns
 # the seqs to process in ascending order.

@@ -275,7 +275,7 @@ class StdlibMixin(Generic[T]):
             "receive all items in one `for` loop" if sealed else "raise the queue's limit"
         )
         seconds = self._stall()[0]
-        # Raise only if no item of any size fits. If the queue merely lacks space for one large put,
+        # Raise only if the queue refuses every put. If it merely lacks space for one large put,
         # another producer can still put a smaller item, which would end the consumer's wait.
         if alone and refuses_puts and seconds >= STALL_WARN_SECONDS:
             self._self_blocked = 0.0, 0.0, 0

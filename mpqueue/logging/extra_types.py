@@ -1,11 +1,15 @@
-"""Describe the types that a value loses in JSON, and restore them.
+"""Record the Python types that are lost when a value is stored as JSON, and restore them.
 
-A description is None if there is nothing to restore, and a type name for a scalar. For a container,
-it is a list of the type name and the description of each element. The elements of a dict are its
-keys followed by its values. For a dataclass or namespace, it is a list of "object", a dict of
-attributes and the description of that dict. For example, `(1, Decimal(2))` has the description
-`["tuple", None, "decimal"]`. For an enum member, the description is a list of "enum", the name of
-its class and its own name.
+For example, JSON stores `(1, Decimal(2))` as `[1, "2"]`. `describe()` returns the description
+`["tuple", None, "decimal"]`, with which `restore()` rebuilds the tuple. The form of a description
+depends on the value:
+
+    Nothing to restore      None
+    Scalar                  A type name, such as "decimal"
+    List, tuple or set      [type name, *element descriptions]
+    Dict                    ["dict", *key descriptions, *value descriptions]
+    Dataclass or namespace  ["object", {attribute name: value}, description of that dict]
+    Enum member             ["enum", [module name, class name], member name]
 """
 
 from __future__ import annotations
@@ -79,7 +83,10 @@ def _class_name(kind: type) -> list[str]:
 
 
 def _find_enum(module: str, name: str) -> type[Enum]:
-    """Return an existing enum class without importing it. Raise ValueError unless it is unique."""
+    """Return the enum class with this module and name, without importing the module.
+
+    Raise ValueError unless exactly one loaded class matches.
+    """
     kinds = [Enum]
     for kind in kinds:
         kinds += type.__subclasses__(kind)

@@ -120,10 +120,10 @@ class Counts(NamedTuple):
 
 @dataclass
 class UnfinishedPuts:
-    """How long a scan waits for puts that are in progress, and the first one that it left out."""
+    """A scan's time limit for puts that are in progress, and its record of skipping them."""
 
-    timeout: float = 0.0
-    first_seq: int = layout.SEQ_MAX  # SEQ_MAX means that no put was left out.
+    timeout: float = 0.0  # How many seconds the scan waits for such puts to finish.
+    first_seq: int = layout.SEQ_MAX  # The lowest seq that the scan skipped, or SEQ_MAX if none.
 
 
 class Inspection:
@@ -246,9 +246,10 @@ class Inspection:
         Items that fail their checksum are skipped. The unresolved ones are counted in `unreadable`,
         and `verify` lists them.
 
-        This method waits up to one second for puts that are in progress. If a put takes longer and
-        other items follow it, the put is left out with a logged warning. If `from_seq` is given,
-        `QueueInUse` is raised instead, so you can always resume after the last item that you read.
+        This method waits up to one second for puts that are in progress. If a put takes longer, its
+        item is skipped, and a warning is logged if other items follow it. If `from_seq` is given,
+        `QueueInUse` is raised instead of that warning, so resuming after the last item that you
+        read cannot miss the unfinished one.
 
         Args:
             from_seq: Skip items with a lower sequence number.
@@ -257,7 +258,8 @@ class Inspection:
         Raises:
             OSError: A segment cannot be read.
             QueueInUse: The consumer keeps moving items to the end of the queue before they can be
-                read, so some of them may not have been yielded. Also raised for a slow put.
+                read, so some of them may not have been yielded. Also raised if `from_seq` is given
+                and an unfinished put precedes other items, as described above.
         """
         puts, warned = UnfinishedPuts(_PUT_TIMEOUT_S), False
         for record in self._items(from_seq, unacked_only, puts):

@@ -367,7 +367,7 @@ class SegmentScan:
         return GAP if code == layout.CLAIMED else CORRUPT
 
     def _await_put(self, offset: int, header: _Header) -> bool:
-        """Return whether a put ends or its producer dies, waiting until `put_deadline` at most."""
+        """Wait until `put_deadline` for a put. Return True if it ended or its producer died."""
         while self._source.liveness.alive(header.state >> 8):
             if self._segment.state_code(offset) != layout.CLAIMED:
                 break

@@ -86,7 +86,8 @@ def chunks(
     with attribute_errors_to("stdin"), contextlib.ExitStack() as stack:
         mode = os.fstat(descriptor).st_mode
         if stat.S_ISFIFO(mode):
-            # Announce before checking, so that two readers cannot both miss each other.
+            # Announce this reader before looking for another. If two start at the same time, at
+            # least one of them then detects the other.
             pipe_format.announce_reader(descriptor, form)
             if pipe_format.reader_format(descriptor):
                 raise UsageError(

@@ -27,7 +27,8 @@ _TYPES = [
     *(("mpq_message", *column) for column in {**_KEY, "seq": "bigint", **_VALUES}.items()),
     *(("mpq_source", *column) for column in {**_KEY, "next_seq": "bigint"}.items()),
 ]
-# This query needs no privileges, and the server describes a domain by its base type.
+# This query finds the column types without needing table privileges. If a column's type is a domain
+# (CREATE DOMAIN), the server reports the underlying type.
 _DESCRIBE = "SELECT " + ", ".join(f"(NULL::{table}).{column}" for table, column, _ in _TYPES)
 _EXIST = "SELECT 'mpq_message'::regclass, 'mpq_source'::regclass"  # Raises UndefinedTable.
 _FULL_PRECISION = (-1, 6)  # The type modifiers with which a timestamp keeps its microseconds.
@@ -50,7 +51,9 @@ def check_types(session: Any, allow_weak: bool) -> None:
 
 
 class Copy:
-    """A single request. Call the methods in the order of definition. They raise psycopg errors.
+    """A request that contains one COPY statement.
+
+    Call `wait_ready`, `write`, `end` and `wait_committed` in that order. They raise psycopg errors.
 
     The connection can be reused after an error reported by the server. After any other exception it
     must be closed, which rolls the transaction back.
@@ -63,7 +66,11 @@ class Copy:
         self._flush()
 
     def wait_ready(self) -> int | None:
-        """Wait until the server is ready for data, and return the number of rows updated."""
+        """Wait until the server has run the statements before COPY and is ready for the data.
+
+        Return the row count of the first statement that reports one, such as an UPDATE. Return None
+        if no statement does.
+        """
         counts = (result.command_tuples for result in self._results())
         return next((count for count in counts if count is not None), None)
 

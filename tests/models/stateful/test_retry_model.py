@@ -317,7 +317,7 @@ class RetryMachine(RuleBasedStateMachine):
                 assert self.items[name].seq > known.seq
 
     def nack_repeated_deliveries(self) -> None:
-        """Avoid the random delay of items that are in flight during many restarts."""
+        """Nack the items with many attempts, because a restart would delay them randomly."""
         for name, item in list(self.in_flight.items()):
             if item.attempts >= SEPARATE_ATTEMPTS:
                 self.settle_one(name, "nack")

@@ -121,8 +121,9 @@ class Runner(Supervisor):
         # The runner warns if this command exits with status 0 without reading stdin. Only one
         # command is watched: the first one or, if it fails, the next one to start.
         self._watched: Command | None = None
-        # If the command line appears to expect the item as an argument, an unread item is an error,
-        # and every command is watched until one has read its item.
+        # Whether the command line has a placeholder such as {} or $1. While this is true, every
+        # command is watched, and succeeding without reading stdin is an error instead of a warning.
+        # It becomes false once a command has read its item and succeeded.
         self._expects_argument = _has_placeholder(args.command)
 
     def busy(self) -> Collection[Command]:
@@ -435,7 +436,8 @@ class Runner(Supervisor):
 def _has_placeholder(command: list[str]) -> bool:
     """Return whether a command line seems to expect its item as an argument, as with xargs(1).
 
-    A command that uses the item's ID, key or headers may have no need for the body.
+    Return False if the command uses the item's ID, key or headers, because it may then be ignoring
+    the body on purpose.
     """
     line = " ".join(command)
     if re.search(r"MPQUEUE_(ID|KEY|H)", line):

@@ -295,7 +295,8 @@ static int refuse_false_values(PyObject *dict)
         "expected positions, not a dict of booleans; pass a list of the selected positions");
 }
 
-/* Returns true if there is a 0 or 1 for every item. [0, 1] and [1, 0] are valid positions. */
+/* Returns true if `values` looks like a mask, with a 0 or 1 for each item of the batch. A list
+ * without repeated values, such as [0, 1], is treated as positions instead. */
 static bool is_integer_mask(const struct reserved_object *self, const Py_ssize_t *values,
                             size_t count)
 {
