@@ -64,6 +64,11 @@ class Watchdog:
         finally:
             self._deadline = math.inf
 
+    def limit_request(self, began: float) -> None:
+        """Stop restarting the block's timeout if the request sent at `began` is overdue."""
+        if time.monotonic() - began > self._extension_s:
+            self._extension_s = 0
+
     def close(self) -> None:
         """Stop the thread. The connection stays open."""
         self._closed.set()

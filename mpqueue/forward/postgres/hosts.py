@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 import os
+import sys
 import threading
 import time
 from contextlib import ExitStack, closing, suppress
@@ -118,11 +119,18 @@ class _Session(psycopg.Connection[Any]):
     The base class would cancel the request and wait for a server that may be unreachable.
     """
 
+    requested_at = 0.0  # The monotonic time at which the latest request began.
+    _interruption: BaseException | None = None
+
     def wait(self, gen: Any, interval: Any = 0.1, *args: Any, **options: Any) -> Any:
+        if self._interruption and self._interruption is sys.exception():
+            raise self._interruption  # An error during psycopg's cleanup would replace the signal.
+        self.requested_at = time.monotonic()
         try:
             return waiting.wait(gen, self.pgconn.socket, interval, *args, **options)
         except BaseException as error:
             if not isinstance(error, Exception):
+                self._interruption = error
                 self.close()
             raise
 

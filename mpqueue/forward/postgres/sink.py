@@ -313,6 +313,7 @@ class PostgresTables:
         self._require_replicated()
 
     def _note_notice(self, notice: errors.Diagnostic) -> None:
+        self._watchdog.limit_request(self._session.requested_at)  # A notice is not progress.
         # A commit succeeds with only a warning if its wait for a standby is canceled.
         warning = notice.severity_nonlocalized == "WARNING"
         self._unreplicated |= warning and notice.source_function == "SyncRepWaitForLSN"
@@ -710,6 +711,8 @@ class PostgresTables:
                 word = " ".join(re.sub(r"\\(.?)", r"\1", word).split()) or word  # Remove escapes.
                 text = re.sub(rf"(?<![\w.]){re.escape(word)}(?![\w.])", "...", text)
                 error.args = (text,)  # A traceback also shows the message of the cause.
+            if "in statement pooling mode" in text:
+                raise SinkRefused(f"{text}; set pool_mode to transaction or session") from error
             if any(words in text for words in _REFUSALS) and not _IN_MAINTENANCE.search(text):
                 kind = SinkRefused if "FATAL: database" in text else LoginFailed
                 raise kind(f"{text}; check the URL's user, password and database") from error

@@ -23,7 +23,13 @@ elseif redis.call('EXISTS', KEYS[1]) == 1 then
     end
 end
 if last ~= ARGV[1] then
-    return redis.error_reply('ERR the stream ends at ' .. last .. ' instead of ' .. ARGV[1])
+    local facts, writer = redis.pcall('XINFO', 'STREAM', KEYS[2]), ''
+    for i = 1, #facts, 2 do
+        local entry = facts[i] == 'last-entry' and facts[i + 1]
+        if entry and entry[2][2] == last then writer = ' (a forwarded item)' end
+    end
+    local found = 'ERR the stream ends at ' .. last .. writer
+    return redis.error_reply(found .. ' instead of ' .. ARGV[1])
 end
 redis.call('XADD', KEYS[2], 'MAXLEN', 1, '*', 'id', ARGV[#ARGV - 2])
 for i = 2, #ARGV, 3 do

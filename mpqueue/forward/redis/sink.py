@@ -201,9 +201,11 @@ class RedisStream:
         except errors.TimeoutError:
             raise SinkUnavailable("the server did not respond within --timeout") from None
         except FAILURES as error:
-            if ends := re.search(rb"the stream ends at (\S+)", str(error).encode()):
+            if ends := re.search(
+                rb"the stream ends at (\S+)( \(a forwarded)?", str(error).encode()
+            ):
                 conflict, end = WriteConflict(str(error)), _offset(ends[1])
-                if end and end >= batch[0].offset:
+                if ends[2] and end and end >= batch[0].offset:
                     conflict._kept = end  # An earlier write that arrives late is not a loss.
                 raise conflict from None
             if type(error) is errors.ConnectionError and sum(map(len, entries)) > _LOWEST_LIMIT:

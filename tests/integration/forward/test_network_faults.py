@@ -18,7 +18,15 @@ from brokers import Broker, Proxy
 from conftest import OpenQueue
 from forward_rig import broker
 from mpqueue.cli.support.exit_codes import Terminated
-from mpqueue.forward import Forwarder, SinkUnavailable, Source, forwarder, open_sink, watchdog
+from mpqueue.forward import (
+    Forwarder,
+    SinkRefused,
+    SinkUnavailable,
+    Source,
+    forwarder,
+    open_sink,
+    watchdog,
+)
 from test_forwarder import MemorySink, no_backoff
 
 __all__ = ["broker", "no_backoff"]  # fixtures
@@ -100,6 +108,82 @@ def test_a_late_batch_before_an_outage_is_not_a_loss(link: Link, open_queue: Ope
         with pytest.raises(SinkUnavailable, match=cause):
             running.run(once=True)
     assert (running.sent, running.missing) == (1, 0)
+
+
+@only("redis")
+def test_foreign_entries_are_not_mistaken_for_a_late_batch(
+    link: Link, broker: Any, open_queue: OpenQueue
+) -> None:
+    def replace_stream(data: bytes) -> None:
+        if b"second item" in data:
+            with broker.client() as client:
+                ((first, _),) = client.xrange(key := f"mpq:spool:{q.uuid}")
+                client.delete(key)
+                client.xadd(key, {"d": "foreign"}, first)
+                client.xadd(key, {"d": "foreign"})
+            link.stop_at = lambda data: b"the stream ends at" not in data
+
+    (q := open_queue()).put_many([b"first", b"second item"])
+    link.stop_at = replace_stream
+    running = Forwarder(q, link.sink, batch=1, retry_timeout=0, on_warning=print)
+    with pytest.raises(SinkUnavailable, match="the stream ends at"):
+        running.run(once=True)
+    assert running.missing == 1
+
+
+@only("postgres")
+def test_a_late_repair_does_not_rewind_the_sink(
+    link: Link, broker: Any, open_queue: OpenQueue
+) -> None:
+    (q := open_queue()).put(b"item")
+    Forwarder(q, link.sink).run(once=True)
+    with broker.client() as client:
+        client.execute("TRUNCATE mpq_message")
+        link.stop_at = lambda data: b"WITH rewind" in data and not link.held
+        with pytest.raises(SinkUnavailable):
+            Forwarder(q, link.sink, acked="resend", on_warning=print).run(once=True)
+        Forwarder(q, link.sink, acked="resend", on_warning=print).run(once=True)
+        before = set(client.execute("TABLE mpq_source"))
+        with suppress(ConnectionError):  # The sink may have terminated the abandoned session.
+            link.deliver()
+        assert set(client.execute("TABLE mpq_source")) == before
+    assert [each.body for each in broker.stored(q.uuid)] == [b"item"]
+
+
+@only("postgres")
+def test_a_pooler_in_statement_mode_is_refused(link: Link) -> None:
+    errors = pytest.importorskip("psycopg.errors")
+    refusal = errors.ProtocolViolation("transaction blocks not allowed in statement pooling mode")
+    link.sink.open(Source("5" * 32, "spool", "host", None))
+    with (
+        mock.patch.object(link.sink._session, "transaction", side_effect=refusal),
+        pytest.raises(SinkRefused, match="pool_mode"),
+    ):
+        link.sink._save_omissions("text")
+
+
+@only("postgres")
+def test_notices_do_not_extend_the_timeout_forever(link: Link) -> None:
+    (sink := link.sink).open(Source("6" * 32, "spool", "host", None))
+    sink._watchdog.close()
+    sink._watchdog = watchdog.Watchdog(sink._session.fileno(), 0.2)
+    loop = "FOR i IN 1..3000 LOOP RAISE NOTICE 'waiting'; PERFORM pg_sleep(0.01); END LOOP"
+    with pytest.raises(SinkUnavailable, match="did not respond"), sink._watchdog.limit():
+        sink._session.execute(f"DO $$ BEGIN {loop}; END $$")
+
+
+@only("postgres")
+def test_a_signal_during_copy_is_not_replaced_by_an_error(
+    link: Link, caplog: pytest.LogCaptureFixture
+) -> None:
+    link.sink.open(Source("7" * 32, "spool", "host", None))
+    with (
+        pytest.raises(Terminated),
+        link.sink._session.cursor().copy("COPY mpq_message FROM STDIN") as copy,
+        mock.patch("psycopg.waiting.wait", side_effect=Terminated),
+    ):
+        copy.write(b"data")
+    assert not caplog.records
 
 
 @only("nats", "redis")
