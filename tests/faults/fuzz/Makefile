@@ -24,8 +24,9 @@ FLAGS += -fsanitize=fuzzer-no-link,address,undefined
 LINK := -fsanitize=fuzzer,address,undefined
 # Each seed gets half of the corpus. libFuzzer counts those inputs as runs.
 CORPUS := corpus/$$((seed % 2))
-COMMAND := ./fuzz -runs=$$(($$(ls $(CORPUS) | wc -l) + $(RUNS))) -seed=$$seed -max_len=481 \
-           -timeout=20 -rss_limit_mb=1024 -malloc_limit_mb=256 -verbosity=0 $(CORPUS)
+# Allow eight edits from the start. By default, even a long run rarely gets beyond two.
+COMMAND := ./fuzz -runs=$$(($$(ls $(CORPUS) | wc -l) + $(RUNS))) -seed=$$seed -max_len=97 \
+           -len_control=0 -timeout=20 -rss_limit_mb=1024 -malloc_limit_mb=256 -verbosity=0 $(CORPUS)
 else
 CC := cc
 FLAGS += -fsanitize=address,undefined -DFUZZ_STANDALONE
