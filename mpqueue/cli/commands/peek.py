@@ -43,7 +43,7 @@ def run(args: argparse.Namespace) -> int:
         # `peeked` tells `import` that `attempts` does not include a delivery to this command.
         fields = key_file.encoding_fields(view, decryptor) | {"peeked": True}
         encode = framing.encoder("jsonl", framing.locator(view.meta))
-        for stored in islice(view._items(args.start), args.count):
+        for stored in islice(view.items(args.start), args.count):
             shown += 1
             try:
                 record = key_file.decrypted(stored, decryptor)

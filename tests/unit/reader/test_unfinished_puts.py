@@ -12,6 +12,7 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue
+from forked_cli import run_cli
 from mpqueue._core.ledger_recovery import reconstruct
 from mpqueue._model import layout
 from mpqueue._model.forward_file import State
@@ -71,6 +72,13 @@ def test_a_stalled_put_is_reported(
     assert (list(seqs(q, 3)), caplog.text) == ([3], "")
     assert list(seqs(q, None)) == [3]
     assert "item 1 cannot be read" in caplog.text
+
+
+@pytest.mark.extended
+def test_peek_does_not_pass_a_stalled_put(q: mpqueue.Queue) -> None:
+    result = run_cli("peek", q.path, "--from", 1, text=True)
+    assert (result.returncode != 0, result.stdout) == (True, "")
+    assert "item 1 cannot be read" in result.stderr
 
 
 def test_an_internal_scan_does_not_wait(q: mpqueue.Queue, monkeypatch: pytest.MonkeyPatch) -> None:
