@@ -5,7 +5,7 @@ ordinary queue in the `dead/` subdirectory. The C extension creates it on first 
 dead letter durable before it acks the original item.
 
 Reading needs no consumer role. Redriving and deleting hold the consumer role of `dead/` for the
-duration of the call, independently of the main queue's consumer.
+duration of the call, independently of the main queue's consumer. Concurrent calls take turns.
 """
 
 from __future__ import annotations
@@ -46,6 +46,7 @@ T = TypeVar("T", default=bytes)
 DIRECTORY = "dead"
 _BATCH_SIZE = 256  # The number of dead letters that share one flush.
 _SEEK_DISTANCE = 1000  # Reading this many dead letters takes longer than starting a new scan.
+_ROLE_TIMEOUT_S = 10.0  # How long a call waits for another call to finish.
 PARKED = "parked"
 """The `reason` of an item that `Consumer.park()` set aside. `DeadLetters.sweep()` keeps it."""
 
@@ -103,7 +104,8 @@ class DeadLetters(Generic[T]):
     """The dead letters of an open queue, available as `Queue.dead`.
 
     This object supports len() and iteration. redrive(), drop(), purge() and sweep() affect only the
-    dead letters that exist when the call starts.
+    dead letters that exist when the call starts. Only one of these calls runs at a time. The others
+    wait for up to 10 seconds and then raise `ConsumerBusy`.
 
     A process that dies while it dead-letters an item can leave two dead letters with the same ID.
     If one call of redrive() selects both, it moves the first back and deletes the second.
@@ -369,12 +371,16 @@ class DeadLetters(Generic[T]):
 
         try:
             if (retain := self._retain() or 0) and len(self):
-                self._process(oldest, None, None)
+                self._process(oldest, None, None, wait=False)
         except Exception as error:
             log.warn("%s: old dead letters could not be dropped: %s", self.path, error)
 
     def _process(
-        self, choose: _Choose | None, limit: int | None, target: _RedriveTarget | None
+        self,
+        choose: _Choose | None,
+        limit: int | None,
+        target: _RedriveTarget | None,
+        wait: bool = True,
     ) -> int:
         """Move the selected dead letters back to the main queue, or delete them.
 
@@ -387,8 +393,8 @@ class DeadLetters(Generic[T]):
             raise Closed(f"{self._queue.path}: this handle was closed; open the queue again")
         if queue is None:
             return 0
-        with self._open_consumer(queue) as consumer:
-            end = consumer._end_seq()
+        end = queue.stats().next_seq  # Exclude the dead letters that arrive during the wait.
+        with self._open_consumer(queue, _ROLE_TIMEOUT_S if wait else None) as consumer:
             maximum = sys.maxsize if limit is None else min(limit, sys.maxsize)
             wanted = None if choose is None else self._select(choose, end, maximum)
             if wanted:
@@ -488,10 +494,10 @@ class DeadLetters(Generic[T]):
         found = choose((each for each in self.letters() if each.seq < end), end)
         return array("Q", islice(found, maximum))
 
-    def _open_consumer(self, queue: Any) -> Any:
+    def _open_consumer(self, queue: Any, wait: float | None) -> Any:
         """Open a consumer on the dead-letter queue. It logs and skips corrupt dead letters."""
         try:
-            consumer = queue.consumer(views=True, on_loss=lambda loss: None)
+            consumer = queue.consumer(wait, views=True, on_loss=lambda loss: None)
         except ConsumerBusy as busy:
             holder = f"process {busy.pid}" if busy.pid > 0 else "another process"
             busy.strerror = (

@@ -36,8 +36,8 @@ class StoreDeadLetters(DeadLetters[T], Generic[T]):
             item = StoreItem(consumer, found, entries.unpack(value), 0, None)
             yield to_dead_letter(item, item._metadata(), self._queue._cipher)
 
-    def _open_consumer(self, queue: Any) -> Any:
-        consumer = queue.consumer()
+    def _open_consumer(self, queue: Any, wait: float | None) -> Any:
+        consumer = queue.consumer(wait)
         with queue._state_lock:  # Include the dead letters that an earlier consumer has delayed.
             for seq in list(queue._delays):
                 queue._delays.add(seq, 0)

@@ -98,8 +98,6 @@ def test_retry_and_drop(queue_path: Path) -> None:
     assert json.loads(run("drop", queue_path, "--older", "1h", "--json", code=1)) == {"dropped": 0}
     with mpqueue.Queue(queue_path) as q:
         assert (len(q), [letter.body for letter in q.dead]) == (1, [b"three"])
-        with q.dead.queue.consumer():
-            run("retry", queue_path, "--all", code=exit_codes.BUSY)
         q.set_options(capacity=1)
         run("retry", queue_path, "--all", code=exit_codes.FULL)
         q.seal()
@@ -219,9 +217,16 @@ def test_a_queue_named_like_a_label_does_not_select_from_the_default_queue(
 
 
 def test_concurrent_retry_names_a_remedy_that_applies(queue_path: Path) -> None:
+    script = (
+        "import sys, mpqueue.cli, mpqueue._core.dead_letters as dead\n"
+        "dead._ROLE_TIMEOUT_S = 0.01\n"
+        "sys.exit(mpqueue.cli.main())"
+    )
+    command = [sys.executable, "-c", script, "dead", "retry", queue_path, "--all"]
     with mpqueue.Queue(queue_path / "dead") as dead, dead.consumer():
-        done = run_cli("dead", "retry", queue_path, "--all", text=True)
-    assert done.returncode == 4 and "try again" in done.stderr and "--wait" not in done.stderr
+        done = subprocess.run(command, capture_output=True, text=True)
+    assert done.returncode == exit_codes.BUSY
+    assert "try again" in done.stderr and "--wait" not in done.stderr
 
 
 @pytest.mark.parametrize(

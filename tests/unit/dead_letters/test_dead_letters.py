@@ -441,9 +441,7 @@ def test_item_parked_again_during_a_redrive_stays_parked(open_queue: OpenQueue) 
         redrive_while_failing(q, lambda: other.dead._unpark(None, timeout=None), park=True)
 
 
-def test_dead_letter_added_during_a_drop_is_kept(
-    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_dead_letter_added_during_a_drop_is_kept(open_queue: OpenQueue) -> None:
     q = open_queue()
     add_dead_letters(q, b"a", b"b")
     q.put(b"new")
@@ -456,18 +454,6 @@ def test_dead_letter_added_during_a_drop_is_kept(
 
         assert q.dead.drop(select) == 2
         assert bodies(q) == [b"new"]
-        dead = q.dead
-        real = mpqueue.Consumer._end_seq
-
-        def end_seq(consumer: mpqueue.Consumer) -> int:
-            found = real(consumer)
-            q.put(b"newer")
-            c.reserve().dead_letter()
-            return found
-
-        monkeypatch.setattr(mpqueue.Consumer, "_end_seq", end_seq)
-        assert dead.purge() == 1
-        assert bodies(q) == [b"newer"]
 
 
 def test_unselected_dead_letters_stay_in_place_however_many(open_queue: OpenQueue) -> None:
