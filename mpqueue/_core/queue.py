@@ -25,6 +25,7 @@ from mpqueue._core.dead_letters import DeadLetters
 from mpqueue._core.purge import purge
 from mpqueue._core.stdlib_compat import StdlibMixin, check_timeout, consuming_handles
 from mpqueue._core.tasks import Tasks
+from mpqueue._core.unpickling import reopen
 from mpqueue._model import sizing
 from mpqueue._model.options import (
     NO_CODEC,
@@ -236,7 +237,6 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             if not raw and codec != NO_CODEC:
                 self._codec = registry.check(codec)
             self._given["codec"] = registry.name_of(codec)
-        self._create = create
         self._on_loss = on_loss
         self._consumer: Callable[[], Consumer[T] | None] = lambda: None
         self._consumer_process = -1
@@ -665,7 +665,9 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
     def __reduce__(self) -> tuple[Any, ...]:
         settings = {"codec": self._named, "raw": self._raw, "auto_ack": self._auto_ack}
-        return _reopen, (type(self), self.path, self._create, self._given, settings)
+        # Omit the other options, because set_options() may have changed them.
+        settings["key_window"] = self._given.get("key_window")
+        return reopen, (type(self), self.path, settings)
 
     def __repr__(self) -> str:
         if self.closed:
@@ -775,22 +777,3 @@ def require_queue(queue: object) -> None:
     """Raise TypeError unless `queue` is a Queue. StoreQueue and AsyncQueue are rejected too."""
     if not isinstance(queue, Queue):
         raise TypeError(f"queue must be an open mpqueue.Queue, not {type(queue).__name__}")
-
-
-def _reopen(
-    kind: type[Queue[T]], path: str, create: bool, given: dict[str, Any], settings: dict[str, Any]
-) -> Queue[T]:
-    """Open the queue again for a handle that is being unpickled or copied.
-
-    `given` has the options with which the original handle was opened. If the queue exists, only the
-    codec and `key_window` are checked, because set_options() may have changed the others. If the
-    queue is missing and `create` is true, it is created with all of those options.
-    """
-    try:
-        queue = kind(path, create=False, key_window=given.get("key_window"), **settings)
-    except NotAQueue:
-        if not create:
-            raise
-        return kind(path, **{**given, **settings})
-    queue._create, queue._given = create, given
-    return queue

@@ -173,9 +173,6 @@ def test_copied_and_reopened_handles_follow_option_changes(queue_path: Path) -> 
     with pickle.loads(pickle.dumps(handler.queue)) as copy:
         assert (copy.options.capacity, len(copy)) == (500, 4)
     handler.close()
-    mpqueue.destroy(queue_path)
-    with pickle.loads(pickle.dumps(copy)) as created:
-        assert created.options.capacity == STORED["capacity"]
 
 
 @pytest.mark.filterwarnings("error")

@@ -1,0 +1,57 @@
+"""Reopen the queue of a handle that is being unpickled or copied."""
+
+from __future__ import annotations
+
+import copy
+from typing import Any, NoReturn
+
+from mpqueue._util import log
+from mpqueue.exceptions import MpqueueError
+
+
+def reopen(kind: type, path: str, settings: dict[str, Any]) -> object:
+    """Open the queue at `path`, or return an `UnopenedQueue` if that fails.
+
+    A missing queue is not created. It may have been moved, or it may be on another machine, and its
+    consumer would never receive the items that were put in a new one.
+    """
+    try:
+        return kind(path, create=False, **settings)
+    except (MpqueueError, OSError) as error:
+        error.add_note(
+            "This handle was unpickled. It can only open an existing queue at the original path, "
+            "on the same machine."
+        )
+        log.warn("an unpickled queue could not be opened: %s", error)
+        return UnopenedQueue(copy.copy(error), (kind, path, settings))
+
+
+class UnopenedQueue:
+    """A placeholder for a handle that could not be opened. Any use raises the original error.
+
+    Unpickling itself must not raise. A worker of `multiprocessing.Pool` exits if it cannot unpickle
+    a task, and the parent then waits forever for the result.
+    """
+
+    def __init__(self, error: Exception, arguments: tuple[Any, ...]) -> None:
+        self._error = error
+        self._arguments = arguments
+
+    def _fail(self, *args: object, **kwargs: object) -> NoReturn:
+        raise copy.copy(self._error)  # Raising one object repeatedly would extend its traceback.
+
+    __enter__ = __exit__ = __len__ = _fail
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):  # Libraries test for optional methods such as __deepcopy__.
+            raise AttributeError(name)
+        # Unpickling a bound method such as `queue.put` looks up the method, which must not raise.
+        if callable(getattr(self._arguments[0], name, None)):
+            return self._fail
+        return self._fail()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return reopen, self._arguments
+
+    def __repr__(self) -> str:
+        return f"<mpqueue.Queue that could not be opened: {self._error}>"
