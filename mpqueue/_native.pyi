@@ -508,12 +508,12 @@ class Reserved:
     def __iter__(self) -> Iterator[bytes]: ...
     def ack(
         self,
-        which: SupportsIndex | slice | Iterable[SupportsIndex] = ...,
         *,
+        positions: SupportsIndex | slice | Iterable[SupportsIndex] = ...,
         durable: bool = False,
     ) -> None: ...
     def nack(
-        self, which: SupportsIndex | slice | Iterable[SupportsIndex] | None = None, /
+        self, *, positions: SupportsIndex | slice | Iterable[SupportsIndex] | None = None
     ) -> None: ...
     def __enter__(self) -> Self: ...
     def __exit__(

@@ -22,8 +22,8 @@ class ReservedBatch(_native.Reserved):
     If a loop over the batch ends without reaching all of the unsettled items, the `with` block
     returns the unsettled items to the queue and raises `UnsettledItem`. This also applies to a
     `break` or `return` in the last iteration, because the last item may not have been processed. To
-    leave the loop on purpose, first call `batch.nack(slice(n, None))`, where `n` is the number of
-    items that were processed.
+    leave the loop on purpose, first call `batch.nack(positions=slice(n, None))`, where `n` is the
+    number of items that were processed.
     """
 
     __module__ = "mpqueue"

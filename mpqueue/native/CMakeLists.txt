@@ -70,7 +70,7 @@ python_add_library(_native MODULE WITH_SOABI ${MPQ_ABI}
   python/producer/put_imported.c python/producer/put_wait.c
   python/item/ack.c python/item/body.c python/item/exit.c python/item/item.c python/item/lease.c
   python/item/nack.c
-  python/item/refund.c python/item/reserved.c python/item/view.c
+  python/item/positions.c python/item/refund.c python/item/reserved.c python/item/view.c
   python/consumer/consumer.c python/consumer/fast_tasks.c python/consumer/loss.c
   python/consumer/redrive.c python/consumer/reserve.c python/consumer/reserve_many.c
   python/consumer/reserve_run.c python/consumer/settle.c

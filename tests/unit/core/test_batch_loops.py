@@ -104,7 +104,7 @@ def test_nacking_the_rest_allows_a_break(c: mpqueue.Consumer, stop: int, process
     with c.reserve_array(2, "u1") as batch:
         for position, _ in enumerate(batch.array):
             if position == stop:
-                batch.nack(slice(processed, None))
+                batch.nack(positions=slice(processed, None))
                 break
     assert len(c.queue) == 2 - processed
 

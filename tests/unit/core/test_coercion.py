@@ -160,7 +160,7 @@ def test_a_batch_does_not_ack_a_position_that_maps_to_false(tmp_path: Path, bool
     with mpqueue.Queue(tmp_path) as q, q.consumer() as consumer:
         q.put_many([b"failed", b"done"])
         with pytest.raises(TypeError, match="dict of booleans"), consumer.reserve_buffer(2) as b:
-            b.ack({0: boolean(False), 1: boolean(True)})
+            b.ack(positions={0: boolean(False), 1: boolean(True)})
         assert len(q) == 2
 
 

@@ -95,13 +95,13 @@ def test_a_settled_batch_releases_the_role(open_queue: OpenQueue, whole: bool) -
     q, other = open_queue(), open_queue()
     q.put_many([b"a", b"b"])
     with q.consumer().reserve_buffer(2) as batch:
-        batch.ack(0)
+        batch.ack(positions=0)
         with pytest.raises(mpqueue.ConsumerBusy):
             other.consumer()
-        batch.ack(... if whole else 1)
+        batch.ack(positions=... if whole else 1)
     other.consumer().close()
     batch.ack()
-    batch.ack(0)
+    batch.ack(positions=0)
     assert len(q) == 0
 
 
@@ -113,11 +113,11 @@ def test_calls_without_an_effect_on_a_batch_do_not_raise(
     q = open_queue()
     q.put_many([b"a", b"b"])
     batch = q.consumer().reserve_buffer(2)
-    batch.ack(... if whole else [0, 1])
-    batch.nack([] if whole else None)  # No item has failed.
-    batch.ack(0, durable=True)
+    batch.ack(positions=... if whole else [0, 1])
+    batch.nack(positions=[] if whole else None)  # No item has failed.
+    batch.ack(positions=0, durable=True)
     with pytest.raises(mpqueue.StaleItem, match="already settled"):
-        batch.nack(0)
+        batch.nack(positions=0)
 
 
 @pytest.mark.extended

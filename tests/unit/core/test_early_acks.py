@@ -41,7 +41,7 @@ def test_a_batch_does_not_ack_items_that_its_loop_never_reached(open_queue: Open
         assert (len(q), q.stats().reserved_items) == (3, 0)
         with consumer.reserve_buffer(3) as batch:
             next(iter(batch))
-            batch.nack(slice(1, None))
+            batch.nack(positions=slice(1, None))
         assert len(q) == 2
         # Each item has its own backoff delay, so the two need not arrive in one batch.
         assert [consumer.take().body for _ in range(2)] == [b"b", b"c"]

@@ -36,7 +36,13 @@ def test_a_failed_rejection_is_not_an_ack(open_queue: OpenQueue, reject: Any) ->
 
 
 @pytest.mark.parametrize(
-    "reject", [lambda b: b.nack([False, True]), lambda b: b.nack([1, 9]), lambda b: b.nack(delay=1)]
+    "reject",
+    [
+        lambda b: b.nack(positions=[False, True]),
+        lambda b: b.nack(positions=[1, 9]),
+        lambda b: b.nack(delay=1),
+        lambda b: b.nack(1),  # For an Item, this argument is a delay.
+    ],
 )
 def test_a_failed_batch_nack_is_not_an_ack(open_queue: OpenQueue, reject: Any) -> None:
     queue = open_queue()
@@ -70,6 +76,6 @@ def test_a_batch_follows_the_backoff(open_queue: OpenQueue, array: bool, how: st
                 with pytest.raises(KeyError), batch:
                     raise KeyError
             elif how != "drop":
-                batch.nack(None if how == "all" else [0])
+                batch.nack(positions=None if how == "all" else [0])
             del batch
         assert consumer.next_delay() == pytest.approx(3600, rel=0.5)

@@ -267,20 +267,20 @@ def test_items_can_be_settled_individually_or_together(
     q.put_array(np.arange(20))
     for take in (c.reserve_buffer, lambda n: c.reserve_array(n, "i8")):
         taken = take(10)
-        taken.ack(0)
-        taken.ack(0)  # Acking twice is allowed.
-        taken.ack(-1)
-        taken.ack(slice(2, 4))
-        taken.ack(np.flatnonzero(np.arange(10) == 5), durable=True)
-        taken.nack([1])
+        taken.ack(positions=0)
+        taken.ack(positions=0)  # Acking twice is allowed.
+        taken.ack(positions=-1)
+        taken.ack(positions=slice(2, 4))
+        taken.ack(positions=np.flatnonzero(np.arange(10) == 5), durable=True)
+        taken.nack(positions=[1])
         assert q.stats().reserved_items == 4
         with pytest.raises(mpqueue.StaleItem):
-            taken.ack(1)
+            taken.ack(positions=1)
         with pytest.raises(mpqueue.StaleItem):
-            taken.nack(0)
+            taken.nack(positions=0)
         for wrong, error in ((10, IndexError), ([True, False], TypeError), ("a", TypeError)):
             with pytest.raises(error):
-                taken.ack(wrong)
+                taken.ack(positions=wrong)
         assert not taken.settled
         taken.ack()
         assert taken.settled
@@ -294,7 +294,7 @@ def test_exception_nacks_the_remaining_items_and_records_the_failure(open_queue:
     q.put_many([b"a", b"b", b"c"])
     with q.consumer() as c:
         with pytest.raises(RuntimeError), c.reserve_buffer(3) as batch:
-            batch.ack(0)
+            batch.ack(positions=0)
             raise RuntimeError("no room")
         assert q.stats().items_nacked == 2
         for _ in range(2):  # Either item may have caused the failure, so each is retried alone.
@@ -310,7 +310,7 @@ def test_dropped_batch_is_returned_with_a_warning(q: mpqueue.Queue, c: mpqueue.C
     q.put_array(np.arange(10))
     for take in (c.reserve_buffer, lambda n: c.reserve_array(n, "i8")):
         taken = take(10)
-        taken.ack(9 if len(q) == 10 else 8)
+        taken.ack(positions=9 if len(q) == 10 else 8)
         with pytest.warns(RuntimeWarning, match=r"^[89] reserved items of"):
             del taken
     assert (len(q), q.stats().reserved_items) == (8, 0)
@@ -418,13 +418,13 @@ def test_an_ack_with_one_stale_item_records_the_others_as_acked(spool: Path, kin
             items[1].nack()
         else:
             batch = c.reserve_buffer(3)
-            batch.nack(1)
+            batch.nack(positions=1)
 
         def ack(*positions: int) -> None:
             if kind == "items":
                 c.ack_many([items[position] for position in positions])
             else:
-                batch.ack(positions)
+                batch.ack(positions=positions)
 
         with pytest.raises(mpqueue.StaleItem, match=r"item 2 .* this item was not changed"):
             ack(0, 1, 2)
@@ -531,8 +531,19 @@ def test_an_ambiguous_selection_acks_nothing(
     q.put_many([b"a", b"b", b"c"])
     with c.reserve_buffer(3) as batch:
         with pytest.raises(TypeError, match="expected positions"):
-            batch.ack(which)
+            batch.ack(positions=which)
         assert len(q) == 3
+
+
+def test_a_count_seq_or_mask_is_not_taken_as_positions(
+    q: mpqueue.Queue, c: mpqueue.Consumer
+) -> None:
+    q.put_many([b"a", b"b"])
+    with c.reserve_buffer(2) as batch:
+        for argument in 1, batch.seqs[:1], [0, 1]:
+            with pytest.raises(TypeError, match="positions="):
+                batch.ack(argument)
+        assert len(q) == 2
 
 
 def test_a_numpy_mask_is_not_mistaken_for_positions(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
@@ -544,6 +555,6 @@ def test_a_numpy_mask_is_not_mistaken_for_positions(q: mpqueue.Queue, c: mpqueue
     batch = c.reserve_buffer(3)
     for settle in (batch.ack, batch.nack):
         with pytest.raises(TypeError, match="flatnonzero"):
-            settle(map(Boolean, [False, False, True]))
+            settle(positions=map(Boolean, [False, False, True]))
     assert q.stats().reserved_items == 3
     batch.ack()

@@ -108,7 +108,7 @@ def test_buffer_outside_a_block(spool: Path, error: type[BaseException], used: i
     with pytest.raises(error), mpqueue.Queue(spool, max_attempts=9) as q, q.consumer() as c:
         q.put_many([b"a", b"b", b"c"])
         batch = c.reserve_buffer(3).__enter__()
-        batch.ack(0)
+        batch.ack(positions=0)
         raise error
     with pytest.raises(mpqueue.ConsumerGone):
         batch.__exit__(None, None, None)

@@ -19,6 +19,7 @@
 #include "python/item/exit.h"
 #include "python/item/lease.h"
 #include "python/item/nack.h"
+#include "python/item/positions.h"
 
 #define CHUNK 256u /* maximum number of items per core call */
 
@@ -237,112 +238,11 @@ static void dead_letter_exhausted(struct reserved_object *self, const Py_ssize_t
     PyEval_RestoreThread(thread);
 }
 
-/* Returns 1 for a boolean of Python or numpy, 0 for any other object, or -1 on error. Older
- * versions of numpy convert their booleans to the indexes 0 and 1 without an error. */
-static int is_boolean(PyObject *object)
-{
-    if (PyLong_Check(object) || !PyObject_HasAttrString(object, "item"))
-        return PyBool_Check(object);
-    PyObject *value = PyObject_CallMethod(object, "item", NULL);
-    const int result = value ? PyBool_Check(value) : -1;
-    Py_XDECREF(value);
-    return result;
-}
-
-static int index_of(struct reserved_object *self, PyObject *object, Py_ssize_t *index)
-{
-    *index = PyNumber_AsSsize_t(object, PyExc_IndexError);
-    if (*index == -1 && PyErr_Occurred())
-        return -1;
-    const int boolean = *index == 0 || *index == 1 ? is_boolean(object) : 0;
-    if (boolean < 0)
-        return -1;
-    if (boolean)
-        return FAIL(
-            PyExc_TypeError,
-            "expected positions, not a boolean mask; convert the mask with numpy.flatnonzero()");
-    if (*index < 0)
-        *index += (Py_ssize_t)self->count;
-    if (*index >= 0 && (size_t)*index < self->count)
-        return 0;
-    return FAIL(PyExc_IndexError, "position %R is out of range for a batch of %zu items", object,
-                self->count);
-}
-
 static int done_allocate(struct reserved_object *self)
 {
     if (self->done || (self->done = PyMem_Calloc(self->count, 1)))
         return 0;
     return FAIL_NO_MEMORY();
-}
-
-/* Fails if a value of the dict is the False of Python or numpy. */
-static int refuse_false_values(PyObject *dict)
-{
-    PyObject *values = PyDict_Values(dict);
-    int found = values ? 0 : -1;
-    for (Py_ssize_t i = 0; found == 0 && i < PyList_Size(values); i++) {
-        PyObject *value = PyList_GetItem(values, i);
-        found = PyNumber_Check(value) && !PySequence_Check(value) ? is_boolean(value) : 0;
-        if (found > 0)
-            found = PyObject_Not(value);
-    }
-    Py_XDECREF(values);
-    if (found <= 0)
-        return found;
-    return FAIL(
-        PyExc_TypeError,
-        "expected positions, not a dict of booleans; pass a list of the selected positions");
-}
-
-/* Returns true if `values` looks like a mask, with a 0 or 1 for each item of the batch. A list
- * without repeated values, such as [0, 1], is treated as positions instead. */
-static bool is_integer_mask(const struct reserved_object *self, const Py_ssize_t *values,
-                            size_t count)
-{
-    bool mask = count == self->count && (count > 2 || (count == 2 && values[0] == values[1]));
-    for (size_t i = 0; mask && i < count; i++)
-        mask = values[i] <= 1;
-    return mask;
-}
-
-/* Converts an index, slice or iterable of indexes to an array, which the caller must free. */
-static Py_ssize_t *positions_of(struct reserved_object *self, PyObject *which, Py_ssize_t *count)
-{
-    Py_ssize_t start = 0, stop = 1, step = 1;
-    PyObject *many = NULL;
-    if (PySlice_Check(which)) {
-        if (PySlice_Unpack(which, &start, &stop, &step) < 0)
-            return NULL;
-        *count = PySlice_AdjustIndices((Py_ssize_t)self->count, &start, &stop, step);
-    } else if (PyIndex_Check(which) && !PySequence_Check(which)) {
-        many = PyTuple_Pack(1, which);
-    } else if (!PyDict_Check(which) || refuse_false_values(which) == 0) {
-        many = PySequence_Tuple(which);
-    }
-    if (!PySlice_Check(which) && !many)
-        return NULL;
-    if (many)
-        *count = PyTuple_Size(many);
-    Py_ssize_t *found = PyMem_Malloc((size_t)*count * sizeof *found);
-    if (!found)
-        PyErr_NoMemory();
-    for (Py_ssize_t i = 0; found && i < *count; i++) {
-        found[i] = start + i * step;
-        if (many && index_of(self, PyTuple_GetItem(many, i), &found[i]) < 0) {
-            PyMem_Free(found);
-            found = NULL;
-        }
-    }
-    Py_XDECREF(many);
-    if (found && is_integer_mask(self, found, (size_t)*count)) {
-        PyErr_SetString(PyExc_TypeError,
-                        "expected positions, not a mask of zeros and ones; convert a mask with "
-                        "numpy.flatnonzero(), or remove repeated positions");
-        PyMem_Free(found);
-        return NULL;
-    }
-    return found;
 }
 
 /* Counts the items in flight. If `any` is true, counting stops at the first one. */
@@ -387,7 +287,7 @@ static int settle(struct reserved_object *self, PyObject *which, enum outcome ou
 {
     struct settling settling = {.outcome = outcome, .status = MPQ_OK, .count = 0};
     const bool whole = !which || which == Py_None;
-    Py_ssize_t count = 0, *positions = whole ? NULL : positions_of(self, which, &count);
+    Py_ssize_t count = 0, *positions = whole ? NULL : positions_of(self->count, which, &count);
     if (!whole && (!positions || done_allocate(self) < 0)) {
         self->rejected |= outcome != OUTCOME_ACK;
         PyMem_Free(positions);
@@ -513,10 +413,11 @@ static void reserved_dealloc(PyObject *object)
 
 static PyObject *reserved_ack(PyObject *object, PyObject *args, PyObject *kwargs)
 {
-    static char *names[] = {"which", "durable", NULL};
+    static char *names[] = {"positions", "durable", NULL};
     PyObject *which = NULL;
     int durable = 0;
-    if (!PyArg_ParseTupleAndKeywords(args, kwargs, "|O$p:ack", names, &which, &durable))
+    if (positions_lack_keyword("ack", args) ||
+        !PyArg_ParseTupleAndKeywords(args, kwargs, "|$Op:ack", names, &which, &durable))
         return NULL;
     if (which == Py_None)
         return PyErr_Format(
@@ -530,10 +431,11 @@ static PyObject *reserved_ack(PyObject *object, PyObject *args, PyObject *kwargs
 
 static PyObject *reserved_nack(PyObject *object, PyObject *args, PyObject *kwargs)
 {
-    static char *names[] = {"", NULL};
+    static char *names[] = {"positions", NULL};
     struct reserved_object *self = (struct reserved_object *)object;
     PyObject *which = NULL;
-    if (!PyArg_ParseTupleAndKeywords(args, kwargs, "|O:nack", names, &which)) {
+    if (positions_lack_keyword("nack", args) ||
+        !PyArg_ParseTupleAndKeywords(args, kwargs, "|$O:nack", names, &which)) {
         self->rejected = 1;
         return NULL;
     }
@@ -559,7 +461,7 @@ static PyObject *reserved_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
  *
  * After a `break` at the last item, it is unknown whether that item was processed, so it counts as
  * not reached. It does count as reached if the application nacked an empty slice or range. For
- * example, batch.nack(slice(3, None)) on a batch of three items says that all were processed. */
+ * example, nacking slice(3, None) of a batch of three items says that all were processed. */
 static bool has_unread_item(const struct reserved_object *self)
 {
     size_t first = self->iterated ? self->reached : self->count;
@@ -579,7 +481,7 @@ static void raise_unread(const struct reserved_object *self)
         PyErr_Format(kind,
                      "%s: the loop over a batch ended after %zu of its %zu items, so the `with` "
                      "block returned the unsettled items to the queue instead of acking them. "
-                     "Before leaving the loop, call batch.nack(slice(position, None)) for the "
+                     "Before leaving the loop, call batch.nack(positions=slice(n, None)) for the "
                      "unprocessed items, or batch.ack() if all are finished",
                      mpq_path(self->role->handle->queue),
                      self->left_at ? self->left_at - 1 : self->reached, self->count);
@@ -727,18 +629,18 @@ SETTLING_METHOD(reserved, reserved_exit)
 
 static PyMethodDef reserved_methods[] = {
     {"ack", (PyCFunction)(void (*)(void))reserved_ack_settling, METH_VARARGS | METH_KEYWORDS,
-     "ack($self, /, which=..., *, durable=False)\n"
+     "ack($self, /, *, positions=..., durable=False)\n"
      "--\n\n"
      "Acknowledge items as processed and remove them from the queue.\n\n"
      "Args:\n"
-     "    which: A position in the batch, a slice, or an iterable of positions. Positions\n"
+     "    positions: A position in the batch, a slice, or an iterable of positions. Positions\n"
      "        start at 0. Omit it to select all items that have not been acked or nacked.\n"
      "    durable: If true, wait until the acks are on disk. See :meth:`Item.ack`.\n\n"
      "Raises:\n"
      "    IndexError: A position is out of range. Nothing is acked.\n"
      "    StaleItem: A reservation has ended. The other items are still acked."},
     {"nack", (PyCFunction)(void (*)(void))reserved_nack_settling, METH_VARARGS | METH_KEYWORDS,
-     "nack($self, which=None, /)\n"
+     "nack($self, /, *, positions=None)\n"
      "--\n\n"
      "Return items to the queue after a failed attempt.\n\n"
      "Each item is delivered again after the queue's `backoff`. If the arguments are invalid,\n"
@@ -746,7 +648,7 @@ static PyMethodDef reserved_methods[] = {
      "If one call nacks several items, any of them may have caused the failure. Those that\n"
      "reach `max_attempts` are therefore retried alone before they become dead letters.\n\n"
      "Args:\n"
-     "    which: A position in the batch, a slice, or an iterable of positions. None selects\n"
+     "    positions: A position in the batch, a slice, or an iterable of positions. None selects\n"
      "        all items that have not been acked or nacked.\n\n"
      "Raises:\n"
      "    IndexError: A position is out of range.\n"
