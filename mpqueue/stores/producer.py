@@ -149,6 +149,12 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         check_timeout(timeout)
         if on_full not in ("raise", "drop"):
             raise ValueError(f"on_full must be 'raise' or 'drop', got {on_full!r}")
+        if block not in (True, False, None):
+            raise TypeError(
+                "put() takes one item, and its second argument, block, must be True or False, not "
+                f"a value of {type(block)}; combine several values into one item, and pass options "
+                "by keyword"
+            )
         drop = on_full == "drop"
         wait = timeout if block and not (drop and timeout is None) else 0
         body = _native.body_of(item if self._encode is None else self._encode(item))

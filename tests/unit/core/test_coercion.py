@@ -194,3 +194,13 @@ def test_a_buffer_that_lacks_part_of_its_value_is_refused(queue: Any) -> None:
     plain = [np.zeros(1, kind) for kind in ("F", "D", "G", [("z", "i8"), ("P", "uintp")])]
     queue.put_many([*plain, masked.filled(0), masked.toflex().view(np.recarray)])
     assert len(queue) == 6
+
+
+def test_a_second_value_is_not_taken_as_the_block_argument(queue: Any) -> None:
+    for second in b"payload", {"user": "7"}, (), 30:
+        with pytest.raises(TypeError, match="takes one item"):
+            queue.put(b"topic", second)
+    assert len(queue) == 0
+    for block in True, False, 0, 1, None, np.True_:
+        queue.put(b"item", block)
+    assert len(queue) == 6

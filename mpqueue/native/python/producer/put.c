@@ -244,6 +244,23 @@ static int on_full_parse(struct state *state, PyObject *object, bool *drop)
     return FAIL(PyExc_ValueError, "on_full must be 'raise' or 'drop', not %R", object);
 }
 
+/* Parses the second argument of put(). If any object were accepted as a flag, a call such as
+ * put(topic, payload) would succeed and discard the payload. */
+static int block_parse(PyObject *object, bool *block)
+{
+    if (flag_parse(object, block) < 0)
+        return -1;
+    if (!object || object == Py_None)
+        return 0;
+    const int is_flag = PyObject_RichCompareBool(object, *block ? Py_True : Py_False, Py_EQ);
+    if (is_flag != 0)
+        return is_flag < 0 ? -1 : 0;
+    return FAIL(PyExc_TypeError,
+                "put() takes one item, and its second argument, block, must be True or False, not "
+                "a value of %R; combine several values into one item, and pass options by keyword",
+                Py_TYPE(object));
+}
+
 PyObject *queue_put(PyObject *object, PyObject *const *args, Py_ssize_t nargs, PyObject *kwnames)
 {
     struct queue_object *self = (struct queue_object *)object;
@@ -253,7 +270,7 @@ PyObject *queue_put(PyObject *object, PyObject *const *args, Py_ssize_t nargs, P
     bool block = true, drop;
     uint64_t timeout, delay;
     if (arguments_parse(self->state, SIGNATURE_PUT, args, nargs, kwnames, given) < 0 ||
-        flag_parse(given[1], &block) < 0 || timeout_parse(given[2], &timeout) < 0 ||
+        block_parse(given[1], &block) < 0 || timeout_parse(given[2], &timeout) < 0 ||
         on_full_parse(self->state, given[3], &drop) < 0 || delay_parse(given[6], 0, &delay) < 0)
         return NULL;
     if (drop && (!given[2] || given[2] == Py_None))
