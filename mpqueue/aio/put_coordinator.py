@@ -232,8 +232,9 @@ class PutCoordinator:
     async def flushed(self, ticket: int) -> None:
         """Wait for the disk work that a put still needs after writing its item.
 
-        `ticket` is the number that the put received. 0 means that the next segment file must be
-        allocated. Any other number stands for a flush, which waiting puts share where possible.
+        `ticket` identifies that work, and `Queue._claim()` returns it with the sequence number. If
+        it is 0, the next segment file must be allocated. If it is `_OWN_FLUSH`, the put needs its
+        own flush. Any other value identifies a flush that waiting puts can share.
         """
         if ticket in (0, _OWN_FLUSH):
             await self._threads.start(self._queue._await_flush, ticket)

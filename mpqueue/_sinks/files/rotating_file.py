@@ -750,7 +750,7 @@ class RotatingFile:
         size = os.fstat(fd).st_size
         rebooted = saved.boot not in (self._boot, boot_id())
         if size < saved.size or _native.xxh64(self._tail) != saved.tail:
-            self._inode = 0  # The saved line count does not describe this file.
+            self._inode = 0  # Make _count_lines() treat this file as new and recount it.
             return None if self._copy_search().has_complete_copy() else path
         if size > saved.size:
             if rebooted and not saved.synced:

@@ -3,9 +3,13 @@
  * Delivery is at least once: a delivered item stays in the queue until it is acked, so if the
  * consumer dies, the next one receives its unacked items.
  *
- * An item is resolved when it is acked, skipped, lost, or found to be a gap. The changes accumulate
- * in consumer->record. The control file has two copies of that record, of which one is active. A
- * commit writes the inactive copy and then makes it active. ack/inflight.h defines the other terms.
+ * An item is resolved when it is acked, skipped or lost, or when it turns out to be a gap (a put
+ * that never finished). The ack window is a bitmap of resolved sequence numbers, and the window
+ * start is the first number that it covers. ack/inflight.h defines the other terms.
+ *
+ * The consumer collects changes to the window and to the totals of resolved items in
+ * consumer->record. The control file has two copies of that record, of which one is active. A
+ * commit writes the inactive copy and then makes it active.
  *
  * I1. Switching the active copy is the only commit point. The record contains the window start, the
  *     totals and the most recently modified word of the ack window. That word is copied to the
