@@ -23,6 +23,7 @@ from mpqueue._native import process_key
 from mpqueue._util.plural import count
 from mpqueue.codecs.registry import decode_body
 from mpqueue.logging import record as records
+from mpqueue.logging.listener import QueueListener
 from mpqueue.logging.output import (
     current,
     current_record,
@@ -94,13 +95,29 @@ class QueueHandler(logging.handlers.QueueHandler):
                 "preserve; use a queue with the default codec, or Aes('bytes', ...) for encryption"
             )
         super().__init__(opened)
-        self.listener: logging.handlers.QueueListener | None = None
+        self._listener: logging.handlers.QueueListener | None = None
         self._timeout = float("inf") if timeout is None else timeout
         self._process = process_key()
         self.dropped = self._unreported_drops = 0
         self._dropping = False  # True from a drop until the warning about it has been put.
         self._too_large = False  # Whether an unreported drop was due to the record's size.
         self._notice_at = 0.0  # The monotonic time at which the rate limit on warnings ends.
+
+    @property
+    def listener(self) -> logging.handlers.QueueListener | None:
+        """The listener that `dictConfig()` has created for this handler, or None."""
+        return self._listener
+
+    @listener.setter
+    def listener(self, value: logging.handlers.QueueListener | None) -> None:
+        # By default, dictConfig() creates the standard listener. That class cannot decode the
+        # records, and would ack them without writing them.
+        if type(value) is logging.handlers.QueueListener and value.queue is self.queue:
+            queue: Any = value.queue
+            value = QueueListener(
+                queue, *value.handlers, respect_handler_level=value.respect_handler_level
+            )
+        self._listener = value
 
     def handle(self, record: logging.LogRecord) -> Any:
         """Filter and emit a record, without holding the handler's lock.

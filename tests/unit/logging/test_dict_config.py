@@ -98,3 +98,25 @@ def test_a_handler_can_stop_its_listener_while_logging_is_reconfigured(
     )
     assert (tmp_path / "app.log").read_text() == "this\n"
     mpqueue.destroy("spool")
+
+
+def test_the_default_listener_writes_the_records(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, run_python: RunPython
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    if WITH_LISTENER:
+        setup = _configured(re.sub(r'"listener": .*', "", LISTENER))
+    else:  # Assign the listener as later versions of dictConfig() do.
+        setup = f"""{_configured(FACTORY)}
+[handler] = logging.root.handlers
+handler.listener = logging.handlers.QueueListener(handler.queue, logging.FileHandler("app.log"))
+"""
+    run_python(
+        f"""{setup}
+logging.warning("this")
+logging.root.handlers[0].listener.start()
+logging.root.handlers[0].listener.stop()
+"""
+    )
+    assert (tmp_path / "app.log").read_text() == "this\n"
+    mpqueue.destroy("spool")
