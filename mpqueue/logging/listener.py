@@ -127,7 +127,8 @@ class QueueListener(logging.handlers.QueueListener):
 
         Raises:
             RuntimeError: The listener is already running.
-            ValueError: The listener has no handlers, so it would discard every record.
+            ValueError: The listener would discard every record, for example because it has no
+                handlers, or only a `QueueHandler` for its own queue.
             TypeError: A handler has no `handle()` method, or its `emit()`, `handle()` or `flush()`
                 is a coroutine function.
             ConsumerBusy: The queue already has a consumer.
@@ -153,6 +154,12 @@ class QueueListener(logging.handlers.QueueListener):
         if not isinstance(queue, mpqueue.Queue):
             self._opened = queue = mpqueue.Queue(queue)
         try:
+            if type(self) is QueueListener and all(_discards(x, queue) for x in self.handlers):
+                raise ValueError(
+                    f"{queue.path}: the listener would discard every record, because none of "
+                    f"{list(self.handlers)} writes outside this queue; pass a handler such as "
+                    "FileHandler, or an enabled logger that has one"
+                )
             self._consumer: mpqueue.Consumer = queue.consumer()
         except BaseException:
             if self._opened is not None:
@@ -664,3 +671,18 @@ def _is_available(output: Output, error: BaseException) -> bool:
         elif write.accepted or not first.accepted:
             return True
     return False
+
+
+def _discards(target: Any, queue: mpqueue.Queue) -> bool:
+    """Return whether a handler or logger would only drop records or put them back into `queue`."""
+    if type(target) in (logging.Logger, logging.RootLogger):
+        if target.disabled:
+            return True
+        handlers = []
+        while target:
+            handlers += target.handlers
+            target = target.propagate and target.parent
+        # A logger without handlers writes to stderr.
+        return bool(handlers) and all(_discards(each, queue) for each in handlers)
+    own: object = isinstance(target, logging.handlers.QueueHandler) and target.queue
+    return isinstance(own, mpqueue.Queue) and own.uuid == queue.uuid

@@ -690,3 +690,21 @@ def test_a_list_of_handlers_is_rejected(open_queue: OpenQueue) -> None:
     listener = QueueListener(open_queue(), [Collector()])  # type: ignore[arg-type]
     with pytest.raises(TypeError, match="separate argument"), listener:
         pass
+
+
+@pytest.mark.parametrize("case", ["own handler", "inherited handler", "disabled logger"])
+def test_a_listener_without_a_destination_is_refused(open_queue: OpenQueue, case: str) -> None:
+    q, logger = open_queue(), logging.Logger("child")
+    logger.parent = logging.Logger("parent")
+    logger.parent.addHandler(handler := QueueHandler(q))
+    logger.warning("kept")
+    if case == "disabled logger":
+        logger.addHandler(logging.StreamHandler())
+        logger.disabled = True
+    target = handler if case == "own handler" else logger
+    with pytest.raises(ValueError, match="would discard every record"), QueueListener(q, target):
+        pass
+    assert len(q) == 1
+    with QueueListener(q, target, written := logging.handlers.BufferingHandler(10)):
+        pass
+    assert written.buffer[0].getMessage() == "kept"
