@@ -53,6 +53,10 @@ class _Fields(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The types of the values in `extra` that JSON does not preserve."""
 
 
+class _ExactFields(_Fields, forbid_unknown_fields=True):
+    """A record without additional fields, which msgspec would otherwise discard."""
+
+
 _STANDARD = tuple(name for name in _Fields.__struct_fields__ if not name.startswith("extra"))
 _NUMBERS = ("levelno", "created", "msecs", "relativeCreated")
 _IDS = ("lineno", "process", "thread")
@@ -75,7 +79,7 @@ def _substitute(value: Any) -> object:
 
 _encoder = json.JSONEncoder(separators=(",", ":"), default=_substitute, allow_nan=False)
 _encode_fields = msgspec.json.Encoder().encode
-_decode_fields = msgspec.json.Decoder(_Fields).decode
+_decode_fields = msgspec.json.Decoder(_ExactFields).decode
 
 
 def _as_json(values: dict[str, Any]) -> bytes:
@@ -171,11 +175,21 @@ def _parse(body: bytes) -> _Fields:
         try:
             return _decode_fields(body)
         except (ValueError, msgspec.DecodeError):  # Only json accepts lone surrogates and NaN.
-            return msgspec.convert(json.loads(str(body, "utf-8")), _Fields)
+            values = json.loads(str(body, "utf-8"))
+        fields = msgspec.convert(values, _Fields)
     except msgspec.ValidationError as error:
         raise ValueError(str(error)) from None
     except RecursionError:
         raise ValueError("the JSON is nested too deeply") from None
+    # Other programs may write custom attributes next to the standard fields.
+    if unknown := [name for name in values if name not in _Fields.__struct_fields__]:
+        fields.extra = fields.extra if isinstance(fields.extra, dict) else {}
+        for key in unknown:
+            name = key
+            while name in fields.extra or name in _KNOWN or hasattr(logging.LogRecord, name):
+                name += "_"
+            fields.extra[name] = values[key]
+    return fields
 
 
 def decode(body: bytes) -> logging.LogRecord:
@@ -183,7 +197,7 @@ def decode(body: bytes) -> logging.LogRecord:
 
     Args:
         body: The result of `encode()`, or any JSON object with the fields `name`, `levelno`,
-            `message` and `created`.
+            `message` and `created`. Unknown fields become attributes of the record.
 
     Returns:
         A record whose message is already formatted.
@@ -249,6 +263,9 @@ def payload(item: Item[Any]) -> bytes:
     value = item.value
     if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value)
+    if isinstance(value, logging.LogRecord):  # The standard QueueHandler puts the record itself.
+        with contextlib.suppress(Exception):  # The arguments may not fit the message.
+            return encode(value)
     return _encoder.encode(_safe(value, False)).encode("ascii")
 
 

@@ -574,3 +574,11 @@ def test_compressed_bodies_are_decoded(open_queue: OpenQueue, spool: Path, tmp_p
     assert _run(spool, tmp_path / "out", "--raw") == exit_codes.UNDECODABLE
     assert (tmp_path / "out").read_bytes() == b"\xff" * 1000 + b"\n"
     assert (len(q), len(q.dead)) == (0, 1)
+
+
+def test_unknown_fields_are_kept(spool: Path, tmp_path: Path, open_queue: OpenQueue) -> None:
+    record = {"name": "app", "levelno": 20, "message": "paid", "created": 1, "extra": {"id": 1}}
+    open_queue().put(json.dumps(record | {"order": 7, "id": 2, "exc_info": "trace"}).encode())
+    assert _run(spool, tmp_path / "out", "--jsonl") == exit_codes.OK
+    written = json.loads((tmp_path / "out").read_text())
+    assert written["extra"] == {"id": 1, "order": 7, "id_": 2, "exc_info_": "trace"}

@@ -708,3 +708,13 @@ def test_a_listener_without_a_destination_is_refused(open_queue: OpenQueue, case
     with QueueListener(q, target, written := logging.handlers.BufferingHandler(10)):
         pass
     assert written.buffer[0].getMessage() == "kept"
+
+
+def test_records_from_the_standard_handler_keep_their_attributes(open_queue: OpenQueue) -> None:
+    q, logger = open_queue(codec="unsafe-pickle"), logging.Logger("app")
+    logger.addHandler(logging.handlers.QueueHandler(q))
+    logger.info("paid %d", 5, extra={"order": 7})
+    with QueueListener(q, written := logging.handlers.BufferingHandler(10)):
+        pass
+    [record] = written.buffer
+    assert (record.getMessage(), record.levelname, record.order) == ("paid 5", "INFO", 7)
