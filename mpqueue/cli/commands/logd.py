@@ -10,6 +10,7 @@ import argparse
 import contextlib
 import logging
 import os
+import re
 import signal
 import stat
 import sys
@@ -171,6 +172,10 @@ def _line_formatter(args: argparse.Namespace) -> Callable[[mpqueue.Item], bytes]
     """Return a function that formats an item as a line. That function raises only CodecError."""
     with exit_codes.as_usage_error(ValueError, prefix=f"--format {args.format!r}: "):
         formatter = logging.Formatter(args.format)
+        # A format may omit the message on purpose, as in an access log that uses only `extra`.
+        mistyped = re.search(r"[({$]message\b", args.format)
+        if mistyped and not re.search(r"%\((message|msg)\)", args.format):
+            raise ValueError("every message would be discarded; write the field as %(message)s")
     plain = logging.Formatter(DEFAULT_FORMAT)
 
     def text_of(item: mpqueue.Item) -> str:

@@ -582,3 +582,13 @@ def test_unknown_fields_are_kept(spool: Path, tmp_path: Path, open_queue: OpenQu
     assert _run(spool, tmp_path / "out", "--jsonl") == exit_codes.OK
     written = json.loads((tmp_path / "out").read_text())
     assert written["extra"] == {"id": 1, "order": 7, "id_": 2, "exc_info_": "trace"}
+
+
+def test_a_mistyped_message_field_is_refused(
+    log: logging.Logger, spool: Path, tmp_path: Path
+) -> None:
+    log.info("kept")
+    for field in "{message}", "(message)s", "$message":
+        assert _run(spool, tmp_path / "out", "--format", f"%(name)s {field}") == exit_codes.USAGE
+    assert _run(spool, tmp_path / "out", "--format", "%(levelname)s") == exit_codes.OK
+    assert (tmp_path / "out").read_text() == "INFO\n"
