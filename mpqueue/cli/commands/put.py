@@ -7,6 +7,7 @@ import contextlib
 import functools
 import itertools
 import os
+import re
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -320,6 +321,12 @@ def _keys(args: argparse.Namespace) -> tuple[str | None, bytes | None]:
     if key is not None and not 1 <= len(key) <= KEY_MAX:
         raise exit_codes.UsageError(f"--key has {len(key)} bytes (must be 1 to {KEY_MAX:,})")
     if args.key_from is not None and args.format != "jsonl":
+        # Distinct lines often have the same text before a word, and would count as duplicates.
+        if re.fullmatch(r"[_.]?[A-Za-z0-9]([\w.-]*\w)?", args.key_from):
+            raise exit_codes.UsageError(
+                f"--key-from {args.key_from!r} is a name or number, not a delimiter; add --jsonl "
+                "to select a JSON field, or pass a quoted delimiter such as ':' or '\\t'"
+            )
         return args.key_from.replace("\\t", "\t"), key
     return args.key_from, key
 

@@ -171,3 +171,10 @@ def test_no_queue_is_created_that_would_reject_the_keys(tmp_path: Path) -> None:
     done = run("put", tmp_path / "new", "--key-from", ":", stdin="1:one\n", exit_code=2)
     assert "--key-window" in done.stderr
     assert not (tmp_path / "new").exists()
+
+
+@pytest.mark.parametrize("word", ["id", "t", "1"])  # The shell turns an unquoted \t into t.
+def test_a_name_or_number_is_not_a_delimiter(keyed: Path, word: str) -> None:
+    lines = '{"type": "a", "id": 10}\n{"type": "a", "id": 11}\n'
+    done = run("put", keyed, "--key-from", word, stdin=lines, exit_code=2)
+    assert "not a delimiter" in done.stderr
