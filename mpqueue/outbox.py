@@ -178,6 +178,8 @@ class Outbox:
             ValueError: The name is invalid, or the SQLite table is missing or cannot be watched.
                 Also raised if SQLite is older than 3.26.
         """
+        if table.lower() == self._name.lower():  # Relaying each row would add another one.
+            raise ValueError(f"cannot watch {table}, which is the outbox; name a table of your own")
         watched = self._database.table(table, max_length=63)  # PostgreSQL truncates longer names.
         with self._database.transaction():
             for statement in self._triggers(table, watched):

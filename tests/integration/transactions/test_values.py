@@ -180,3 +180,8 @@ def test_virtual_columns_are_not_reported_as_null(postgres: Backend) -> None:
         {"op": "delete", "table": "t", "row": new},
         {"op": "truncate", "table": "t", "row": None},
     ]
+
+
+def test_an_outbox_cannot_watch_itself(sqlite: Backend) -> None:
+    with pytest.raises(ValueError, match="which is the outbox"):
+        Outbox(sqlite.connect()).watch("mpqueue_outbox")
