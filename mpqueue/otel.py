@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -24,6 +25,7 @@ from typing import Any, Literal, overload
 
 import mpqueue
 from mpqueue import metrics
+from mpqueue._checks.background_work import refuse_background_work
 from mpqueue._model.stats import Histogram
 from mpqueue._util.extras import library
 from mpqueue._util.paths import absolute
@@ -230,6 +232,7 @@ class Traced:
 
         Raises:
             StaleItem: The item is already settled.
+            UnsettledItem: The block would ack unfinished work.
         """
         item.__enter__()
         attributes = self._attributes("process", "process")
@@ -242,6 +245,7 @@ class Traced:
         ) as span:
             start = time.perf_counter()
             try:
+                refuse_background_work(sys._getframe(2))  # Skip contextlib's __enter__().
                 yield span
             except BaseException as error:
                 attributes["error.type"] = _error_type(error)

@@ -103,9 +103,11 @@ def _only_starters(block: ast.With) -> list[str]:
     starters = [node for node in nodes if isinstance(node, ast.Call) and _name(node) in _STARTERS]
     # In `create_task(handle(value))`, the inner call only creates a coroutine.
     coroutines = [arg for c in starters if _name(c) in _COROUTINE_STARTERS for arg in c.args[:1]]
-    uses_item = _dependency_test(
-        [block.items[0].optional_vars or block.items[0].context_expr], nodes
-    )
+    item = block.items[0].optional_vars or block.items[0].context_expr
+    match block.items[0].context_expr:
+        case ast.Call(ast.Attribute(_, "process"), [argument]):  # This is otel.Traced.process().
+            item = argument
+    uses_item = _dependency_test([item], nodes)
     uses_result = _dependency_test(starters, nodes)
     # A block may log every item and then skip optional work for some of them. If it skips items
     # without logging them first, it is only validating its input.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -362,3 +363,20 @@ def test_tracing_a_reserve_does_not_start_the_item(q: mpqueue.Queue, traced: ote
         with q.consumer() as consumer:
             item = traced.reserve(consumer)
             assert item.attempts == 1
+
+
+def test_process_refuses_a_block_that_only_starts_background_work(
+    q: mpqueue.Queue, traced: otel.Traced
+) -> None:
+    def submit(item: mpqueue.Item) -> None:
+        with traced.process(item):
+            executor.submit(len, item.body)
+
+    q.put(b"job")
+    with q.consumer() as consumer, ThreadPoolExecutor() as executor:
+        with pytest.raises(mpqueue.UnsettledItem, match="without waiting"):
+            submit(consumer.reserve())
+        item = consumer.reserve()
+        with traced.process(item):
+            executor.submit(len, item.body).result()
+        assert len(q) == 0
