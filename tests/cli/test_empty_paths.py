@@ -51,3 +51,11 @@ def test_deleting_never_uses_the_default_path(line: str, spool: Path) -> None:
     assert run_cli(*line.split(), env={"MPQUEUE_PATH": str(spool)}).returncode == 2
     with mpqueue.Queue(spool) as queue:
         assert (len(queue), len(queue.dead)) == (1, 1)
+
+
+def test_exec_refuses_an_empty_script(spool: Path) -> None:
+    with mpqueue.Queue(spool) as q:
+        q.put(b"job")
+        done = run_cli("exec", spool, "--until-empty", "--", "sh", "-c", "", text=True)
+        assert (done.returncode, len(q)) == (2, 1)
+        assert "the script for sh is empty" in done.stderr

@@ -12,6 +12,8 @@ from mpqueue.cli.commands.exec.runner import BATCH_MAX, RelayMonitor, Runner
 from mpqueue.cli.formats import framing
 from mpqueue.cli.support import arguments, exit_codes, key_file, supervision
 
+_SHELLS = ("sh", "ash", "bash", "dash", "ksh", "zsh")
+
 EXAMPLES = """
 # Run four commands at a time, and retry failures after a delay.
 mpqueue exec jobs -j 4 --timeout 5m --backoff 10s,1m -- ./handle.sh
@@ -86,6 +88,12 @@ def run(args: argparse.Namespace) -> int:
     """
     if not args.command:
         raise exit_codes.UsageError("exec: no command given; use `mpqueue exec PATH -- CMD`")
+    match args.command:
+        case [shell, *_, "-c" | "-ec" | "-lc", ""] if shell.rpartition("/")[2] in _SHELLS:
+            raise exit_codes.UsageError(
+                f"exec: the script for {shell} is empty, so every item would be acked without "
+                "being processed; check for an unset shell variable"
+            )
     if args.raw and (args.batch or args.format):
         raise exit_codes.UsageError(
             "exec: --raw cannot be combined with --batch or another format; use --frame u32 for a "
