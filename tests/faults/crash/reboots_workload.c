@@ -430,11 +430,13 @@ static void peek(void)
     struct mpq_item item;
     mpq_status status = mpq_consumer_peek(consumer, &item, &error);
     if (status == MPQ_OK) {
-        const uint64_t seq = item.seq;
+        const struct mpq_control *control = handles[CONSUMER]->control;
+        const uint64_t seq = item.seq, delayed = mpq_load(control->delayed_items);
         mpq_segment_release(item.segment);
         if ((status = mpq_consumer_peek(consumer, &item, &error)) == MPQ_OK) {
             mpq_segment_release(item.segment);
-            if (item.seq != seq)
+            /* A delayed item can become due between the two calls. */
+            if (item.seq != seq && mpq_load(control->delayed_items) >= delayed)
                 fail("consecutive peeks found different items", seq, item.seq);
         }
     }
