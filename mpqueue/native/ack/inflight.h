@@ -188,6 +188,7 @@ struct mpq_consumer {
     uint64_t next_path_check_ns;
     bool peeking; /* A peek is in progress, so corruption must not be recorded as a loss. */
     bool has_pending_error; /* The next reserve must report pending_error. */
+    bool has_pending_nacks; /* A nack ran out of memory (see I3 in retry/nack.c). */
     struct mpq_error pending_error;
 
     /* ---- state of the waiting threads (consumer/reserve_wait.c) */

@@ -273,7 +273,8 @@ static bool check_pending_slow(struct mpq_consumer *consumer, struct mpq_error *
 static inline bool check_pending(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     return MPQ_UNLIKELY(mpq_has_leases(consumer) || consumer->delays.count != 0 ||
-                        consumer->isolation.deferred || consumer->has_pending_error) &&
+                        consumer->isolation.deferred || consumer->has_pending_error ||
+                        consumer->has_pending_nacks) &&
            check_pending_slow(consumer, error);
 }
 

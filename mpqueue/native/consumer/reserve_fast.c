@@ -37,7 +37,8 @@ struct wanted {
 };
 
 /* Returns true if the fast path can be used, which requires all of these conditions:
- * - The ready tree is empty, no delayed item or dead letter is due, and no error is pending.
+ * - The ready tree is empty, and no delayed item or dead letter is due.
+ * - No error or nack is pending.
  * - Leases are off, and the handle was not shut down with `immediate`.
  * - No item is alone in flight on its last attempt (consumer->sole_seq), and max_attempts is not 1.
  *   The fast path omits the bookkeeping that ack/attempts.c needs for a last attempt.
@@ -47,9 +48,9 @@ static MPQ_INLINE bool fast_path_allowed(const struct mpq_consumer *consumer)
 {
     const struct mpq_queue *queue = consumer->queue;
     return (consumer->ready.count | consumer->idle_waits | consumer->sole_seq) == 0 &&
-           !consumer->has_pending_error && !consumer->blocked_on_claim &&
-           !mpq_has_leases(consumer) && !mpq_dead_letter_due(consumer) &&
-           mpq_attempts_limit(consumer) != 1 &&
+           !consumer->has_pending_error && !consumer->has_pending_nacks &&
+           !consumer->blocked_on_claim && !mpq_has_leases(consumer) &&
+           !mpq_dead_letter_due(consumer) && mpq_attempts_limit(consumer) != 1 &&
            mpq_load(queue->shutdown) != MPQ_SHUTDOWN_IMMEDIATE &&
            (MPQ_LIKELY(consumer->delays.count == 0) ||
             mpq_heap_min(&consumer->delays) > mpq_now(consumer));

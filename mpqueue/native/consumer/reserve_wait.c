@@ -52,7 +52,7 @@
 bool mpq_reserve_has_work(struct mpq_consumer *consumer, bool rescan)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    if (consumer->has_pending_error || mpq_deadline_due(consumer) ||
+    if (consumer->has_pending_error || consumer->has_pending_nacks || mpq_deadline_due(consumer) ||
         mpq_dead_letter_due(consumer) || mpq_compaction_due(consumer) ||
         mpq_drained(consumer)) /* The queue may have been sealed since the last reserve. */
         return true;

@@ -70,6 +70,9 @@ static mpq_status expire_leases(struct mpq_consumer *consumer, struct mpq_error 
 mpq_status mpq_process_deadlines(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    if (MPQ_UNLIKELY(consumer->has_pending_nacks) &&
+        mpq_finish_pending_nacks(consumer, error) != MPQ_OK)
+        return MPQ_MEMORY;
     const mpq_status status = mpq_has_leases(consumer) ? expire_leases(consumer, error) : MPQ_OK;
     mpq_isolation_end_deferral(consumer);
     return status == MPQ_OK && consumer->delays.count != 0 ? mpq_delays_expire(consumer, error)

@@ -8,9 +8,13 @@
  *
  * I1. A nack needs no space in the queue or on the disk.
  * I2. A failed attempt that reaches max_attempts is not followed by a delay, because the item will
- *     be dead-lettered or retried in isolation. */
+ *     be dead-lettered or retried in isolation.
+ * I3. A nack ends the delivery even if it runs out of memory, because callers such as a `with`
+ *     block cannot try again. The nack is then pending: the entry stays in flight with token 0
+ *     until the next reserve returns it to the queue. */
 #include "retry/nack.h"
 
+#include "base/error.h"
 #include "shm/wait.h"
 #include "ack/ack.h"
 #include "ack/attempts.h"
@@ -134,6 +138,38 @@ bool mpq_separate(struct mpq_consumer *consumer, struct mpq_entry *entry)
     return true;
 }
 
+static mpq_status leave_pending(struct mpq_consumer *consumer, struct mpq_entry *entry,
+                                enum mpq_nack_cause cause, struct mpq_error *error)
+{
+    entry->token = 0;
+    consumer->has_pending_nacks = true;
+    if (cause == MPQ_CAUSE_NONE) {
+        mpq_attempts_refund(entry);
+        mpq_entry_store(consumer, entry);
+    }
+    return mpq_fail(error, MPQ_MEMORY,
+                    "%s: out of memory while returning item %llu to the queue; it will be "
+                    "delivered again once memory is free, but a requested delay is not applied",
+                    consumer->queue->path, (unsigned long long)entry->seq);
+}
+
+mpq_status mpq_finish_pending_nacks(struct mpq_consumer *consumer, struct mpq_error *error)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    const uint64_t in_flight = consumer->in_flight;
+    mpq_status status = MPQ_OK;
+    for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, true);
+         entry != NULL && status == MPQ_OK; entry = mpq_entry_next(consumer, entry->seq + 1, true))
+        if (entry->state == MPQ_ENTRY_IN_FLIGHT && entry->token == 0)
+            status = entry->uncounted
+                         ? nack_entry(consumer, entry, MPQ_CAUSE_NONE, 0, error)
+                         : nack_entry(consumer, entry, MPQ_CAUSE_UNKNOWN, BACKOFF, error);
+    consumer->has_pending_nacks = status != MPQ_OK;
+    if (consumer->in_flight != in_flight)
+        finish(consumer);
+    return status;
+}
+
 static mpq_status nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                        enum mpq_nack_cause cause, uint64_t delay_ns, uint64_t *loop_seq,
                        struct mpq_error *error)
@@ -145,6 +181,8 @@ static mpq_status nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t tok
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     if (mpq_delivery_resume(consumer, entry, seq, token)) {
         status = nack_entry(consumer, entry, cause, delay_ns, error);
+        if (status == MPQ_MEMORY)
+            status = leave_pending(consumer, entry, cause, error);
         /* Move an item that keeps failing behind the others, unless the caller (such as a worker
          * pool) schedules its own retries. */
         if (cause == MPQ_CAUSE_ITEM && !consumer->supervised)

@@ -136,6 +136,35 @@ static void test_other_deferred_errors_do_not_hide_a_loss(void)
     end();
 }
 
+static void *no_memory(mpq_io *io, size_t bytes)
+{
+    (void)io, (void)bytes;
+    return NULL;
+}
+
+static void test_a_nack_without_memory_is_finished_by_the_next_reserve(void)
+{
+    start(16, 0);
+    table.spawn = no_threads;
+    set_backoff(SECOND);
+    for (uint32_t id = 0; id < 4; id++)
+        PUT(id, 4, 0);
+    const struct delivery failed = take(0), released = take(1), running = take(2);
+    table.alloc = no_memory;
+    CHECK_STATUS(mpq_nack(consumer, failed.seq, failed.token, &error), MPQ_MEMORY, error);
+    CHECK_STATUS(mpq_unreserve(consumer, released.seq, released.token, &error), MPQ_MEMORY, error);
+    CHECK_STATUS(mpq_ack(consumer, failed.seq, failed.token, &error), MPQ_STALE, error);
+    CHECK_STATUS(try_take(&(struct delivery){0}), MPQ_MEMORY, error);
+    table.alloc = mpq_io_system.alloc;
+    CHECK_EQ(take(1).attempts, 1);
+    ack(take(3));
+    CHECK_EMPTY();
+    monotonic += SECOND;
+    CHECK_EQ(take(0).attempts, 2);
+    ack(running);
+    end();
+}
+
 static void *(*writer_main)(void *);
 static _Atomic bool writer_ended;
 
@@ -323,6 +352,7 @@ int main(void)
     RUN(test_a_redrive_reports_the_corruption_of_a_later_item);
     RUN(test_a_failed_redrive_reports_no_item_as_moved);
     RUN(test_other_deferred_errors_do_not_hide_a_loss);
+    RUN(test_a_nack_without_memory_is_finished_by_the_next_reserve);
     RUN(test_a_failed_open_stops_the_cursor_writer);
     RUN(test_a_transient_open_failure_has_no_lasting_effect);
     return 0;
