@@ -182,6 +182,11 @@ static inline mpq_status next_candidate(struct mpq_consumer *consumer, struct mp
     if (status != MPQ_OK || !mpq_copies_unread(consumer) || !mpq_copies_may_tie(consumer, out))
         return status;
     status = mpq_copies_scan(consumer, error);
+    /* Before it reached the corruption, the scan may have found an item that the next reserve will
+     * deliver without scanning further. A peek must return that item too. */
+    if (status == MPQ_CORRUPT && consumer->peeking && next_known(consumer, out, error) == MPQ_OK &&
+        !mpq_copies_may_tie(consumer, out))
+        return MPQ_OK;
     return status == MPQ_OK ? next_known(consumer, out, error) : status;
 }
 

@@ -5,6 +5,7 @@
 #include "log/segment.h"
 #include "ack/corruption.h"
 #include "ack/inflight.h"
+#include "retry/compaction.h"
 #include "retry/dead_letter.h"
 
 #include "timed.h"
@@ -196,6 +197,31 @@ static void put_copy(uint64_t seq)
     CHECK_STATUS(mpq_put(queue, &in, &FOREVER, &seq, &ticket, &error), MPQ_OK, error);
 }
 
+static void test_a_peek_agrees_with_a_reserve_if_corruption_follows_a_copy(void)
+{
+    struct mpq_item item;
+    start(16, 0);
+    PUT(0, 4, 0);
+    const struct delivery original = take(0);
+    ack(original);
+    PUT(1, 4, 2 * SECOND);
+    put_copy(original.seq);
+    const uint64_t offset = MPQ_POSITION_OFF(mpq_tail_position(queue->control));
+    PUT(2, 4, 0);
+    consumer->segment->base[offset + MPQ_FRAME_HEADER] ^= 0xFF;
+    monotonic += 2 * SECOND;
+    /* Pretend that a later copy is due together with item 1, so that the peek reads ahead. */
+    mpq_mutex_lock(&consumer->mutex);
+    mpq_compaction_note_copy(consumer, mpq_tail_position(queue->control), fake_wall(NULL));
+    mpq_mutex_unlock(&consumer->mutex);
+    CHECK_STATUS(mpq_consumer_peek(consumer, &item, &error), MPQ_OK, error);
+    mpq_segment_release(item.segment);
+    CHECK_EQ(take(0).seq, item.seq);
+    CHECK_STATUS(mpq_consumer_peek(consumer, &item, &error), MPQ_CORRUPT, error);
+    CHECK_STATUS(try_take(&(struct delivery){0}), MPQ_CORRUPT, error);
+    end();
+}
+
 /* Finding a held item missing starts the writer thread. The handle then starts to close. */
 static void test_a_failed_open_stops_the_cursor_writer(void)
 {
@@ -353,6 +379,7 @@ int main(void)
     RUN(test_a_failed_redrive_reports_no_item_as_moved);
     RUN(test_other_deferred_errors_do_not_hide_a_loss);
     RUN(test_a_nack_without_memory_is_finished_by_the_next_reserve);
+    RUN(test_a_peek_agrees_with_a_reserve_if_corruption_follows_a_copy);
     RUN(test_a_failed_open_stops_the_cursor_writer);
     RUN(test_a_transient_open_failure_has_no_lasting_effect);
     return 0;
