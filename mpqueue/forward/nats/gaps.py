@@ -17,7 +17,7 @@ from mpqueue._model.ledger import NO_EVIDENCE
 from mpqueue._model.offset import Offset
 from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, Link, find_break, last_between
 from mpqueue.forward.nats.evidence import Evidence
-from mpqueue.forward.nats.messages import NO_OFFSET, Messages
+from mpqueue.forward.nats.messages import NO_OFFSET, UNKNOWN_TIME, Messages
 from mpqueue.forward.nats.receipt import Receipt
 from mpqueue.forward.record import Source
 
@@ -37,6 +37,23 @@ class Anchor(NamedTuple):
     seq: int
     time: str
     item: int  # The queue's sequence number up to which the check has already handled all gaps.
+
+
+async def read_anchor(
+    messages: Messages, last: Any, found: Offset | None, saved: Sequence[Any], verified: bool
+) -> Anchor:
+    """Return the anchor for a check that found the newest message `last` and the offset `found`.
+
+    `saved` is the previous anchor, and `verified` is whether it was chosen on this connection.
+    """
+    seq = last.seq if last else 0
+    item = max(found or NO_OFFSET, messages.own_offset(last) or NO_OFFSET)[1]
+    previous = Anchor(*saved) if saved else Anchor(0, "", 0)
+    if verified and previous.seq == seq:  # Skip a costly read.
+        return previous._replace(item=item)
+    # Without its time, a message cannot be told from a copy. An older anchor is always safe.
+    time = await messages.time_of(seq)
+    return previous if time == UNKNOWN_TIME else Anchor(seq, time, item)
 
 
 class _Run(NamedTuple):
@@ -63,6 +80,14 @@ class GapSearch:
         """Whether a rollback may have removed resent messages that had filled a gap."""
         reaches_end = self.receipt > 0 and self.messages.offset(self.last) >= self.seen.confirmed
         return bool(self.saved.repaired or reaches_end) and self.last.seq < self.saved.seq
+
+    async def locate_repair(self, confirmed_is_intact: bool) -> Gap:
+        """Return the place at which an unfinished resend must continue."""
+        seq = self.saved.seq
+        if confirmed_is_intact:
+            return self.seen.confirmed, seq
+        offset = self.messages.own_offset(await self.messages.get(seq=seq)) if seq else None
+        return (offset, seq) if offset and any(offset) else AT_START
 
     async def among_unconfirmed(self, confirmed: Offset | None) -> Gap | None:
         """Return the first gap among the messages that this queue sent after `confirmed`."""

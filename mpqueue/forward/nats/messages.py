@@ -11,23 +11,21 @@ the stream does not have the original. The sink then resends the message under a
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import json
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
 
-from nats.js import errors as js_errors
+from nats.js import api
 
 from mpqueue import _native
 from mpqueue._model.ledger import Sent
 from mpqueue._model.offset import Offset
 from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, Link, NextLink, find_break, last_between
 from mpqueue.forward.nats.errors import WRONG_LAST_SEQUENCE, describe_rejection
-from mpqueue.forward.nats.timeout import unless_stalled
+from mpqueue.forward.nats.reads import Requests
 from mpqueue.forward.record import Record
 from mpqueue.forward.sink import SinkRefused, SinkUnavailable
 
@@ -35,6 +33,7 @@ HEADERS = "Mpq-Headers"
 AFTER = "Mpq-After"
 CONTIGUOUS = "Mpq-Whole"
 NO_OFFSET: Offset = (0, 0)
+UNKNOWN_TIME = "unknown"  # The time of a message whose body was skipped. See `nats.reads`.
 
 # The assumed maximum time until a message is on disk. By default, NATS syncs every two minutes.
 _UNSYNCED = timedelta(minutes=5)
@@ -43,62 +42,14 @@ _UNSYNCED = timedelta(minutes=5)
 _PIPELINE_BYTES, _PIPELINE_BYTES_MAX = 1 << 18, 1 << 25
 
 
-class _Requests:
-    """Sends groups of requests for messages, one group at a time.
-
-    This class avoids the client's `request()`, which creates a task and a random reply subject for
-    each request. That overhead would take most of the time when many messages are read.
-    """
-
-    def __init__(self, client: Any, stream: str) -> None:
-        self.client, self._address = client, f"$JS.API.STREAM.MSG.GET.{stream}"
-        self._inbox = self._prefix = ""
-        self._group = self._wanted = 0
-        self._replies: dict[str, bytes] = {}
-        self._answered = asyncio.Event()
-
-    async def fetch(self, subject: str, numbers: range) -> dict[int, Any]:
-        """Return the subject's first raw message at or after each sequence number, or None."""
-        if not self._inbox:
-            self._inbox = self.client.new_inbox()
-            await self.client.subscribe(f"{self._inbox}.*.*", cb=self._note_reply)
-        self._group += 1
-        self._prefix = prefix = f"{self._inbox}.{self._group}."
-        self._replies, self._wanted = {}, len(numbers)
-        self._answered.clear()
-        quoted = json.dumps(subject).encode()
-        for seq in numbers:
-            body = b'{"seq":%d,"next_by_subj":%b}' % (seq, quoted)
-            await self.client.publish(self._address, body, reply=f"{prefix}{seq}")
-        await self._answered.wait()
-        return {seq: self._parse(self._replies[f"{prefix}{seq}"]) for seq in numbers}
-
-    async def _note_reply(self, reply: Any) -> None:
-        if reply.subject.startswith(self._prefix):  # Ignore the replies to an abandoned group.
-            self._replies.setdefault(reply.subject, reply.data)
-            if len(self._replies) == self._wanted:
-                self._answered.set()
-
-    @staticmethod
-    def _parse(data: bytes) -> Any:
-        if not data:  # The status "no responders" has no body.
-            raise js_errors.ServiceUnavailableError
-        if "error" in (response := json.loads(data.decode())):
-            with suppress(js_errors.NotFoundError):
-                raise js_errors.APIError.from_error(response["error"])
-            return None
-        return response["message"]
-
-
 class _Reader:
     """A reader that sends its requests in advance, to save round trips.
 
     It keeps the responses to the last group of requests, so use a new reader for each search.
     """
 
-    def __init__(self, requests: _Requests, subject: str, timeout_s: float) -> None:
-        self._client, self._requests = requests.client, requests
-        self._subject, self._timeout_s = subject, timeout_s
+    def __init__(self, requests: Requests, subject: str) -> None:
+        self._client, self._requests, self._subject = requests.client, requests, subject
         self._responses: dict[int, Any] = {}
         self._used = self._count_max = 0
 
@@ -110,9 +61,11 @@ class _Reader:
             # how many of the previous responses were used.
             count = min(4 * self._used, 2 * len(self._responses), self._count_max)
             client, numbers = self._client, range(seq, seq + max(1, count))
-            before, work = client.stats["in_bytes"], self._requests.fetch(self._subject, numbers)
-            self._responses = await unless_stalled(client, work, self._timeout_s)
-            fitting = len(numbers) * _PIPELINE_BYTES // (client.stats["in_bytes"] - before)
+            quoted = json.dumps(self._subject).encode()
+            self._responses = await self._requests.fetch(
+                {n: b'{"seq":%d,"next_by_subj":%b}' % (n, quoted) for n in numbers}
+            )
+            fitting = len(self._responses) * _PIPELINE_BYTES // self._requests.size
             self._used, self._count_max = 0, min(fitting, _PIPELINE_BYTES_MAX // client.max_payload)
         self._used += 1
         return self._responses[seq]
@@ -126,20 +79,17 @@ class Messages:
         self._stream = stream
         self._subject = subject
         self._uuid = uuid
-        self._requests = _Requests(client, stream)
+        self._requests = Requests(client, stream, timeout_s)
         self._timeout_s = timeout_s
 
     async def get(self, **which: Any) -> Any:
-        """Return the message that the arguments of the client's `get_msg()` select, or None."""
-        try:
-            work = self._client.jsm(timeout=None).get_msg(self._stream, **which)
-            return await unless_stalled(self._client, work, self._timeout_s)
-        except js_errors.NotFoundError:
-            return None
+        """Return the message that `seq` or `last_by_subj` selects, without its body, or None."""
+        raw = (await self._requests.fetch({0: json.dumps(which).encode()}))[0]
+        return raw and api.RawStreamMsg(raw["subject"], raw["seq"], headers=_headers(raw))
 
     async def last(self) -> Any:
         """Return the subject's newest message, or None if the subject is empty."""
-        if message := await self.get(subject=self._subject):
+        if message := await self.get(last_by_subj=self._subject):
             return message
         # After the newest message has been removed, NATS 2.9 can fail to find the remaining ones.
         manager = self._client.jsm(timeout=self._timeout_s)
@@ -279,12 +229,12 @@ class Messages:
     async def _first_unsynced(self, first: int, last: int) -> int:
         """Return the number of the oldest message that may have been unflushed when `last` arrived.
 
-        The result is at least `first`.
+        The result is at least `first`. Messages whose time is unknown can only lower it.
         """
 
         async def time_of(seq: int) -> datetime | None:
             found = await self._reader(">").next(seq)
-            in_range = found and found["seq"] <= last
+            in_range = found and found["seq"] <= last and "time" in found
             return datetime.fromisoformat(found["time"][:19]) if in_range else None
 
         # Find the time at which `last` was stored. If that message is gone, use the time of the
@@ -346,13 +296,17 @@ class Messages:
         return self.offset(message) if message.subject == self._subject else NO_OFFSET
 
     def _reader(self, subject: str) -> _Reader:
-        return _Reader(self._requests, subject, self._timeout_s)
+        return _Reader(self._requests, subject)
 
     def _link(self, raw: Any) -> Link | None:
         if raw is None:
             return None
-        lines = base64.b64decode(raw.get("hdrs", "")).decode("latin-1").split("\r\n")
-        headers = dict(line.partition(": ")[::2] for line in lines)
+        headers, time = _headers(raw), raw.get("time", UNKNOWN_TIME)
         offset, (epoch, seq, *bound) = self._offset(headers), map(int, headers[AFTER].split(":"))
         after_seq = bound[0] if bound else 0
-        return Link((epoch, seq), offset, raw["seq"], CONTIGUOUS in headers, after_seq, raw["time"])
+        return Link((epoch, seq), offset, raw["seq"], CONTIGUOUS in headers, after_seq, time)
+
+
+def _headers(raw: Any) -> dict[str, str]:
+    lines = base64.b64decode(raw.get("hdrs", "")).decode("latin-1").split("\r\n")
+    return {name: value.strip() for name, _, value in (line.partition(":") for line in lines)}

@@ -27,6 +27,7 @@ _PING_INTERVAL_S = 1.0
 _CONTACT_NS = 10**9  # A replica answers a heartbeat at this interval.
 _LATE_REPLY_S = 0.25
 _LARGE_RESPONSE = 1 << 14
+_SECONDARY_ATTEMPTS = 16  # A load balancer can choose another server for each connection.
 _GREETING_S = 1.0  # A server that is down must not delay a failover for long.
 
 
@@ -37,6 +38,8 @@ class Client(BaseClient):
     """
 
     _announced_limit = 0
+    _secondary: Client | None = None
+    skips_bodies = False  # Whether to read through a secondary connection. See `nats.reads`.
 
     @property
     def publish_limit(self) -> int:
@@ -44,12 +47,50 @@ class Client(BaseClient):
         limit = self._announced_limit
         return limit if 0 < limit < self.max_payload else self.max_payload
 
+    @property
+    def was_cut_off(self) -> bool:
+        """Whether the connection was closed in the middle of a response."""
+        return self.is_closed and bool(self._ps.buf)
+
+    async def for_reading(self) -> Client:
+        """Return a secondary connection if one is wanted and can be opened, or else this one."""
+        if self.skips_bodies and (not self._secondary or self._secondary.is_closed):
+            self.skips_bodies = await self._open_secondary()
+        return self._secondary if self.skips_bodies and self._secondary else self
+
+    async def _open_secondary(self) -> bool:
+        """Connect to the same server process, because another could have different messages."""
+
+        async def ignore(error: Exception) -> None:
+            pass
+
+        if (url := self.connected_url) is None:
+            raise errors.ConnectionClosedError
+        login = {key: self.options[key] for key in ("name", "user", "password", "token")}
+        timeout_s = self.options["connect_timeout"]
+        with contextlib.suppress(SinkError, errors.Error, OSError):
+            for _ in range(_SECONDARY_ATTEMPTS):
+                self._secondary = other = Client()
+                await connect(other, [url.geturl()], timeout_s, ignore, **login)
+                if other._server_info["server_id"] == self._server_info["server_id"]:
+                    return True
+                await other.drop(timeout_s)
+        return False
+
+    async def drop(self, timeout_s: float) -> None:
+        """Close this connection and its secondary one without waiting for the server."""
+        _abort(self)
+        with contextlib.suppress(errors.Error, OSError):
+            await asyncio.wait_for(self.close(), timeout_s)
+        if self._secondary:
+            await self._secondary.drop(timeout_s)
+
     def explain(self, error: SinkError) -> SinkError:
         """Add a remedy to an error if the server has disconnected during a large response."""
         if self.is_closed and len(self._ps.buf) > _LARGE_RESPONSE:
             error.args = (
-                f"{error} while a large message was being read back; if the link is slow, increase "
-                "write_deadline in the server's configuration",
+                f"{error} while a large message was being read back; if this recurs, allow the "
+                "user a second connection or increase write_deadline on the server",
             )
         return error
 
@@ -160,9 +201,7 @@ def _abort(client: Any) -> None:
 async def disconnect(client: Any, timeout_s: float) -> None:
     """Close the client, if there is one, and cancel all other tasks of the event loop."""
     if client is not None:
-        _abort(client)
-        with contextlib.suppress(errors.Error, OSError):
-            await asyncio.wait_for(client.close(), timeout_s)
+        await client.drop(timeout_s)
     others = asyncio.all_tasks() - {asyncio.current_task()}
     for task in others:
         task.cancel()

@@ -36,7 +36,7 @@ from mpqueue.forward.nats.create import create_stream
 from mpqueue.forward.nats.deliveries import DeliveryCheck, Stream
 from mpqueue.forward.nats.errors import FORBIDDEN, RESTART, check_leader, sink_error
 from mpqueue.forward.nats.evidence import Evidence, Verdict, Visit, classify, describe_gap
-from mpqueue.forward.nats.gaps import AT_START, Anchor, Gap, GapSearch
+from mpqueue.forward.nats.gaps import AT_START, Gap, GapSearch, read_anchor
 from mpqueue.forward.nats.messages import NO_OFFSET, Messages
 from mpqueue.forward.nats.optional import OptionalChecks
 from mpqueue.forward.nats.publisher import Publisher, predecessors
@@ -74,6 +74,7 @@ class NatsSubject:
     """A `Sink` that publishes to a JetStream subject."""
 
     unverified: tuple[str, ...] = evidence.UNVERIFIED
+    _slow_link = False  # True once a response has been cut off. See `nats.reads`.
     _checking = False  # True while Forwarder.check() runs.
     _offset_is_exact = True  # False if messages after the reported offset may have been delivered.
 
@@ -150,8 +151,17 @@ class NatsSubject:
 
     def last_offset(self) -> Offset | None:
         """Implement `Sink.last_offset`."""
+        may_retry = not (self._slow_link or self._offset_read)
         work = unless_server_gone(self._client, self._find_last(), self._check_same_leader)
-        found, self.receipt = self._run(work)
+        try:
+            found, self.receipt = self._run(work)
+        except SinkUnavailable:
+            if not (may_retry and self._slow_link):
+                raise
+            # Retry here, because the forwarder exits if its first connection fails.
+            self._run(disconnect(self._client, self._options.timeout_s))
+            self._run(self._connect())
+            return self.last_offset()
         self._last = found or NO_OFFSET
         self._confirmed, self._offset_read, self._in_doubt = found, True, False
         self._notes, self._saved_findings = json.dumps(self._baselines), {}
@@ -176,6 +186,7 @@ class NatsSubject:
         self._loop.close()
 
     def _read_back(self, first: Offset) -> Iterator[Offset]:
+        self._client.skips_bodies = True  # A disconnect during this search would not be retried.
         return self._messages.read_back(first, self._last, self._run)
 
     def _run(self, work: Coroutine[Any, Any, T]) -> T:
@@ -195,6 +206,7 @@ class NatsSubject:
             raise self._client.explain(sink_error(error, self._failures)) from error
         finally:
             self._scanning = False
+            self._slow_link |= bool(self._client and self._client.was_cut_off)
             future.cancel()
             self._save_findings()
 
@@ -225,6 +237,7 @@ class NatsSubject:
                 self._writing.cancel()
 
         self._client = Client()  # Stored first, so that close() cleans up a failed connection.
+        self._client.skips_bodies = self._slow_link
         self._optional = OptionalChecks(self._request)
         self._running = Servers(self._client, self._options.timeout_s)
         options = {"closed_cb": stop_waiting, "name": self._subject, **self._login}
@@ -438,7 +451,7 @@ class NatsSubject:
         at_end = last and found == self._messages.offset(last) and not self._readers_remove
         self._offset_is_exact = at_end or self._state.messages == self._state.last_seq
         gaps = last and await self._find_older_gaps(last, found or NO_OFFSET, saved, seen)
-        anchor = await self._read_anchor(last, found or NO_OFFSET)
+        anchor = await read_anchor(self._messages, last, found, before.anchor, self._offset_read)
         if await self._read_marker() != current:
             raise SinkUnavailable(f"the stream {self._stream} was changed during a check")
         verdict, reason = classify(seen)
@@ -461,13 +474,6 @@ class NatsSubject:
         self._amend(consumers=consumers.without_resent(baseline.consumers, seq))
         self._repair_until = max(self._repair_until, end, found or end, self._messages.offset(last))
         return None if offset == NO_OFFSET else offset, self._receipt_for(seq, offset)
-
-    async def _read_anchor(self, last: Any, found: Offset) -> Anchor:
-        seq, item = last.seq if last else 0, max(found, self._messages.own_offset(last) or found)[1]
-        saved = self._baselines[self._subject].anchor
-        if self._offset_read and saved and Anchor(*saved).seq == seq:  # Skip a costly read.
-            return Anchor(*saved)._replace(item=item)
-        return Anchor(seq, await self._messages.time_of(seq), item)
 
     async def _read_marker(self) -> str:
         """Return the creation time of the stream's restore marker, or "" if it cannot have one."""
@@ -668,7 +674,7 @@ class NatsSubject:
 
         due = None
         if saved.repairing:
-            due = await self._locate_repair(saved, seen.confirmed)
+            due = await search.locate_repair(await self._confirmed_is_intact())
         elif restarted or seen.unconfirmed_suspect:
             due = await search.among_unconfirmed(self._confirmed)
         list_deleted = partial(self._removals.deleted, self._state)
@@ -700,15 +706,6 @@ class NatsSubject:
         if gap and gap[0] < resume_after and not self._must_resend(seen, gap):
             gap = None  # The operator chose to skip the missing items.
         return [each for each in (due, gap) if each]
-
-    async def _locate_repair(self, saved: Receipt, confirmed: Offset) -> Gap:
-        """Return the place at which an unfinished resend must continue."""
-        message = saved.seq and await self._messages.get(seq=saved.seq)
-        if await self._confirmed_is_intact():
-            return confirmed, saved.seq
-        if message and message.subject == self._subject:
-            return self._messages.offset(message), message.seq
-        return AT_START
 
     def _must_resend(self, seen: Evidence, gap: Gap | None) -> bool:
         """Return whether the operator chose to resend the items whose messages have disappeared.

@@ -65,6 +65,13 @@ class Copy:
         connection.send_query(statements)
         self._flush()
 
+    def run(self, data: bytes) -> None:
+        """Take all four steps, with `data` as the only chunk."""
+        self.wait_ready()
+        self.write(data)
+        self.end()
+        self.wait_committed()
+
     def wait_ready(self) -> int | None:
         """Wait until the server has run the statements before COPY and is ready for the data.
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any
 from uuid import UUID
 
-from psycopg import errors
+from psycopg import ClientCursor, errors
 
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.sql.database import text as as_text
@@ -41,14 +41,15 @@ def offsets(
     session: Any, queue: UUID, watchdog: Watchdog, heartbeat: Callable[[], object]
 ) -> Iterator[Offset]:
     """Yield the ascending offsets of a queue's rows, if the user is permitted to read them."""
-    after = 0, 0
+    # A restored table has no statistics, so the server would sort it for every page.
+    query, after = f"{FORCE_INDEX_SCAN}; {_OFFSETS}", (0, 0)
     with suppress(errors.InsufficientPrivilege):
         while True:
-            with watchdog.limit(), session.transaction():
-                # A restored table has no statistics, so the server would sort it for every page.
-                session.execute(FORCE_INDEX_SCAN)
-                rows = session.execute(_OFFSETS, [queue, *after, _PAGE, _PAGE_BYTES]).fetchall()
-            if not rows:
+            with watchdog.limit():
+                cursor = ClientCursor(session).execute(query, [queue, *after, _PAGE, _PAGE_BYTES])
+            while cursor.nextset():
+                pass
+            if not (rows := cursor.fetchall()):
                 return
             yield from (row[:2] for row in rows)
             after = rows[-1][:2]

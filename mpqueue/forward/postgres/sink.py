@@ -114,11 +114,9 @@ _COPY = f"COPY {COLUMNS} FROM STDIN (FORMAT BINARY); ".encode()
 # This condition is always true. As a side effect, it enables warnings, which are the only sign that
 # a commit did not wait for the synchronous standby.
 _SHOW_WARNINGS = "set_config('client_min_messages', 'warning', true) <> ''"
-_BEFORE_COPY = (
-    # At this isolation level, the checks see every change that was made before the lock was taken.
-    b"SET TRANSACTION ISOLATION LEVEL READ COMMITTED; LOCK ONLY mpq_message IN ROW EXCLUSIVE MODE; "
-    b"%b; NOTIFY %b, %b; "
-)
+_LOCK = b"LOCK ONLY mpq_message IN ROW EXCLUSIVE MODE; "
+# At this isolation level, the checks see every change that was made before the lock was taken.
+_BEFORE_COPY = b"SET TRANSACTION ISOLATION LEVEL READ COMMITTED; " + _LOCK + b"%b; NOTIFY %b, %b; "
 _MOVE = (
     "UPDATE mpq_source SET epoch = %b, next_seq = %b "
     f"WHERE epoch = %b AND next_seq = %b AND queue = %b AND name = %b AND {_SHOW_WARNINGS}"
@@ -564,21 +562,23 @@ class PostgresTables:
     def _commit(self, statement: str, values: Sequence[object]) -> None:
         """Run a statement that must not overwrite the changes of a later connection.
 
-        COMMIT is a separate request, so a statement that arrives late is never committed. If COMMIT
-        itself is late, the statement's row locks make the later connection wait.
+        The server commits only when the client ends an empty COPY that follows the statement, so a
+        statement that arrives late is never committed. If the end of the COPY is late, the
+        statement's row locks make the later connection wait. BEGIN and COMMIT would have the same
+        effect, but a pooler in statement mode refuses them.
         """
-        with self._session.transaction():
-            self._session.execute(statement, values)
+        text = psycopg.ClientCursor(self._session).mogrify(statement, values)
+        Copy(self._session.pgconn, b"%b%b; %b" % (_LOCK, text.encode(), _COPY)).run(_BEGIN + _END)
 
     def _check_overflow(self, record: Record, error: psycopg.Error) -> None:
         """Raise SinkUnavailable if an empty record causes the same overflow as `record` did."""
         if error.sqlstate not in _OVERFLOWS:
             return
+        request = b"SET CONSTRAINTS ALL IMMEDIATE; %bROLLBACK" % _COPY
+        row = self._rows([record._replace(body=b"", headers={})])
         try:
-            with self._watchdog.limit(), self._session.transaction(force_rollback=True):
-                self._session.execute("SET CONSTRAINTS ALL IMMEDIATE")
-                with self._session.cursor().copy(_COPY) as copy:
-                    copy.write(_BEGIN + self._rows([record._replace(body=b"", headers={})]) + _END)
+            with self._watchdog.limit():
+                Copy(self._session.pgconn, request).run(_BEGIN + row + _END)
         except psycopg.Error as control:
             self._conceal(control)
             if not control.sqlstate or _NON_ROW_ERRORS.match(control.sqlstate):
@@ -712,7 +712,8 @@ class PostgresTables:
                 text = re.sub(rf"(?<![\w.]){re.escape(word)}(?![\w.])", "...", text)
                 error.args = (text,)  # A traceback also shows the message of the cause.
             if "in statement pooling mode" in text:
-                raise SinkRefused(f"{text}; set pool_mode to transaction or session") from error
+                remedy = "to create the tables, connect directly or set pool_mode to transaction"
+                raise SinkRefused(f"{text}; {remedy}") from error
             if any(words in text for words in _REFUSALS) and not _IN_MAINTENANCE.search(text):
                 kind = SinkRefused if "FATAL: database" in text else LoginFailed
                 raise kind(f"{text}; check the URL's user, password and database") from error

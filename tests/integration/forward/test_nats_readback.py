@@ -245,6 +245,7 @@ def test_a_read_back_does_not_create_a_task_for_each_message(nats: Nats) -> None
             await js.publish("mpq.a", b"")
         await js.delete_msg("mpq", 100)
         loop, missing = asyncio.get_running_loop(), list[range]()
+        js._nc.for_reading = mock.AsyncMock(return_value=js._nc)
         messages = Messages(js._nc, "mpq", "mpq.a", "", 60)
         with mock.patch.object(loop, "create_task", wraps=loop.create_task) as create_task:
             await messages.find_unreadable(1, 201, lambda _: False, missing.append, recent=False)

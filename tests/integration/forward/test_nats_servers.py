@@ -114,7 +114,7 @@ def test_an_interrupted_batch_is_read_once_and_in_few_round_trips(
 ) -> None:
     from nats.aio.client import Client
 
-    from mpqueue.forward.nats import messages
+    from mpqueue.forward.nats import reads
     from mpqueue.forward.nats.sink import NatsSubject
 
     async def send_and_fail(*arguments: Any) -> None:
@@ -129,7 +129,7 @@ def test_an_interrupted_batch_is_read_once_and_in_few_round_trips(
     with mock.patch.object(NatsSubject, "_send", send_and_fail):
         forward_once(nats.url, code=7)
     with (
-        mock.patch.object(messages, "unless_stalled", wraps=messages.unless_stalled) as trips,
+        mock.patch.object(reads, "unless_stalled", wraps=reads.unless_stalled) as trips,
         mock.patch.object(Client, "request", autospec=True, side_effect=Client.request) as requests,
     ):
         assert "1 sent, 299 skipped" in forward_once(nats.url)

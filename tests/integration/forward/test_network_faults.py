@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import select
 import socket
 import time
@@ -151,15 +152,35 @@ def test_a_late_repair_does_not_rewind_the_sink(
 
 
 @only("postgres")
-def test_a_pooler_in_statement_mode_is_refused(link: Link) -> None:
+def test_forwarding_works_behind_a_pooler_in_statement_mode(
+    link: Link, broker: Any, open_queue: OpenQueue
+) -> None:
+    # Such a pooler disconnects if the server reports an open transaction between two requests.
+    link.stop_at = re.compile(b"Z\0\0\0\5[TE]").search
+    Forwarder(q := open_queue(), open_sink(broker.url, create=True)).run(once=True)
+    q.put_many([b"1", b"too long", b"2"])
+    with broker.client() as client:
+        column = "short varchar(4) GENERATED ALWAYS AS (encode(payload, 'escape')) STORED"
+        client.execute(f"TRUNCATE mpq_message; ALTER TABLE mpq_message ADD {column}")
+        try:
+            Forwarder(q, link.sink, retry_timeout=0).run(once=True)
+        finally:
+            client.execute("ALTER TABLE mpq_message DROP short")
+        client.execute("VACUUM FULL mpq_message")
+    Forwarder(q, link.sink, acked="resend", retry_timeout=0).run(once=True)
+    assert [each.body for each in broker.stored(q.uuid)] == [b"1", b"2"]
+    assert [each.body for each in q.dead] == [b"too long"]
+
+
+@only("postgres")
+def test_tables_cannot_be_created_in_statement_mode(link: Link) -> None:
     errors = pytest.importorskip("psycopg.errors")
     refusal = errors.ProtocolViolation("transaction blocks not allowed in statement pooling mode")
-    link.sink.open(Source("5" * 32, "spool", "host", None))
     with (
-        mock.patch.object(link.sink._session, "transaction", side_effect=refusal),
-        pytest.raises(SinkRefused, match="pool_mode"),
+        mock.patch("mpqueue.forward.postgres.sink.Postgres.create", side_effect=refusal),
+        pytest.raises(SinkRefused, match="connect directly or set pool_mode"),
     ):
-        link.sink._save_omissions("text")
+        link.sink.open(Source("5" * 32, "spool", "host", None))
 
 
 @only("postgres")
@@ -277,14 +298,54 @@ def test_a_message_that_arrives_slowly_does_not_time_out() -> None:
     assert len(client._ps.buf) == 5000
 
 
-@only("nats")
-def test_a_disconnect_during_a_large_response_has_a_remedy(
-    link: Link, open_queue: OpenQueue
-) -> None:
-    (q := open_queue()).put(bytes(300_000) + b"\xff" * 30)
+@pytest.fixture
+def large(link: Link, monkeypatch: pytest.MonkeyPatch) -> bytes:
+    """Return a body that can be sent to NATS, but that never arrives completely if it is read."""
+    monkeypatch.setattr("mpqueue.forward.nats.reads._BODY_WAIT_S", 0.002)
+    monkeypatch.setattr("mpqueue.forward.nats.timeout._POLL_S", 0.05)
     link.stop_at = lambda data: b"////////" in data  # The end of the body in Base64.
-    with pytest.raises(SinkUnavailable, match="increase write_deadline"):
+    return bytes(150_000) + b"\xff" * 30
+
+
+@only("nats")
+def test_messages_that_cannot_be_read_back_completely_are_verified(
+    link: Link, broker: Any, open_queue: OpenQueue, large: bytes
+) -> None:
+    def run() -> None:
+        Forwarder(q, open_sink(broker.proxy_url(link.port)), retry_timeout=0).run(once=True)
+
+    def stall_after_one_disconnect(data: bytes) -> object:
+        link.disconnects = not link.held
+        return in_body(data)
+
+    (q := open_queue()).put(large)
+    Forwarder(q, open_sink(broker.url, create=True)).run(once=True)
+    broker.snapshot()
+    q.put_many([b"small", large])
+    in_body, link.stop_at = link.stop_at, stall_after_one_disconnect
+    run()
+    # Only its time distinguishes this copy from the original, so it could hide the rollback.
+    copy = broker.call(lambda js: js.get_last_msg("mpq", f"mpq.spool.{q.uuid}"))
+    broker.roll_back()
+    link.stop_at, link.disconnects = in_body, True
+    broker.call(lambda js: js.publish("mpq.other", b""))
+    broker.call(lambda js: js.publish(copy.subject, copy.data, headers=copy.headers))
+    run()
+    assert [each.body for each in broker.stored(q.uuid)] == [large, large, b"small"]
+
+
+@only("nats")
+def test_a_disconnect_has_a_remedy_if_a_second_connection_is_refused(
+    link: Link, open_queue: OpenQueue, large: bytes
+) -> None:
+    (q := open_queue()).put(large)
+    with mock.patch("mpqueue.forward.nats.servers.connect", side_effect=SinkUnavailable("limit")):
+        for _ in range(2):
+            with pytest.raises(SinkUnavailable, match="increase write_deadline"):
+                Forwarder(q, link.sink, retry_timeout=0).run(once=True)
+        link.stop_at = lambda data: False
         Forwarder(q, link.sink, retry_timeout=0).run(once=True)
+    assert not len(q)
 
 
 @only("nats")
