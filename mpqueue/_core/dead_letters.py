@@ -327,7 +327,7 @@ class DeadLetters(Generic[T]):
         """Delete old dead letters. Parked items are neither deleted nor counted.
 
         Without arguments, `older` is the `dead_retain` option, and nothing is deleted if that
-        option is not set. With both arguments, a dead letter is deleted if either one selects it.
+        option is not set. With both arguments, a dead letter is deleted only if both select it.
 
         Args:
             older: Delete the items that were dead-lettered more than this many seconds ago.
@@ -658,12 +658,11 @@ def _expired(
     for letter in letters:
         if letter.reason == PARKED:
             continue
-        if before is not None and letter.dead_at < before:
-            yield letter.seq
-        elif keep is not None:
-            heappush(newest, (letter.dead_at, letter.seq))
-            if len(newest) > keep:
-                yield heappop(newest)[1]
+        heappush(newest, (letter.dead_at, letter.seq))
+        if len(newest) > (keep or 0):
+            dead_at, seq = heappop(newest)
+            if before is None or dead_at < before:
+                yield seq
 
 
 def _truth(result: object) -> bool:

@@ -204,3 +204,10 @@ def test_a_second_value_is_not_taken_as_the_block_argument(queue: Any) -> None:
     for block in True, False, 0, 1, None, np.True_:
         queue.put(b"item", block)
     assert len(queue) == 6
+
+
+def test_keep_protects_the_newest_dead_letters_from_a_sweep_by_age(queue: Any) -> None:
+    letters = [add_dead_letter(queue) for _ in range(3)]
+    assert queue.dead.sweep(older=3600, keep=1) == 0
+    assert queue.dead.sweep(older=0, keep=1) == 2
+    assert list(queue.dead) == letters[-1:]
