@@ -67,6 +67,8 @@ class Client(BaseClient):
         if (url := self.connected_url) is None:
             raise errors.ConnectionClosedError
         login = {key: self.options[key] for key in ("name", "user", "password", "token")}
+        if self._tls_required:  # One tls:// URL makes the client use TLS for every listed server.
+            url = url._replace(scheme="tls")
         timeout_s = self.options["connect_timeout"]
         with contextlib.suppress(SinkError, errors.Error, OSError):
             for _ in range(_SECONDARY_ATTEMPTS):

@@ -236,3 +236,19 @@ def test_a_server_that_does_not_respond_is_tried_last(
     ):
         forward_once(f"nats://127.0.0.1:1,{nats.url}", "--create")
     assert {call.args[1].geturl() for call in connect.call_args_list} == {nats.url}
+
+
+def test_the_secondary_connection_requires_tls_if_the_first_one_does(nats: Nats) -> None:
+    from mpqueue.forward.nats.servers import Client, connect
+
+    async def check() -> None:
+        await connect(client := Client(), [nats.url], 60, mock.AsyncMock())
+        try:
+            # The client sets _tls_required if any of the listed URLs starts with tls://.
+            client.skips_bodies = client._tls_required = True
+            assert await client.for_reading() is client  # This server does not offer TLS.
+        finally:
+            await client.drop(60)
+
+    nats.call(lambda js: js.add_stream(name="mpq", subjects=["mpq.>"]))  # The fixture deletes it.
+    asyncio.run(check())
