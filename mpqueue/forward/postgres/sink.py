@@ -111,6 +111,11 @@ _REWIND = "UPDATE mpq_source SET epoch = %s, next_seq = %s WHERE queue = %s AND 
 _REPAIR = f"WITH rewind AS ({_REWIND}) {_SET_EXTRA}"
 _OMITTED = "(omitted)"
 _COPY = f"COPY {COLUMNS} FROM STDIN (FORMAT BINARY); ".encode()
+_COPY_SOURCE = b"COPY mpq_source (queue) FROM STDIN (FORMAT BINARY)"
+_SOURCE_ACCEPTS_COPY = (
+    "SELECT 1 FROM pg_class WHERE oid = 'mpq_source'::regclass AND relkind IN ('r', 'p') "
+    "AND NOT row_security_active(oid)"
+)
 # This condition is always true. As a side effect, it enables warnings, which are the only sign that
 # a commit did not wait for the synchronous standby.
 _SHOW_WARNINGS = "set_config('client_min_messages', 'warning', true) <> ''"
@@ -568,7 +573,9 @@ class PostgresTables:
         effect, but a pooler in statement mode refuses them.
         """
         text = psycopg.ClientCursor(self._session).mogrify(statement, values)
-        Copy(self._session.pgconn, b"%b%b; %b" % (_LOCK, text.encode(), _COPY)).run(_BEGIN + _END)
+        # Avoid mpq_message if possible, because its statement triggers may expect at least one row.
+        copy = _COPY_SOURCE if self._session.execute(_SOURCE_ACCEPTS_COPY).rowcount else _COPY
+        Copy(self._session.pgconn, b"%b%b; %b" % (_LOCK, text.encode(), copy)).run(_BEGIN + _END)
 
     def _check_overflow(self, record: Record, error: psycopg.Error) -> None:
         """Raise SinkUnavailable if an empty record causes the same overflow as `record` did."""

@@ -1,4 +1,4 @@
-"""`forward --check` does not report OK for a sink that may reject every item."""
+"""Checks and repairs of a sink whose permissions, limits or triggers can reject a write."""
 
 from __future__ import annotations
 
@@ -125,3 +125,40 @@ def test_a_full_file_system_is_reported(
     with mock.patch("os.statvfs", return_value=mock.Mock(f_blocks=1, f_bavail=0, f_frsize=4096)):
         assert main(["forward", q.path, f"file:{tmp_path}/out", "--check"]) == 0
     assert "the file system is full" in capfd.readouterr().err
+
+
+@pytest.mark.extended
+def test_a_repair_does_not_fire_statement_triggers_without_rows(
+    schema: Schema, forward_once: ForwardOnce
+) -> None:
+    q, url, client = schema
+    client.execute(
+        "CREATE TABLE batches (last bigint NOT NULL); "
+        "CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS "
+        "'BEGIN INSERT INTO batches SELECT max(seq) FROM added; RETURN NULL; END'; "
+        "CREATE TRIGGER audit AFTER INSERT ON mpq_message REFERENCING NEW TABLE AS added "
+        "EXECUTE FUNCTION audit()"
+    )
+    q.put(b"1")
+    forward_once(url)
+    client.execute("TRUNCATE mpq_message")
+    forward_once(url, "--acked", "resend")
+    assert client.execute("SELECT payload FROM mpq_message").fetchall() == [(b"1",)]
+
+
+@pytest.mark.extended
+def test_a_repair_works_with_row_level_security_on_the_source_table(
+    schema: Schema, forward_once: ForwardOnce
+) -> None:
+    q, url, client = schema
+    client.execute(
+        f"CREATE ROLE tenant LOGIN; GRANT USAGE ON SCHEMA of_{q.uuid} TO tenant; "
+        "GRANT ALL ON mpq_source, mpq_message TO tenant; "
+        "ALTER TABLE mpq_source ENABLE ROW LEVEL SECURITY; "
+        "CREATE POLICY everything ON mpq_source USING (true)"
+    )
+    q.put(b"1")
+    forward_once(url := url.replace("tester", "tenant"))
+    client.execute("TRUNCATE mpq_message")
+    forward_once(url, "--acked", "resend")
+    assert client.execute("SELECT payload FROM mpq_message").fetchall() == [(b"1",)]
