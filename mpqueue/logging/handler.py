@@ -95,7 +95,7 @@ class QueueHandler(logging.handlers.QueueHandler):
                 "preserve; use a queue with the default codec, or Aes('bytes', ...) for encryption"
             )
         super().__init__(opened)
-        self._listener: logging.handlers.QueueListener | None = None
+        self.__listener: logging.handlers.QueueListener | None = None
         self._timeout = float("inf") if timeout is None else timeout
         self._process = process_key()
         self.dropped = self._unreported_drops = 0
@@ -106,18 +106,21 @@ class QueueHandler(logging.handlers.QueueHandler):
     @property
     def listener(self) -> logging.handlers.QueueListener | None:
         """The listener that `dictConfig()` has created for this handler, or None."""
-        return self._listener
+        return self.__listener
 
     @listener.setter
     def listener(self, value: logging.handlers.QueueListener | None) -> None:
         # By default, dictConfig() creates the standard listener. That class cannot decode the
-        # records, and would ack them without writing them.
-        if type(value) is logging.handlers.QueueListener and value.queue is self.queue:
-            queue: Any = value.queue
-            value = QueueListener(
-                queue, *value.handlers, respect_handler_level=value.respect_handler_level
+        # records, and would ack them without writing them. Convert the object instead of replacing
+        # it, because the caller may start or stop it through another reference.
+        given: Any = value
+        is_standard = type(value) is logging.handlers.QueueListener
+        if is_standard and given.queue is self.queue and given._thread is None:
+            given.__class__ = QueueListener
+            given.__init__(
+                given.queue, *given.handlers, respect_handler_level=given.respect_handler_level
             )
-        self._listener = value
+        self.__listener = value
 
     def handle(self, record: logging.LogRecord) -> Any:
         """Filter and emit a record, without holding the handler's lock.

@@ -5,6 +5,8 @@ Each example runs in its own process, because the logging configuration is globa
 
 from __future__ import annotations
 
+import io
+import logging.handlers
 import re
 import sys
 from pathlib import Path
@@ -12,8 +14,8 @@ from pathlib import Path
 import pytest
 
 import mpqueue
-from conftest import RunPython
-from mpqueue.logging import decode
+from conftest import OpenQueue, RunPython
+from mpqueue.logging import QueueHandler, decode
 
 PAGE = (Path(__file__).resolve().parents[3] / "docs/howto/logging.md").read_text()
 FACTORY, LISTENER = re.findall(
@@ -120,3 +122,29 @@ logging.root.handlers[0].listener.stop()
     )
     assert (tmp_path / "app.log").read_text() == "this\n"
     mpqueue.destroy("spool")
+
+
+def test_an_assigned_listener_keeps_its_identity(open_queue: OpenQueue) -> None:
+    handler = QueueHandler(open_queue())
+    output = logging.StreamHandler(stream := io.StringIO())
+    handler.listener = listener = logging.handlers.QueueListener(handler.queue, output)
+    assert handler.listener is listener
+    handler.handle(logging.LogRecord("app", logging.INFO, "", 0, "this", None, None))
+    listener.start()
+    handler.listener.stop()
+    assert stream.getvalue() == "this\n"
+
+
+def test_a_running_listener_can_be_stopped_through_the_handler(open_queue: OpenQueue) -> None:
+    handler = QueueHandler(open_queue(codec="unsafe-pickle"))
+    (listener := logging.handlers.QueueListener(handler.queue)).start()
+    handler.listener, thread = listener, listener._thread
+    handler.listener.stop()
+    assert not thread.is_alive()
+
+
+def test_a_subclass_can_have_its_own_listener_attribute(open_queue: OpenQueue) -> None:
+    class Handler(QueueHandler):
+        _listener = "private"
+
+    assert Handler(open_queue())._listener == "private"
