@@ -25,7 +25,7 @@ from mpqueue._core.dead_letters import DeadLetters
 from mpqueue._core.purge import purge
 from mpqueue._core.stdlib_compat import StdlibMixin, check_timeout, consuming_handles
 from mpqueue._core.tasks import Tasks
-from mpqueue._core.unpickling import reopen
+from mpqueue._core.unpickling import UnopenedQueue, reopen
 from mpqueue._model import sizing
 from mpqueue._model.options import (
     NO_CODEC,
@@ -775,5 +775,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
 def require_queue(queue: object) -> None:
     """Raise TypeError unless `queue` is a Queue. StoreQueue and AsyncQueue are rejected too."""
+    if isinstance(queue, UnopenedQueue):
+        queue._fail()
     if not isinstance(queue, Queue):
         raise TypeError(f"queue must be an open mpqueue.Queue, not {type(queue).__name__}")

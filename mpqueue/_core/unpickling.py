@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from types import MethodType
 from typing import Any, NoReturn
 
 from mpqueue._util import log
@@ -40,14 +41,20 @@ class UnopenedQueue:
     def _fail(self, *args: object, **kwargs: object) -> NoReturn:
         raise copy.copy(self._error)  # Raising one object repeatedly would extend its traceback.
 
-    __enter__ = __exit__ = __len__ = _fail
+    # Classes that accept either a queue or a path treat this object as a path.
+    __enter__ = __exit__ = __len__ = __fspath__ = _fail
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):  # Libraries test for optional methods such as __deepcopy__.
             raise AttributeError(name)
         # Unpickling a bound method such as `queue.put` looks up the method, which must not raise.
         if callable(getattr(self._arguments[0], name, None)):
-            return self._fail
+
+            def method(*args: object, **kwargs: object) -> NoReturn:
+                self._fail()
+
+            method.__name__ = name  # A bound method is pickled by its name.
+            return MethodType(method, self)
         return self._fail()
 
     def __reduce__(self) -> tuple[Any, ...]:
