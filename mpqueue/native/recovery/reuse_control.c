@@ -259,16 +259,15 @@ static void restore_ring(struct mpq_queue *queue, const struct mpq_generations *
     }
 }
 
-/* Dirties and flushes the pages from the durable watermark or the window start, whichever is later,
- * to the tail. The kernel's background writeback may have failed unnoticed while no process had the
- * queue open. */
+/* Dirties and flushes the pages from the durable watermark to the tail. The kernel's background
+ * writeback may have failed unnoticed while no process had the queue open. */
 static mpq_status rewrite_unsynced(struct mpq_queue *queue, struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
     const struct mpq_tail_snapshot tail = mpq_tail_read(control);
     uint64_t from = mpq_load(control->durable_position);
     const uint64_t window_start = mpq_consumer_record_read(control).window_position;
-    if (from > tail.position || from < window_start) {
+    if (from > tail.position) {
         from = window_start;
         mpq_store(control->durable_position, window_start);
     }
@@ -293,6 +292,9 @@ static mpq_status rewrite_unsynced(struct mpq_queue *queue, struct mpq_error *er
             return MPQ_OK; /* The queue still opens. It can be read, but refuses puts. */
         }
     }
+    /* Under a weaker policy, the consumer may have passed the watermark. Advance it only now,
+     * because the pages that the consumer passed can contain unflushed, unacked items. */
+    mpq_atomic_max(&control->durable_position, window_start);
     return MPQ_OK;
 }
 

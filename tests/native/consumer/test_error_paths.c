@@ -137,6 +137,35 @@ static void test_other_deferred_errors_do_not_hide_a_loss(void)
     end();
 }
 
+static int failing_msync(mpq_io *io, void *address, size_t bytes)
+{
+    (void)io, (void)address, (void)bytes;
+    errno = EIO;
+    return -1;
+}
+
+/* The state is that after a process has died while it changed the policy from `none` to `group`. */
+static void test_an_open_does_not_advance_the_watermark_without_a_flush(void)
+{
+    const struct mpq_options options = {.durability = MPQ_DURABILITY_GROUP};
+    const uint64_t watermark = MPQ_POSITION(1, MPQ_SEGMENT_FIRST);
+    start(16, 0);
+    PUT(0, 4, 0);
+    ack(take(0));
+    CHECK_STATUS(mpq_options_set(queue, MPQ_GIVEN_DURABILITY, &options, &FOREVER, &error), MPQ_OK,
+                 error);
+    const int fd = openat(mpq_dir_fd(queue), "control", O_RDWR);
+    detach();
+    CHECK(pwrite(fd, &watermark, 8, offsetof(struct mpq_control, durable_position)) == 8);
+    CHECK(close(fd) == 0);
+    table.msync = failing_msync;
+    queue = open_queue(&args);
+    CHECK_EQ(mpq_load(queue->control->durable_position), watermark);
+    (void)mpq_close(queue, &FOREVER, &error);
+    mpq_free(queue);
+    fixture_remove(&fixture);
+}
+
 static void *no_memory(mpq_io *io, size_t bytes)
 {
     (void)io, (void)bytes;
@@ -380,6 +409,7 @@ int main(void)
     RUN(test_other_deferred_errors_do_not_hide_a_loss);
     RUN(test_a_nack_without_memory_is_finished_by_the_next_reserve);
     RUN(test_a_peek_agrees_with_a_reserve_if_corruption_follows_a_copy);
+    RUN(test_an_open_does_not_advance_the_watermark_without_a_flush);
     RUN(test_a_failed_open_stops_the_cursor_writer);
     RUN(test_a_transient_open_failure_has_no_lasting_effect);
     return 0;
