@@ -293,6 +293,9 @@ class Scan:
             window_at = window_offset if inside else 0
             last_seq = -1 if resolved else expected - 1
             scan = self._scan(segment, last_seq, window_at, segment.size)
+            # A segment that was never flushed is from the epoch that the crash ended.
+            if roll is None and source.torn(layout.position(generation, layout.SEGMENT_FIRST)):
+                epoch = source.meta.epoch
             scan.epoch = roll.epoch if roll is not None else epoch
             frames = iter(scan)
             if generation < window_generation:

@@ -14,7 +14,7 @@ cut) or lost:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -98,4 +98,18 @@ def missing_before(
         kind = TORN if new_file and source.torn(start) else LOST
         frames.append(Frame(kind, expected, ended - expected, *at))
         expected = ended
-    return frames, expected
+    return list(_without_skipped(source, frames)), expected
+
+
+def _without_skipped(source: Source, frames: list[Frame]) -> Iterator[Frame]:
+    """Remove the sequence numbers that the last rebuild skipped from the torn ranges.
+
+    Only items that were not yet flushed when the cursor file was written can be torn.
+    """
+    cursor = source.cursor
+    first = cursor.next_seq - max(0, cursor.claimed_items - cursor.durable_items) if cursor else 0
+    for frame in frames:
+        if frame.kind != TORN or frame.seq >= first:
+            yield frame
+        elif (span := frame.seq + frame.span - first) > 0:
+            yield frame._replace(seq=first, span=span)

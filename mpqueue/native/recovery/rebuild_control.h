@@ -40,6 +40,7 @@ struct mpq_rebuild_state {
     uint64_t kept_end;
     uint64_t next; /* seq expected next */
     uint64_t epoch; /* epoch of the last scanned segment */
+    uint64_t last_epoch; /* the epoch that this rebuild ends */
     uint64_t last; /* number of the segment that contains the last item found, or 0 */
     uint64_t end; /* offset just past the last frame */
     uint64_t scanned; /* position after the last scanned frame or padding */

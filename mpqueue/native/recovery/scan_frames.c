@@ -178,15 +178,26 @@ static void track_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment
     }
 }
 
+/* Returns a sequence number below which no item can be torn, because the cursor file shows that all
+ * earlier items were flushed. This excludes the numbers that the last rebuild skipped. */
+static uint64_t first_unflushed_seq(const struct mpq_rebuild_state *r)
+{
+    const struct mpq_cursor_slot *head = (void *)r->slots[0];
+    /* Unflushed items are all from one epoch, so their sequence numbers are consecutive. */
+    const uint64_t unflushed = mpq_excess(head->claimed_items, head->durable_items);
+    return r->valid != 0 ? mpq_excess(head->next_seq, unflushed) : 0;
+}
+
 /* Counts the unresolved items in [r->next, upto) as missing, and returns their number. `guaranteed`
  * means that a power cut cannot explain their absence. A repair then counts them as lost, and
  * normal recovery leaves them for the consumer to report. Without `guaranteed`, they count as torn
  * writes, up to a limit of MPQ_SEQ_BLOCK items. */
 static uint64_t count_missing(struct mpq_rebuild_state *r, bool guaranteed, uint64_t upto)
 {
-    uint64_t count = 0, seq = r->next;
+    const uint64_t first = guaranteed ? r->next : mpq_max64(r->next, first_unflushed_seq(r));
+    uint64_t count = 0, seq = first;
     const uint64_t window = r->queue->initial_options.window_items;
-    for (; seq < upto && seq - r->next < MPQ_SEQ_BLOCK; seq++)
+    for (; seq < upto && seq - first < MPQ_SEQ_BLOCK; seq++)
         if (!mpq_rebuild_is_resolved(r, seq) || seq - r->window_start >= window)
             count++;
     if (guaranteed && seq < upto)
@@ -488,6 +499,31 @@ static void skip_to_base(struct mpq_rebuild_state *r, struct mpq_segment *segmen
         r->next = mpq_max64(r->next, mpq_min64(roll.base_seq, first_seq));
 }
 
+/* Returns a replacement for an unreadable roll record. A segment that was never flushed must be
+ * from the epoch that the crash ended, because every rebuild flushes the segments that it keeps. */
+static struct mpq_roll infer_roll(const struct mpq_rebuild_state *r, uint64_t generation,
+                                  uint64_t first_seq)
+{
+    const bool flushed = is_guaranteed(r, generation, MPQ_SEGMENT_FIRST);
+    return (struct mpq_roll){.base_seq = first_seq,
+                             .previous_seq = first_seq,
+                             .previous_end = r->scanned,
+                             .epoch = flushed ? r->epoch : r->last_epoch};
+}
+
+/* Replaces a roll record that did not reach the disk. The record has the epoch of the segment's
+ * items, so their IDs would otherwise change with every rebuild. */
+static void restore_torn_roll(struct mpq_rebuild_state *r, struct mpq_segment *segment,
+                              uint64_t first_seq)
+{
+    struct mpq_roll roll;
+    if (mpq_roll_read(r->queue, segment, &roll) || !mpq_rebuild_may_write(r) ||
+        is_guaranteed(r, segment->generation, MPQ_SEGMENT_FIRST))
+        return;
+    roll = infer_roll(r, segment->generation, first_seq);
+    mpq_roll_write(r->queue, segment, &roll);
+}
+
 /* Rewrites the roll record of segment `to` to say that the preceding items ended at sequence number
  * `next`. Recovery has already counted the missing items from there on, and this keeps the consumer
  * or a later recovery from counting them again. */
@@ -495,13 +531,8 @@ static void resolve_before(struct mpq_rebuild_state *r, struct mpq_segment *to, 
                            uint64_t first_seq)
 {
     struct mpq_roll roll;
-    if (!mpq_roll_read(r->queue, to, &roll)) {
-        memset(&roll, 0, sizeof roll);
-        roll.base_seq = first_seq;
-        roll.previous_seq = first_seq;
-        roll.previous_end = r->scanned;
-        roll.epoch = r->epoch;
-    }
+    if (!mpq_roll_read(r->queue, to, &roll))
+        roll = infer_roll(r, to->generation, first_seq);
     if (roll.previous_seq <= next || !mpq_rebuild_may_write(r))
         return;
     roll.previous_seq = next;
@@ -595,6 +626,7 @@ static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_ge
     }
     if (resolved)
         resolve_before(r, segment, next, first_seq);
+    restore_torn_roll(r, segment, first_seq);
     mpq_segment_release(segment);
     return status;
 }
@@ -619,6 +651,7 @@ mpq_status mpq_rebuild_scan(struct mpq_rebuild_state *r, const struct mpq_genera
                             const struct mpq_meta_slot *meta, struct mpq_error *error)
 {
     init_scan(r, found);
+    r->last_epoch = meta->epoch;
     mpq_status status = mpq_rebuild_check(r, error);
     if (status == MPQ_OK)
         status = mpq_rebuild_held(r, found, error);

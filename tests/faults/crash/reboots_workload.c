@@ -6,6 +6,7 @@
  * - An ack is not undone, unless a power cut came before it was durable.
  * - An item that one audit did not find does not appear later.
  * - No item is altered, counted as lost or given a sequence number that was used before.
+ * - An item keeps its epoch, which is part of its ID. Only real items are counted as torn.
  * - A batch is atomic, and a repeated deduplication key returns the original sequence number.
  * - The depth is 0 after an audit, and the queue then accepts an item.
  * - A call fails only while the disk is full, while system calls fail, or after a failed flush.
@@ -36,6 +37,7 @@ struct item {
     uint64_t acked_seq; /* the copy of the item that `ack` refers to, or 0 if none was acked */
     uint64_t accepted_at; /* the value of `accepted` after the last successful put */
     uint64_t seq; /* returned by the last successful put */
+    uint64_t first_seq, epoch; /* of the first put, or 0 if it failed */
     uint64_t puts_before; /* the value of put_count at the item's first put */
     uint32_t batch; /* the first item of its batch */
     bool may_split; /* Part of the batch that starts here was delivered or put again on its own. */
@@ -279,6 +281,10 @@ static bool put_items(uint32_t first, uint32_t count)
     for (uint32_t i = 0; i < count; i++) {
         struct item *item = &items[first + i];
         item->seq = seqs[i];
+        if (is_new) {
+            item->first_seq = seqs[i];
+            item->epoch = handles[process]->control->epoch;
+        }
         item->accepted_at = ++accepted;
         max_seq = mpq_max64(max_seq, seqs[i]);
         if (item->put != DURABLE)
@@ -363,6 +369,9 @@ static struct delivery receive(struct mpq_consumer *from, struct mpq_item item)
         memcmp(item.body, body, item.length) != 0)
         fail("an item was altered", id, item.seq);
     mpq_segment_release(item.segment);
+    if (from == consumer && item.seq == items[id].first_seq && item.epoch != items[id].epoch &&
+        injected[SEGMENT_LOSS] == 0)
+        fail("the epoch of an item changed", id, item.epoch);
     if (items[id].absent)
         fail("an item appeared after an audit had not found it", id, item.seq);
     if (from == consumer && items[id].ack != UNCERTAIN && items[id].acked_seq == item.seq)
@@ -572,6 +581,8 @@ void audit(void)
     check_absent_items(&stats);
     if (stats.lost_items > loss_limit() || (loss_limit() == 0 && stats.lost_segments != 0))
         fail("items or segments were counted as lost", stats.lost_items, stats.lost_segments);
+    if (stats.torn_items > 4 * put_count && loss_limit() == 0)
+        fail("skipped sequence numbers were counted as torn items", stats.torn_items, put_count);
     if (stats.depth != 0 || stats.backlog_bytes != 0 || stats.delayed_items != 0)
         fail("the drained queue has a backlog", stats.depth, stats.backlog_bytes);
     if (!put_items(item_count, 1))
