@@ -16,13 +16,15 @@ enum mpq_entry_state {
 };
 
 #define MPQ_EXPIRIES_MAX 31
+#define MPQ_NODE_INDEX_MAX 0x7FFFFFFFu /* mpq_array_reserve() allows at most 2^31 elements */
 
 struct mpq_entry {
     uint64_t seq;
     uint64_t position;
     uint32_t extent;
     uint32_t token;
-    uint32_t node_index; /* index in the ready tree, the lease heap or the delay heap, or 0 */
+    uint32_t node_index : 31; /* index in the ready tree, the lease heap or the delay heap, or 0 */
+    uint32_t nack_pending : 1; /* A nack of this delivery ran out of memory (see retry/nack.c). */
     uint16_t attempts; /* includes the attempts made before the item was copied to the tail */
     uint8_t state : 3; /* enum mpq_entry_state */
     /* How often the item's lease has expired, up to MPQ_EXPIRIES_MAX. Each expiry doubles the

@@ -11,7 +11,7 @@
 static void place(struct mpq_heap *heap, uint32_t index, struct mpq_heap_node node)
 {
     heap->nodes[index] = node;
-    node.entry->node_index = index;
+    node.entry->node_index = index & MPQ_NODE_INDEX_MAX;
 }
 
 static bool precedes(struct mpq_heap_node a, struct mpq_heap_node b)

@@ -105,7 +105,7 @@ void mpq_tree_set(struct mpq_tree *tree, struct mpq_entry *entry, uint64_t rank)
         tree->free_list = tree->nodes[index].left;
     }
     tree->nodes[index] = (struct mpq_tree_node){.rank = rank, .entry = entry};
-    entry->node_index = index;
+    entry->node_index = index & MPQ_NODE_INDEX_MAX;
     uint32_t *link = find_link(tree, index);
     split(tree, *link, index);
     *link = index;

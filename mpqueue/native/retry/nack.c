@@ -9,9 +9,8 @@
  * I1. A nack needs no space in the queue or on the disk.
  * I2. A failed attempt that reaches max_attempts is not followed by a delay, because the item will
  *     be dead-lettered or retried in isolation.
- * I3. A nack ends the delivery even if it runs out of memory, because callers such as a `with`
- *     block cannot try again. The nack is then pending: the entry stays in flight with token 0
- *     until the next reserve returns it to the queue. */
+ * I3. If a nack runs out of memory, the item stays in flight and the caller may try again. Callers
+ *     such as a `with` block cannot, so the nack stays pending and the next reserve finishes it. */
 #include "retry/nack.h"
 
 #include "base/error.h"
@@ -81,6 +80,7 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
     /* Clear the token so that a late ack of this delivery fails as stale, even if the item has been
      * skipped by then. */
     entry->token = 0;
+    entry->nack_pending = false;
     mpq_count_in_flight(consumer, -1, -(int64_t)entry->extent);
     if (MPQ_UNLIKELY(entry->node_index != 0))
         mpq_heap_remove(&consumer->leases, entry);
@@ -141,15 +141,15 @@ bool mpq_separate(struct mpq_consumer *consumer, struct mpq_entry *entry)
 static mpq_status leave_pending(struct mpq_consumer *consumer, struct mpq_entry *entry,
                                 enum mpq_nack_cause cause, struct mpq_error *error)
 {
-    entry->token = 0;
+    entry->nack_pending = true;
     consumer->has_pending_nacks = true;
     if (cause == MPQ_CAUSE_NONE) {
         mpq_attempts_refund(entry);
         mpq_entry_store(consumer, entry);
     }
     return mpq_fail(error, MPQ_MEMORY,
-                    "%s: out of memory while returning item %llu to the queue; it will be "
-                    "delivered again once memory is free, but a requested delay is not applied",
+                    "%s: out of memory while returning item %llu to the queue; free memory and "
+                    "try again, or the next reserve will return it without the requested delay",
                     consumer->queue->path, (unsigned long long)entry->seq);
 }
 
@@ -160,7 +160,7 @@ mpq_status mpq_finish_pending_nacks(struct mpq_consumer *consumer, struct mpq_er
     mpq_status status = MPQ_OK;
     for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, true);
          entry != NULL && status == MPQ_OK; entry = mpq_entry_next(consumer, entry->seq + 1, true))
-        if (entry->state == MPQ_ENTRY_IN_FLIGHT && entry->token == 0)
+        if (entry->state == MPQ_ENTRY_IN_FLIGHT && entry->nack_pending)
             status = entry->uncounted
                          ? nack_entry(consumer, entry, MPQ_CAUSE_NONE, 0, error)
                          : nack_entry(consumer, entry, MPQ_CAUSE_UNKNOWN, BACKOFF, error);

@@ -183,10 +183,10 @@ static void test_a_nack_without_memory_is_finished_by_the_next_reserve(void)
     table.alloc = no_memory;
     CHECK_STATUS(mpq_nack(consumer, failed.seq, failed.token, &error), MPQ_MEMORY, error);
     CHECK_STATUS(mpq_unreserve(consumer, released.seq, released.token, &error), MPQ_MEMORY, error);
-    CHECK_STATUS(mpq_ack(consumer, failed.seq, failed.token, &error), MPQ_STALE, error);
     CHECK_STATUS(try_take(&(struct delivery){0}), MPQ_MEMORY, error);
     table.alloc = mpq_io_system.alloc;
     CHECK_EQ(take(1).attempts, 1);
+    CHECK_STATUS(mpq_ack(consumer, failed.seq, failed.token, &error), MPQ_STALE, error);
     ack(take(3));
     CHECK_EMPTY();
     monotonic += SECOND;
