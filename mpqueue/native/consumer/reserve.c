@@ -43,7 +43,8 @@ static void deliver(struct mpq_consumer *consumer, struct mpq_entry *entry, stru
     consumer->next_token += consumer->next_token == UINT32_MAX;
     entry->token = ++consumer->next_token;
     entry->state = MPQ_ENTRY_IN_FLIGHT;
-    entry->prefetched = entry->nack_pending = false;
+    entry->prefetched = false;
+    entry->nack_pending = false;
     item->token = entry->token;
     item->attempts = (uint32_t)mpq_min64(entry->attempts + 1u, UINT16_MAX);
     mpq_deliveries_add(consumer, entry->seq, 1, entry->extent);
