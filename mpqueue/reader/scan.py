@@ -308,7 +308,14 @@ class Scan:
             if scan.first_valid_seq >= 0:
                 into = ScannedSegment(generation, roll, 0, segment.size, segment.intact, False)
                 closed, expected = missing_before(
-                    source, opened, into, scan.first_valid_seq, expected, end, found_frame
+                    source,
+                    opened,
+                    into,
+                    scan.first_valid_seq,
+                    scan.first_gap,
+                    expected,
+                    end,
+                    found_frame,
                 )
                 yield from (frame._replace(epoch=epoch) for frame in closed)
                 opened = []

@@ -14,7 +14,7 @@ cut) or lost:
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -43,6 +43,7 @@ def missing_before(
     opened: Sequence[ScannedSegment],
     into: ScannedSegment,
     first_seq: int,
+    first_gap: int,
     expected: int,
     end: int,
     found_frame: bool,
@@ -54,6 +55,7 @@ def missing_before(
         opened: The preceding segments whose ends have not been checked yet.
         into: The segment that the scan is entering.
         first_seq: The sequence number of the first item in that segment.
+        first_gap: The number of unreadable bytes before that item.
         expected: The sequence number after the last frame scanned.
         end: The position at which that frame ends.
         found_frame: Whether the scan has found any frame yet.
@@ -85,31 +87,40 @@ def missing_before(
             torn = source.torn(layout.position(before.generation, before.tail))
             extent = max(0, before.size - before.tail)
             at = (before.generation, before.tail, extent)
-            frames.append(Frame(TORN if torn else LOST, expected, until - expected, *at))
+            first = _first_torn_seq(source, before, expected)
+            frames.append(Frame(TORN if torn else LOST, first, until - first, *at))
+        elif after is into and first_gap and source.cursor and _has_torn_roll(source, into):
+            # The previous segment is complete, so the items were at the start of this one.
+            first = _first_torn_seq(source, into, expected)
+            at = (into.generation, layout.SEGMENT_FIRST, first_gap)
+            frames.append(Frame(TORN, first, until - first, *at))
         expected = until
     ended = first_seq if into.roll is None else min(into.roll.previous_seq, first_seq)
     if into.generation != window_generation and ended > expected:
         new_file = not found_frame and window_position == layout.position(into.generation - 1, 0)
         start = layout.position(into.generation, layout.SEGMENT_FIRST)
         if new_file:
+            expected = _first_torn_seq(source, into, expected)
             at = (into.generation, layout.SEGMENT_FIRST, 0)
         else:
             at = (*layout.position_parts(end), 0)
         kind = TORN if new_file and source.torn(start) else LOST
         frames.append(Frame(kind, expected, ended - expected, *at))
         expected = ended
-    return list(_without_skipped(source, frames)), expected
+    return [frame for frame in frames if frame.span > 0], expected
 
 
-def _without_skipped(source: Source, frames: list[Frame]) -> Iterator[Frame]:
-    """Remove the sequence numbers that the last rebuild skipped from the torn ranges.
+def _first_torn_seq(source: Source, segment: ScannedSegment, expected: int) -> int:
+    """Return the sequence number at which the missing items of a segment start.
 
-    Only items that were not yet flushed when the cursor file was written can be torn.
+    If the roll record is torn, use the cursor to exclude the numbers that the last rebuild skipped.
     """
     cursor = source.cursor
-    first = cursor.next_seq - max(0, cursor.claimed_items - cursor.durable_items) if cursor else 0
-    for frame in frames:
-        if frame.kind != TORN or frame.seq >= first:
-            yield frame
-        elif (span := frame.seq + frame.span - first) > 0:
-            yield frame._replace(seq=first, span=span)
+    if cursor is None or not _has_torn_roll(source, segment):
+        return expected
+    return max(expected, cursor.next_seq - max(0, cursor.claimed_items - cursor.durable_items))
+
+
+def _has_torn_roll(source: Source, segment: ScannedSegment) -> bool:
+    start = layout.position(segment.generation, layout.SEGMENT_FIRST)
+    return segment.roll is None and source.torn(start)

@@ -107,9 +107,13 @@ static uint64_t seq_at_end(struct mpq_queue *queue, uint64_t generation, uint64_
         mpq_guarded_lock(queue);
         struct mpq_segment *segment = mpq_segment_map(queue, next, error);
         bool found = segment != NULL && mpq_roll_read(queue, segment, &roll);
+        const uint64_t limit = next == MPQ_POSITION_GEN(tail->position)
+                                   ? MPQ_POSITION_OFF(tail->position)
+                                   : UINT64_MAX;
         struct mpq_frame_info info;
         if (!found && segment != NULL &&
-            mpq_frame_read(queue, segment, MPQ_SEGMENT_FIRST, seq, &info) == MPQ_FRAME_VALID) {
+            (mpq_frame_read(queue, segment, MPQ_SEGMENT_FIRST, seq, &info) == MPQ_FRAME_VALID ||
+             mpq_frame_search(queue, segment, MPQ_SEGMENT_FIRST, limit, seq, true, &info) != 0)) {
             roll.previous_seq = info.header.seq;
             found = true;
         }

@@ -178,8 +178,9 @@ static void track_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment
     }
 }
 
-/* Returns a sequence number below which no item can be torn, because the cursor file shows that all
- * earlier items were flushed. This excludes the numbers that the last rebuild skipped. */
+/* Estimates the first unflushed sequence number from the cursor file, in order to exclude the
+ * numbers that the last rebuild skipped. Use it only in place of an unreadable roll record: it is
+ * too high if a put was still in progress when later items were flushed. */
 static uint64_t first_unflushed_seq(const struct mpq_rebuild_state *r)
 {
     const struct mpq_cursor_slot *head = (void *)r->slots[0];
@@ -188,13 +189,28 @@ static uint64_t first_unflushed_seq(const struct mpq_rebuild_state *r)
     return r->valid != 0 ? mpq_excess(head->next_seq, unflushed) : 0;
 }
 
-/* Counts the unresolved items in [r->next, upto) as missing, and returns their number. `guaranteed`
+static bool has_torn_roll(const struct mpq_rebuild_state *r, const struct mpq_segment *segment)
+{
+    struct mpq_roll roll;
+    return !is_guaranteed(r, segment->generation, MPQ_SEGMENT_FIRST) &&
+           !mpq_roll_read(r->queue, segment, &roll);
+}
+
+/* Returns the sequence number in [r->next, upto] at which the segment's missing items start. */
+static uint64_t first_torn_seq(const struct mpq_rebuild_state *r, const struct mpq_segment *segment,
+                               uint64_t upto)
+{
+    const uint64_t first = has_torn_roll(r, segment) ? first_unflushed_seq(r) : 0;
+    return mpq_max64(r->next, mpq_min64(first, upto));
+}
+
+/* Counts the unresolved items in [first, upto) as missing, and returns their number. `guaranteed`
  * means that a power cut cannot explain their absence. A repair then counts them as lost, and
  * normal recovery leaves them for the consumer to report. Without `guaranteed`, they count as torn
  * writes, up to a limit of MPQ_SEQ_BLOCK items. */
-static uint64_t count_missing(struct mpq_rebuild_state *r, bool guaranteed, uint64_t upto)
+static uint64_t count_missing(struct mpq_rebuild_state *r, bool guaranteed, uint64_t first,
+                              uint64_t upto)
 {
-    const uint64_t first = guaranteed ? r->next : mpq_max64(r->next, first_unflushed_seq(r));
     uint64_t count = 0, seq = first;
     const uint64_t window = r->queue->initial_options.window_items;
     for (; seq < upto && seq - first < MPQ_SEQ_BLOCK; seq++)
@@ -230,7 +246,7 @@ static void handle_missing(struct mpq_rebuild_state *r, struct mpq_segment *segm
     if (mpq_frame_read(r->queue, segment, to, upto, &after) == MPQ_FRAME_VALID &&
         (after.code == MPQ_CLAIMED || !is_guaranteed(r, segment->generation, to)))
         r->batch_seq = 0;
-    const uint64_t count = count_missing(r, guaranteed, upto);
+    const uint64_t count = count_missing(r, guaranteed, first_torn_seq(r, segment, upto), upto);
     if (guaranteed && !r->options->repair)
         return;
     if (guaranteed) {
@@ -407,7 +423,8 @@ static void close_segment(struct mpq_rebuild_state *r, struct mpq_segment *segme
          * file was truncated and the remaining items are missing. */
         if (mpq_segment_header_check(r->queue, segment->base, segment->bytes,
                                      segment->generation) != MPQ_OK)
-            (void)count_missing(r, is_guaranteed(r, segment->generation, end), upto);
+            (void)count_missing(r, is_guaranteed(r, segment->generation, end),
+                                first_torn_seq(r, segment, upto), upto);
         return;
     }
     struct mpq_frame_info info;
@@ -499,16 +516,34 @@ static void skip_to_base(struct mpq_rebuild_state *r, struct mpq_segment *segmen
         r->next = mpq_max64(r->next, mpq_min64(roll.base_seq, first_seq));
 }
 
+/* Returns `first_seq`, the segment's first readable item, unless a power cut tore both the roll
+ * record and the first frame. If the previous segment is complete, the missing items were then in
+ * this segment, and the result is the first of them. */
+static uint64_t infer_base_seq(struct mpq_rebuild_state *r, struct mpq_segment *segment,
+                               uint64_t first_seq)
+{
+    struct mpq_frame_info info;
+    const uint64_t previous = segment->generation - 1, end = MPQ_POSITION_OFF(r->scanned);
+    if (r->valid == 0 || !has_torn_roll(r, segment) || MPQ_POSITION_GEN(r->scanned) != previous ||
+        mpq_frame_read(r->queue, segment, MPQ_SEGMENT_FIRST, r->next, &info) != MPQ_FRAME_CORRUPT)
+        return first_seq;
+    const struct mpq_segment *before = mpq_rebuild_borrow(r, previous);
+    const bool complete = before != NULL ? end + MPQ_FRAME_HEADER > before->bytes : end == 0;
+    return complete ? first_torn_seq(r, segment, first_seq) : first_seq;
+}
+
 /* Returns a replacement for an unreadable roll record. A segment that was never flushed must be
  * from the epoch that the crash ended, because every rebuild flushes the segments that it keeps. */
 static struct mpq_roll infer_roll(const struct mpq_rebuild_state *r, uint64_t generation,
                                   uint64_t first_seq)
 {
-    const bool flushed = is_guaranteed(r, generation, MPQ_SEGMENT_FIRST);
+    /* The previous control file, if there is one, has the first sequence number of that epoch. */
+    const bool recent = !is_guaranteed(r, generation, MPQ_SEGMENT_FIRST) ||
+                        (r->bounds.skipped_to != 0 && first_seq >= r->bounds.skipped_to);
     return (struct mpq_roll){.base_seq = first_seq,
                              .previous_seq = first_seq,
                              .previous_end = r->scanned,
-                             .epoch = flushed ? r->epoch : r->last_epoch};
+                             .epoch = recent ? r->last_epoch : r->epoch};
 }
 
 /* Replaces a roll record that did not reach the disk. The record has the epoch of the segment's
@@ -516,11 +551,9 @@ static struct mpq_roll infer_roll(const struct mpq_rebuild_state *r, uint64_t ge
 static void restore_torn_roll(struct mpq_rebuild_state *r, struct mpq_segment *segment,
                               uint64_t first_seq)
 {
-    struct mpq_roll roll;
-    if (mpq_roll_read(r->queue, segment, &roll) || !mpq_rebuild_may_write(r) ||
-        is_guaranteed(r, segment->generation, MPQ_SEGMENT_FIRST))
+    if (!has_torn_roll(r, segment) || !mpq_rebuild_may_write(r))
         return;
-    roll = infer_roll(r, segment->generation, first_seq);
+    struct mpq_roll roll = infer_roll(r, segment->generation, first_seq);
     mpq_roll_write(r->queue, segment, &roll);
 }
 
@@ -558,7 +591,7 @@ static mpq_status close_up_to(struct mpq_rebuild_state *r, const struct mpq_gene
         if (mpq_roll_read(r->queue, segment, &roll) && r->next < roll.previous_seq &&
             roll.previous_seq <= first_seq &&
             found->list[i] != MPQ_POSITION_GEN(r->window_position)) {
-            (void)count_missing(r, true, roll.previous_seq);
+            (void)count_missing(r, true, r->next, roll.previous_seq);
             if (r->options->repair)
                 resolve_before(r, segment, r->next, first_seq);
             r->next = roll.previous_seq;
@@ -607,7 +640,8 @@ static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_ge
          * missing items were at the start of this segment, and a power cut may have torn them. */
         const bool here = r->last == 0 && r->window_position == MPQ_POSITION(found->list[i] - 1, 0);
         const bool guaranteed = !here || is_guaranteed(r, found->list[i], MPQ_SEGMENT_FIRST);
-        const bool missing = count_missing(r, guaranteed, ended) != 0 && guaranteed;
+        const uint64_t first = here ? first_torn_seq(r, segment, ended) : r->next;
+        const bool missing = count_missing(r, guaranteed, first, ended) != 0 && guaranteed;
         /* A repair counts the missing files here. After a normal rebuild, the consumer counts them
          * when it reaches them. */
         if (missing && r->options->repair)
@@ -671,7 +705,8 @@ mpq_status mpq_rebuild_scan(struct mpq_rebuild_state *r, const struct mpq_genera
             mpq_segment_header_check(r->queue, segment->base, segment->bytes, generation) == MPQ_OK;
         struct mpq_frame_info info;
         if (has_item(r, segment, offset, &info)) {
-            status = enter_segment(r, found, open, i, info.header.seq, error);
+            const uint64_t base_seq = infer_base_seq(r, segment, info.header.seq);
+            status = enter_segment(r, found, open, i, base_seq, error);
             open = i;
             struct mpq_roll roll;
             if (mpq_roll_read(r->queue, segment, &roll))
