@@ -323,8 +323,8 @@ BUGS = (
     Bug(
         "recovery treats unsynced data at the window start as durable",
         "recovery/scan_frames.c",
-        "const bool guaranteed = !here || is_guaranteed(",
-        "const bool guaranteed = true || is_guaranteed(",
+        "guaranteed = is_guaranteed(r, segment->generation, from);",
+        "guaranteed = r->last == 0 || is_guaranteed(r, segment->generation, from);",
         power_from(114),
     ),
     Bug(
