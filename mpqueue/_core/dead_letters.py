@@ -5,7 +5,7 @@ ordinary queue in the `dead/` subdirectory. The C extension creates it on first 
 dead letter durable before it acks the original item.
 
 Reading needs no consumer role. Redriving and deleting hold the consumer role of `dead/` for the
-duration of the call, independently of the main queue's consumer. Concurrent calls take turns.
+duration of the call, independently of the main queue's consumer. Only one call runs at a time.
 """
 
 from __future__ import annotations

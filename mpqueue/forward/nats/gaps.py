@@ -51,7 +51,8 @@ async def read_anchor(
     previous = Anchor(*saved) if saved else Anchor(0, "", 0)
     if verified and previous.seq == seq:  # Skip a costly read.
         return previous._replace(item=item)
-    # Without its time, a message cannot be told from a copy. An older anchor is always safe.
+    # Only the timestamp distinguishes a message from a republished copy. If the timestamp is
+    # unknown, keep the previous anchor, which is always safe.
     time = await messages.time_of(seq)
     return previous if time == UNKNOWN_TIME else Anchor(seq, time, item)
 

@@ -324,7 +324,7 @@ def test_messages_that_cannot_be_read_back_completely_are_verified(
     q.put_many([b"small", large])
     in_body, link.stop_at = link.stop_at, stall_after_one_disconnect
     run()
-    # Only its time distinguishes this copy from the original, so it could hide the rollback.
+    # This copy differs from the original only in its timestamp, so it could hide the rollback.
     copy = broker.call(lambda js: js.get_last_msg("mpq", f"mpq.spool.{q.uuid}"))
     broker.roll_back()
     link.stop_at, link.disconnects = in_body, True
