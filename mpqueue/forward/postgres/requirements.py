@@ -117,6 +117,27 @@ _ROW_DEPENDENT = {
 TABLE_ALTERED, ROWS_DISCARDED, ROWS_CHANGED = "55Q01", "55Q02", "55Q03"  # These are SQLSTATEs.
 
 
+def check_schema_usage(session: Any) -> None:
+    """Raise SinkRefused if mpq_message exists, but this user may not use its schema.
+
+    PostgreSQL silently omits such a schema from the search path, so the table appears to be gone.
+    """
+    found = session.execute(
+        "SELECT quote_ident(nspname), quote_ident(current_user) FROM pg_class "
+        "JOIN pg_namespace ON pg_namespace.oid = relnamespace, "
+        "regexp_split_to_table(current_setting('search_path'), ' *, *') AS entry "
+        "WHERE relname = 'mpq_message' AND to_regclass('mpq_message') IS NULL "
+        "AND NOT has_schema_privilege(relnamespace, 'USAGE') "
+        "AND nspname IN (lower(entry), replace(btrim(entry, '\"'), '$user', current_user))"
+    ).fetchone()
+    if found:
+        schema, user = map(as_text, found)
+        raise SinkRefused(
+            f"permission denied for the schema {schema}, which contains mpq_message; run "
+            f"GRANT USAGE ON SCHEMA {schema} TO {user}, or remove the schema from search_path"
+        )
+
+
 def check_access(session: Any, allow_weak: bool) -> None:
     """Raise unless this user can write to mpq_message and count the written rows."""
     session.execute(f"EXPLAIN INSERT INTO {COLUMNS} VALUES (NULL, NULL, NULL, NULL, NULL, NULL)")

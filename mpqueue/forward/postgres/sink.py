@@ -292,8 +292,9 @@ class PostgresTables:
             self._quoted = sql.Literal(source.name).as_bytes(self._session)
             self._statements = Statements(self._session, self._may_prepare)
             database = Postgres(self._session)
-            for table, columns in _TABLES.items():
-                if self._options.create:
+            if self._options.create:
+                requirements.check_schema_usage(self._session)
+                for table, columns in _TABLES.items():
                     reset = [_RESET] if table == "mpq_message" else []
                     create = f"CREATE TABLE IF NOT EXISTS {table} ({columns})"
                     # last_offset() decides whether an existing unlogged table is acceptable.
@@ -701,6 +702,8 @@ class PostgresTables:
             if not re.search("mpq_(message|source)", error.diag.message_primary or ""):
                 remedy = "create that table, or correct the trigger or function that uses it"
                 raise SinkRefused(f"{_line(error)}; {remedy}") from error
+            with suppress(psycopg.Error, SinkUnavailable), self._watchdog.limit():
+                requirements.check_schema_usage(self._session)
             refusal = SinkRefused(f"{_line(error)}; pass --create to create the tables")
             raise refusal._with_offset(None) from error
         except (errors.ProgrammingError, errors.IntegrityError) as error:

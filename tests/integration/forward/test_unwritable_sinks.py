@@ -162,3 +162,22 @@ def test_a_repair_works_with_row_level_security_on_the_source_table(
     client.execute("TRUNCATE mpq_message")
     forward_once(url, "--acked", "resend")
     assert client.execute("SELECT payload FROM mpq_message").fetchall() == [(b"1",)]
+
+
+@pytest.mark.parametrize("options", [(), ("--create",)])
+def test_a_revoked_schema_is_not_mistaken_for_dropped_tables(
+    schema: Schema, forward_once: ForwardOnce, options: tuple[str, ...]
+) -> None:
+    q, url, client = schema
+    user = f"of_{q.uuid}"
+    grant = f"GRANT USAGE ON SCHEMA {user} TO {user}"
+    client.execute(f"CREATE USER {user}; {grant}; GRANT ALL ON mpq_source, mpq_message TO {user}")
+    url = url.replace("user=tester", f"user={user}")
+    q.put(b"1")
+    forward_once(url)
+    client.execute(f"DELETE FROM mpq_message; REVOKE USAGE ON SCHEMA {user} FROM {user}")
+    errors = forward_once(url, *options, code=7)
+    assert grant in errors
+    assert "may lack" not in errors
+    client.execute(grant)
+    assert "0 resent, 0 lost" in forward_once(url)
