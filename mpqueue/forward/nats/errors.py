@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from typing import Any
 
@@ -22,6 +23,20 @@ NO_GREETING = (
 )
 RESTART = "restart the NATS server, and recreate the stream if this error then recurs"
 NO_RESPONDER = "no stream matches the subject, or the stream has no leader"
+# Maps a pattern in the text of a connection error to its remedy.
+_REMEDIES = {
+    "CERTIFICATE_VERIFY_FAILED": (
+        "check the server's certificate, and set SSL_CERT_FILE if a private CA issued it"
+    ),
+    "ALERT_(CERTIFICATE_REQUIRED|BAD_CERTIFICATE)": (
+        "the forwarder cannot present a client certificate, so use a server that does not "
+        "require one"
+    ),
+    "when expecting INFO": (
+        "check that the URL's port is a NATS client port, and that the server's handshake_first "
+        "setting is false or auto"
+    ),
+}
 
 
 def check_leader(info: Any) -> None:
@@ -91,4 +106,6 @@ def sink_error(error: Exception, reported: Sequence[Exception] = ()) -> SinkErro
         if error.err_code == _NO_STREAM:
             return SinkUnavailable("the stream no longer exists")
         return SinkUnavailable(f"JetStream rejected a request: {error.description}")
-    return SinkUnavailable(" ".join(str(error).split()) or type(error).__name__)
+    text = " ".join(str(error).split()) or type(error).__name__
+    remedies = [remedy for pattern, remedy in _REMEDIES.items() if re.search(pattern, text)]
+    return SinkUnavailable("; ".join([text, *remedies]))

@@ -26,6 +26,7 @@ _PING = "$SYS.REQ.ACCOUNT.PING.STATZ"  # Every server answers this request from 
 _PING_INTERVAL_S = 1.0
 _CONTACT_NS = 10**9  # A replica answers a heartbeat at this interval.
 _LATE_REPLY_S = 0.25
+_CANCEL_S = 0.05
 _LARGE_RESPONSE = 1 << 14
 _SECONDARY_ATTEMPTS = 16  # A load balancer can choose another server for each connection.
 _GREETING_S = 1.0  # A server that is down must not delay a failover for long.
@@ -82,6 +83,8 @@ class Client(BaseClient):
     async def drop(self, timeout_s: float) -> None:
         """Close this connection and its secondary one without waiting for the server."""
         _abort(self)
+        if self.is_connecting:  # During a TLS handshake, close() would wait until the timeout.
+            return
         with contextlib.suppress(errors.Error, OSError):
             await asyncio.wait_for(self.close(), timeout_s)
         if self._secondary:
@@ -95,6 +98,21 @@ class Client(BaseClient):
                 "user a second connection or increase write_deadline on the server",
             )
         return error
+
+    async def _process_connect_init(self) -> None:
+        await super()._process_connect_init()
+        if not self.is_connected:  # The base class ignores an end of file in place of the reply.
+            if self._reading_task:
+                self._reading_task.cancel()  # It would try to reconnect in the background.
+            raise ConnectionError("the connection was closed during the login")
+
+    def _connect_command(self) -> bytes:
+        # The base class calls this method right after the TLS handshake. It does not tell the
+        # stream about the upgrade, so asyncio would log a warning at every disconnect.
+        transport: Any = self._transport
+        with contextlib.suppress(AttributeError):
+            transport._io_writer._protocol._over_ssl = self._transport_encrypted
+        return super()._connect_command()
 
     def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> Any:
         self._announced_limit = info.get("max_payload", self._announced_limit)
@@ -204,10 +222,12 @@ async def disconnect(client: Any, timeout_s: float) -> None:
     """Close the client, if there is one, and cancel all other tasks of the event loop."""
     if client is not None:
         await client.drop(timeout_s)
-    others = asyncio.all_tasks() - {asyncio.current_task()}
-    for task in others:
-        task.cancel()
-    await asyncio.gather(*others, return_exceptions=True)
+    # The client can ignore a cancellation and start another connection attempt, so repeat it.
+    while others := asyncio.all_tasks() - {asyncio.current_task()}:
+        for task in others:
+            task.cancel()
+        await asyncio.wait([asyncio.gather(*others, return_exceptions=True)], timeout=_CANCEL_S)
+        _abort(client)
 
 
 def leader_of(stream_info: Any) -> str:
