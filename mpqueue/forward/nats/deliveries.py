@@ -47,7 +47,7 @@ class Stream(NamedTuple):
     times: tuple[float, float]  # The result of `retention.message_times()`.
     max_payload: int
     new_leader: bool  # Whether the leader differs from the one in the receipt.
-    missed_election: bool  # Whether there was an election that may have followed a restore.
+    had_election: bool  # Whether any leader, even the same one, was elected since the last check.
     valid_receipt: bool  # Whether the receipt describes this stream and records no loss.
 
     @property
@@ -96,7 +96,7 @@ class DeliveryCheck:
         # Removals are expected if the operator has accepted a setting that discards messages.
         weak = retention.may_discard(settings, stream.version)
         if changed and not (weak or seen.suspect):
-            if stream.missed_election and saved.seq and settings["subjects"] != [stream.subject]:
+            if stream.had_election and saved.seq and settings["subjects"] != [stream.subject]:
                 seen.may_be_rebuilt = not await self._has_same_history(before, saved.seq)
             seen.elected = stream.new_leader or seen.may_be_rebuilt
 

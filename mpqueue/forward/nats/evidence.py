@@ -29,9 +29,6 @@ UNVERIFIED_IN_CLUSTER = (
 )
 UNLISTED = "whether removed messages were delivered, because the consumers could not be listed"
 
-_STEP_DOWN_S = 10.0
-_FAILOVER_S = 60.0
-
 
 class Verdict(Enum):
     """What happened to the missing messages."""
@@ -71,8 +68,9 @@ def classify(seen: Evidence) -> tuple[Verdict, str]:
         )
     if seen.may_be_rebuilt:
         return Verdict.POSSIBLY_LOST, (
-            "the stream elected a leader while the forwarder was stopped or disconnected, or "
-            "after JetStream was disabled, and the last confirmed message has disappeared"
+            "the stream may have been restored: it has elected a leader, and the last confirmed "
+            "message was removed before the forwarder saw its ack. To avoid false alarms, purge "
+            "messages no sooner than one minute after their ack"
         )
     return Verdict.UNVERIFIED, _describe_doubt(unproven, seen.elected)
 
@@ -101,10 +99,10 @@ class Evidence:
     # Whether the leader has changed and messages have disappeared since the previous check. It is
     # not set if a loss is already suspected, or if the stream's settings explain the removals.
     elected: bool = False
-    # Whether the forwarder missed an election of a shared stream, and its last confirmed message is
-    # gone. If the set of replicas changed meanwhile, the stream may have started again from empty
-    # storage without any change to the server ids. The consumers' counters do not rule that out,
-    # because other publishers may have reused the sequence numbers.
+    # Whether a shared stream has elected a leader, and the last confirmed message is gone. An
+    # election is the only reliable trace of a restore or rebuild that leaves the servers running.
+    # The consumers' counters do not rule out a loss, because other publishers may have reused the
+    # sequence numbers.
     may_be_rebuilt: bool = False
     consumers: Sequence[Finding] = ()
     skipped: range = range(0)  # Consumers have newly skipped stored messages in this range.
@@ -190,31 +188,6 @@ class Evidence:
             "missing items, pass --acked skip. Otherwise, pass --acked resend to send the acked "
             "items again and count those that the queue no longer stores as lost"
         )
-
-
-@dataclass(frozen=True)
-class Visit:
-    """The observations of one check that tell an ordinary election from a restore of a cluster.
-
-    An operator can disable JetStream, replace its files and enable it again. The servers keep their
-    ids, so the stream shows only that it has elected a leader.
-    """
-
-    time: float = float("-inf")  # A value of the monotonic clock.
-    running: Sequence[str] = ()  # The ids of the stream's servers.
-    requests: int | None = None  # The account's total of JetStream requests, if it is known.
-    servers: frozenset[str] = frozenset()  # The ids of the servers that contribute to that total.
-
-    def suggests_restore(self, before: Visit, saved: Receipt) -> bool:
-        """Return whether an ordinary election fails to explain the changes since `before`."""
-        # Replacing a failed leader is slow, but a leader that keeps running steps down at once.
-        allowed_s = _STEP_DOWN_S if saved.has_leader(self.running) else _FAILOVER_S
-        if self.time - before.time > allowed_s:
-            return True
-        # A server resets its share of the total when it restarts or JetStream is disabled. Ignore a
-        # small decrease, because the servers exchange their counts with a delay.
-        reset = self.requests is not None and 2 * self.requests < (before.requests or 0)
-        return reset and self.servers <= before.servers
 
 
 def _find_fault(seen: Evidence) -> str:

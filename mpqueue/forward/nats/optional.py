@@ -20,7 +20,6 @@ _ACCOUNT, _CONSUMERS, _CREATE = "$JS.API.INFO", "CONSUMER.LIST", "CONSUMER.DURAB
 # How long a routine check waits for the list of consumers. If a consumer is offline, the server
 # delays its response for longer than this.
 _CONSUMER_WAIT_S = 2.0
-_ACCOUNT_WAIT_S = 1.0
 # The oldest version that was tested to rewind its consumers when their stream is rolled back.
 _REWINDS_CONSUMERS = (2, 15)
 
@@ -122,18 +121,6 @@ class OptionalChecks:
         limit = found.get("limits", {}).get("max_storage", -1)
         self._unlimited = limit <= 0
         return math.inf if self._unlimited else (limit - found["storage"]) / replicas
-
-    async def count_requests(self, js: Any, required: bool) -> int | None:
-        """Return the account's total of JetStream requests, or None if it cannot be read.
-
-        Unless `required` is true, do not wait for a cluster that is electing a leader.
-        """
-        if not required:
-            with contextlib.suppress(TimeoutError, APIError):
-                return await asyncio.wait_for(self.count_requests(js, True), _ACCOUNT_WAIT_S)
-            return None
-        total: int | None = (await self._account(js)).get("api", {}).get("total")
-        return total
 
     async def _account(self, js: Any) -> Any:
         return await self._unless_denied(

@@ -272,11 +272,6 @@ class Servers:
         return [self._replies[name][0] for name in names[:kept]]
 
     @property
-    def all_ids(self) -> list[str]:
-        """The ids of all servers that have answered, even if they do not store the stream."""
-        return [server_id for server_id, _ in self._replies.values()]
-
-    @property
     def version(self) -> tuple[int, ...]:
         """The lowest version among the replicas and the connected server."""
         texts = [self._replies[name][1] for name in self._names & self._replies.keys()]

@@ -18,7 +18,6 @@ import json
 import threading
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import CancelledError
-from dataclasses import replace
 from functools import partial
 from time import monotonic
 from typing import Any, TypeVar
@@ -35,7 +34,7 @@ from mpqueue.forward.nats.consumers import Baseline
 from mpqueue.forward.nats.create import create_stream
 from mpqueue.forward.nats.deliveries import DeliveryCheck, Stream
 from mpqueue.forward.nats.errors import FORBIDDEN, RESTART, check_leader, sink_error
-from mpqueue.forward.nats.evidence import Evidence, Verdict, Visit, classify, describe_gap
+from mpqueue.forward.nats.evidence import Evidence, Verdict, classify, describe_gap
 from mpqueue.forward.nats.gaps import AT_START, Gap, GapSearch, read_anchor
 from mpqueue.forward.nats.messages import NO_OFFSET, Messages
 from mpqueue.forward.nats.optional import OptionalChecks
@@ -104,7 +103,6 @@ class NatsSubject:
         self._rollout = Rollout(0 if options.allow_weak else options.timeout_s / 2)
         self._removals = losses.Removals(self._request)
         self._baselines: dict[str, Baseline] = {}  # The last check's observations, by subject.
-        self._visits: dict[str, Visit] = {}  # The last completed check of each subject.
         self._repair_until: Offset = NO_OFFSET  # Messages before this offset may be missing.
         self._reordered = 0  # The sequence number of the newest message that filled a gap.
         self._offered: Offset = NO_OFFSET
@@ -165,7 +163,6 @@ class NatsSubject:
         self._last = found or NO_OFFSET
         self._confirmed, self._offset_read, self._in_doubt = found, True, False
         self._notes, self._saved_findings = json.dumps(self._baselines), {}
-        self._visits[self._subject] = replace(self._visit, time=monotonic())
         return found
 
     def write(self, batch: Sequence[Record]) -> int:
@@ -528,11 +525,6 @@ class NatsSubject:
     async def _examine_consumers(self, saved: Receipt, seen: Evidence, changed: bool) -> Baseline:
         """Record in `seen` whether the stream's consumers received the newly removed messages."""
         before, first_check = self._baselines[self._subject], not self._offset_read
-        elected = self._clustered and before.leader not in ("", self._leader)
-        earlier, now, total = self._visits.get(self._subject, Visit()), monotonic(), None
-        if self._clustered:
-            total = await self._optional.count_requests(self._js, required=elected and changed)
-        self._visit: Visit = Visit(now, self._running.ids, total, frozenset(self._running.all_ids))
         stream = Stream(
             self._subject,
             self._state,
@@ -542,7 +534,7 @@ class NatsSubject:
             self._times,
             self._client.max_payload,
             new_leader=self._clustered and not saved.has_leader(self._running.ids[:1]),
-            missed_election=elected and self._visit.suggests_restore(earlier, saved),
+            had_election=self._clustered and before.leader not in ("", self._leader),
             valid_receipt=self.receipt > 0,
         )
         check = DeliveryCheck(

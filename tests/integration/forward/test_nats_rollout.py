@@ -5,7 +5,6 @@ A single server imitates a cluster, and the clock advances only when the stream 
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -211,12 +210,9 @@ def test_running_servers_do_not_rule_out_a_loss_after_scaling_to_one_replica(
 
 @pytest.mark.parametrize(
     "case",
-    [
-        *("stopped", "disconnected", "running", "no election", "newest kept", "acks seen"),
-        *("same end", "reloaded", "leader failed"),
-    ],
+    ["stopped", "running", "leader failed", "no election", "newest kept", "acks seen", "same end"],
 )
-def test_consumer_counters_do_not_rule_out_a_loss_after_a_missed_election(
+def test_consumer_counters_do_not_rule_out_a_loss_after_an_election(
     follower: Follower,
     nats: Nats,
     q: mpqueue.Queue,
@@ -239,60 +235,35 @@ def test_consumer_counters_do_not_rule_out_a_loss_after_a_missed_election(
     nats.call(lambda js: js.purge_stream("mpq", seq=5 if case == "newest kept" else 6))
     if case != "no election":
         follower.elected = "2026-01-02T00:00:00Z"
-    if case in ("disconnected", "leader failed"):
+    if case == "leader failed":
         monkeypatch.setattr("mpqueue.forward.nats.receipt.Receipt.has_leader", lambda *_: False)
     if case == "stopped":
-        assert "while the forwarder was stopped" in run(code=7)
+        assert "may have been restored" in run(code=7)
         assert "5 resent" in run("--acked=resend")
-    elif case in ("disconnected", "reloaded"):
-        follower.now += 61 if case == "disconnected" else 11
-        with pytest.raises(SinkRefused, match="stopped or disconnected"):
+    elif case in ("running", "leader failed"):
+        with pytest.raises(SinkRefused, match="may have been restored"):
             Forwarder(q, sink).run(once=True)
         run("--acked=skip")
-    elif case in ("running", "leader failed"):
-        follower.now += 5 if case == "running" else 50
-        Forwarder(q, sink).run(once=True)
     assert " 0 resent" in run()
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(
-    ("total", "servers", "stops"),
-    [(6, "abcde", True), (990, "abcde", False), (6, "abfde", False), (6, "abcdf", False)],
-)
-def test_a_quick_restore_is_distinguished_from_an_election(
-    follower: Follower,
-    nats: Nats,
-    q: mpqueue.Queue,
-    monkeypatch: pytest.MonkeyPatch,
-    total: int,
-    servers: str,
-    stops: bool,
+@pytest.mark.parametrize("servers", ["abc", "abd"])
+def test_the_restart_of_one_server_does_not_hide_a_restore(
+    follower: Follower, nats: Nats, q: mpqueue.Queue, monkeypatch: pytest.MonkeyPatch, servers: str
 ) -> None:
-    from nats.js import JetStreamContext
-
-    async def request(js: Any, subject: str, *arguments: Any, **options: Any) -> Any:
-        if subject == "$JS.API.INFO":
-            return {"api": api}
-        return await original(js, subject, *arguments, **options)
-
-    ids = [*"abcde"]  # Only the first three servers store the stream.
-    api, original = {"total": 1000}, JetStreamContext._api_request
-    monkeypatch.setattr(JetStreamContext, "_api_request", request)
-    monkeypatch.setattr("mpqueue.forward.nats.servers.Servers.ids", property(lambda _: ids[:3]))
-    monkeypatch.setattr("mpqueue.forward.nats.servers.Servers.all_ids", ids)
-    monkeypatch.setattr("mpqueue.forward.nats.optional._ACCOUNT_WAIT_S", None)
+    monkeypatch.setattr("mpqueue.forward.nats.servers.Servers.ids", ids := [*"abc"])
     follower.elected, sink = "2026-01-01T00:00:00Z", open_sink(nats.url)
     Forwarder(q, sink).run(once=True)
     nats.call(lambda js: js.publish("mpq.other", b""))
     nats.call(lambda js: js.purge_stream("mpq"))
-    follower.elected, api["total"], ids[:] = "2026-01-01T00:00:05Z", total, servers
-    with pytest.raises(SinkRefused, match="new leader") if stops else nullcontext():
+    follower.elected, ids[:] = "2026-01-01T00:00:05Z", servers
+    with pytest.raises(SinkRefused, match="new leader"):
         Forwarder(q, sink).run(once=True)
 
 
 @pytest.mark.extended
-def test_reused_sequence_numbers_do_not_hide_a_loss_after_a_missed_election(
+def test_reused_sequence_numbers_do_not_hide_a_loss_after_an_election(
     follower: Follower, nats: Nats, run: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def rebuild(js: Any) -> None:
@@ -310,4 +281,4 @@ def test_reused_sequence_numbers_do_not_hide_a_loss_after_a_missed_election(
     run()
     nats.call(rebuild)
     follower.elected = "2026-01-02T00:00:00Z"
-    assert "while the forwarder was stopped" in run(code=7)
+    assert "may have been restored" in run(code=7)
