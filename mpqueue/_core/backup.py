@@ -271,7 +271,7 @@ class _Snapshot:
             with self._file(target / layout.segment_name(generation)) as out:
                 if generation < window and self._is_trimmed(generation):
                     _copy_sparse(descriptor, out, size)
-                else:
+                elif size:  # Corruption can leave an empty file.
                     # Allocate the whole file, or later puts into it could fail on a full disk.
                     os.posix_fallocate(out, 0, size)
                     _copy(descriptor, out, 0, min(size, offset) if generation == last else size)
@@ -417,6 +417,17 @@ class _Snapshot:
         )
         return pack_meta_slot(values)
 
+    def _required_items(self) -> int:
+        """Return how many items, including resolved ones, recovery of the copy must account for.
+
+        Recovery reports any shortfall as lost. Unflushed items are normally excluded, because their
+        puts may have been unfinished when they were copied.
+        """
+        flushed: int = self._control.values["durable_items"]
+        if flushed >= self._claimed or self._segments_missing or self._end_is_lost():
+            return self._claimed
+        return flushed
+
     def _end_is_lost(self) -> bool:
         """Return whether the last segment has lost items to corruption.
 
@@ -450,10 +461,7 @@ class _Snapshot:
             "held_items": acks.held_items,
             "committed_mark_number": acks.committed_mark_number,
             "window": 8 * len(bitmap),
-            # When the copy is first opened, recovery reports a loss if it finds fewer items than
-            # `durable_items`. Items that were acked during the snapshot could cause a false report,
-            # so turn the check off with 0 unless items are known to be missing.
-            "durable_items": self._claimed if self._segments_missing or self._end_is_lost() else 0,
+            "durable_items": self._required_items(),
         }
         head.update({name: values[name] for name in ("recoveries", *layout.CONSUMER_COUNTERS)})
         slot = bytearray(layout.CURSOR_SLOT.pack(head) + bitmap)
