@@ -188,7 +188,8 @@ class SegmentFile:
                 continue  # The record is unwritten, or is left over from a reused file.
             valid = _read_record(layout.ROLL, head, offset, seed)
             if valid and values["magic"] == layout.ROLL_MAGIC:
-                best = Roll(*(values[name] for name in Roll._fields))
+                # A power cut can leave different copies. Like the C core, use the first.
+                best = best or Roll(*(values[name] for name in Roll._fields))
             else:
                 remedy = "its values are taken from the other roll record or from the frames"
                 self._warn(offset, f"roll record {letter} is corrupt; {remedy}")

@@ -96,6 +96,8 @@ def missing_before(
             frames.append(Frame(TORN, first, until - first, *at))
         expected = until
     ended = first_seq if into.roll is None else min(into.roll.previous_seq, first_seq)
+    if into.generation == 1 and not first_gap:  # No item precedes the queue's first frame.
+        ended = expected
     if into.generation != window_generation and ended > expected:
         new_file = not found_frame and window_position == layout.position(into.generation - 1, 0)
         start = layout.position(into.generation, layout.SEGMENT_FIRST)

@@ -4,8 +4,9 @@
  * not, so it must be inferred from the queue's totals and from the traces of missing segment files.
  *
  * I1. Every item that is known to have been accepted is resolved, found by the scan, or counted
- * here. I2. A repair counts these items as lost. Otherwise they stay unresolved, so that the
- * consumer reports the loss. */
+ *     here.
+ * I2. A repair counts these items as lost. Otherwise they stay unresolved, so that the consumer
+ *     reports the loss. */
 #include "shm/handle.h"
 #include "shm/meta.h"
 #include "log/segment.h"

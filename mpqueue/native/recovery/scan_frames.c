@@ -631,6 +631,11 @@ static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_ge
     uint64_t ended = previous_end_seq(r, segment);
     if (ended == 0 || ended > first_seq)
         ended = first_seq;
+    /* No item precedes the first frame of the first segment, even if the roll record is lost. */
+    struct mpq_frame_info info;
+    if (found->list[i] == 1 &&
+        mpq_frame_read(r->queue, segment, MPQ_SEGMENT_FIRST, r->next, &info) == MPQ_FRAME_VALID)
+        ended = r->next;
     if (found->list[i] != MPQ_POSITION_GEN(r->window_position) && ended > r->next) {
         /* The items from r->next up to `ended` are missing. Normally their segment file has
          * disappeared. A power cut cannot cause that, so they count as lost rather than torn.

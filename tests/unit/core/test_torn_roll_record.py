@@ -7,6 +7,7 @@ import pytest
 import mpqueue
 from mpqueue._model import layout
 from mpqueue._native import xxh64
+from mpqueue.reader import verify
 from mpqueue.reader.frame import TORN
 
 
@@ -148,3 +149,34 @@ def test_an_interrupted_rebuild_keeps_a_flushed_segment_without_a_roll_record(
     mpqueue.repair(spool)
     with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
         assert [item.id for item in consumer.peek_many(2) if item.body == b"intact"] == [expected]
+
+
+def test_skipped_numbers_before_the_first_segment_are_not_items(
+    spool: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mpqueue.Queue(spool).close()
+    monkeypatch.setenv("MPQ_BOOT_ID", "first")
+    with mpqueue.Queue(spool) as queue:
+        queue.put(b"item")
+    erase(spool / layout.segment_name(1), 0, layout.SEGMENT_FIRST)
+    monkeypatch.setenv("MPQ_BOOT_ID", "second")
+    assert verify(spool).counts.depth == 1
+    with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
+        assert consumer.take(timeout=0).body == b"item"
+        assert (len(queue), queue.stats().lost_items) == (0, 0)
+
+
+@pytest.mark.parametrize("updated", [layout.SEGMENT_ROLL_A, layout.SEGMENT_ROLL_B])
+def test_the_reader_and_the_consumer_choose_the_same_copy(spool: Path, updated: int) -> None:
+    with mpqueue.Queue(spool) as queue:
+        queue.put(b"item")
+    with mpqueue.inspect(spool) as view, min(spool.glob("segment-*")).open("r+b") as file:
+        roll = layout.ROLL.unpack(file.read(layout.SEGMENT_FIRST), updated)
+        raw = layout.ROLL.pack(roll | {"epoch": 7})[:-8]
+        seed = layout.header_seed(view.meta.hash_seed, 1, 0)
+        file.seek(updated)
+        file.write(raw + xxh64(raw, seed).to_bytes(8, "little"))
+    with mpqueue.inspect(spool) as view:
+        (record,) = view.items()
+    with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
+        assert consumer.take(timeout=0).id == record.id
