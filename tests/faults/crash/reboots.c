@@ -32,6 +32,7 @@ bool verbose;
 struct counters *counted;
 
 static uint64_t features;
+static uint64_t set_back_ns; /* the sum of all clock resets */
 uint64_t seed, latest_ns;
 unsigned boot, process;
 struct shadow world;
@@ -48,6 +49,11 @@ void fail(const char *what, uint64_t a, uint64_t b)
 uint32_t below(uint32_t limit)
 {
     return (uint32_t)(shadow_random(&world) % limit);
+}
+
+uint64_t elapsed_ns(void)
+{
+    return world.clock_ns + set_back_ns;
 }
 
 bool has(enum feature feature)
@@ -290,6 +296,8 @@ static void reboot_machine(void)
     latest_ns = mpq_max64(latest_ns, clock_ns);
     if (!chance(CLOCK_RESETS, 2))
         world.clock_ns += clock_ns;
+    else
+        set_back_ns += clock_ns;
     settle_puts(UNCERTAIN);
     settle_acks(UNCERTAIN);
     may_be_poisoned = false;

@@ -60,6 +60,8 @@ extern bool may_be_poisoned; /* A flush may have failed since all handles were l
 __attribute__((noreturn)) void fail(const char *what, uint64_t a, uint64_t b);
 /* Returns a random number that is less than `limit`. */
 uint32_t below(uint32_t limit);
+/* Returns the simulated time. Unlike the clock, it never goes back. */
+uint64_t elapsed_ns(void);
 bool has(enum feature feature);
 /* Returns true with probability 1 / `n` if the run has the feature. */
 bool chance(enum feature feature, uint32_t n);

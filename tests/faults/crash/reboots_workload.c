@@ -6,9 +6,13 @@
  * - An ack is not undone, unless a power cut came before it was durable.
  * - An item that one audit did not find does not appear later.
  * - No item is altered, counted as lost or given a sequence number that was used before.
- * - An item keeps its epoch, which is part of its ID. Only real items are counted as torn.
+ * - An item keeps its ID, even if it is moved. Only real items are counted as torn.
+ * - New items are delivered in order, and a reserve finds nothing only if none is ready.
+ * - An item is not delivered while it is in flight or delayed.
+ * - An item's attempts do not exceed its deliveries, and a kill does not reset them.
  * - A batch is atomic, and a repeated deduplication key returns the original sequence number.
- * - The depth is 0 after an audit, and the queue then accepts an item.
+ * - The depth is exact. After an audit, the queue has freed its segments and accepts an item.
+ * - A successful change of the options is durable.
  * - A call fails only while the disk is full, while system calls fail, or after a failed flush.
  *
  * Corruption of the control file, a segment header or one slot of meta has no effect on these
@@ -19,6 +23,7 @@
  * - A destroyed segment may cost the items that it contained, and some loss must be counted.
  *   The newest segment is an exception, because no other file may record its items.
  * - A destroyed cursor file costs no item, but acks and the counts of lost items may be wrong. */
+#include <glob.h>
 #include <string.h>
 
 #include "shm/handle.h"
@@ -31,6 +36,8 @@
 #define BODY_MAX 80000
 #define BATCH_MAX 8
 #define SLOW_MAX 16
+#define MAX_ATTEMPTS 3
+#define DRAINED_FILES_MAX 4 /* the last segment, a prepared one and two that are kept for reuse */
 
 struct item {
     enum promise put, ack;
@@ -39,6 +46,12 @@ struct item {
     uint64_t seq; /* returned by the last successful put */
     uint64_t first_seq, epoch; /* of the first put, or 0 if it failed */
     uint64_t puts_before; /* the value of put_count at the item's first put */
+    uint64_t due_ns; /* the due time of the first put, or 0 */
+    uint64_t retry_seq, retry_ns; /* the copy that was last nacked with a delay, and its due time */
+    enum promise retry;
+    uint32_t puts, deliveries;
+    uint64_t attempted_seq; /* the copy that was delivered last, or 0 if its count may be reset */
+    uint32_t attempts; /* of that copy */
     uint32_t batch; /* the first item of its batch */
     bool may_split; /* Part of the batch that starts here was delivered or put again on its own. */
     unsigned boot; /* of the first put */
@@ -48,7 +61,7 @@ struct item {
 
 struct delivery {
     uint64_t seq, token;
-    uint32_t id;
+    uint32_t id, attempts;
 };
 
 static const struct mpq_call no_wait = {0, NULL, NULL}, no_timeout = {UINT64_MAX, NULL, NULL};
@@ -62,7 +75,8 @@ static struct mpq_consumer *consumer;
 static struct item items[ITEMS_MAX];
 static struct delivery slow[SLOW_MAX]; /* in flight until a later operation */
 static uint32_t item_count, slow_count;
-static bool created;
+static uint32_t unfinished_reserves; /* An interrupted call may have counted attempts. */
+static bool created, options_stored;
 
 void operation_begin(void)
 {
@@ -126,15 +140,21 @@ void settle_puts(enum promise outcome)
 
 void settle_acks(enum promise outcome)
 {
-    for (uint32_t id = 0; id < item_count; id++)
+    for (uint32_t id = 0; id < item_count; id++) {
         if (items[id].ack == UNTIL_POWER_CUT)
             items[id].ack = outcome;
+        if (items[id].retry == UNTIL_POWER_CUT)
+            items[id].retry = outcome;
+        if (outcome == UNCERTAIN)
+            items[id].attempted_seq = 0;
+    }
 }
 
 void forget_acks(void)
 {
+    settle_acks(UNCERTAIN);
     for (uint32_t id = 0; id < item_count; id++)
-        items[id].ack = UNCERTAIN;
+        items[id].ack = items[id].retry = UNCERTAIN;
 }
 
 /* Writes the body of an item and returns its length. */
@@ -173,6 +193,12 @@ static bool open_queue(void)
     struct mpq_event_info info;
     if ((mpq_events_take(queue, &info) & MPQ_EVENT_END_UNKNOWN) != 0 && loss_limit() == 0)
         fail("the newest segment was reported as missing", 0, 0);
+    struct mpq_options stored;
+    mpq_options_get(queue, &stored);
+    if (options_stored &&
+        (stored.durability != options.durability || stored.max_segments != options.max_segments ||
+         stored.max_attempts != options.max_attempts || stored.retain_ns != options.retain_ns))
+        fail("a change of the options was undone", stored.durability, options.durability);
     handles[process] = queue;
     return created = true;
 }
@@ -248,10 +274,13 @@ static bool put_items(uint32_t first, uint32_t count)
     item_count += is_new ? count : 0;
     for (uint32_t i = 0; i < count; i++) {
         if (is_new)
-            items[first + i] =
-                (struct item){.puts_before = put_count, .batch = first, .boot = boot};
+            items[first + i] = (struct item){.puts_before = put_count,
+                                             .batch = first,
+                                             .boot = boot,
+                                             .due_ns = delayed ? elapsed_ns() + HOUR_NS : 0};
         items[items[first + i].batch].may_split |= !is_new;
         items[first + i].absent = false;
+        items[first + i].puts++;
         put_count++;
         batch[i] = (struct mpq_item_in){
             .body = bodies[i], .length = make_body(first + i, bodies[i]), .delayed = delayed};
@@ -315,7 +344,7 @@ static void choose_options(void)
     options.durability = below(4);
     options.max_segments = 6 + below(8);
     options.keep_segments = below(3);
-    options.max_attempts = chance(DEAD_LETTERS, 2) ? 3 : 0;
+    options.max_attempts = chance(DEAD_LETTERS, 2) ? MAX_ATTEMPTS : 0;
     options.retain_ns = chance(RETENTION, 2) ? HOUR_NS : 0;
     TRACE("  durability %u max_segments %u keep_segments %u max_attempts %u retain %d\n",
           options.durability, options.max_segments, options.keep_segments, options.max_attempts,
@@ -338,16 +367,19 @@ void change_options(void)
 {
     const uint32_t given = MPQ_GIVEN_DURABILITY | MPQ_GIVEN_MAX_SEGMENTS | MPQ_GIVEN_KEEP_SEGMENTS |
                            MPQ_GIVEN_MAX_ATTEMPTS | MPQ_GIVEN_RETAIN;
+    options_stored = false;
     choose_options();
-    if (open_queue() &&
-        ok(mpq_options_set(handles[process], given, &options, &no_timeout, &error)) &&
-        options.durability != MPQ_DURABILITY_NONE)
+    options_stored =
+        open_queue() && ok(mpq_options_set(handles[process], given, &options, &no_timeout, &error));
+    if (options_stored && options.durability != MPQ_DURABILITY_NONE)
         settle_puts(DURABLE);
 }
 
 void repair(void)
 {
     struct mpq_repair_report report;
+    for (uint32_t id = 0; id < item_count; id++)
+        items[id].attempted_seq = 0; /* Like a reboot, a repair may forget a first attempt. */
     /* A repair must work even if the queue cannot be opened, and then it starts from the cursor. */
     if (errors_active())
         settle_acks(UNCERTAIN);
@@ -357,6 +389,51 @@ void repair(void)
 }
 
 /* ---- Consuming */
+
+/* Checks that every ready item below `seq` has been delivered at least once. */
+static void check_none_skipped(uint64_t seq)
+{
+    if (loss_limit() != 0 || may_be_poisoned)
+        return;
+    for (uint32_t id = 0; id < item_count; id++) {
+        const struct item *item = &items[id];
+        if (item->put != UNCERTAIN && item->puts == 1 && item->deliveries == 0 &&
+            item->due_ns == 0 && item->seq < seq && item->accepted_at <= began_at)
+            fail(seq == UINT64_MAX ? "a ready item was not found" : "a ready item was skipped", id,
+                 seq);
+    }
+}
+
+static void check_id(uint32_t id, const struct mpq_item *item)
+{
+    const struct item *known = &items[id];
+    if (known->first_seq == 0 || injected[SEGMENT_LOSS] != 0)
+        return;
+    if (item->origin_seq != known->first_seq || item->epoch != known->epoch)
+        fail("the ID of an item changed", id, item->epoch);
+}
+
+/* Checks that the consumer was allowed to deliver the item now. */
+static void check_turn(uint32_t id, const struct mpq_item *item)
+{
+    struct item *known = &items[id];
+    const uint64_t now_ns = elapsed_ns();
+    if (known->puts == 1 && now_ns < known->due_ns)
+        fail("a delayed item was delivered early", id, known->due_ns - now_ns);
+    if (known->retry != UNCERTAIN && known->retry_seq == item->seq && now_ns < known->retry_ns)
+        fail("a retry was delivered early", id, known->retry_ns - now_ns);
+    if (item->attempts > known->deliveries + unfinished_reserves)
+        fail("an item has more attempts than deliveries", id, item->attempts);
+    if (known->attempted_seq == item->seq && item->attempts <= known->attempts)
+        fail("an attempt was not counted", id, item->attempts);
+    known->attempted_seq = may_be_poisoned ? 0 : item->seq;
+    known->attempts = item->attempts;
+    for (uint32_t i = 0; i < slow_count && !has(LEASES); i++)
+        if (slow[i].seq == item->seq)
+            fail("an item in flight was delivered again", id, item->seq);
+    if (known->deliveries == 1 && known->puts == 1 && known->due_ns == 0)
+        check_none_skipped(item->seq);
+}
 
 /* Checks a reserved item and releases its segment. */
 static struct delivery receive(struct mpq_consumer *from, struct mpq_item item)
@@ -369,16 +446,19 @@ static struct delivery receive(struct mpq_consumer *from, struct mpq_item item)
         memcmp(item.body, body, item.length) != 0)
         fail("an item was altered", id, item.seq);
     mpq_segment_release(item.segment);
-    if (from == consumer && item.seq == items[id].first_seq && item.epoch != items[id].epoch &&
-        injected[SEGMENT_LOSS] == 0)
-        fail("the epoch of an item changed", id, item.epoch);
+    items[id].deliveries++;
+    /* A repeated put can create a second item, which has another ID. */
+    if (items[id].puts == 1 || (from == consumer && item.seq == items[id].first_seq))
+        check_id(id, &item);
+    if (from == consumer)
+        check_turn(id, &item);
     if (items[id].absent)
         fail("an item appeared after an audit had not found it", id, item.seq);
     if (from == consumer && items[id].ack != UNCERTAIN && items[id].acked_seq == item.seq)
         fail("an ack was undone", id, item.seq);
     items[items[id].batch].may_split |= items[id].boot == boot;
     counted->sum[DELIVERIES]++;
-    return (struct delivery){item.seq, item.token, id};
+    return (struct delivery){item.seq, item.token, id, item.attempts};
 }
 
 /* Reserves and checks the next ready item. Returns false if there is none. */
@@ -396,6 +476,10 @@ static bool reserve(struct mpq_consumer *from, struct delivery *delivery)
         if (!ok(status) && status != MPQ_CORRUPT)
             return false;
     }
+    /* Delivery can pause for a suspended producer, or while an item is retried in isolation. */
+    if (status == MPQ_EMPTY && from == consumer && !has(PREEMPTION) &&
+        (slow_count == 0 || !has(DEAD_LETTERS)))
+        check_none_skipped(UINT64_MAX);
     if (status == MPQ_EMPTY || !ok(status))
         return false;
     *delivery = receive(from, item);
@@ -411,14 +495,26 @@ static void ack(struct delivery item)
     }
 }
 
+static void delay(struct delivery item)
+{
+    TRACE("  delay item %u\n", item.id);
+    struct item *known = &items[item.id];
+    known->retry = UNCERTAIN;
+    known->retry_seq = item.seq;
+    known->retry_ns = elapsed_ns() + HOUR_NS;
+    const bool may_be_ignored = has(DEAD_LETTERS) && item.attempts >= MAX_ATTEMPTS;
+    if (ok(mpq_nack_delayed(consumer, item.seq, item.token, true, HOUR_NS, &error)) &&
+        !may_be_poisoned && !may_be_ignored)
+        known->retry = UNTIL_POWER_CUT;
+}
+
 static void handle(struct delivery item)
 {
     bool settled = true;
     if (slow_count < SLOW_MAX && chance(SLOW_ITEMS, 10)) {
         slow[slow_count++] = item;
     } else if (chance(DELAYS, 10)) {
-        TRACE("  delay item %u\n", item.id);
-        (void)ok(mpq_nack_delayed(consumer, item.seq, item.token, true, HOUR_NS, &error));
+        delay(item);
     } else if (chance(REQUEUES, 10)) {
         TRACE("  requeue item %u\n", item.id);
         settled = ok(mpq_requeue(consumer, item.seq, item.token, &error));
@@ -467,7 +563,9 @@ static void consume_batch(void)
     if (status != MPQ_AGAIN && ok(status))
         while (count != 0)
             mpq_segment_release(batch[--count].segment);
+    unfinished_reserves++;
     status = mpq_reserve_many_into(consumer, NULL, batch, BATCH_MAX, 0, false, &count, &error);
+    unfinished_reserves--;
     if (status == MPQ_EMPTY || status == MPQ_AGAIN || !ok(status))
         return;
     for (uint32_t i = 0; i < count; i++)
@@ -561,9 +659,33 @@ static void check_absent_items(const struct mpq_stats *stats)
         fail("a loss was not reported", flipped, reported);
 }
 
-void audit(void)
+static size_t count_segment_files(void)
+{
+    char pattern[300];
+    glob_t found = {0};
+    snprintf(pattern, sizeof pattern, "%s/{segment,making}-*", world.root);
+    const size_t count = glob(pattern, GLOB_BRACE, NULL, &found) == 0 ? found.gl_pathc : 0;
+    globfree(&found);
+    return count;
+}
+
+/* Acks every ready item, and checks that the depth predicted their number. */
+static void drain(void)
 {
     struct delivery item;
+    struct mpq_stats before, after;
+    uint64_t count = 0;
+    mpq_stats_get(handles[CONSUMER], &before);
+    for (; reserve(consumer, &item); count++)
+        ack(item);
+    mpq_stats_get(handles[CONSUMER], &after);
+    count += after.dead_items - before.dead_items + after.gap_items - before.gap_items;
+    if (before.depth - after.depth != count && loss_limit() == 0)
+        fail("the depth was wrong", before.depth - after.depth, count);
+}
+
+void audit(void)
+{
     struct mpq_stats stats;
     while (slow_count != 0)
         ack(slow[--slow_count]);
@@ -573,8 +695,7 @@ void audit(void)
         world.clock_ns = mpq_max64(world.clock_ns, latest_ns) + 2 * HOUR_NS;
         checkpoint();
         redrive();
-        while (reserve(consumer, &item))
-            ack(item);
+        drain();
         idle_rounds = counted->sum[DELIVERIES] == before ? idle_rounds + 1 : 0;
     }
     mpq_stats_get(handles[CONSUMER], &stats);
@@ -583,8 +704,11 @@ void audit(void)
         fail("items or segments were counted as lost", stats.lost_items, stats.lost_segments);
     if (stats.torn_items > 4 * put_count && loss_limit() == 0)
         fail("skipped sequence numbers were counted as torn items", stats.torn_items, put_count);
-    if (stats.depth != 0 || stats.backlog_bytes != 0 || stats.delayed_items != 0)
+    if (stats.depth != 0 || stats.backlog_bytes != 0 || stats.delayed_items != 0 ||
+        stats.ready_items != 0 || stats.reserved_items != 0 || stats.reserved_bytes != 0)
         fail("the drained queue has a backlog", stats.depth, stats.backlog_bytes);
+    if (count_segment_files() > DRAINED_FILES_MAX)
+        fail("the drained queue keeps too many segment files", count_segment_files(), 0);
     if (!put_items(item_count, 1))
         fail("the drained queue is full", 0, 0);
     counted->sum[AUDITED]++;
