@@ -281,20 +281,18 @@ def test_only_the_newest_delivery_commits_an_inbox_block(
         with closing(other), Inbox(other, c) as second, second.once(item) as fresh:
             other.execute("INSERT INTO effects SELECT 'newer' WHERE ?", [fresh])
 
-    def overtake(statement: str) -> None:
-        if statement.startswith("BEGIN") and not slow.settled:
-            apply(c.reserve(0))
-
     q = open_queue(lease_timeout=3600)
     with q.consumer() as c, closing(sqlite3.connect(tmp_path / "db")) as db:
         db.executescript("PRAGMA journal_mode=WAL; CREATE TABLE effects (delivery)")
         inbox = Inbox(db, c)
         q.put(b"job")
         slow, newer = expire(c, c.reserve()), None
-        db.set_trace_callback(overtake if moment == "before the insert" else None)
+        if moment == "before the insert":  # This is the last step before the transaction begins.
+            inbox._prune_if_due = lambda _: apply(c.reserve(0))
         with pytest.raises(TransactionError), inbox.once(slow):
             db.execute("INSERT INTO effects VALUES ('slow')")
             newer = c.reserve(0)
+        assert (newer is None) == (moment == "before the insert")
         if newer:
             apply(newer)
         assert (db.execute("SELECT * FROM effects").fetchall(), len(q)) == ([("newer",)], 0)
