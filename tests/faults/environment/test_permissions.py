@@ -306,6 +306,7 @@ int fchmod(int fd, unsigned mode)
 """
 
 
+@pytest.mark.extended
 def test_a_kill_before_any_chmod_does_not_lock_out_the_other_user(spool: Path) -> None:
     library = spool.parent / "exit.so"
     command = ["cc", "-shared", "-fPIC", "-xc", "-", "-o", str(library)]
