@@ -256,7 +256,7 @@ class Traced:
                 self._work.record(time.perf_counter() - start, attributes)
             self._exit_item(item, None)
 
-    def ack(self, item: mpqueue.Item, durable: bool = False) -> None:
+    def ack(self, item: mpqueue.Item, *, durable: bool = False) -> None:
         """Call `Item.ack` in a ``settle NAME`` span.
 
         Args:
@@ -268,7 +268,7 @@ class Traced:
             ConsumerGone: The consumer is closed or belongs to the parent process.
             FlushFailed: The ack could not be written to disk.
         """
-        self._settle("ack", item, lambda: item.ack(durable))
+        self._settle("ack", item, lambda: item.ack(durable=durable))
 
     def nack(self, item: mpqueue.Item) -> None:
         """Call `Item.nack` in a ``settle NAME`` span.

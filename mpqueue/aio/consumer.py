@@ -339,7 +339,7 @@ class AsyncConsumer(Generic[T]):
 
     # ---- settling
 
-    async def ack(self, item: Item[T], durable: bool = False) -> None:
+    async def ack(self, item: Item[T], *, durable: bool = False) -> None:
         """Ack an item, using a thread if the ack has to wait for the disk.
 
         If the call is canceled, the item may or may not be acked.
@@ -353,11 +353,11 @@ class AsyncConsumer(Generic[T]):
         """
         self._threads.check_process()
         if durable or self._acks_wait:
-            await self._threads.start(item.ack, durable)
+            await self._threads.start(partial(item.ack, durable=durable))
         else:
             item.ack()
 
-    async def ack_many(self, items: Iterable[Item[T]], durable: bool = False) -> None:
+    async def ack_many(self, items: Iterable[Item[T]], *, durable: bool = False) -> None:
         """Ack several items.
 
         Args:
@@ -370,7 +370,7 @@ class AsyncConsumer(Generic[T]):
         self._threads.check_process()
         items = list(items)
         if durable or self._acks_wait:
-            await self._threads.start(self.consumer.ack_many, items, durable)
+            await self._threads.start(partial(self.consumer.ack_many, items, durable=durable))
         else:
             self.consumer.ack_many(items)
 

@@ -142,7 +142,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         """
         return self._role.wait(timeout)
 
-    def ack(self, item: StoreItem[T], durable: bool = False) -> None:
+    def ack(self, item: StoreItem[T], *, durable: bool = False) -> None:
         """Remove an item from the queue. Acking it again has no effect.
 
         Args:
@@ -157,7 +157,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         """
         self._role.ack(item, durable)
 
-    def ack_many(self, items: Iterable[StoreItem[T]], durable: bool = False) -> None:
+    def ack_many(self, items: Iterable[StoreItem[T]], *, durable: bool = False) -> None:
         """Ack several items in one commit. See `StoreItem.ack`.
 
         Args:

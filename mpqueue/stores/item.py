@@ -186,7 +186,7 @@ class StoreItem(Generic[T]):
                     delivery.read_id = retries.record_read(self._role.queue.uuid, self.seq)
         return self._entry
 
-    def ack(self, durable: bool = False) -> None:
+    def ack(self, *, durable: bool = False) -> None:
         """Remove the item from the queue. Acking it again has no effect.
 
         Args:

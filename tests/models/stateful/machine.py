@@ -338,7 +338,7 @@ class Machine(RuleBasedStateMachine):
     @rule(data=st.data(), durable=st.booleans())
     def ack(self, data: st.DataObject, durable: bool) -> None:
         item = self.pick(data)
-        item.ack(durable)
+        item.ack(durable=durable)
         item.ack()
         assert item.settled
         self.resolved([item.seq])

@@ -90,7 +90,8 @@ async def main():
             try:
                 for call in (
                     q.put(b"lost"), q.put_many([b"lost"]), q.flush(), q.seal(), q.__aenter__(),
-                    c.ack(a), c.ack(a, True), c.ack_many([a, b]), c.ack_many([]), c.__aenter__(),
+                    c.ack(a), c.ack(a, durable=True), c.ack_many([a, b]), c.ack_many([]),
+                    c.__aenter__(),
                 ):
                     await refused(call)
                 for call in (lambda: q.put_nowait(b"lost"), q.consumer, lambda: c.consumer):

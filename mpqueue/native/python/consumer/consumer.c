@@ -490,7 +490,7 @@ static PyMethodDef consumer_methods[] = {
      "Raises:\n"
      "    Sealed: See :meth:`reserve`."},
     {"ack", FAST(consumer_ack),
-     "ack($self, /, item, durable=False)\n"
+     "ack($self, /, item, *, durable=False)\n"
      "--\n\n"
      "Remove a processed item from the queue. See :meth:`Item.ack`.\n\n"
      "Args:\n"
@@ -499,7 +499,7 @@ static PyMethodDef consumer_methods[] = {
      "Raises:\n"
      "    StaleItem: The reservation has ended."},
     {"ack_many", FAST(consumer_ack_many),
-     "ack_many($self, /, items, durable=False)\n"
+     "ack_many($self, /, items, *, durable=False)\n"
      "--\n\n"
      "Ack several items, with at most one wait for the disk.\n\n"
      "Args:\n"

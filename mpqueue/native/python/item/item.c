@@ -559,7 +559,7 @@ SETTLING_METHOD(item, item_exit)
 
 static PyMethodDef item_methods[] = {
     {"ack", FAST(item_method_ack_settling),
-     "ack($self, /, durable=False)\n"
+     "ack($self, /, *, durable=False)\n"
      "--\n\n"
      "Acknowledge the item as processed and remove it from the queue.\n\n"
      "Items can be acked in any order and from any thread. Acking an item twice is harmless.\n\n"
