@@ -6,6 +6,7 @@ The C extension reserves and settles items, and `mpqueue._core.iteration` provid
 from __future__ import annotations
 
 from collections.abc import Callable
+from types import EllipsisType
 from typing import TYPE_CHECKING, NoReturn
 
 from typing_extensions import TypeVar
@@ -156,14 +157,16 @@ class Consumer(_native.Consumer[T], IterationMixin[T]):
             raise TypeError(f"only an Item can be parked, not {type(item).__name__}")
         item.dead_letter(PARKED)
 
-    def unpark(self, select: Select | None = None, *, timeout: float | None = 0) -> int:
+    def unpark(
+        self, select: Select | None = None, *, timeout: float | EllipsisType | None = ...
+    ) -> int:
         """Move parked items to the end of the queue, keeping their IDs and attempt counts.
 
         Durability and errors are those of `DeadLetters.redrive()`.
 
         Args:
             select: A collection of item IDs, a predicate on a `DeadLetter`, or None for all.
-            timeout: The number of seconds to wait for space, or None for no limit.
+            timeout: The time limit in seconds, as for `DeadLetters.redrive()`.
 
         Returns:
             The number of items moved.

@@ -14,13 +14,15 @@ import errno
 import inspect
 import os
 import sys
+import threading
 import time
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from itertools import compress, islice, takewhile
+from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Generic, cast
 from weakref import WeakKeyDictionary
 
@@ -29,8 +31,9 @@ from typing_extensions import TypeVar
 import mpqueue
 from mpqueue._model import extension, layout
 from mpqueue._model.content import checksum
-from mpqueue._native import Item
+from mpqueue._native import Item, process_key
 from mpqueue._util import log, progress
+from mpqueue._util.deadlines import deadline_after, time_left
 from mpqueue._util.durations import as_seconds
 from mpqueue._util.paths import file_type
 from mpqueue._util.plural import count
@@ -98,6 +101,8 @@ _Choose = Callable[[Iterator[DeadLetter], int], Iterable[int]]
 # For each handle on a dead-letter queue, two parallel arrays with the seqs of its dead letters and
 # the hashes of their IDs. They can include dead letters that have since been removed.
 _id_indexes: WeakKeyDictionary[object, tuple[array[int], array[int]]] = WeakKeyDictionary()
+# The process, the thread and the UUID of the dead-letter queue for each call that is in progress.
+_calls: set[tuple[int, int, str]] = set()
 
 
 class DeadLetters(Generic[T]):
@@ -105,7 +110,8 @@ class DeadLetters(Generic[T]):
 
     This object supports len() and iteration. redrive(), drop(), purge() and sweep() affect only the
     dead letters that exist when the call starts. Only one of these calls runs at a time. The others
-    wait for up to 10 seconds and then raise `ConsumerBusy`.
+    wait for up to 10 seconds and then raise `ConsumerBusy`. A call that is nested in another one,
+    as in a predicate or a signal handler, raises it immediately.
 
     A process that dies while it dead-letters an item can leave two dead letters with the same ID.
     If one call of redrive() selects both, it moves the first back and deletes the second.
@@ -256,7 +262,11 @@ class DeadLetters(Generic[T]):
     # ---- moving and dropping
 
     def redrive(
-        self, select: Select | None = None, *, limit: int | None = None, timeout: float | None = 0
+        self,
+        select: Select | None = None,
+        *,
+        limit: int | None = None,
+        timeout: float | EllipsisType | None = ...,
     ) -> int:
         """Move dead letters back to the end of the main queue.
 
@@ -273,7 +283,9 @@ class DeadLetters(Generic[T]):
             select: A predicate, a collection of `DeadLetter` objects or item IDs, or None for all
                 dead letters. The selection is made before anything is moved.
             limit: The maximum number of dead letters to move, counted from the first.
-            timeout: The number of seconds to wait for space, or None for no limit.
+            timeout: The number of seconds after which the call no longer waits for space or for
+                another call, or None to wait for space indefinitely. By default, the call does not
+                wait for space. It never waits more than 10 seconds for another call.
 
         Returns:
             The number of items moved.
@@ -285,13 +297,11 @@ class DeadLetters(Generic[T]):
             ConsumerBusy: Another process is consuming or redriving the dead letters.
             ValueError: `limit` or `timeout` is negative.
         """
-        _check(timeout=timeout)
         choose = self._matching(select, limit=limit)
         return self._process(choose, limit, _RedriveTarget(self._queue, timeout))
 
-    def _unpark(self, select: Select | None, timeout: float | None) -> int:
+    def _unpark(self, select: Select | None, timeout: float | EllipsisType | None) -> int:
         """Redrive the parked items in `select`."""
-        _check(timeout=timeout)
         choose = self._matching(select, PARKED)
         return self._process(choose, None, _RedriveTarget(self._queue, timeout))
 
@@ -394,7 +404,11 @@ class DeadLetters(Generic[T]):
         if queue is None:
             return 0
         end = queue.stats().next_seq  # Exclude the dead letters that arrive during the wait.
-        with self._open_consumer(queue, _ROLE_TIMEOUT_S if wait else None) as consumer:
+        timeout = _ROLE_TIMEOUT_S if target is None else target.role_timeout
+        with (
+            _track_call(queue.uuid) as nested,
+            self._open_consumer(queue, timeout if wait and not nested else None) as consumer,
+        ):
             maximum = sys.maxsize if limit is None else min(limit, sys.maxsize)
             wanted = None if choose is None else self._select(choose, end, maximum)
             if wanted:
@@ -517,9 +531,14 @@ class DeadLetters(Generic[T]):
 class _RedriveTarget:
     """The queue to which dead letters are moved back, and the items selected for it so far."""
 
-    def __init__(self, queue: mpqueue.Queue[Any], timeout: float | None) -> None:
+    def __init__(self, queue: mpqueue.Queue[Any], timeout: float | EllipsisType | None) -> None:
         self.queue = queue
-        self.timeout = timeout
+        if timeout is ...:
+            self.deadline, self.role_timeout = deadline_after(0), _ROLE_TIMEOUT_S
+        else:
+            _check(timeout=timeout)
+            self.deadline = deadline_after(timeout)
+            self.role_timeout = min(time_left(self.deadline), _ROLE_TIMEOUT_S)
         # The items seen so far. To save memory, IDs that differ only in their last two characters
         # share one entry, whose key is the common prefix. The value concatenates, for each item,
         # those two characters and a checksum of the body and headers.
@@ -614,8 +633,9 @@ class _Pass:
     def _move(self, items: list[Item[Any]], to: _RedriveTarget) -> None:
         size = _BATCH_SIZE
         while items:
+            timeout = time_left(to.deadline)
             try:
-                number = self._consumer._redrive(tuple(items[:size]), to.queue, to.timeout)
+                number = self._consumer._redrive(tuple(items[:size]), to.queue, timeout)
             except TooLarge as error:
                 if size == 1:
                     self.too_large[items[0].id] = str(error)
@@ -635,6 +655,19 @@ class _Pass:
         """
         for item in (*self._selected, *self._duplicates):
             self._consumer._redrive_skip(item)
+
+
+@contextmanager
+def _track_call(uuid: str) -> Iterator[bool]:
+    """Yield whether this thread is already in a call, which cannot finish before this one does."""
+    call = process_key(), threading.get_ident(), uuid
+    nested = call in _calls
+    try:
+        _calls.add(call)
+        yield nested
+    finally:
+        if not nested:
+            _calls.discard(call)
 
 
 def _check(**given: float | None) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from types import EllipsisType
 from typing import Any, Generic, NoReturn, cast
 
 from typing_extensions import TypeVar
@@ -227,14 +228,16 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         """
         self._role.park(item)
 
-    def unpark(self, select: Select | None = None, *, timeout: float | None = 0) -> int:
+    def unpark(
+        self, select: Select | None = None, *, timeout: float | EllipsisType | None = ...
+    ) -> int:
         """Move parked items to the end of the queue, keeping their attempt counts.
 
         An item that has reached `max_attempts` gets one more attempt.
 
         Args:
             select: A collection of item IDs, a predicate on a `DeadLetter`, or None for all.
-            timeout: Seconds to wait for space, or None to wait indefinitely.
+            timeout: The time limit in seconds, as for `DeadLetters.redrive()`.
 
         Returns:
             The number of items moved.

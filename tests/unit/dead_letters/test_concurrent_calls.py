@@ -53,3 +53,23 @@ def test_purge_keeps_a_dead_letter_that_arrives_during_the_wait(
     monkeypatch.setattr(type(q.dead), "_open_consumer", open_late)
     assert q.dead.purge() == 1
     assert [letter.body for letter in q.dead] == [b"new"]
+
+
+@pytest.mark.parametrize("timeout", [0, 0.01])
+def test_the_timeout_limits_the_wait(
+    q: Any, monkeypatch: pytest.MonkeyPatch, timeout: float
+) -> None:
+    monkeypatch.setattr(dead_letters, "_ROLE_TIMEOUT_S", 1e6)
+    reject(q, b"job")
+    with q.dead.queue.consumer(), q.consumer() as consumer:
+        for call in q.dead.redrive, consumer.unpark:
+            with pytest.raises(mpqueue.ConsumerBusy):
+                call(timeout=timeout)
+
+
+def test_a_nested_call_does_not_wait(q: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dead_letters, "_ROLE_TIMEOUT_S", 1e6)
+    reject(q, b"job")
+    with pytest.raises(mpqueue.ConsumerBusy):
+        q.dead.redrive(lambda letter: q.dead.drop([letter]))
+    assert q.dead.redrive() == 1
