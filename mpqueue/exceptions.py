@@ -316,7 +316,8 @@ class Retry(MpqueueError):
 
     Args:
         message: The reason for the retry, which is logged if it is not empty.
-        delay: Seconds before the next run, or None to use the pool's backoff.
+        delay: Seconds before the next run, or None to use the pool's backoff. Delays below 0.01
+            are rounded up to avoid a busy loop.
 
     Raises:
         TypeError: `message` is not a string.

@@ -34,6 +34,7 @@ from mpqueue._sinks.sql.outbox_checks import HIDDEN, INCOMPLETE, require_support
 from mpqueue._sinks.sql.postgres_triggers import ADD_CHANGE, BODY, FORMAT_CHANGE
 from mpqueue._util import log, state_file
 from mpqueue._util.deadlines import monotonic
+from mpqueue._util.durations import polling_interval
 from mpqueue._util.plural import count
 from mpqueue.codecs import registry
 from mpqueue.codecs.plain import check_json_keys
@@ -696,7 +697,7 @@ class Relay:
         seconds with `until_empty`, and there is no limit otherwise.
 
         Args:
-            interval: Seconds to sleep after a step that made no progress.
+            interval: Seconds to sleep after a step that made no progress. The minimum is 0.01.
             until_empty: Return when no rows are pending.
             stop: Called after each step. A true result ends the loop.
             stall_timeout: Seconds to wait if the queue is full and the consumer frees no space,
@@ -704,11 +705,11 @@ class Relay:
 
         Raises:
             Full: The queue stayed full for `stall_timeout`. The remaining rows are in the table.
-            ValueError: `interval` or `stall_timeout` is negative.
+            ValueError: `interval` or `stall_timeout` is negative, or `interval` exceeds 1e9.
             MpqueueError: `step()` failed, or `until_empty` is true and a watched table has no
                 triggers after the last row has been relayed.
         """
-        _check("interval", interval)
+        interval = polling_interval(interval, maximum=1e9)
         _check("stall_timeout", stall_timeout or 0)
         stall = Stall(self._queue, stall_timeout)
         lock_timeout = _LOCKED_TIMEOUT_S if until_empty else math.inf

@@ -236,7 +236,7 @@ class Scheduler(Supervisor):
     def _settle(self, worker: Worker, item: Any, report: Report) -> None:
         if report.kind == "still_running" and worker.free_retry:
             worker.free_retry = False
-            self.deliveries.postpone([item], 0, report.cause)
+            self.deliveries.postpone([item], 0, report.cause, minimum=0)
         elif self.shutdown.caused(report.returncode):
             self.deliveries.release([item])
         elif report.kind in ("failed", "still_running"):

@@ -1,5 +1,9 @@
 """Convert the durations that callers pass to plain numbers."""
 
+import math
+
+MIN_POLL_S = 0.01  # A loop that polls much more often than this keeps a CPU core busy.
+
 
 def as_seconds(value: float) -> float:
     """Return a duration as a built-in number, which can be added to the time of a clock.
@@ -13,3 +17,12 @@ def as_seconds(value: float) -> float:
     if kind in ("m", "M") or isinstance(value, str | bytes):
         raise TypeError(f"{value!r} is not a number of seconds; pass an int or a float")
     return float(value)
+
+
+def polling_interval(seconds: float, maximum: float = math.inf) -> float:
+    """Return the pause for a loop that makes no progress, which is at least MIN_POLL_S."""
+    if not seconds >= 0:
+        raise ValueError(f"interval must be at least 0 seconds, not {seconds}")
+    if seconds > maximum:
+        raise ValueError(f"interval must be at most {maximum:g} seconds, not {seconds}")
+    return max(as_seconds(seconds), MIN_POLL_S)

@@ -43,6 +43,7 @@ from mpqueue._model.offset import Offset
 from mpqueue._sinks.offsets import Offsets, Sequencer
 from mpqueue._util import log
 from mpqueue._util.backoff import Backoff
+from mpqueue._util.durations import polling_interval
 from mpqueue._util.plural import count
 from mpqueue.exceptions import Corrupt, MpqueueError, Sealed
 from mpqueue.forward.feed import Batch, Feed
@@ -239,7 +240,7 @@ class Forwarder:
             once: Return as soon as no item is ready.
             heartbeat: A function that is called between batches, between retries and while idle.
             interval: The maximum number of seconds between heartbeats while idle or waiting to
-                retry.
+                retry. Values below 0.01 are rounded up.
 
         Raises:
             ConsumerBusy: The queue already has a consumer.
@@ -252,6 +253,7 @@ class Forwarder:
                 to move a delayed item that is due or to dead-letter a rejected item.
             Poisoned: The queue is poisoned, and all deliverable items have been sent.
         """
+        interval = polling_interval(interval)
         self._heartbeat, self._verified = heartbeat, False
         self._failing_since, self._last_error = None, ""
         self._backoff.reset()

@@ -394,7 +394,7 @@ class InFlight(Generic[T]):
                     self._in_flight[item.seq] = replace(self._in_flight[item.seq], received=False)
                     item._rejected = True
                 self._lease(item.seq, self._in_flight[item.seq], seconds)
-        if seconds == 0 and item.attempts >= blame.RELEASE_LOOP:
+        if seconds < BUSY_LOOP_PAUSE_S and item.attempts >= blame.RELEASE_LOOP:
             time.sleep(BUSY_LOOP_PAUSE_S)
 
     def _record_failure(self, seq: int, text: str | None) -> None:

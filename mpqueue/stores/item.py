@@ -250,7 +250,8 @@ class StoreItem(Generic[T]):
         Other items are then delivered first, unless the last `backoff` delay is 0.
 
         Args:
-            delay: Seconds before the item can be delivered again.
+            delay: Seconds before the item can be delivered again. With a nonzero delay below one
+                millisecond, the call also sleeps for a millisecond.
 
         Raises:
             StaleItem: The reservation has ended.

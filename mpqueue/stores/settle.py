@@ -209,7 +209,7 @@ class SettleMixin(InFlight[T], Generic[T]):
         item._settled = True
         if counted:
             self._retire_if_exhausted(item)
-            if not delay and item.attempts >= blame.RELEASE_LOOP:
+            if delay < BUSY_LOOP_PAUSE_S and item.attempts >= blame.RELEASE_LOOP:
                 time.sleep(BUSY_LOOP_PAUSE_S)
 
     @defer_signals()
@@ -269,6 +269,7 @@ class SettleMixin(InFlight[T], Generic[T]):
             self._nack(item, delay, None, counted=False, move_back=looping)
         if looping:
             blame.report_release_loop(self.queue.path, self._released[0])
+        if looping or (delay and delay < BUSY_LOOP_PAUSE_S):
             time.sleep(BUSY_LOOP_PAUSE_S)
 
     @defer_signals()

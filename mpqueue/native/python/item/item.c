@@ -245,8 +245,9 @@ static PyObject *item_release(PyObject *object, PyObject *args, PyObject *kwargs
             self->role->loop_seq = loop_seq;
             item_report(self->role, "report_release_loop", loop_seq);
         }
-        pause_busy_loop();
     }
+    if (loop_seq != 0 || (delay_ns != 0 && delay_ns < BUSY_LOOP_PAUSE_NS))
+        pause_busy_loop();
     Py_RETURN_NONE;
 }
 
@@ -639,7 +640,8 @@ static PyMethodDef item_methods[] = {
      "Once one item has been released 1,000 times, each call sleeps for a millisecond to avoid a\n"
      "busy loop. Newer items can then overtake released items, unless `backoff` is `(0,)`.\n\n"
      "Args:\n"
-     "    delay: Seconds before the item can be delivered again.\n\n"
+     "    delay: Seconds before the item can be delivered again. With a nonzero delay below one\n"
+     "        millisecond, the call also sleeps for a millisecond.\n\n"
      "Raises:\n"
      "    StaleItem: The item was already settled."},
     {"_unreserve", item_method_unreserve_settling, METH_VARARGS,

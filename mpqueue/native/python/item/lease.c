@@ -13,9 +13,6 @@
 #include "python/handle/objects.h"
 #include "python/handle/role.h"
 
-/* mpqueue/stores/in_flight.py uses the same value. */
-#define BUSY_LOOP_PAUSE_NS 1000000
-
 void pause_busy_loop(void)
 {
     PyThreadState *thread = PyEval_SaveThread();
@@ -47,7 +44,7 @@ PyObject *item_extend_lease(PyObject *object, PyObject *seconds)
     item->rejected |= status == MPQ_OK && ns == 0;
     if (status != MPQ_OK)
         return error_raise_item(item->role->state, status, &error);
-    if (ns == 0 && item->attempts >= MPQ_BUSY_LOOP_ATTEMPTS)
+    if (ns < BUSY_LOOP_PAUSE_NS && item->attempts >= MPQ_BUSY_LOOP_ATTEMPTS)
         pause_busy_loop();
     Py_RETURN_NONE;
 }

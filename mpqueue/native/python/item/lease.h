@@ -4,6 +4,9 @@
 
 #include "python/handle/objects.h"
 
+/* mpqueue/stores/in_flight.py uses the same value. */
+#define BUSY_LOOP_PAUSE_NS 1000000
+
 PyObject *item_extend_lease(PyObject *object, PyObject *seconds);
 /* Sleeps briefly without the GIL, so that a loop that keeps returning an item does not spin. */
 void pause_busy_loop(void);

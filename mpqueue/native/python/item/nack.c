@@ -113,7 +113,7 @@ int item_nack(struct item_object *item, uint64_t delay_ns)
         return item_settle_failed(item, status, &error);
     item->settled = 1;
     item_dead_letter_if_exhausted(item);
-    if (UNLIKELY(item->attempts >= MPQ_BUSY_LOOP_ATTEMPTS) && delay_ns == 0)
+    if (UNLIKELY(item->attempts >= MPQ_BUSY_LOOP_ATTEMPTS) && delay_ns < BUSY_LOOP_PAUSE_NS)
         pause_busy_loop();
     return 0;
 }

@@ -1,0 +1,70 @@
+"""A delay or interval that is zero or tiny does not cause a busy loop."""
+
+import math
+import sqlite3
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import mpqueue
+from conftest import OpenQueue, RunPython
+from mpqueue.outbox import Outbox, Relay
+from mpqueue.stores import MemoryStore, StoreQueue
+
+
+@pytest.fixture(params=["files", "store"])
+def q(request: pytest.FixtureRequest, open_queue: OpenQueue) -> Iterator[Any]:
+    with StoreQueue(MemoryStore()) if request.param == "store" else open_queue() as queue:
+        yield queue
+
+
+@pytest.mark.parametrize("method", ["nack", "release"])
+def test_returning_an_item_repeatedly_is_throttled(q: Any, method: str) -> None:
+    q.put(b"job")
+    with q.consumer() as consumer:
+        for _ in range(1000 if method == "nack" else 0):
+            consumer.reserve().nack(0)
+        start = time.monotonic()
+        for _ in range(52):
+            getattr(consumer.reserve(), method)(1e-9)
+        assert time.monotonic() - start >= 0.05
+
+
+RETRY = """
+import sys, time, mpqueue
+
+runs = []
+
+def handle(body):
+    runs.append(time.monotonic())
+    if len(runs) <= 10:
+        raise mpqueue.Retry(delay=0)
+    if any(later - earlier < 0.009 for earlier, later in zip(runs, runs[1:])):
+        raise mpqueue.Reject("the job was retried too soon")
+
+with mpqueue.Queue(sys.argv[1]) as queue:
+    queue.put(b"job")
+    mpqueue.WorkerPool(queue, handle, processes=1, start_method="fork").run(until_empty=True)
+    assert len(queue) == len(queue.dead) == 0
+"""
+
+
+def test_a_retry_without_a_delay_is_throttled(run_python: RunPython, spool: Path) -> None:
+    run_python(RETRY, str(spool))
+
+
+def test_an_idle_relay_sleeps(open_queue: OpenQueue, tmp_path: Path) -> None:
+    with closing(sqlite3.connect(tmp_path / "db")) as connection:
+        connection.execute("PRAGMA synchronous=EXTRA")
+        Outbox(connection)
+        with Relay(connection, open_queue(key_window=1024)) as relay:
+            start, steps = time.monotonic(), iter(range(11))
+            relay.run(interval=0, stop=lambda: next(steps) == 10)
+            assert time.monotonic() - start >= 0.1
+            for interval in -1, math.nan, math.inf:
+                with pytest.raises(ValueError, match="interval must be"):
+                    relay.run(interval=interval)
