@@ -18,7 +18,7 @@ def reopen(kind: type, path: str, settings: dict[str, Any]) -> object:
     """
     try:
         return kind(path, create=False, **settings)
-    except (MpqueueError, OSError) as error:
+    except (MpqueueError, ImportError, OSError, ValueError) as error:
         error.add_note(
             "This handle was unpickled. It can only open an existing queue at the original path, "
             "on the same machine."

@@ -27,7 +27,7 @@ from __future__ import annotations
 import os
 import struct
 from collections.abc import Mapping
-from functools import lru_cache, partial
+from functools import cached_property, lru_cache
 from typing import Any, Generic, Literal, TypedDict, TypeVar, Unpack, overload
 
 from typing_extensions import Buffer
@@ -118,6 +118,14 @@ class Aes(Base, Generic[T]):
         self.key_file = None if key_file is None else absolute(key_file)
         self.ring = KeyRing(keys, current) if keys is not None else read_keys(self.key_file or "")
 
+    @cached_property
+    def ring(self) -> KeyRing:
+        """The encryption keys.
+
+        :meta private:
+        """
+        return read_keys(self.key_file or "")  # This runs only if _unpickle() could not read them.
+
     def bind(self, uuid: str) -> Codec[T]:
         """Return a codec that encrypts and decrypts the items of one queue.
 
@@ -146,7 +154,7 @@ class Aes(Base, Generic[T]):
                 "cannot pickle a codec created with keys=, because that would expose the keys; "
                 "use key_file="
             )
-        return partial(type(self), key_file=self.key_file), (self.inner,)
+        return _unpickle, (type(self), self.inner, self.key_file)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Aes) and (self.inner, self.ring) == (other.inner, other.ring)
@@ -154,7 +162,20 @@ class Aes(Base, Generic[T]):
     __hash__ = Base.__hash__
 
     def __repr__(self) -> str:
-        return f"{type(self).__name__}({self.inner!r}, {self.ring!r})"
+        return f"{type(self).__name__}({self.inner!r}, {vars(self).get('ring', self.key_file)!r})"
+
+
+def _unpickle(kind: type[Aes[T]], inner: Codec[T], key_file: str) -> Aes[T]:
+    """Rebuild a codec. If the keys cannot be loaded, defer the error until the codec is used.
+
+    A `multiprocessing.Pool` waits forever for a task that its worker could not unpickle.
+    """
+    try:
+        return kind(inner, key_file=key_file)
+    except (ImportError, OSError, ValueError):
+        codec = object.__new__(kind)
+        codec.name, codec.inner, codec.key_file = f"{inner.name}{SUFFIX}", inner, key_file
+        return codec
 
 
 class _Session:

@@ -517,6 +517,20 @@ def test_a_queue_with_a_key_file_pickles_its_path(
         assert again.get() == "of a child"
 
 
+@pytest.mark.parametrize("error", [FileNotFoundError, ValueError])
+def test_unpickling_defers_a_key_file_error(
+    open_queue: OpenQueue, key_file: Path, error: type[Exception]
+) -> None:
+    codec = codecs.Aes("json", key_file=key_file)
+    pickled = pickle.dumps((codec, open_queue(codec=codec).put))
+    key_file.write_text("invalid") if error is ValueError else key_file.unlink()
+    codec, put = pickle.loads(pickled)
+    with pytest.raises(error, match="keys"):
+        put("secret")
+    with pytest.raises(error, match="keys"):
+        open_queue(codec=codec)
+
+
 @pytest.mark.parametrize(
     ("text", "word"),
     [
