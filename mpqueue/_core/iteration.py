@@ -280,7 +280,8 @@ def release_if_interrupted(item: Item[Any], error: type[BaseException]) -> None:
 def ack_on_read(item: Item[T]) -> Item[T]:
     """Decode, ack and return an item.
 
-    If the ack raises, the item is attached to the exception as its `item` attribute.
+    If the ack raises, the item is attached to the exception as its `item` attribute. After a
+    MemoryError, it is returned to the queue instead.
     """
     try:
         _ = item.value
@@ -297,6 +298,11 @@ def ack_on_read(item: Item[T]) -> Item[T]:
             )
         return item
     except BaseException as error:
+        if isinstance(error, MemoryError):
+            if item._acked:  # Raising would lose the item.
+                return item
+            item._unreserve()
+            raise
         error.item = item  # type: ignore[attr-defined]
         raise
 

@@ -21,6 +21,21 @@ from mpqueue._util.plural import count
 from mpqueue.exceptions import MpqueueError, StaleItem
 
 _RETRY_SECONDS = 0.1
+_UNFINISHED_ADVICE = (
+    "Call task_done() for every finished item, including a sentinel that stops a worker, or open "
+    "the queue with auto_ack=True"
+)
+_INTERRUPTED_ADVICE = (
+    "task_done() does not ack during sys.exit(), Ctrl-C or a cancellation, because the work may be "
+    "unfinished. Stop at a sentinel with break or return, and join worker threads before exiting"
+)
+
+
+def release_all(items: list[Any]) -> None:
+    """Return to the queue the items that task_done() could not settle and no longer tracks."""
+    for item in items:
+        if not item.settled:
+            item._unreserve()
 
 
 class KeptItems:
@@ -40,6 +55,12 @@ class KeptItems:
         self.failed: dict[Any, str] = {}
         self.last_error = ""  # The message of the error that last added an item to `failed`.
         self.retry_at = 0.0  # The monotonic time at which to retry a failed dead-lettering.
+
+    def advice(self) -> str:
+        """Return the remedy for closing the queue while items from get() are unacked."""
+        if self.failed:
+            return f"Failed items could not be dead-lettered: {self.last_error}"
+        return _INTERRUPTED_ADVICE if self.by_seq else _UNFINISHED_ADVICE
 
     def keep(self, items: list[Any]) -> None:
         """Keep the items in flight, unless they are already settled."""

@@ -36,7 +36,7 @@ from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary, ref
 from mpqueue._checks import blame, call_stack, executors, task_groups, uncommitted, unwinding
 from mpqueue._checks.task_flow import TaskFlow, Verdict
 from mpqueue._core.iteration import ack_on_read, release_if_interrupted
-from mpqueue._core.kept_items import KeptItems
+from mpqueue._core.kept_items import KeptItems, release_all
 from mpqueue._core.stall import item_due_soon
 from mpqueue._core.task_matching import (
     Call,
@@ -80,14 +80,6 @@ NOT_ITS_OWN = (
     "task_done() called too many times: the last get() in this thread raised an exception, and "
     "the unfinished items belong to other threads. Nothing was acked. Call task_done() only after "
     "get() has returned, or call task_done(value) to finish an item that another thread got"
-)
-_UNFINISHED_ADVICE = (
-    "Call task_done() for every finished item, including a sentinel that stops a worker, or open "
-    "the queue with auto_ack=True"
-)
-_INTERRUPTED_ADVICE = (
-    "task_done() does not ack during sys.exit(), Ctrl-C or a cancellation, because the work may be "
-    "unfinished. Stop at a sentinel with break or return, and join worker threads before exiting"
 )
 
 _instances: WeakSet[Tasks] = WeakSet()
@@ -200,12 +192,9 @@ class Tasks(FastTasks):
         unacked = self._count + len(self.kept.by_seq)
         if unacked and sys.exception() is None:
             self._process = 0  # Warn only once.
-            advice = _INTERRUPTED_ADVICE if self.kept.by_seq else _UNFINISHED_ADVICE
-            if self.kept.failed:
-                advice = f"Failed items could not be dead-lettered: {self.kept.last_error}"
             log.warn_caller(
                 f"{self._path}: closed with {count(unacked, 'unacked item')} from get(), which "
-                f"the next consumer will receive again. {advice}"
+                f"the next consumer will receive again. {self.kept.advice()}"
             )
         elif unacked:
             blame.report_exit(self._path, sys.exception())
@@ -276,8 +265,7 @@ class Tasks(FastTasks):
         thread.failed_get = None
         thread.interrupts = interrupts()
         if queue._auto_ack:
-            self._ack_in_get(item)
-            self._workers[thread] = self.delivered
+            self._ack_in_get(item, thread)  # Nothing that can fail may follow the ack.
             return value
         stack = call_stack.capture(2)
         if (found := unwinding.current(stack)) is not None:
@@ -322,11 +310,15 @@ class Tasks(FastTasks):
             # Count the unfinished item first. While the count is nonzero, a signal handler that
             # calls get() or task_done() cannot switch back to the fast path.
             self._count += 1
-            self._merge_fast_path()
-            thread = self._local.state
-            self._workers[thread] = self.delivered = number = self.delivered + 1
-            thread.puts_started = uncommitted.puts_started()
-            self._store(item, thread, number)
+            try:
+                self._merge_fast_path()
+                thread = self._local.state
+                thread.puts_started = uncommitted.puts_started()
+                self._workers[thread] = self.delivered = number = self.delivered + 1
+                self._store(item, thread, number)
+            except MemoryError:  # An excess count would defer all later acks.
+                self._count -= 1
+                raise
             if self.kept.by_seq:
                 self.kept.by_seq.pop(item.seq, None)
 
@@ -440,13 +432,15 @@ class Tasks(FastTasks):
             item = queue._ready_count.reserve(queue, self.consumer)
         return self._wait(queue, deadline) if item is None else item
 
-    def _ack_in_get(self, item: Any) -> None:
+    def _ack_in_get(self, item: Any, thread: ThreadState) -> None:
         with self._lock:  # Count the delivery before the ack, so that join() cannot miss the item.
             self.delivered += 1
         try:
+            self._workers[thread] = self.delivered
             self._share_unfinished()
             ack_on_read(item)
         except BaseException:
+            self._workers.pop(thread, None)
             with self._lock:
                 self.delivered -= 1
             self._share_unfinished()
@@ -509,8 +503,8 @@ class Tasks(FastTasks):
             elif found is None and value is not ...:
                 uncommitted.record_unchecked_ack()
             if sole and simple and (value is ... or value is sole[0].value):
-                self._sole, self._count = None, 0
                 items, failed = [sole[0]], None
+                self._sole, self._count = None, 0
                 if verdict is Verdict.PLAIN and not in_callback:
                     self._enter_fast_path(stack, thread)
             else:
@@ -530,6 +524,9 @@ class Tasks(FastTasks):
                 self.consumer.ack_many(items)
             if self.kept.failed and monotonic() >= self.kept.retry_at:
                 self.kept.retry_dead_letters()
+        except MemoryError:
+            release_all([*items, *(failed or ())])
+            raise
         finally:
             with self._lock:  # Count the task after the ack, so that join() cannot return early.
                 self.finished += 1
@@ -569,7 +566,9 @@ class Tasks(FastTasks):
             failed[self._remove(value)] = reason_for(call.failure)
         else:
             items.append(self._remove(value))
-        if len(calls) == self._count:
+        if len(calls) != self._count:
+            return items, failed
+        try:
             rest = [each for same in self._by_value.values() for each in same]
             # An interrupted task_done() without an argument could mean any item, so ack none.
             if value is ... and call.interrupted and len(rest) == 1:
@@ -579,6 +578,11 @@ class Tasks(FastTasks):
             else:
                 failed |= failed_items(rest, calls)
                 items += [each.item for each in rest if each.item not in failed]
+        except MemoryError:
+            self.finished += 1
+            release_all([*items, *failed, *self._latest.values()])
+            raise
+        finally:
             calls.clear()
             self._by_value.clear()
             self._latest.clear()

@@ -246,9 +246,9 @@ class InFlight(Generic[T]):
 
     def _return(self, seq: int) -> None:
         """End an item's delivery, and make it ready unless it is delayed. The lock must be held."""
-        del self._in_flight[seq]
         if seq not in self.queue._delays:
             self._returned.add(seq)
+        del self._in_flight[seq]
         self.queue._items.notify_all()
 
     def _make_ready(self, due: Iterable[int]) -> None:

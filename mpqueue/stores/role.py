@@ -184,13 +184,17 @@ class Role(SettleMixin[T], Generic[T]):
                     self._check()
                     if deliver and (self.queue._immediate_shutdown or not self._isolation.resume()):
                         return None
-                    unread = self._read_seq
+                    unread, delivery = self._read_seq, Delivery()
                     if (seq := self._pop_ready(seqs)) is None:
                         return None
                     limit = (
                         0 if previous is not None and self._ends_batch(previous, seq) else max_bytes
                     )
-                    delivery = self._in_flight[seq] = Delivery()
+                    try:
+                        self._in_flight[seq] = delivery
+                    except MemoryError:
+                        self._returned.add(seq)
+                        raise
                 try:
                     item = self._read(seq, delivery, deliver, limit, inherited=seq >= unread)
                 except BaseException:
@@ -340,7 +344,11 @@ class Role(SettleMixin[T], Generic[T]):
     def _deliver_one(self, item: StoreItem[T] | None) -> StoreItem[T] | None:
         if item is not None:
             item._single = True
-            self._deliver([item])
+            try:
+                self._deliver([item])
+            except MemoryError:
+                item._unreserve()
+                raise
         return item
 
     def _deliver(self, items: list[StoreItem[T]]) -> None:
@@ -513,7 +521,11 @@ class Role(SettleMixin[T], Generic[T]):
             _unreserve_all(items)
             raise
         if items:
-            self._deliver(items)
+            try:
+                self._deliver(items)
+            except MemoryError:
+                _unreserve_all(items)
+                raise
         return items
 
     @defer_signals()

@@ -6,6 +6,7 @@ import contextlib
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from copy import copy
+from itertools import chain
 from typing import Any, Generic
 
 from typing_extensions import TypeVar
@@ -53,8 +54,8 @@ class SettleMixin(InFlight[T], Generic[T]):
                 # one of these items. If so, repeat the loop to wait for that thread.
                 if len(items) == 1 or not any(self._in_flight[seq].committing for seq in current):
                     break
-            self._begin_ack(current)
             others = [item for item in items if not self._has(item)]
+            self._begin_ack(current)
         self._settle(current, durable)
         if durable and not current:  # An earlier ack of these items may not be on disk yet.
             self.queue.flush()
@@ -87,14 +88,14 @@ class SettleMixin(InFlight[T], Generic[T]):
         queue = self.queue
         if not seqs:
             return
-        if durable and queue._poison:
+        try:
+            if durable and queue._poison:
+                raise copy(queue._poison[0])
+            ops = [*chain.from_iterable(map(self._removal, seqs)), *also]
+            queue._commit_or_raise(ops, durable or queue.durability == "sync")
+        except BaseException:
             self._abort_commit(seqs)
-            raise copy(queue._poison[0])
-        durable = durable or queue.durability == "sync"
-        ops = [op for seq in seqs for op in self._removal(seq)]
-        if failure := queue._commit([*ops, *also], durable):
-            self._abort_commit(seqs)
-            raise failure
+            raise
         self._forget(seqs, acked=True)
 
     def _removal(self, seq: int) -> list[Op]:
@@ -117,14 +118,22 @@ class SettleMixin(InFlight[T], Generic[T]):
                 self._moved_to.setdefault(first, set()).add(item.seq)
                 self._moved_from[item.seq] = first
 
-    def _forget(self, seqs: Iterable[int], acked: bool = False) -> None:
+    def _forget(self, seqs: Sequence[int], acked: bool = False) -> None:
         """Drop the in-memory state of deleted items and wake producers that wait for space."""
+        try:
+            self._drop_state(seqs, acked)
+        except MemoryError:  # The deletion cannot be undone, so this step has to be completed.
+            self._drop_state(seqs, acked)
+
+    def _drop_state(self, seqs: Sequence[int], acked: bool) -> None:
+        """Implement _forget(). This method is idempotent."""
         queue = self.queue
         with self._lock:
             for seq in seqs:
-                if (delivery := self._in_flight.pop(seq, None)) is not None:
+                if (delivery := self._in_flight.get(seq)) is not None:
                     delivery.acked = acked
                     queue._depth -= 1
+                    del self._in_flight[seq]
                     queue._counters["acked_items"] += 1
                 queue._counts.pop(seq, None)
                 queue._unattributed.discard(seq)
@@ -197,15 +206,19 @@ class SettleMixin(InFlight[T], Generic[T]):
             if not isinstance(error, NoSpace) or (explicit and delay):
                 self._abort_commit([item.seq])
                 raise
-        with self._lock:
-            if delay:
-                self._unstored_due.pop(item.seq, None)
-            elif counted:
-                self._rank_retry(item.seq)
-            elif move_back and attempts.may_reorder(queue):
-                self._let_others_go_first()
-                self._returned.rank_retry(item.seq)
-            self._delay_item(item.seq, delay)
+        try:
+            with self._lock:
+                if delay:
+                    self._unstored_due.pop(item.seq, None)
+                elif counted:
+                    self._rank_retry(item.seq)
+                elif move_back and attempts.may_reorder(queue):
+                    self._let_others_go_first()
+                    self._returned.rank_retry(item.seq)
+                self._delay_item(item.seq, delay)
+        except MemoryError:
+            self._abort_commit([item.seq])
+            raise
         item._settled = True
         if counted:
             self._retire_if_exhausted(item)
@@ -384,16 +397,17 @@ class SettleMixin(InFlight[T], Generic[T]):
         timeout: float | None = 0,
     ) -> None:
         """Append an item to the queue `to` and delete the original in the same commit."""
-        with self._lock:
-            self._require(item)
-            self._begin_commit([item.seq])
         moved = entries.moved(item._entry, extension.pack_origin(item.id), metadata)
         # A dead letter that is moved back must get its original put time again, because an inbox
         # detects duplicates by ID and put time.
         original = extension.integer(item._metadata(), layout.EXT_ENQUEUED)
         requeued = to is self.queue
-        ops, released = self._removal(item.seq), None
+        seqs, released = [item.seq], None
+        with self._lock:
+            self._require(item)
+            self._begin_commit(seqs)
         try:
+            ops = self._removal(item.seq)
             becomes_dead = layout.EXT_REASON in metadata and not requeued
             if becomes_dead and (released := self._release_key(item)):
                 ops.append((key_of(KEYS, released[1]), None))
@@ -411,7 +425,7 @@ class SettleMixin(InFlight[T], Generic[T]):
             self._abort_commit([item.seq])
             raise
         item._settled = True
-        self._forget([item.seq])
+        self._forget(seqs)
 
 
 def _checked(item: StoreItem[T]) -> StoreItem[T]:

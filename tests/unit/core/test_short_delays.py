@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-import mpqueue
 from conftest import OpenQueue, RunPython
 from mpqueue.outbox import Outbox, Relay
 from mpqueue.stores import MemoryStore, StoreQueue
