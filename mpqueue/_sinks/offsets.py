@@ -16,7 +16,6 @@ I4  Any other item that was overtaken without being sent is moved to the tail to
 from __future__ import annotations
 
 import time
-from bisect import bisect_right
 from collections.abc import Callable
 from operator import attrgetter
 from pathlib import Path
@@ -28,7 +27,6 @@ from mpqueue._model import extension, layout
 from mpqueue._model.offset import Offset
 from mpqueue.exceptions import Full, NoSpace
 from mpqueue.reader.files import read_meta
-from mpqueue.reader.segment import read_rolls
 
 _EXTENSION, _SEQ = attrgetter("_extension"), attrgetter("seq")
 _FULL_RETRY_S = 1.0
@@ -36,43 +34,22 @@ _NO_OFFSET: Offset = (0, 0)
 
 
 class Offsets:
-    """Finds the epoch and sequence number under which each item is forwarded.
-
-    The epoch normally comes from the item's ID. An item that was imported or moved to the tail
-    keeps its old ID, so its epoch is read from the segment files.
-    """
+    """Finds the epoch and sequence number under which each item is forwarded."""
 
     def __init__(self, queue: Queue[Any]) -> None:
-        self._queue = queue
         self._uuid = queue.uuid
         self.ancestors = read_meta(Path(queue.path))[0].previous_uuids
         """The UUID and last epoch of each queue that this one was copied from, oldest first."""
         self.first_epoch = self.ancestors[-1][1] + 1 if self.ancestors else 0
         """The first epoch whose items have this queue's uuid in their ids."""
-        self._starts: list[Offset] = []  # The (first sequence number, epoch) of each segment.
-        self._until = 0
 
     def of(self, item: Item[Any]) -> Offset:
-        """Return the offset of a reserved item. Reading the segment files may raise OSError."""
-        seq = item.seq
-        return (int(item.id.split(":")[1]) if self.is_own(item) else self._epoch_at(seq)), seq
+        """Return the offset of a reserved item."""
+        return item._epoch, item.seq
 
     def is_own(self, item: Item[Any]) -> bool:
         """Return whether the item was put into this queue and was never moved to the tail."""
         return item.id.startswith(self._uuid) and item.id.endswith(f":{item.seq}")
-
-    def _epoch_at(self, seq: int) -> int:
-        if seq >= self._until:
-            self._refresh()
-        at = bisect_right(self._starts, (seq, 1 << 64))
-        return self._starts[max(0, at - 1)][1]
-
-    def _refresh(self) -> None:
-        stats = self._queue.stats()
-        rolls = read_rolls(Path(self._queue.path))
-        starts = [(roll.base_seq, roll.epoch) for roll in rolls if roll.base_seq < stats.next_seq]
-        self._starts = starts or [(0, stats.epoch)]
-        self._until = stats.next_seq
 
 
 class Sequencer:

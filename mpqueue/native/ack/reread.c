@@ -72,7 +72,7 @@ void mpq_item_from_frame(struct mpq_consumer *consumer, const struct mpq_scan_re
     }
     item->body = item->ext + header->ext_length;
     item->origin_seq = item->seq;
-    item->epoch = mpq_segment_epoch(consumer->queue, out->segment);
+    item->epoch = item->frame_epoch = mpq_segment_epoch(consumer->queue, out->segment);
     item->attempts = out->attempts;
     if (item->ext_length != 0)
         read_origin(item);

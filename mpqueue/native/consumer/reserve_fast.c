@@ -94,7 +94,7 @@ static MPQ_INLINE uint32_t read_items(struct mpq_consumer *consumer, const struc
     const uint32_t count =
         in_window(consumer, (uint32_t)mpq_min64(wanted->count, UINT32_MAX - consumer->next_token));
     const uint64_t first = consumer->read_seq, end = visible_end(consumer);
-    const struct mpq_queue *queue = consumer->queue;
+    struct mpq_queue *queue = consumer->queue;
     struct mpq_segment *segment = consumer->segment;
     struct mpq_buffer *buffer = wanted->buffer;
     uint64_t offset = MPQ_POSITION_OFF(consumer->read_position), left = wanted->below_bytes;
@@ -131,7 +131,7 @@ static MPQ_INLINE uint32_t read_items(struct mpq_consumer *consumer, const struc
         }
         struct mpq_item *item = &items[found];
         item->seq = item->origin_seq = header.seq;
-        item->epoch = mpq_segment_epoch(queue, segment);
+        item->epoch = item->frame_epoch = mpq_segment_epoch(queue, segment);
         item->enqueued_at = header.enqueued_at;
         item->attempts = 1;
         item->length = header.length;

@@ -392,6 +392,7 @@ struct mpq_item {
     const uint8_t *ext; /* ext_length bytes */
     uint16_t ext_length;
     struct mpq_segment *segment; /* the caller must release it; NULL if the item was copied */
+    uint64_t frame_epoch; /* epoch in which `seq` was assigned, even if the item was moved */
 };
 
 /* A buffer, owned by the caller, into which reserved items are copied until it is full. For small

@@ -19,6 +19,7 @@
 #include "shm/handle.h"
 #include "shm/meta.h"
 #include "shm/sigbus.h"
+#include "log/generations.h"
 
 #define BACKLOG_SEGMENTS 16u
 /* How long a written page is assumed to stay dirty in the page cache. Linux normally writes it to
@@ -197,21 +198,39 @@ bool mpq_segment_is_sparse(struct mpq_queue *queue, uint64_t generation)
            (uint64_t)now.st_blocks * 512 < (uint64_t)now.st_size;
 }
 
-uint64_t mpq_segment_trimmed_bytes(struct mpq_queue *queue, uint64_t generation)
+/* Like mpq_roll_read(), but does not map the segment. */
+static bool read_roll_from_file(struct mpq_queue *queue, uint64_t generation, struct mpq_roll *roll)
 {
     mpq_io *io = queue->io;
     char name[MPQ_NAME_MAX];
-    struct mpq_roll roll;
     bool valid = false;
     mpq_segment_name(generation, name);
     const int fd = io->open(io, mpq_dir_fd(queue), name, O_RDONLY, 0);
     if (fd < 0)
-        return 0;
+        return false;
     for (int i = 0; i < 2 && !valid; i++)
-        valid = mpq_io_read(io, fd, &roll, sizeof roll, roll_offsets[i]) == 0 &&
-                roll_is_valid(queue, &roll, generation);
+        valid = mpq_io_read(io, fd, roll, sizeof *roll, roll_offsets[i]) == 0 &&
+                roll_is_valid(queue, roll, generation);
     io->close(io, fd);
-    return valid ? roll.trimmed_bytes : 0;
+    return valid;
+}
+
+uint64_t mpq_segment_trimmed_bytes(struct mpq_queue *queue, uint64_t generation)
+{
+    struct mpq_roll roll;
+    return read_roll_from_file(queue, generation, &roll) ? roll.trimmed_bytes : 0;
+}
+
+uint64_t mpq_segment_infer_epoch(struct mpq_queue *queue, uint64_t generation, uint64_t newest)
+{
+    struct mpq_roll roll;
+    struct mpq_generations found;
+    bool valid = false;
+    if (mpq_generations_list(queue, &found, NULL) == MPQ_OK)
+        for (uint32_t i = 0; i < found.count && !valid; i++)
+            valid = found.list[i] > generation && read_roll_from_file(queue, found.list[i], &roll);
+    queue->io->free(queue->io, found.list);
+    return valid ? roll.epoch : newest;
 }
 
 /* ---- mappings */

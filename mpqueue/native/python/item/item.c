@@ -141,7 +141,7 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     role->references++;
     self->role = role;
     self->seq = item->seq;
-    self->epoch = item->epoch;
+    self->epoch = item->frame_epoch;
     self->origin_seq = item->origin_seq;
     self->enqueued_at = item->enqueued_at;
     self->token = item->token;
@@ -668,6 +668,8 @@ static PyMethodDef item_methods[] = {
 static PyMemberDef item_members[] = {
     {"seq", T_ULONGLONG, offsetof(struct item_object, seq), READONLY,
      "The item's sequence number. It changes if requeue() or compaction moves the item."},
+    {"_epoch", T_ULONGLONG, offsetof(struct item_object, epoch), READONLY,
+     "The epoch in which the item's current frame was written."},
     {"attempts", T_UINT, offsetof(struct item_object, attempts), READONLY,
      "The number of delivery attempts, including this one. Peeks and releases do not count."},
     {"_on_drop", T_OBJECT_EX, offsetof(struct item_object, on_drop), 0,
