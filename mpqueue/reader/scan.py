@@ -214,6 +214,15 @@ class Scan:
             seq, items = seq + items, items - self._source.acks.unresolved(seq, items)
         return seq
 
+    def _epoch_of(self, segment: SegmentFile) -> int:
+        """Return the epoch of a segment's items, by the rule of mpq_segment_infer_epoch()."""
+        if segment.roll is not None:
+            return segment.roll.epoch
+        source = self._source
+        later = [each for each in (*self._detached, *self.generations) if each > segment.generation]
+        segments = open_segments(source.directory, later, source.meta)
+        return next((each.roll.epoch for each in segments if each.roll), source.meta.epoch)
+
     def _detached_frames(self) -> Iterator[Frame]:
         """Yield the frames of the old segments that are kept because they have unresolved items.
 
@@ -222,7 +231,7 @@ class Scan:
         source = self._source
         for segment in open_segments(source.directory, self._detached, source.meta):
             scan = self._scan(segment, -1, 0, segment.size)
-            scan.epoch = segment.roll.epoch if segment.roll else source.meta.epoch
+            scan.epoch = self._epoch_of(segment)
             yield from scan
             self.segments.append(segment)
 
@@ -242,7 +251,7 @@ class Scan:
             inside = generation == window_generation and window_offset > layout.SEGMENT_FIRST
             window_at = window_offset if inside else 0
             scan = self._scan(segment, last_seq, window_at, limit)
-            scan.epoch = roll.epoch if roll is not None else epoch
+            scan.epoch = self._epoch_of(segment)
             frames = iter(scan)
             first = next(frames, None)
             own = generation == window_generation and roll is not None
@@ -293,10 +302,10 @@ class Scan:
             window_at = window_offset if inside else 0
             last_seq = -1 if resolved else expected - 1
             scan = self._scan(segment, last_seq, window_at, segment.size)
+            scan.epoch = self._epoch_of(segment)
             # A segment that was never flushed is from the epoch that the crash ended.
             if roll is None and source.torn(layout.position(generation, layout.SEGMENT_FIRST)):
-                epoch = source.meta.epoch
-            scan.epoch = roll.epoch if roll is not None else epoch
+                scan.epoch = epoch = source.meta.epoch
             frames = iter(scan)
             if generation < window_generation:
                 yield from frames

@@ -39,7 +39,6 @@ struct mpq_rebuild_state {
      * if the repair has discarded later frames. */
     uint64_t kept_end;
     uint64_t next; /* seq expected next */
-    uint64_t epoch; /* epoch of the last scanned segment */
     uint64_t last_epoch; /* the epoch that this rebuild ends */
     uint64_t last; /* number of the segment that contains the last item found, or 0 */
     uint64_t end; /* offset just past the last frame */

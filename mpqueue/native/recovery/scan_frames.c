@@ -540,10 +540,12 @@ static struct mpq_roll infer_roll(const struct mpq_rebuild_state *r, uint64_t ge
     /* The previous control file, if there is one, has the first sequence number of that epoch. */
     const bool recent = !is_guaranteed(r, generation, MPQ_SEGMENT_FIRST) ||
                         (r->bounds.skipped_to != 0 && first_seq >= r->bounds.skipped_to);
-    return (struct mpq_roll){.base_seq = first_seq,
-                             .previous_seq = first_seq,
-                             .previous_end = r->scanned,
-                             .epoch = recent ? r->last_epoch : r->epoch};
+    return (struct mpq_roll){
+        .base_seq = first_seq,
+        .previous_seq = first_seq,
+        .previous_end = r->scanned,
+        .epoch =
+            recent ? r->last_epoch : mpq_segment_infer_epoch(r->queue, generation, r->last_epoch)};
 }
 
 /* Replaces a roll record that did not reach the disk. The record has the epoch of the segment's
@@ -713,9 +715,6 @@ mpq_status mpq_rebuild_scan(struct mpq_rebuild_state *r, const struct mpq_genera
             const uint64_t base_seq = infer_base_seq(r, segment, info.header.seq);
             status = enter_segment(r, found, open, i, base_seq, error);
             open = i;
-            struct mpq_roll roll;
-            if (mpq_roll_read(r->queue, segment, &roll))
-                r->epoch = roll.epoch;
             skip_to_base(r, segment, info.header.seq);
             if (status == MPQ_OK)
                 scan_segment(r, segment, offset);

@@ -180,3 +180,21 @@ def test_the_reader_and_the_consumer_choose_the_same_copy(spool: Path, updated: 
         (record,) = view.items()
     with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
         assert consumer.take(timeout=0).id == record.id
+
+
+@pytest.mark.parametrize("repair", [False, True])
+def test_a_corrupt_roll_record_takes_the_epoch_of_the_next_segment(
+    spool: Path, monkeypatch: pytest.MonkeyPatch, repair: bool
+) -> None:
+    with mpqueue.Queue(spool, segment_size=1 << 16) as queue:
+        queue.put_many([bytes(30_000)] * 3, atomic=False)
+    monkeypatch.setenv("MPQ_BOOT_ID", "second")
+    mpqueue.Queue(spool).close()
+    with mpqueue.inspect(spool) as view:
+        _, *expected = (record.id for record in view.items())
+    (spool / layout.segment_name(1)).unlink()
+    erase(spool / layout.segment_name(2), 0, layout.SEGMENT_FIRST)
+    if repair:
+        mpqueue.repair(spool)
+    with mpqueue.inspect(spool) as view:
+        assert [record.id for record in view.items()] == expected
