@@ -178,8 +178,8 @@ def _check(
     with Inspection(path) as inspection:
         findings, skipped = _dead_letters(inspection.path / "dead", deep, sample)
         findings = inspection.findings + findings
-        if inspection.counters.get("dead_items") and not (inspection.path / "dead").exists():
-            text = "is missing although items were dead-lettered; any dead letters it had are lost"
+        if inspection.counters.get("dead_items") and not has_queue(inspection.path / "dead"):
+            text = "is missing or empty although items were dead-lettered; its contents are lost"
             findings.append(Finding("warning", "dead", -1, -1, text))
         findings += _check_files(inspection)
         findings += forward_check.check(inspection.path, inspection.meta.files_uuid)

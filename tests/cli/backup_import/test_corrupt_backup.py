@@ -53,3 +53,13 @@ def test_the_loss_is_exact(spool: Path, victim: str, index: int, fault: str) -> 
         missing = set(BODIES) - set(delivered)
         assert queue.stats().lost_items == report.counts.lost == len(missing) > 0
     assert report.corrupt
+
+
+def test_verify_reports_an_emptied_dead_letter_directory(spool: Path) -> None:
+    with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
+        queue.put(b"item")
+        consumer.reserve().dead_letter()
+    mpqueue.backup(spool, copy := spool.with_name("backup"))
+    for file in (copy / "dead").iterdir():
+        file.unlink()
+    assert ("warning", "dead") in [finding[:2] for finding in verify(copy).findings]
