@@ -23,6 +23,7 @@
 #include "shm/member.h"
 #include "shm/meta.h"
 #include "shm/wait.h"
+#include "log/flush.h"
 
 static void apply(uint32_t given, const struct mpq_options *from, struct mpq_options *to)
 {
@@ -159,12 +160,17 @@ mpq_status mpq_options_set(struct mpq_queue *queue, uint32_t given,
         return status;
     struct mpq_options current;
     status = mpq_options_get_verified(queue, &current, error);
+    const bool flush =
+        (given & MPQ_GIVEN_DURABILITY) != 0 && options->durability != MPQ_DURABILITY_NONE;
+    /* The new policy may hide unflushed items from the consumer. Flush the backlog first, so that
+     * it stays visible even if this process is killed. */
+    if (status == MPQ_OK && flush && !mpq_visible_is_durable(queue))
+        status = mpq_flush(queue, call, error);
     if (status == MPQ_OK)
         status = change_settings(queue, &(struct change){given, options, NULL}, call, error);
     /* Flush now, so that items put under the previous durability policy also get the guarantee of
      * the new policy. */
-    if (status == MPQ_OK && (given & MPQ_GIVEN_DURABILITY) != 0 &&
-        options->durability != MPQ_DURABILITY_NONE)
+    if (status == MPQ_OK && flush)
         status = mpq_flush(queue, call, error);
     mpq_exit(queue);
     return status;

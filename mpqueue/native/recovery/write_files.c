@@ -24,6 +24,18 @@
  * unused: one segment for the tail, one preallocated segment and one for compaction. */
 #define RETAIN_MARGIN 3u
 
+/* Makes the next sync write the segment's unflushed pages. The kernel skips them if an earlier
+ * flush failed, and a lost control file may have been the only record of that failure. */
+static void redirty_unflushed(const struct mpq_rebuild_state *r, struct mpq_segment *segment)
+{
+    const uint64_t generation = segment->generation;
+    const uint64_t end = generation == r->last ? r->end : segment->bytes;
+    if (MPQ_POSITION(generation, end) <= r->durable)
+        return;
+    const uint64_t from = MPQ_POSITION_OFF(mpq_max64(r->durable, MPQ_POSITION(generation, 0)));
+    mpq_redirty(segment, from & ~(uint64_t)(MPQ_PAGE - 1), end);
+}
+
 static mpq_status sync_segments(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                                 struct mpq_error *error)
 {
@@ -48,6 +60,8 @@ static mpq_status sync_segments(struct mpq_rebuild_state *r, const struct mpq_ge
             mpq_segment_set_successor(queue, segment, false);
         if (r->options->poisoned)
             mpq_redirty(segment, 0, segment->bytes);
+        else if (!r->bounds.resolved_known)
+            redirty_unflushed(r, segment);
         int rc = queue->io->msync(queue->io, segment->base, segment->bytes);
         int failed = errno;
         mpq_segment_release(segment);

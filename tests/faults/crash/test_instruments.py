@@ -81,6 +81,14 @@ def test_sequences_of_faults_lose_nothing(built: Path, seed: int) -> None:
         assert _count(rf"(\d+) {what}", out) >= runs
 
 
+def test_a_failed_flush_is_repeated_after_the_control_file_is_lost(built: Path) -> None:
+    run(built / "reboots", 72001895, 1)
+
+
+def test_a_kill_during_a_durability_change_hides_no_item(built: Path) -> None:
+    run(built / "reboots", 72001943, 1)
+
+
 def test_a_simulated_kill_at_any_instruction_is_recoverable(built: Path) -> None:
     out = run(built / "steps", 1, STEP_STRIDE, "copies" if FULL else "sample")
     total = out.splitlines()[-1]
