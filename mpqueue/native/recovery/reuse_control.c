@@ -460,8 +460,10 @@ static mpq_status reuse_or_rebuild(struct mpq_queue *queue, struct mpq_meta_slot
     const bool current = usable && control_is_current(queue, found, &active_gone, &status, error);
     if (status != MPQ_OK)
         return status;
+    /* Check this first. A temporary file can be a link to meta, whose ctime the removal changes. */
+    const bool restored = current && was_restored(queue);
     (void)queue->io->list(queue->io, mpq_dir_fd(queue), remove_temporary, queue);
-    if (current && !rebuild_options.poisoned && !meta->intent.active && !was_restored(queue))
+    if (current && !rebuild_options.poisoned && !meta->intent.active && !restored)
         return reuse_control(queue, meta, found, active_gone, error);
     mpq_segments_evict_all(queue);
     mpq_control_unmap(queue);

@@ -502,7 +502,9 @@ static void delay(struct delivery item)
     known->retry = UNCERTAIN;
     known->retry_seq = item.seq;
     known->retry_ns = elapsed_ns() + HOUR_NS;
-    const bool may_be_ignored = has(DEAD_LETTERS) && item.attempts >= MAX_ATTEMPTS;
+    /* The last attempt has no delay. If an allocation fails, the delay is kept only in memory. */
+    const bool may_be_ignored =
+        (has(DEAD_LETTERS) && item.attempts >= MAX_ATTEMPTS) || errors_active();
     if (ok(mpq_nack_delayed(consumer, item.seq, item.token, true, HOUR_NS, &error)) &&
         !may_be_poisoned && !may_be_ignored)
         known->retry = UNTIL_POWER_CUT;

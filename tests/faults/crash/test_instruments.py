@@ -81,12 +81,16 @@ def test_sequences_of_faults_lose_nothing(built: Path, seed: int) -> None:
         assert _count(rf"(\d+) {what}", out) >= runs
 
 
-def test_a_failed_flush_is_repeated_after_the_control_file_is_lost(built: Path) -> None:
-    run(built / "reboots", 72001895, 1)
-
-
-def test_a_kill_during_a_durability_change_hides_no_item(built: Path) -> None:
-    run(built / "reboots", 72001943, 1)
+@pytest.mark.parametrize(
+    "known_seed",
+    [
+        pytest.param(72001895, id="the control file is deleted after a failed flush"),
+        pytest.param(72001943, id="a durability change is killed"),
+        pytest.param(73002222, id="a temporary link to meta is left behind"),
+    ],
+)
+def test_rare_sequences_of_faults(built: Path, known_seed: int) -> None:
+    run(built / "reboots", known_seed, 1)
 
 
 def test_a_simulated_kill_at_any_instruction_is_recoverable(built: Path) -> None:
