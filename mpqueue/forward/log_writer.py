@@ -201,7 +201,7 @@ class _Lines(Records):
 
 
 class _Ending:
-    """The last bytes of a log, in which records can be followed by other programs' lines."""
+    """Finds records in the last bytes of a log file, which may include other programs' lines."""
 
     def __init__(self, data: bytes) -> None:
         self.text = b"\n" + data

@@ -339,8 +339,9 @@ class Reconciler(Prober):
             raise self._refusal(
                 problem,
                 f"{problem}, which this sink may never have received. To resend them, forward to "
-                "the previous sink first. Otherwise, pass --acked skip if this sink has them, or "
-                "--acked resend to count them as lost",
+                "the previous sink first. If this sink already has them, pass --acked skip. To "
+                "continue without them, pass --acked resend, which counts the items that it cannot "
+                "resend as lost",
             )
         return hidden if choice == "resend" else 0
 

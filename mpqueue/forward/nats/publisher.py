@@ -14,7 +14,8 @@ Conditional publishing cannot replace atomic batches, as tests with NATS 2.15.3 
 
 - `Nats-Expected-Last-Sequence` is satisfied if another publisher takes a dropped message's number.
   The header is also republished, so a second stream rejects the copy.
-- `Nats-Expected-Last-Subject-Sequence` fails while the subject has a message in flight.
+- `Nats-Expected-Last-Subject-Sequence` fails while the subject has a message in flight. It cannot
+  reliably reject a late batch either, because a purge resets the subject's number to 0.
 - Each replica evaluates `Nats-Expected-Last-Msg-Id` separately, and one that has restarted can
   discard a message that the leader confirms.
 
