@@ -11,6 +11,12 @@ from weakref import WeakValueDictionary
 
 from mpqueue._util import threads
 
+NOT_ITS_OWN = (
+    "task_done() called too many times: the last get() in this thread raised an exception, and "
+    "the unfinished items belong to other threads. Nothing was acked. Call task_done() only after "
+    "get() has returned, or call task_done(value) to finish an item that another thread got"
+)
+
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
 class ThreadState:

@@ -39,6 +39,7 @@ from mpqueue._core.iteration import ack_on_read, release_if_interrupted
 from mpqueue._core.kept_items import KeptItems, release_all
 from mpqueue._core.stall import item_due_soon
 from mpqueue._core.task_matching import (
+    NOT_ITS_OWN,
     Call,
     Delivery,
     PerThread,
@@ -76,11 +77,6 @@ PAUSE_MAX_SECONDS = 5.0
 PAUSE_SPACING = 20
 
 TOO_MANY = "task_done() called too many times: no item from get() is unfinished in this process"
-NOT_ITS_OWN = (
-    "task_done() called too many times: the last get() in this thread raised an exception, and "
-    "the unfinished items belong to other threads. Nothing was acked. Call task_done() only after "
-    "get() has returned, or call task_done(value) to finish an item that another thread got"
-)
 
 _instances: WeakSet[Tasks] = WeakSet()
 
@@ -406,13 +402,22 @@ class Tasks(FastTasks):
 
     def _index(self, delivery: Delivery) -> None:
         self._owed[delivery.thread] = self._owed.get(delivery.thread, 0) + 1
-        self._latest[delivery.item.seq] = delivery.item
-        self._by_value.setdefault(id(delivery.item.value), []).append(delivery)
+        try:
+            self._latest[delivery.item.seq] = delivery.item
+            self._by_value.setdefault(id(delivery.item.value), []).append(delivery)
+        except MemoryError:
+            self._latest.pop(delivery.item.seq, None)
+            self._reduce_owed(delivery.thread)
+            raise
 
     def _index_sole(self) -> None:
         sole, self._sole = self._sole, None
         if sole is not None:
-            self._index(Delivery(*sole))
+            try:
+                self._index(Delivery(*sole))
+            except MemoryError:
+                self._sole = sole
+                raise
 
     def _reserve(self, queue: StdlibMixin[Any], timeout: float | None) -> Any:
         """Reserve an item, waiting up to `timeout` seconds, while limiting the unacked items.
@@ -578,7 +583,7 @@ class Tasks(FastTasks):
             else:
                 failed |= failed_items(rest, calls)
                 items += [each.item for each in rest if each.item not in failed]
-        except MemoryError:
+        except BaseException:
             self.finished += 1
             release_all([*items, *failed, *self._latest.values()])
             raise
@@ -596,7 +601,7 @@ class Tasks(FastTasks):
 
     def _remove(self, value: object) -> Any:
         same = self._by_value.get(id(value))
-        if same is None:
+        if not same:
             raise ValueError(
                 f"task_done() was given a {type(value).__name__} that is not an unfinished item; "
                 "pass the object that get() returned, not a copy, and pass it only once"
@@ -608,13 +613,12 @@ class Tasks(FastTasks):
         delivery = choose(same, self._local.state) if expired else same[0]
         same.remove(delivery)
         self._reduce_owed(delivery.thread)
-        item, seq = delivery.item, delivery.item.seq
-        if self._latest.get(seq) is item:
+        if self._latest.get(seq := delivery.item.seq) is delivery.item:
             del self._latest[seq]
         if not same:
             del self._by_value[id(value)]
         self._count -= 1
-        return item
+        return delivery.item
 
     def _pause_to_balance(self, queue: StdlibMixin[Any], deadline: float) -> None:
         """Briefly withhold new items so that workers finish and deferred acks can be applied.

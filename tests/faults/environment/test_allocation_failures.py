@@ -1,9 +1,11 @@
 """One failed Python allocation neither loses an item nor leaves it in flight."""
 
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
+import mpqueue
 from conftest import RunPython
 
 SWEEP = """
@@ -32,6 +34,13 @@ def check(queue, allocation):
             tasks._workers.clear()  # The next insertion has to allocate memory.
         failed = fails(queue.get, allocation)
         assert len(queue) == failed, allocation
+    elif method == "second_get":
+        queue.put(b"other")
+        first = queue.get()
+        if failed := fails(queue.get, allocation):
+            assert queue.get_nowait() == b"other", allocation
+        queue.task_done(first), queue.task_done()
+        assert len(queue) == 0, allocation
     else:
         if method == "task_done":
             queue.put(b"other")
@@ -66,7 +75,23 @@ assert last_failure > 0
 
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    "case", ["files get", "store get", "store task_done", "store nack", "store dead_letter"]
+    "case",
+    [
+        *("files get", "files second_get"),
+        *("store get", "store task_done", "store nack", "store dead_letter"),
+    ],
 )
 def test_each_allocation_can_fail(run_python: RunPython, spool: Path, case: str) -> None:
     run_python(SWEEP, str(spool), *case.split())
+
+
+@pytest.mark.parametrize("error", [MemoryError, KeyboardInterrupt])
+def test_a_failed_task_done_releases_its_items(spool: Path, error: type[BaseException]) -> None:
+    with mpqueue.Queue(spool) as queue:
+        queue.put_many([b"first", b"second"])
+        queue.get(), queue.get()
+        queue.task_done()
+        with patch("mpqueue._core.tasks.failed_items", side_effect=error):
+            with pytest.raises(error) as caught:
+                queue.task_done()
+            assert queue.stats().ready_items == 2, caught  # The traceback refers to the items.
