@@ -26,7 +26,7 @@ add_library(mpqcore STATIC
   shm/config.c shm/control.c shm/dead_process.c shm/file_lock.c shm/handle.c shm/member.c shm/meta.c
   shm/options.c shm/robust_lock.c shm/semaphore.c shm/sigbus.c shm/sigbus_unwind.c shm/wait.c
   log/disk_usage.c log/flush.c log/flush_timer.c log/frame.c log/generations.c log/mark.c
-  log/quarantine.c log/segment.c log/segment_check.c log/segment_delete.c
+  log/quarantine.c log/segment.c log/segment_check.c log/segment_delete.c log/segment_epoch.c
   log/meta_snapshot.c log/segment_prepare.c log/sigterm.c
   log/watermark.c
   producer/body.c producer/claim.c producer/dedup.c producer/dedup_file.c producer/put.c

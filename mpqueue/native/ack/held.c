@@ -29,6 +29,7 @@
 #include "log/flush.h"
 #include "log/mark.h"
 #include "log/segment.h"
+#include "log/segment_epoch.h"
 #include "ack/inflight.h"
 
 /* After this many accesses to detached segments, their pages are removed from the process's

@@ -9,6 +9,7 @@
 #include "log/frame.h"
 #include "log/quarantine.h"
 #include "log/segment.h"
+#include "log/segment_epoch.h"
 #include "producer/dedup.h"
 #include "ack/ack.h"
 #include "ack/corruption.h"

@@ -14,6 +14,7 @@
 #include "shm/handle.h"
 #include "log/frame.h"
 #include "log/segment.h"
+#include "log/segment_epoch.h"
 #include "ack/attempts.h"
 #include "ack/deliveries.h"
 #include "ack/inflight.h"

@@ -19,7 +19,6 @@
 #include "shm/handle.h"
 #include "shm/meta.h"
 #include "shm/sigbus.h"
-#include "log/generations.h"
 
 #define BACKLOG_SEGMENTS 16u
 /* How long a written page is assumed to stay dirty in the page cache. Linux normally writes it to
@@ -198,8 +197,7 @@ bool mpq_segment_is_sparse(struct mpq_queue *queue, uint64_t generation)
            (uint64_t)now.st_blocks * 512 < (uint64_t)now.st_size;
 }
 
-/* Like mpq_roll_read(), but does not map the segment. */
-static bool read_roll_from_file(struct mpq_queue *queue, uint64_t generation, struct mpq_roll *roll)
+bool mpq_roll_read_file(struct mpq_queue *queue, uint64_t generation, struct mpq_roll *roll)
 {
     mpq_io *io = queue->io;
     char name[MPQ_NAME_MAX];
@@ -218,19 +216,7 @@ static bool read_roll_from_file(struct mpq_queue *queue, uint64_t generation, st
 uint64_t mpq_segment_trimmed_bytes(struct mpq_queue *queue, uint64_t generation)
 {
     struct mpq_roll roll;
-    return read_roll_from_file(queue, generation, &roll) ? roll.trimmed_bytes : 0;
-}
-
-uint64_t mpq_segment_infer_epoch(struct mpq_queue *queue, uint64_t generation, uint64_t newest)
-{
-    struct mpq_roll roll;
-    struct mpq_generations found;
-    bool valid = false;
-    if (mpq_generations_list(queue, &found, NULL) == MPQ_OK)
-        for (uint32_t i = 0; i < found.count && !valid; i++)
-            valid = found.list[i] > generation && read_roll_from_file(queue, found.list[i], &roll);
-    queue->io->free(queue->io, found.list);
-    return valid ? roll.epoch : newest;
+    return mpq_roll_read_file(queue, generation, &roll) ? roll.trimmed_bytes : 0;
 }
 
 /* ---- mappings */

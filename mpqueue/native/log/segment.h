@@ -46,6 +46,8 @@ void mpq_roll_write(struct mpq_queue *queue, struct mpq_segment *segment,
                     const struct mpq_roll *roll);
 bool mpq_roll_read(const struct mpq_queue *queue, const struct mpq_segment *segment,
                    struct mpq_roll *roll);
+/* Like mpq_roll_read(), but does not map the segment. */
+bool mpq_roll_read_file(struct mpq_queue *queue, uint64_t generation, struct mpq_roll *roll);
 /* Rewrites a torn or corrupt copy of the roll record from the other copy. Does not sync it. */
 void mpq_roll_repair(struct mpq_queue *queue, struct mpq_segment *segment);
 
@@ -142,22 +144,5 @@ bool mpq_segment_matches_header(const struct mpq_queue *queue, const uint8_t *ba
 /* Removes a segment from the mapping table. The caller holds queue->mutex or has exclusive
  * access. */
 void mpq_segment_evict(struct mpq_queue *queue, uint64_t generation);
-
-/* Returns the epoch to use for a segment whose roll record is corrupt: that of the next segment
- * with a valid record, or `newest` if there is none. Sinks order items by epoch, so the result must
- * not exceed the epoch of any later segment. */
-uint64_t mpq_segment_infer_epoch(struct mpq_queue *queue, uint64_t generation, uint64_t newest);
-
-/* Returns the epoch in which the segment was written, or an upper bound if that is unknown. */
-static inline uint64_t mpq_segment_epoch(struct mpq_queue *queue, struct mpq_segment *segment)
-{
-    struct mpq_roll roll;
-    if (MPQ_UNLIKELY(segment->epoch == 0))
-        segment->epoch =
-            mpq_roll_read(queue, segment, &roll)
-                ? roll.epoch
-                : mpq_segment_infer_epoch(queue, segment->generation, queue->control->epoch);
-    return segment->epoch;
-}
 
 #endif

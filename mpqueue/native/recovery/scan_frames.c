@@ -20,6 +20,7 @@
 #include "log/frame.h"
 #include "log/mark.h"
 #include "log/segment.h"
+#include "log/segment_epoch.h"
 #include "log/watermark.h"
 #include "ack/inflight.h"
 #include "log/generations.h"
