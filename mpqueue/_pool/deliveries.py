@@ -30,7 +30,6 @@ from mpqueue._pool.policy import ATTEMPTS, Policy
 from mpqueue._pool.summary import Summary
 from mpqueue._util.descriptors import peer_closed
 from mpqueue._util.display import human_time, item_name
-from mpqueue._util.durations import MIN_POLL_S
 from mpqueue._util.plural import count
 from mpqueue.exceptions import Corrupt, Full, MpqueueError, NoSpace, Sealed
 
@@ -39,6 +38,7 @@ Items = Sequence[Item[Any]]
 # The delay in seconds before retrying a dead-lettering that failed for lack of space. It is also
 # the default delay of postpone() if all the remaining delays in the backoff are 0.
 POSTPONE_S = 1.0
+_MIN_BACKOFF_S = 0.001
 _IDLE_REJECTS_MAX = 5
 _REJECTS_PER_S = 100
 _REJECT_DELAY_MAX_S = 30.0
@@ -257,19 +257,16 @@ class Deliveries:
         for item in items:
             item._unreserve()
 
-    def postpone(
-        self, items: Items, delay: float | None, cause: str | None, minimum: float = MIN_POLL_S
-    ) -> None:
+    def postpone(self, items: Items, delay: float | None, cause: str | None) -> None:
         """Retry items later without counting an attempt, and report `cause` unless it is None.
 
-        If `delay` is None, the delay is taken from the backoff. It is at least `minimum` seconds,
-        because a job can be postponed indefinitely.
+        If `delay` is None, the delay is taken from the backoff.
         """
         if delay is None:
             # Skip any zeros in the backoff. Postponing counts no attempt, so the item never
             # advances to the next delay, and a delay of 0 would retry it in a busy loop.
             delay = next(filter(None, self._delays(items[0])), POSTPONE_S)
-        delay = max(delay, minimum)
+            delay = max(delay, _MIN_BACKOFF_S)
         if cause is not None:
             self._monitor.report(f"{describe(items)}: {cause}; {_retrying(delay)}")
         self.begin(items)

@@ -32,6 +32,7 @@ from mpqueue._pool.shutdown import Shutdown
 from mpqueue._pool.supervisor import PollTarget, Supervisor
 from mpqueue._pool.worker import Slot, Worker
 from mpqueue._util.display import human_time
+from mpqueue._util.durations import MIN_POLL_S
 from mpqueue._util.plural import count
 from mpqueue._util.queue_files import has_queue
 from mpqueue.exceptions import KeyMismatch, QueueRemoved, WorkerStartError
@@ -236,13 +237,14 @@ class Scheduler(Supervisor):
     def _settle(self, worker: Worker, item: Any, report: Report) -> None:
         if report.kind == "still_running" and worker.free_retry:
             worker.free_retry = False
-            self.deliveries.postpone([item], 0, report.cause, minimum=0)
+            self.deliveries.postpone([item], 0, report.cause)
         elif self.shutdown.caused(report.returncode):
             self.deliveries.release([item])
         elif report.kind in ("failed", "still_running"):
             self.deliveries.fail(item, report.cause, report.reason, report.details)
         elif report.kind == "retry":
-            self.deliveries.postpone([item], report.delay, report.cause or None)
+            delay = None if report.delay is None else max(report.delay, MIN_POLL_S)
+            self.deliveries.postpone([item], delay, report.cause or None)
         elif report.kind == "needs_restart":
             if self._is_draining():
                 self.deliveries.release([item])
