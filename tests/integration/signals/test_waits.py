@@ -275,7 +275,7 @@ def consume():
     try:
         while True:
             item = c.reserve()
-            item.ack(item.seq % 7 == 0)
+            item.ack(durable=item.seq % 7 == 0)
             del item
     except mpqueue.Sealed:
         pass
