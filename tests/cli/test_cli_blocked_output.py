@@ -104,6 +104,7 @@ def test_one_signal_stops_a_blocked_subcommand(
 
 
 @pytest.mark.parametrize("unbuffered", ["", "1"])
+@pytest.mark.extended
 def test_a_short_write_is_not_acked(tmp_path: Path, full_pipe: int, unbuffered: str) -> None:
     os.set_blocking(full_pipe, False)
     with forked.Popen(
@@ -118,6 +119,7 @@ def test_a_short_write_is_not_acked(tmp_path: Path, full_pipe: int, unbuffered: 
 
 
 @pytest.mark.parametrize("command", ["get q", "export q", "peek q --json", "get missing", "--help"])
+@pytest.mark.extended
 def test_a_full_nonblocking_pipe_receives_all_output(tmp_path: Path, command: str) -> None:
     argv, body = [*MPQUEUE, *command.split()], os.urandom(1 << 20).hex().encode()
     with mpqueue.Queue(tmp_path / "q") as queue:
@@ -138,6 +140,7 @@ def test_a_full_nonblocking_pipe_receives_all_output(tmp_path: Path, command: st
 
 
 @pytest.mark.parametrize("unbuffered", ["", "1"])
+@pytest.mark.extended
 def test_a_job_writes_all_output_to_a_nonblocking_socket(spool: Path, unbuffered: str) -> None:
     with mpqueue.Queue(spool, codec="json") as queue:
         queue.put("x" * 2_000_000)
@@ -160,6 +163,7 @@ def test_a_job_writes_all_output_to_a_nonblocking_socket(spool: Path, unbuffered
         ("work builtins:exec", "import os; os.set_blocking(1, False); print(end='x' * 2000000)"),
     ],
 )
+@pytest.mark.extended
 def test_a_full_socket_truncates_no_output(spool: Path, command: str, job: str) -> None:
     with mpqueue.Queue(spool) as queue:
         queue.put_many([job.encode()] * 2)
@@ -175,6 +179,7 @@ def test_a_full_socket_truncates_no_output(spool: Path, command: str, job: str) 
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn"])
+@pytest.mark.extended
 def test_a_signal_does_not_truncate_unbuffered_job_output(
     spool: Path, tmp_path: Path, method: str
 ) -> None:

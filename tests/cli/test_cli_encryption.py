@@ -255,6 +255,7 @@ def test_put_file_refuses_decrypted_output(run: Run, path: str, keys: str) -> No
     assert forked.shell(f"{export} --allow-plaintext | {put} {path}-plain").returncode == 0
 
 
+@pytest.mark.extended
 def test_a_listing_that_is_read_in_another_format_does_not_stall(path: str, keys: str) -> None:
     with mpqueue.Queue(path, codec=codecs.Aes(key_file=keys)) as queue:
         queue.put(b"secret")
@@ -296,6 +297,7 @@ def test_get_ends_at_a_seal_although_it_keeps_an_item(run: Run, path: str, key_p
     ("source", "code"),
     [("<(cat {})", 0), ("/dev/fd/9 9<{}", 0), ("<(cat {}) --start-method spawn", 2)],
 )
+@pytest.mark.extended
 def test_work_reads_keys_from_a_descriptor(
     run: Run, path: str, key_path: str, source: str, code: int
 ) -> None:

@@ -247,6 +247,7 @@ def test_an_output_that_cannot_be_written_is_an_error(
 
 
 @pytest.mark.parametrize("number", [0, 2])
+@pytest.mark.extended
 def test_closed_stdin_or_stderr_is_handled(path: str, number: int) -> None:
     """A queue file must never be opened on the descriptor number of a standard stream."""
     close: Callable[[], None] = lambda: os.close(number)  # noqa: E731

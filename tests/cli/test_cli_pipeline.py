@@ -107,6 +107,7 @@ def test_only_put_refuses_a_single_item_with_several_lines(tmp_path: Path) -> No
         assert subprocess.check_output([*MPQUEUE, "get", a.path]) == b"one\ntwo\n"
 
 
+@pytest.mark.extended
 def test_exec_with_pipefail_keeps_an_item_if_the_filter_or_put_fails(tmp_path: Path) -> None:
     with mpqueue.Queue(tmp_path / "a") as a, mpqueue.Queue(tmp_path / "b", max_item=8) as b:
         a.put_many([b"pass", b"filtered", b"passes but is too long"])
@@ -265,6 +266,7 @@ def test_decrypted_items_are_stored_as_plaintext_only_on_request(tmp_path: Path)
 
 @pytest.mark.parametrize("reader", ["put", *exhaustive("import")])
 @pytest.mark.parametrize("job", ["exec -- cat", "work sys:stdout.buffer.write -j1"])
+@pytest.mark.extended
 def test_the_output_of_encrypted_jobs_is_stored_as_plaintext_only_on_request(
     tmp_path: Path, job: str, reader: str
 ) -> None:

@@ -47,6 +47,7 @@ def bodies(path: str) -> list[bytes]:
         "export a | put b",
     ],
 )
+@pytest.mark.extended
 def test_a_different_format_must_be_declared(line: str) -> None:
     fill(b"1", b"2")
     assert (pipe(line), bodies("b")) == (2, [])

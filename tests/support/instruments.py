@@ -9,6 +9,7 @@ import os
 import random
 import shutil
 import subprocess
+from collections import defaultdict
 from collections.abc import Generator
 from pathlib import Path
 
@@ -53,6 +54,23 @@ def pytest_pycollect_makeitem() -> Generator[None, object, object]:
             omitted = set(shuffled) - set(shuffled[::3])
             cases = [case for case in cases if case not in omitted]
     return cases
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """If MPQ_HALF is 0 or 1, run that half of the cases of each test that has more than four."""
+    if not (half := os.environ.get("MPQ_HALF")):
+        return
+    tests = defaultdict[str, list[pytest.Item]](list)
+    for item in items:
+        tests[item.nodeid.partition("[")[0]].append(item)
+    omitted = set()
+    for name, cases in tests.items():
+        if len(cases) > 4:
+            random.Random(name).shuffle(cases)
+            omitted.update(cases[int(half) :: 2])
+    config.hook.pytest_deselected(items=list(omitted))
+    items[:] = [item for item in items if item not in omitted]
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

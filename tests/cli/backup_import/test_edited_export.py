@@ -23,6 +23,7 @@ def cli(*args: object, stdin: bytes = b"") -> bytes:
 @pytest.mark.parametrize(
     "command", ["export {}", "export {} --frame full", "get {} --jsonl", "dead list {} --json"]
 )
+@pytest.mark.extended
 def test_only_an_unchanged_item_keeps_its_id(spool: Path, tmp_path: Path, command: str) -> None:
     with mpqueue.Queue(spool) as source, source.consumer() as consumer:
         source.put(b"typo", headers={"to": "mary"})

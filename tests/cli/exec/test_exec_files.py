@@ -72,6 +72,7 @@ def test_an_item_is_kept_if_its_background_output_cannot_be_written(rig: Rig) ->
         ([sys.executable, "-Sc", "import mmap; mmap.mmap(0, 0)[0]"], 0),
     ],
 )
+@pytest.mark.extended
 def test_an_unread_item_causes_one_warning(rig: Rig, command: list[str], warnings: int) -> None:
     rig.q.put_many([b"a", b"b"])
     stderr = rig.run("--", *command, stdout=subprocess.DEVNULL)

@@ -61,6 +61,7 @@ def test_exec_sends_ready_watchdog_and_stopping(
     assert process.wait() == 143
 
 
+@pytest.mark.extended
 def test_status_is_updated_without_a_watchdog(rig: Rig, manager: socket.socket) -> None:
     process = rig.start("--", "true", env=_environment(manager))
     assert _receive(manager) == ["READY=1"]

@@ -118,6 +118,7 @@ def test_handles_work_in_process_pools(run_script: Script, method: str) -> None:
 
 
 @pytest.mark.parametrize("method", CONTEXTS)
+@pytest.mark.extended
 def test_exceptions_from_pool_workers_keep_their_attributes(
     run_script: Script, method: str
 ) -> None:

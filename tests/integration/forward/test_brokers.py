@@ -361,6 +361,7 @@ def test_second_forwarder_is_rejected(
     wait_for_exit(first)
 
 
+@pytest.mark.extended
 def test_rolled_back_queue_can_be_forwarded_under_a_new_name(
     broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce, spool: Path, tmp_path: Path
 ) -> None:

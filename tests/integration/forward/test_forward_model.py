@@ -22,7 +22,7 @@ from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
 import mpqueue
-from instruments import exhaustive
+from instruments import exhaustive, size
 from mpqueue import reader
 from mpqueue._core import forward_state
 from mpqueue._core.forward_state import StateFile
@@ -541,7 +541,8 @@ ROUND = st.tuples(
 
 
 @pytest.mark.parametrize(
-    "examples", [3, pytest.param(60, marks=[pytest.mark.exhaustive, pytest.mark.timeout(900)])]
+    "examples",
+    [3, pytest.param(size(30, full=60), marks=[pytest.mark.exhaustive, pytest.mark.timeout(900)])],
 )
 def test_every_item_is_accounted_for(examples: int) -> None:
     @settings(max_examples=examples, phases=[Phase.generate])  # Shrinking takes minutes.
@@ -575,6 +576,7 @@ def test_every_item_is_accounted_for(examples: int) -> None:
     ],
     ids=str,
 )
+@pytest.mark.extended
 def test_a_second_event_does_not_hide_a_loss(
     options: dict[str, Any], records: int, change: tuple[Any, ...]
 ) -> None:

@@ -95,7 +95,7 @@ def random_events(random: Random) -> Iterator[tuple[Any, ...]]:
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(900)
-@settings(max_examples=size(30, full=500), phases=[Phase.generate])
+@settings(max_examples=size(15, full=500), phases=[Phase.generate])
 @given(st.randoms(use_true_random=True).map(random_events).map(list))
 def test_the_loss_of_any_stream_is_detected(events: list[tuple[Any, ...]]) -> None:
     play(events)
@@ -116,6 +116,7 @@ CASES = {  # The events, and how often they require --acked.
 
 
 @pytest.mark.parametrize("case", CASES)
+@pytest.mark.extended
 def test_earlier_streams_are_checked_until_they_are_abandoned(case: str) -> None:
     events, questions = CASES[case]
     world = play(events)

@@ -126,6 +126,7 @@ def test_an_unfinished_resend_and_a_rollback_of_the_queue_do_not_hide_a_loss(
 
 @pytest.mark.parametrize("retention", ["limits", "workqueue"])
 @pytest.mark.parametrize("purged", [0, 1])
+@pytest.mark.extended
 def test_a_rollback_of_the_queue_does_not_hide_an_old_gap(
     nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, purged: int, retention: str
 ) -> None:

@@ -255,6 +255,7 @@ CASES = {
 
 
 @pytest.mark.parametrize(("script", "lost"), CASES.values(), ids=list(CASES))
+@pytest.mark.extended
 def test_groups_are_credited_with_their_own_ranges(server: Any, script: str, lost: int) -> None:
     with server.client() as client:
         if hides_skips(client) and script == CASES["skipped by both"][0]:

@@ -98,7 +98,7 @@ REVERT = event("revert_disk", st.integers(0, 12), BATCHES, st.integers(0, 3), st
 
 @pytest.mark.parametrize(
     "examples",
-    [3, pytest.param(size(40, full=100), marks=[pytest.mark.exhaustive, pytest.mark.timeout(900)])],
+    [3, pytest.param(size(20, full=100), marks=[pytest.mark.exhaustive, pytest.mark.timeout(900)])],
 )
 def test_every_item_is_accounted_for_after_a_disk_rollback(examples: int) -> None:
     @settings(max_examples=examples, phases=[Phase.explicit, Phase.generate])

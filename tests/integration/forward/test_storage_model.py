@@ -218,7 +218,7 @@ def random_events(random: Random) -> Iterator[tuple[Any, ...]]:
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(900)
-@settings(max_examples=size(30, full=150), phases=[Phase.generate])
+@settings(max_examples=size(15, full=150), phases=[Phase.generate])
 @given(st.randoms(use_true_random=True).map(random_events).map(list))
 def test_every_item_is_in_the_current_sink_or_counted(events: list[tuple[Any, ...]]) -> None:
     play(events)

@@ -391,6 +391,7 @@ def test_a_port_with_another_protocol_is_reported(
     assert remedy in text
 
 
+@pytest.mark.extended
 def test_an_outage_of_another_shard_does_not_stop_forwarding(
     q: mpqueue.Queue, forward_once: ForwardOnce
 ) -> None:

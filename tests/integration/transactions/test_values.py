@@ -143,6 +143,7 @@ def test_an_indexed_column_can_be_named_desc(tmp_path: Path, terms: str) -> None
 
 
 @pytest.mark.parametrize("command", ["export --jsonl", "export --frame full", "get --jsonl"])
+@pytest.mark.extended
 def test_an_imported_dead_letter_repeats_no_effect(
     tmp_path: Path, open_queue: OpenQueue, command: str
 ) -> None:

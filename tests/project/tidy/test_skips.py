@@ -26,6 +26,7 @@ def test_allowed(): pytest.skip("no IPv6 here")
     ("required", "code", "outcome"),
     [("1", 1, "2 failed, 1 skipped, 2 errors"), ("", 0, "4 skipped, 1 xfailed")],
 )
+@pytest.mark.extended
 def test_skips_fail_when_all_tests_are_required(
     tmp_path: Path, required: str, code: int, outcome: str
 ) -> None:

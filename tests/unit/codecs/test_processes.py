@@ -69,6 +69,7 @@ def test_queue_is_a_drop_in_replacement_for_joinable_queue(
 
 
 @pytest.mark.parametrize("method", ["fork", "forkserver", *exhaustive("spawn")])
+@pytest.mark.extended
 def test_item_that_a_child_cannot_decode_stays_in_the_queue(
     run_python: RunPython, spool: Path, method: str
 ) -> None:

@@ -35,6 +35,7 @@ def threads(q: Any) -> Iterator[ThreadPoolExecutor]:
 
 
 @pytest.mark.parametrize("keyed", [False, True])
+@pytest.mark.extended
 def test_a_delayed_item_does_not_block_split_batches(
     q: Any, threads: ThreadPoolExecutor, keyed: bool
 ) -> None:
@@ -62,6 +63,7 @@ def put_forever(q: Any) -> None:
         q.put(BODY)
 
 
+@pytest.mark.extended
 def test_small_puts_do_not_starve_a_batch(q: Any, threads: ThreadPoolExecutor) -> None:
     q.put_many([BODY] * 10)
     threads.submit(put_forever, q)

@@ -237,6 +237,7 @@ def test_concurrent_retry_names_a_remedy_that_applies(queue_path: Path) -> None:
         ("work", "-j1", "triage:handle"),
     ],
 )
+@pytest.mark.extended
 def test_a_dead_letter_whose_job_fails_stays_in_place(
     queue_path: Path, tmp_path: Path, words: tuple[str, ...]
 ) -> None:
@@ -275,6 +276,7 @@ def test_destroy_counts_the_items_of_a_nested_dead_letter_queue(queue_path: Path
 
 
 @pytest.mark.parametrize("sealed_first", [True, False])
+@pytest.mark.extended
 def test_exec_exits_if_only_failed_dead_letters_remain_in_a_sealed_queue(
     queue_path: Path, sealed_first: bool
 ) -> None:

@@ -456,6 +456,7 @@ def test_dead_letter_added_during_a_drop_is_kept(open_queue: OpenQueue) -> None:
         assert bodies(q) == [b"new"]
 
 
+@pytest.mark.extended
 def test_unselected_dead_letters_stay_in_place_however_many(open_queue: OpenQueue) -> None:
     q = open_queue()
     add_dead_letters(q, b"first")

@@ -60,6 +60,7 @@ def test_a_failing_sibling_does_not_dead_letter_an_item(q: Any) -> None:
     "case",
     ["item", "batch", "task", "close", "async close", "store item", "store task", "store close"],
 )
+@pytest.mark.extended
 def test_a_signal_refunds_one_cancellation(spool: Any, run_python: RunPython, case: str) -> None:
     script = """
         import asyncio, contextlib, mpqueue, signal, sys

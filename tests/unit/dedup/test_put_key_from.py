@@ -115,6 +115,7 @@ def test_invalid_key_options_are_rejected(keyed: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("options", ["--jsonl --key-from key", "--lines --key-from :"])
+@pytest.mark.extended
 def test_an_item_is_not_dropped_as_a_duplicate_of_itself(keyed: Path, options: str) -> None:
     with mpqueue.Queue(keyed) as queue:
         queue.put(b"1:one", key="1")

@@ -273,6 +273,7 @@ def test_a_lost_item_can_be_resubmitted_once(
 
 @files_only
 @pytest.mark.parametrize("requeued", [False, True])
+@pytest.mark.extended
 def test_a_repeated_import_restores_only_the_lost_item(boot: Boot, requeued: bool) -> None:
     source, q = boot("source"), boot()
     source.put_many([b"victim", b"intact"])

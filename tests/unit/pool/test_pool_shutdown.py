@@ -447,6 +447,7 @@ def test_a_forked_worker_disregards_sigterm_while_it_starts(
 @pytest.mark.parametrize(
     ("command", "attempts"), [("kill $$", 0), ("exit 143", 0), ("kill -9 $$", 1), ("exit 1", 1)]
 )
+@pytest.mark.extended
 def test_a_subprocess_that_dies_from_the_shutdown_signal_costs_no_attempt(
     rig: Rig, command: str, attempts: int
 ) -> None:

@@ -722,6 +722,7 @@ def test_drain_waits_for_an_isolated_suspect(
 
 
 @pytest.mark.parametrize("drain", [False, True])
+@pytest.mark.extended
 def test_retries_keep_their_turns_across_restarts(open_one: Open, drain: bool) -> None:
     q = open_one()
     put(q, 3)

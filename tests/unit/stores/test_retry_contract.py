@@ -251,6 +251,7 @@ def test_passes_that_end_early_reach_a_repeated_failure(open_one: Open, restart:
 
 @pytest.mark.each_value
 @pytest.mark.parametrize("how", ["release", "nack"])
+@pytest.mark.extended
 def test_a_pass_delivers_an_overdue_retry_first_and_only_once(open_one: Open, how: str) -> None:
     fail_twice(q := open_one())
     put(q, 1003)
