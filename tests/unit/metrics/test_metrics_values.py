@@ -14,7 +14,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import prometheus_client
@@ -100,15 +100,19 @@ def close_to(found: dict[Key, float], wanted: dict[Key, float]) -> None:
         assert found[key] <= wanted[key]  # The scrape was taken first.
 
 
-def compare(q: mpqueue.Queue, path: Path, openmetrics: bool = False) -> None:
-    """Check a scrape against Stats, retrying if the cursor writer thread ran in between."""
+def scrape_with_stats(q: mpqueue.Queue, scrape: Callable[[], str]) -> tuple[str, mpqueue.Stats]:
+    """Return a scrape and the Stats, retrying if the cursor writer thread ran in between."""
     while True:
-        before = q.stats()
-        found = scraped(metrics.render([path], openmetrics=openmetrics), openmetrics)
-        after = q.stats()
+        before, text, after = q.stats(), scrape(), q.stats()
         age = after.oldest_ready_age_seconds
         if {**vars(before), "oldest_ready_age_seconds": age} == vars(after):
-            return close_to(found, expected(after, str(path)))
+            return text, after
+
+
+def compare(q: mpqueue.Queue, path: Path, openmetrics: bool = False) -> None:
+    """Check a scrape against Stats."""
+    text, stats = scrape_with_stats(q, lambda: metrics.render([path], openmetrics=openmetrics))
+    close_to(scraped(text, openmetrics), expected(stats, str(path)))
 
 
 @pytest.fixture
@@ -122,8 +126,6 @@ def busy(open_queue: OpenQueue) -> Iterator[mpqueue.Queue]:
         c.ack_many(c.reserve_many(5))
         c._discard_until(c.peek().seq + 1)
     q.put_many([b"x" * 2000] * 200, atomic=False)  # over several segments
-    for _ in range(3):
-        q.put_many([b""] * 200, block=False) if False else None
     while q.put(b"", block=False, on_full="drop") is not None:
         pass
     with pytest.raises(mpqueue.Full):
@@ -509,9 +511,12 @@ def test_collector_matches_render_and_registers_without_reading(
     assert recorded == []
     with pytest.raises(ValueError, match="Duplicated"):
         registry.register(metrics.Collector(spool))
-    text = prometheus_client.generate_latest(registry).decode()
+    prometheus_client.generate_latest(registry)
     assert recorded == [str(missing)]
-    wanted = expected(busy.stats(), str(spool))
+    text, stats = scrape_with_stats(
+        busy, lambda: prometheus_client.generate_latest(registry).decode()
+    )
+    wanted = expected(stats, str(spool))
     wanted["mpqueue_up", (("queue", str(missing)),)] = 0
     close_to(scraped(text), wanted)
     assert scraped(metrics.render([spool, missing])).keys() == wanted.keys()
