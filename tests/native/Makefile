@@ -13,11 +13,10 @@ SOURCES := $(wildcard */test_*.c)
 TESTS := $(sort $(patsubst test_%.c,%,$(notdir $(SOURCES))))
 $(if $(TESTS),,$(error no tests found))
 $(if $(filter $(words $(SOURCES)),$(words $(TESTS))),,$(error two tests have the same file name))
-# Valgrind and qemu are slow. If EMULATED_SAMPLE is a number, it selects a third of the tests for
-# them. Three consecutive numbers cover every test.
-EMULATED_TESTS := $(if $(EMULATED_SAMPLE),$(shell printf '%s\n' $(TESTS) | \
-	awk 'NR % 3 == $(EMULATED_SAMPLE) % 3'),$(TESTS))
-$(if $(EMULATED_TESTS),,$(error EMULATED_SAMPLE selects no tests))
+# If MPQ_SAMPLE is 0, 1 or 2, only that third of the tests runs under Valgrind, musl and qemu.
+SAMPLED_TESTS := $(if $(MPQ_SAMPLE),$(shell printf '%s\n' $(TESTS) | \
+	awk 'NR % 3 == $(MPQ_SAMPLE) % 3'),$(TESTS))
+$(if $(SAMPLED_TESTS),,$(error MPQ_SAMPLE selects no tests))
 vpath test_%.c $(sort $(dir $(SOURCES)))
 HEADERS := $(CORE_HEADERS) $(wildcard *.h)
 
@@ -59,7 +58,7 @@ check-tsan: $(BUILD)/tsan/test_threads $(BUILD)/tsan/test_notify_fd $(BUILD)/tsa
 # Valgrind is too slow for the concurrency tests, and it cannot resume a faulting load exactly,
 # which test_dedup and test_space_wait require.
 NO_VALGRIND := %/test_threads %/test_notify_fd %/test_wake %/test_dedup %/test_space_wait
-check-memcheck: $(filter-out $(NO_VALGRIND),$(EMULATED_TESTS:%=$(BUILD)/fast/test_%)) \
+check-memcheck: $(filter-out $(NO_VALGRIND),$(SAMPLED_TESTS:%=$(BUILD)/fast/test_%)) \
 		| $(BUILD)/fast/canary
 	$(call reports,$(VALGRIND) $| stray,Invalid read)
 	@set -e; for test in $^; do echo "== $$test"; $(VALGRIND) $$test; done
@@ -84,7 +83,7 @@ $(BUILD)/musl/load: load.c
 	$(CC) $(FLAGS) $< -o $@
 $(BUILD)/musl/core.so: $(musl_core)
 	$(CC) -shared $^ -o $@
-check-musl: $(TESTS:%=$(BUILD)/musl/test_%) | $(BUILD)/musl/load $(BUILD)/musl/core.so
+check-musl: $(SAMPLED_TESTS:%=$(BUILD)/musl/test_%) | $(BUILD)/musl/load $(BUILD)/musl/core.so
 	$(BUILD)/musl/load $(BUILD)/musl/core.so
 	@set -e; for test in $^; do echo "== $$test"; $$test; done
 
@@ -92,7 +91,7 @@ EMULATED := -O0 -static emulator.c -Wl,--wrap=madvise,--wrap=munmap
 $(eval $(call core,aarch64,-O0))
 $(eval $(call rules,aarch64,$(EMULATED)))
 $(BUILD)/aarch64/%: override CC := aarch64-linux-gnu-gcc
-check-aarch64: $(EMULATED_TESTS:%=$(BUILD)/aarch64/test_%)
+check-aarch64: $(SAMPLED_TESTS:%=$(BUILD)/aarch64/test_%)
 	@set -e; for test in $^; do echo "== $$test"; qemu-aarch64 $$test; done
 
 clean:

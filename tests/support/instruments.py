@@ -17,6 +17,7 @@ import pytest
 
 TESTS = Path(__file__).resolve().parents[1]
 FULL = os.environ.get("MPQ_FULL") == "1"
+SAMPLE = os.environ.get("MPQ_SAMPLE")
 
 
 def size(default: int, *, full: int) -> int:
@@ -58,17 +59,17 @@ def pytest_pycollect_makeitem() -> Generator[None, object, object]:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """If MPQ_HALF is 0 or 1, run that half of the cases of each test that has more than four."""
-    if not (half := os.environ.get("MPQ_HALF")):
+    """If MPQ_SAMPLE is 0, 1 or 2, run that third of the cases of each test with four or more."""
+    if not SAMPLE:
         return
     tests = defaultdict[str, list[pytest.Item]](list)
     for item in items:
         tests[item.nodeid.partition("[")[0]].append(item)
     omitted = set()
     for name, cases in tests.items():
-        if len(cases) > 4:
+        if len(cases) > 3:
             random.Random(name).shuffle(cases)
-            omitted.update(cases[int(half) :: 2])
+            omitted.update(set(cases) - set(cases[int(SAMPLE) :: 3]))
     config.hook.pytest_deselected(items=list(omitted))
     items[:] = [item for item in items if item not in omitted]
 

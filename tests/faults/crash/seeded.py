@@ -692,14 +692,16 @@ def main() -> int:
     parser.add_argument("--only", nargs="*", default=[], help="select bugs by a part of their name")
     parser.add_argument("--built", type=Path, help="existing build directory for the same core")
     parser.add_argument("--trust", action="store_true", help="skip the runs on the unmodified core")
-    parser.add_argument("--sample", type=int, metavar="SEED", help="test a third of the slow bugs")
+    parser.add_argument(
+        "--sample", type=int, choices=range(3), help="test this third of the C bugs"
+    )
     options = parser.parse_args()
     bugs = [b for b in BUGS if not options.only or any(part in b.name for part in options.only)]
     if not bugs:
         parser.error("no bug has such a name")
     if options.sample is not None:
-        slow = [bug for bug in bugs if bug.command[0] in ("steps", "bitrot")]
-        for bug in set(slow) - set(slow[options.sample % 3 :: 3]):
+        native = [bug for bug in bugs if bug.command[0] != "pytest"]
+        for bug in set(native) - set(native[options.sample :: 3]):
             bug.modified(NATIVE)  # Fail if the bug no longer matches the source.
             bugs.remove(bug)
     bugs.sort(key=lambda bug: bug.file not in EVERYWHERE)  # the longest builds first

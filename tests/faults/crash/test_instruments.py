@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from instruments import FULL, make, need_sanitizer, run, size
+from instruments import FULL, SAMPLE, make, need_sanitizer, run, size
 
 HERE = Path(__file__).resolve().parent
 PROOF = os.environ.get("MPQ_PROOF") == "1"
@@ -137,6 +137,6 @@ def test_corruption_causes_no_invalid_memory_access(built: Path) -> None:
 
 
 @pytest.mark.skipif(not PROOF, reason="tests of the instruments themselves: .ci/run proof")
-def test_seeded_bugs_are_caught(built: Path, seed: int) -> None:
-    sample = () if FULL else ("--sample", seed)
+def test_seeded_bugs_are_caught(built: Path) -> None:
+    sample = ("--sample", SAMPLE) if SAMPLE else ()
     run(sys.executable, "-P", HERE / "seeded.py", "--built", built, "--trust", *sample)
