@@ -626,3 +626,17 @@ with mpqueue.Queue(args[0], segment_size=65536) as q:
 assert written == ["mail", "file"], written
 """
     run(FILL + script, disk / "spool", when)
+
+
+def test_the_durability_policy_can_be_raised_on_a_full_disk(disk: Path) -> None:
+    script = """
+with mpqueue.Queue(args[0], durability="none", segment_size=1 << 20) as q:
+    q.put_many([b"job"] * 100)
+    fill()
+    q.set_options(durability="sync")
+    with q.consumer() as consumer:
+        items = consumer.reserve_many(200, timeout=0)
+        consumer.ack_many(items)
+    assert (len(items), q.options.durability) == (100, "sync")
+"""
+    run(FILL + script, disk / "spool")

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from conftest import OpenQueue, RunPython
+from mpqueue.forward import Forwarder, open_sink
 from mpqueue.outbox import Outbox, Relay
 from mpqueue.stores import MemoryStore, StoreQueue
 
@@ -21,15 +22,18 @@ def q(request: pytest.FixtureRequest, open_queue: OpenQueue) -> Iterator[Any]:
         yield queue
 
 
-@pytest.mark.parametrize("method", ["nack", "release"])
+@pytest.mark.parametrize("method", ["nack", "release", "extend_lease"])
 def test_returning_an_item_repeatedly_is_throttled(q: Any, method: str) -> None:
+    if method == "extend_lease":  # The default backoff would delay the item after each expiry.
+        q.set_options(backoff=(0,))
     q.put(b"job")
     with q.consumer() as consumer:
-        for _ in range(1000 if method == "nack" else 0):
+        for _ in range(0 if method == "release" else 1000):
             consumer.reserve().nack(0)
         start = time.monotonic()
         for _ in range(52):
-            getattr(consumer.reserve(), method)(1e-9)
+            item = consumer.reserve()
+            getattr(item, method)(1e-9)
         assert time.monotonic() - start >= 0.05
 
 
@@ -67,3 +71,17 @@ def test_an_idle_relay_sleeps(open_queue: OpenQueue, tmp_path: Path) -> None:
             for interval in -1, math.nan, math.inf:
                 with pytest.raises(ValueError, match="interval must be"):
                     relay.run(interval=interval)
+
+
+def test_an_idle_forwarder_sleeps(open_queue: OpenQueue, tmp_path: Path) -> None:
+    beats = []
+
+    def heartbeat() -> None:
+        beats.append(time.monotonic())
+        if len(beats) == 15:
+            raise KeyboardInterrupt
+
+    forwarder = Forwarder(open_queue(), open_sink(f"file://{tmp_path}/out"))
+    with pytest.raises(KeyboardInterrupt):
+        forwarder.run(heartbeat=heartbeat, interval=0)
+    assert beats[14] - beats[4] >= 0.045
