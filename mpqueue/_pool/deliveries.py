@@ -291,11 +291,10 @@ class Deliveries:
         last = not self.has_attempts_left(item)
         limit = self.max_attempts
         cause = f"{cause}, attempt {item.attempts} of {max(limit, item.attempts)}"
-        if last and (self._in_place or self._options.max_attempts != limit):
+        if last and self._in_place:
             self.reject(item, reason, cause, details)
             return
-        # If this attempt reaches the queue's own max_attempts, the nack dead-letters the item and
-        # keeps its failure history.
+        # After the last attempt, the nack dead-letters the item with its failure history.
         jitter = self._options.backoff_jitter * random.random()
         delay = 0.0 if last else self._delays(item)[0] * (1 - jitter)
         outcome = "moving it to the dead-letter queue" if last else _retrying(delay)

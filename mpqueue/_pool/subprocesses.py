@@ -1,6 +1,6 @@
 """Wait for the subprocesses that a job has started and then abandoned.
 
-When a worker crashes or times out, the supervisor kills its whole process group. If a job were
+When a worker crashes or times out, the supervisor kills its subprocesses too. If a job were
 acked while its subprocess was running, the failure of a later job could thus destroy its work.
 """
 
@@ -52,6 +52,6 @@ def _belongs_to_job(process: subprocess.Popen[Any]) -> bool:
     if any(pipe and not pipe.closed for pipe in (process.stdin, process.stdout)):
         return False
     try:
-        return os.getpgid(process.pid) == os.getpgrp()
+        return os.getsid(process.pid) == os.getsid(0)
     except ProcessLookupError:
         return False

@@ -15,6 +15,7 @@ import signal
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable
+from functools import cached_property
 from typing import Any
 
 from mpqueue._core.queue import Queue
@@ -28,6 +29,7 @@ from mpqueue._pool.shutdown import Shutdown
 from mpqueue._pool.summary import Summary
 from mpqueue._util.display import human_time
 from mpqueue._util.plural import count
+from mpqueue._util.process_tree import ProcessTree
 from mpqueue.exceptions import ConsumerBusy, MpqueueError
 
 PollTarget = tuple[int, int, Callable[[], object]]  # A descriptor, poll events and a callback.
@@ -62,10 +64,13 @@ class Child(ABC):
     def has_exited(self) -> bool:
         """Return whether the process has exited."""
 
+    @cached_property
+    def _tree(self) -> ProcessTree:
+        return ProcessTree(self.pid)
+
     def signal(self, number: int) -> None:
-        """Send a signal to the process group."""
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.killpg(self.pid, number)
+        """Send a signal to the process and its subprocesses."""
+        self._tree.signal(number)
 
 
 class Supervisor(ABC):

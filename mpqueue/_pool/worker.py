@@ -204,7 +204,7 @@ class Worker(Child):
         self.channel.send_permits(QUIT)
 
     def signal(self, number: int) -> None:
-        """Send a signal to the worker's process group and to the worker itself.
+        """Send a signal to the worker and its subprocesses.
 
         The second signal reaches a worker that has not created its process group yet.
         """
@@ -221,12 +221,18 @@ class Worker(Child):
             self._exited = bool(poller.poll(0))
         return self._exited
 
-    def has_subprocesses(self) -> bool:
-        """Return whether any process is left in the group of a worker that has exited."""
+    def _group_exists(self) -> bool:
+        """Reap a worker that has exited, and return whether its process group still has members."""
         self._process.join()
         try:
             os.killpg(self.pid, 0)
         except OSError:
+            return False
+        return True
+
+    def has_subprocesses(self) -> bool:
+        """Return whether any process is left in the group of a worker that has exited."""
+        if not self._group_exists():
             return False
         # Ignore zombies. They remain in the process group until they are reaped, and process 1 of a
         # container may never reap them.
@@ -234,7 +240,9 @@ class Worker(Child):
 
     def reap(self) -> int:
         """Kill whatever is left of the process group, and return the exit status."""
-        self.signal(signal.SIGKILL)
+        # Searching for subprocesses is slow, so skip it if the worker has left none.
+        if not self.has_exited() or self._group_exists():
+            self.signal(signal.SIGKILL)
         self._process.join()
         self._exited = True
         code: int | None = self._process.exitcode

@@ -29,9 +29,12 @@ POLL_PEER_CLOSED = select.POLLRDHUP
 class Process(NamedTuple):
     """Some fields of /proc/PID/stat. See proc_pid_stat(5)."""
 
+    pid: int
     state: str
     """A letter such as "R" for running, "T" for stopped or "Z" for a zombie."""
+    parent: int
     group: int
+    session: int
     start_time: int
     """The time at which the process started, in clock ticks since the boot."""
 
@@ -40,7 +43,8 @@ def process(pid: int) -> Process | None:
     """Return the status of a process, or None if it cannot be read."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-        return Process(fields[0].decode(), int(fields[2]), int(fields[19]))
+        parent, group, session = int(fields[1]), int(fields[2]), int(fields[3])
+        return Process(pid, fields[0].decode(), parent, group, session, int(fields[19]))
     except (OSError, IndexError):
         return None
 

@@ -33,6 +33,7 @@ from mpqueue._model.ledger import offset_of, position_of
 from mpqueue._model.offset import Offset
 from mpqueue._util import child_status
 from mpqueue._util.process_reaper import RUN_ID_VARIABLE, ProcessReaper
+from mpqueue._util.process_tree import ProcessTree
 from mpqueue.forward.jsonl import line
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import RecordRefused, SinkOptions, SinkRefused, SinkUnavailable
@@ -242,7 +243,7 @@ class Command:
             ) from None
         finally:
             if process.poll() is None:
-                os.killpg(process.pid, signal.SIGKILL)
+                ProcessTree(process.pid).signal(signal.SIGKILL)
                 process.wait()
             reaper.toggle(process.pid)
         return process.returncode, unwritten

@@ -410,7 +410,7 @@ class RotatingFile:
                 os.fsync(fd)
 
     def _flush_with_name(self, fd: int) -> None:
-        """Flush a file that logrotate or a killed writer may have left unflushed."""
+        """Flush a file and its directory, which logrotate or a killed writer may not have done."""
         self._flush(fd)
         self._flush_directory()
 

@@ -34,7 +34,7 @@ else:
     Connection = Any  # psycopg is optional.
 
 _SYNCHRONOUS = ("off", "normal", "full", "extra")
-# The names of mpqueue's own tables leave space for suffixes within PostgreSQL's limit of 63.
+# The names of mpqueue's own tables leave space for suffixes within PostgreSQL's limit of 63 bytes.
 _OWN_NAME_MAX = 31
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
 _NAME_IN_SCHEMA = re.compile(rf"({_NAME.pattern}\.)?{_NAME.pattern}", re.ASCII)

@@ -9,6 +9,7 @@ import time
 from typing import Any
 
 from mpqueue import metrics
+from mpqueue._util.durations import polling_interval
 from mpqueue.cli.monitor import sampling, terminal
 from mpqueue.cli.support import arguments, exit_codes, output
 
@@ -39,6 +40,7 @@ def run(args: argparse.Namespace) -> int:
     --json and --once always print reports. With --once, the exit code is 1 if none of the queues
     could be read.
     """
+    args.interval = polling_interval(args.interval)
     paths = list({metrics.label(path): path for path in args.paths}.values())
     if not (args.once or args.json) and output.supports_ansi(sys.stdout):
         terminal.show(paths, args.interval)

@@ -2,7 +2,7 @@
  * letter.
  *
  * The history is a bounded hash table in the consumer's memory, so it is lost if the consumer dies.
- * Failures are recorded only if max_attempts is set, and are dropped when the item is resolved.
+ * Failures are recorded only if attempts are limited, and are dropped when the item is resolved.
  *
  * I1. The table has at most NODES_MAX entries and is protected by consumer->mutex. */
 #include "ack/failure_history.h"
@@ -10,6 +10,7 @@
 #include <string.h>
 
 #include "shm/handle.h"
+#include "ack/attempts.h"
 #include "ack/inflight.h"
 #include "ack/timer.h"
 
@@ -49,7 +50,7 @@ void mpq_failure_add(struct mpq_consumer *consumer, uint64_t seq, const char *te
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     mpq_io *io = consumer->queue->io;
-    if (mpq_load(consumer->queue->control->max_attempts) == 0)
+    if (mpq_attempts_limit(consumer) == 0)
         return;
     if (consumer->failures == NULL)
         consumer->failures = io->alloc(io, sizeof *consumer->failures);
@@ -115,8 +116,7 @@ void mpq_failures_free(struct mpq_consumer *consumer)
 
 bool mpq_records_failures(struct mpq_consumer *consumer)
 {
-    return mpq_consumer_check(consumer, NULL) == MPQ_OK &&
-           mpq_load(consumer->queue->control->max_attempts) != 0;
+    return mpq_consumer_check(consumer, NULL) == MPQ_OK && mpq_attempts_limit(consumer) != 0;
 }
 
 mpq_status mpq_record_failure(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,

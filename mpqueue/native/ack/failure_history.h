@@ -16,7 +16,7 @@ struct mpq_failure {
 uint32_t mpq_utf8_truncate(const char *text, size_t length, uint32_t limit);
 
 /* Records a failure. Only the first and the latest failure of an item are kept. Does nothing if the
- * queue's max_attempts is unset or memory is unavailable. */
+ * number of attempts is unlimited or memory is unavailable. */
 void mpq_failure_add(struct mpq_consumer *consumer, uint64_t seq, const char *text, size_t length);
 bool mpq_failure_find(const struct mpq_consumer *consumer, uint64_t seq,
                       struct mpq_failure *failure);

@@ -642,8 +642,8 @@ bool mpq_any_in_flight(struct mpq_consumer *consumer);
 /* Returns true if mpq_record_failure stores descriptions, so that formatting one is useful. */
 bool mpq_records_failures(struct mpq_consumer *consumer);
 /* Records a UTF-8 description of why processing failed, which is included if the item becomes a
- * dead letter. Only the item's first and latest descriptions are kept. Does nothing if the queue
- * has no max_attempts or the token is stale. */
+ * dead letter. Only the item's first and latest descriptions are kept. Does nothing if the number
+ * of attempts is unlimited or the token is stale. */
 MPQ_CHECKED mpq_status mpq_record_failure(struct mpq_consumer *consumer, uint64_t seq,
                                           uint64_t token, const char *text, size_t length,
                                           struct mpq_error *error);

@@ -93,8 +93,10 @@ class Rig:
         return text
 
     def dead_letters(self) -> list[tuple[bytes, str, int]]:
-        """Return the body, reason and attempt count of each dead letter."""
-        return [(letter.body, letter.reason, letter.attempts) for letter in self.q.dead]
+        """Return the body, the last failure or else the reason, and the attempts of each letter."""
+        return [
+            (each.body, each.last_failure or each.reason, each.attempts) for each in self.q.dead
+        ]
 
     def lines(self, name: str) -> list[str]:
         """Return the lines of a file in the working directory, or [] if it does not exist."""

@@ -62,7 +62,7 @@ def test_exit_status_determines_how_an_item_is_settled(rig: Rig) -> None:
     ]
     assert "item 6: exit status 3, attempt 1 of 3; retrying in 1.0 ms\n" in stderr
     assert "item 3: exit status 75; retrying in 1.0 ms\n" in stderr
-    assert "item 6: exit status 3, attempt 3 of 3; dead-lettered\n" in stderr
+    assert "item 6: exit status 3, attempt 3 of 3; moving it to the dead-letter queue\n" in stderr
     assert stderr.endswith("mpqueue: 4 done, 7 failed attempts, 4 dead letters\n")
     assert stderr.count("no luck\n") == 3, "the command's stderr must be relayed"
     assert len(rig.q) == 0
@@ -87,10 +87,7 @@ def test_lower_max_attempts_of_queue_and_command_line_applies(
     letter = rig.q.dead.peek()
     assert letter is not None
     assert letter.attempts == len(rig.lines("ran")) == attempts
-    if attempts == 2:  # The queue dead-lettered the item and recorded its last failure.
-        assert (letter.reason, letter.last_failure) == ("attempts", "exit status 3: no luck")
-    else:
-        assert letter.reason == "exit status 3: no luck"
+    assert (letter.reason, letter.last_failure) == ("attempts", "exit status 3: no luck")
 
 
 def test_environment_describes_only_the_current_item(rig: Rig) -> None:
@@ -246,12 +243,13 @@ def test_the_largest_item_becomes_a_dead_letter_after_max_item_is_lowered(rig: R
     assert [(letter.body, letter.headers) for letter in rig.q.dead] == [(body, headers)]
 
 
-def test_timeout_kills_the_process_group(rig: Rig) -> None:
+def test_timeout_kills_the_subprocesses_in_every_process_group(rig: Rig) -> None:
     rig.q.put_many([b"deaf", b"obeys"])
     command = """
     echo $$ >>groups
     read what
     if [ $what = deaf ]; then trap '' TERM; else trap 'echo told >told; exit 0' TERM; fi
+    timeout 1000 sh -c "trap '' TERM; exec sleep 1000" & echo $! >>groups
     sh -c "trap '' TERM; exec sleep 1000" & wait; wait; sleep 1000
     """
     args = ["--timeout", "1s", "--kill-after", "1s", "--max-attempts", 1, "-j", 2]
@@ -489,7 +487,8 @@ def test_an_encrypted_queue(tmp_path: Path) -> None:
         assert "secret" in stderr
         assert not any("secret" in reason for _, reason, _ in rig.dead_letters())
     with mpqueue.Queue(path, codec=mpqueue.codecs.Aes(key_file=tmp_path / "keys")) as q:
-        assert [each.reason for each in q.dead] == ["exit status 1: secret", "cannot be decoded"]
+        reasons = [each.last_failure or each.reason for each in q.dead]
+        assert reasons == ["exit status 1: secret", "cannot be decoded"]
     mpqueue.destroy(path)
 
 
@@ -533,7 +532,7 @@ def test_worker_message_starts_on_a_new_line(rig: Rig) -> None:
     stderr = rig.run("--max-attempts", 1, "--", "sh", "-c", "printf oops >&2; exit 9", code=9)
     assert stderr.splitlines()[:2] == [
         "oops",
-        "mpqueue: item 1: exit status 9, attempt 1 of 1; dead-lettered",
+        "mpqueue: item 1: exit status 9, attempt 1 of 1; moving it to the dead-letter queue",
     ]
 
 

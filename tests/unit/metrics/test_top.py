@@ -54,7 +54,7 @@ def test_json_report_matches_stats(open_queue: OpenQueue, spool: Path) -> None:
         stats = q.stats()
         (member,) = q.members()
     assert all(not item.settled for item in items)
-    assert (found["interval"], queue["queue"], queue["error"]) == (0.001, str(spool), None)
+    assert (found["interval"], queue["queue"], queue["error"]) == (0.01, str(spool), None)
     shown, histogram = queue["stats"], stats.sync_duration_seconds
     assert shown.pop("oldest_ready_age_seconds") > 0
     assert shown.pop("sync_duration_seconds")["count"] == histogram.count

@@ -43,7 +43,12 @@ def block(directory: str, name: str, subprocess_too: bool = False) -> None:
 
 def block_and_run(directory: str, name: str, command: str) -> None:
     block(directory, name)
-    subprocess.run(command, shell=True, check=True)
+    try:
+        subprocess.run(command, shell=True, check=True)
+    except subprocess.CalledProcessError as error:
+        if error.returncode > 0:
+            raise RuntimeError("the conversion failed") from error
+        raise
 
 
 def raise_invalid_status(*_: object) -> None:

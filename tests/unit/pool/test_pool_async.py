@@ -234,7 +234,7 @@ def test_a_canceled_task_may_hold_an_unstarted_coroutine(rig: Rig, state: str) -
 
     rig.put("correct", "forget", "correct")
     assert run(rig, handle).done == 2
-    assert "never awaited" in rig.dead()[1].reason
+    assert "never awaited" in rig.dead()[1].last_failure
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])

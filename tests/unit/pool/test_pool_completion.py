@@ -49,7 +49,8 @@ def test_the_returned_value_decides_the_outcome(rig: Rig) -> None:
     rig.put(*results)
     assert run(rig, lambda value: results[value[2]]()).done == 2
     for index, name in list(enumerate(results))[2:]:
-        assert name in rig.dead()[index].reason
+        letter = rig.dead()[index]
+        assert name in (letter.last_failure or letter.reason)
 
 
 def test_a_returned_greenlet_must_have_succeeded(rig: Rig) -> None:
@@ -62,7 +63,8 @@ def test_a_returned_greenlet_must_have_succeeded(rig: Rig) -> None:
     rig.put(*results)
     assert run(rig, lambda value: results[value[2]]()).done == 1
     for index, name in list(enumerate(results))[1:]:
-        assert name in rig.dead()[index].reason
+        letter = rig.dead()[index]
+        assert name in (letter.last_failure or letter.reason)
 
 
 def test_other_returned_gevent_objects_must_have_succeeded(rig: Rig) -> None:
@@ -91,7 +93,8 @@ def test_other_returned_gevent_objects_must_have_succeeded(rig: Rig) -> None:
     rig.put(*results)
     assert run(rig, lambda value: results[value[2]]()).done == 1
     for index, name in list(enumerate(results))[1:]:
-        assert name in rig.dead()[index].reason
+        letter = rig.dead()[index]
+        assert name in (letter.last_failure or letter.reason)
 
 
 def test_an_exception_inside_a_returned_dict_is_data(rig: Rig) -> None:
@@ -106,7 +109,8 @@ def test_an_exception_inside_a_returned_dict_is_data(rig: Rig) -> None:
     rig.put(*results)
     assert run(rig, lambda value: results[value[2]]()).done == 2
     for index, name in list(enumerate(results))[2:]:
-        assert name in rig.dead()[index].reason
+        letter = rig.dead()[index]
+        assert name in (letter.last_failure or letter.reason)
 
 
 def test_the_tasks_of_a_job_decide_its_outcome(rig: Rig) -> None:
@@ -140,8 +144,8 @@ def test_a_failed_task_fails_the_job_unless_it_is_canceled(rig: Rig, own_loop: b
 
     rig.put("cancel", "forget")
     assert run(rig, (lambda value: asyncio.run(handle(value))) if own_loop else handle).done == 1
-    assert "KeyError" in rig.dead()[1].reason
-    assert "cancel()" in rig.dead()[1].reason
+    assert "KeyError" in rig.dead()[1].last_failure
+    assert "cancel()" in rig.dead()[1].last_failure
 
 
 @pytest.mark.parametrize("first_use", [False, True])
@@ -176,7 +180,7 @@ def test_a_job_that_always_leaves_a_task_running_is_dead_lettered(
 
     rig.put("ok")
     assert run(rig, handle, max_tasks_per_worker=limit).done == 0
-    assert "still running" in rig.dead()[0].reason
+    assert "still running" in rig.dead()[0].last_failure
 
 
 def test_errors_that_python_only_prints_fail_the_job(rig: Rig) -> None:
@@ -194,7 +198,7 @@ def test_errors_that_python_only_prints_fail_the_job(rig: Rig) -> None:
     rig.put(*reasons, "ok")
     assert run(rig, handle).done == 1
     for index, reason in enumerate(reasons):
-        assert reason in rig.dead()[index].reason
+        assert reason in rig.dead()[index].last_failure
 
 
 def test_errors_in_other_loops_and_in_executors_fail_the_job(rig: Rig) -> None:
@@ -219,7 +223,7 @@ def test_errors_in_other_loops_and_in_executors_fail_the_job(rig: Rig) -> None:
     rig.put(*jobs)
     assert run(rig, lambda value: jobs[value[2]]()).done == 3
     for index, reason in enumerate(list(jobs)[:2]):
-        assert reason in rig.dead()[index].reason
+        assert reason in rig.dead()[index].last_failure
 
 
 @pytest.mark.parametrize("kind", ["run", "Popen", "Process", "asyncio"])
@@ -246,7 +250,7 @@ def test_a_returned_process_must_have_succeeded(rig: Rig, kind: str) -> None:
 
     rig.put("3", "0")
     assert run(rig, handle).done == 1
-    assert "status 3" in rig.dead()[0].reason
+    assert "status 3" in rig.dead()[0].last_failure
 
 
 @pytest.mark.parametrize("cause", ["inherited", "ignored by the job", "reaped"])
@@ -268,7 +272,7 @@ def test_a_lost_exit_status_is_not_a_success(rig: Rig, cause: str) -> None:
         assert run(rig, handle).done == 0
     finally:
         signal.signal(signal.SIGCHLD, previous)
-    assert "status" in rig.dead()[0].reason
+    assert "status" in rig.dead()[0].last_failure
 
 
 def test_an_uncommitted_batch_fails_the_job(rig: Rig) -> None:
@@ -291,7 +295,7 @@ def test_an_uncommitted_batch_fails_the_job(rig: Rig) -> None:
     }
     rig.put(*jobs)
     assert run(rig, lambda value: jobs[value[2]]()).done == 1
-    assert ["commit" in rig.dead()[index].reason for index in range(3)] == [True] * 3
+    assert ["commit" in rig.dead()[index].last_failure for index in range(3)] == [True] * 3
 
 
 @pytest.mark.parametrize("own_loop", [True, False])
@@ -325,7 +329,7 @@ def test_an_iterator_without_pending_work_is_accepted(rig: Rig) -> None:
     results = {"harmless": [iter(list(finished)), iter({1: 2}), finished], "": iter([KeyError()])}
     rig.put(*results)
     assert run(rig, lambda value: results[value[2]]).done == 1
-    assert "KeyError" in rig.dead()[1].reason
+    assert "KeyError" in rig.dead()[1].last_failure
 
 
 @pytest.mark.parametrize("wrap", [lambda f: f, functools.partial, functools.singledispatch])

@@ -59,7 +59,9 @@ def test_dead_letters_explain_the_failure(rig: Rig, caplog: pytest.LogCaptureFix
     with mpqueue.Queue(rig.q.path, raw=True) as raw:
         raw.put(b"{not json")
     summary = rig.run(max_attempts=1)
-    reasons = [letter.reason for letter in sorted(rig.q.dead, key=lambda letter: letter.id)]
+    letters = sorted(rig.q.dead, key=lambda letter: letter.id)
+    assert [letter.reason for letter in letters[:2]] == ["attempts"] * 2
+    reasons = [letter.last_failure or letter.reason for letter in letters]
     assert reasons[0].startswith("ValueError: bad 0\n  in fail at ")
     assert reasons[1:3] == ["the worker process died (killed by SIGSEGV)", "not wanted"]
     assert reasons[3].startswith("cannot be decoded as 'json': JSONDecodeError")
@@ -114,7 +116,7 @@ def test_a_running_job_outlasts_any_lease(rig: Rig) -> None:
 def test_a_timeout_is_a_failed_attempt(rig: Rig) -> None:
     rig.put("block")
     assert rig.run(max_attempts=1, timeout=0.1) == mpqueue.Summary(failed=1, dead_lettered=1)
-    assert rig.dead()[0].reason == "took longer than 100.0 ms"
+    assert rig.dead()[0].last_failure == "took longer than 100.0 ms"
 
 
 def test_a_timeout_kills_a_job_inside_a_batch_and_its_subprocesses(rig: Rig) -> None:
@@ -275,7 +277,7 @@ def test_one_put_raises_if_every_job_waits_for_space(rig: Rig) -> None:
     rig.put("put", "put")
     assert rig.run(max_attempts=1) == mpqueue.Summary(done=2, failed=1, dead_lettered=1)
     (letter,) = rig.q.dead
-    assert "every running job of its worker pool is waiting" in letter.reason
+    assert "every running job of its worker pool is waiting" in letter.last_failure
 
 
 def test_a_put_waits_for_a_slow_job(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -389,7 +391,7 @@ def test_an_unusual_exception_does_not_kill_the_worker(rig: Rig, kind: type[Exce
 
     rig.put("job")
     rig.run(handle, processes=1, start_method="fork", max_attempts=1)
-    assert rig.dead()[0].reason.startswith(f"{kind.__name__}: 503")
+    assert rig.dead()[0].last_failure.startswith(f"{kind.__name__}: 503")
 
 
 def test_futures_in_dict_keys_and_views_must_succeed(rig: Rig) -> None:

@@ -470,4 +470,4 @@ def test_a_pool_reports_that_its_working_directory_was_deleted(rig: Rig, tmp_pat
 def test_a_returncode_that_is_not_an_integer_does_not_crash_the_worker(rig: Rig) -> None:
     rig.put("invalid status")
     rig.run(max_attempts=1)
-    assert rig.dead()[0].reason.startswith("CalledProcessError")
+    assert rig.dead()[0].last_failure.startswith("CalledProcessError")

@@ -68,7 +68,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         help="format that the command prints for `mpqueue put` (default: the format of its input)",
     )
     supervision.add_options(
-        parser, on_timeout="send SIGTERM to a command's process group", grace=None
+        parser, on_timeout="send SIGTERM to a command and its subprocesses", grace=None
     )
     key_file.add_key_file(parser)
     key_file.add_allow_plaintext(parser)
