@@ -24,8 +24,6 @@ def q(request: pytest.FixtureRequest, open_queue: OpenQueue) -> Iterator[Any]:
 
 @pytest.mark.parametrize("method", ["nack", "release", "extend_lease"])
 def test_returning_an_item_repeatedly_is_throttled(q: Any, method: str) -> None:
-    if method == "extend_lease":  # The default backoff would delay the item after each expiry.
-        q.set_options(backoff=(0,))
     q.put(b"job")
     with q.consumer() as consumer:
         for _ in range(0 if method == "release" else 1000):
@@ -33,7 +31,7 @@ def test_returning_an_item_repeatedly_is_throttled(q: Any, method: str) -> None:
         start = time.monotonic()
         for _ in range(52):
             item = consumer.reserve()
-            getattr(item, method)(1e-9)
+            getattr(item, method)(0 if method == "extend_lease" else 1e-9)
         assert time.monotonic() - start >= 0.05
 
 
