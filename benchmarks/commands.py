@@ -64,10 +64,13 @@ def _large_backlog(options: harness.Options) -> harness.Report:
 
 
 def _dumps(records: list[Any], target: Path) -> float:
-    started = time.monotonic()
+    # As in _seconds(), the time to truncate the file is excluded.
     with open(target, "w") as file:
+        started = time.monotonic()
         for record in records:
             file.write(json.dumps(record) + "\n")
+        file.flush()
+        os.fsync(file.fileno())  # `export` and `get` also make their output durable.
     return time.monotonic() - started
 
 
