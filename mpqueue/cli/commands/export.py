@@ -40,8 +40,8 @@ class _Writer:
     """Writes encoded items, but holds back the last few bytes until finish() is called.
 
     An interrupted export then ends in the middle of an item, so its reader can tell that it is
-    incomplete. The formats cannot use a trailer for that purpose, because users filter and
-    concatenate exports.
+    incomplete. Only the format "full" also has a trailer, because other programs filter and
+    produce the other formats.
     """
 
     def __init__(self, out: BinaryIO) -> None:
@@ -81,7 +81,7 @@ def run(args: argparse.Namespace) -> int:
     Return exit code 5 if any item is corrupt, or else 8 if any cannot be decrypted.
     """
     writer = _Writer(sys.stdout.buffer)
-    code = exit_codes.OK
+    code, written = exit_codes.OK, 0
     with progress_bar.shown(progress_bar.stdout_is_hidden()), inspect(args.path) as view:
         codec = view.meta.options["codec"]
         # Require the encryption key of an encrypted queue. Ciphertext is bound to its queue, so
@@ -109,6 +109,9 @@ def run(args: argparse.Namespace) -> int:
                 code = exit_codes.UNDECODABLE
                 continue
             writer.write(encode(record, record.body))
+            written += 1
+        if args.format == "full":
+            writer.write(export_format.trailer(written))
         writer.finish()
         output.sync_stdout()  # Make the export durable, as the user may destroy the queue next.
         # This process holds a lock on the pipe, which tells the reader the format. Exiting would

@@ -2,7 +2,9 @@
 
 The default is JSON Lines. With `--frame full`, each item consists of a u32 frame length, a u32
 extension length, the extension (the item's encoded metadata) and the body. docs/reference/format.md
-describes extensions.
+describes extensions. The extension starts with the item's ID and a hash of the rest of the frame.
+The last frame is a trailer, which consists of `framing.TRAILER` and the u64 number of items.
+Exports from earlier versions have neither hashes nor a trailer.
 
 Both commands also accept `--frame u32`, which carries only the bodies.
 """
@@ -22,7 +24,11 @@ import msgspec
 
 from mpqueue._model import extension, layout
 from mpqueue._model.content import checksum
+from mpqueue._native import xxh64
+from mpqueue._util.plural import count
 from mpqueue.cli.formats import framing
+from mpqueue.cli.support import output
+from mpqueue.cli.support.exit_codes import UsageError
 from mpqueue.reader.inspect import QueueRecord
 
 KEY_WINDOW = 100_000
@@ -33,7 +39,12 @@ _ID = re.compile(r"([0-9a-f]{32}):(\d{1,19}):(\d{1,19})")
 _LOCATION = re.compile(r"([0-9a-f]{32}:\d{1,20})?", re.ASCII)
 _SECONDS_MAX = (1 << 63) / 1e9
 _FIELDS = ("seq", "id", "key", "key_base64", "attempts", "failures", "location", "checksum")
+_NOT_FULL = "is corrupt, or is not in the format that `export --frame full` writes"
 _COPIED = (layout.EXT_HEADERS, layout.EXT_HISTORY)
+# The position of a frame's hash, not counting the frame length, and the bytes that precede it.
+_HASH_START, _HASH_END = 48, 56
+_HASH_PREFIX = struct.pack("<HH", framing.EXT_FRAME_HASH, 8)
+_UNHASHED_TYPES = {*range(1, layout.EXT_REDRIVEN + 1), framing.EXT_CHECKSUM, framing.EXT_LOCATION}
 _pack_origin = struct.Struct("<24sQ").pack
 _new = tuple.__new__  # This is several times faster than calling a named tuple's class.
 
@@ -66,6 +77,7 @@ def encoder(form: str, locate: framing.Locator, codec: str) -> framing.Encoder:
 def _full_frame(locate: framing.Locator, codec: str, record: QueueRecord, body: bytes) -> bytes:
     entries = {
         layout.EXT_ORIGIN: extension.pack_origin(record.id),
+        framing.EXT_FRAME_HASH: bytes(8),
         layout.EXT_CONTENT_TYPE: codec.encode(),
         layout.EXT_ENQUEUED: extension.pack_time(_ns(framing.put_time(record))),
         framing.EXT_CHECKSUM: checksum(body, record.headers).encode(),
@@ -80,7 +92,72 @@ def _full_frame(locate: framing.Locator, codec: str, record: QueueRecord, body: 
         entries[layout.EXT_KEY] = record.key
     entries.update({kind: record.extension[kind] for kind in _COPIED if kind in record.extension})
     packed = extension.pack(entries)
-    return struct.pack("<II", 4 + len(packed) + len(body), len(packed)) + packed + body
+    head = struct.pack("<I", len(packed)) + packed
+    before, after = head[:_HASH_START], head[_HASH_END:] + body
+    return struct.pack("<I", len(head) + len(body)) + before + _frame_hash(before, after) + after
+
+
+def _frame_hash(before: bytes, after: bytes) -> bytes:
+    return xxh64(after, xxh64(before)).to_bytes(8, "little")
+
+
+def trailer(items: int) -> bytes:
+    """Return the frame that ends a complete export in the format "full"."""
+    return struct.pack("<I", len(framing.TRAILER) + 8) + framing.TRAILER + struct.pack("<Q", items)
+
+
+class _FullReader:
+    """Parses concatenated exports in the format "full", and checks their hashes and trailers."""
+
+    def __init__(self) -> None:
+        self._frames = 0
+        self._items = 0  # The number of frames with a hash since the last trailer.
+        self._failed = False
+
+    def read(self, frames: Iterator[list[bytes]]) -> Iterator[list[framing.Entry]]:
+        """Yield the intact items, and then raise UsageError if any were corrupt or missing."""
+        yield from framing.parse_batches(frames, self._parse, "frame")
+        if self._items or not self._frames:
+            self._report(f"the export is truncated after {count(self._items, 'item')}")
+        if self._failed:
+            raise UsageError(
+                "the input is incomplete or corrupt, so only its intact items were put; export "
+                "the source queue again"
+            )
+
+    def _parse(self, frame: bytes) -> framing.Entry | None:
+        self._frames += 1
+        if frame[:-8] == framing.TRAILER:
+            if (written := int.from_bytes(frame[-8:], "little")) != self._items:
+                self._report(
+                    f"frame {self._frames} ends an export of {count(written, 'item')}, but "
+                    f"{count(self._items, 'item', 'were')} read"
+                )
+            self._items = 0
+            return None
+        if not frame.endswith(_HASH_PREFIX, 0, _HASH_START):
+            _check_unhashed(frame)
+            entry = _from_frame(frame)
+            if entry.checksum in ("", checksum(entry.body, entry.headers)):
+                return entry
+        else:
+            self._items += 1
+            if frame[_HASH_START:_HASH_END] == _frame_hash(frame[:_HASH_START], frame[_HASH_END:]):
+                return _from_frame(frame)
+        self._report(f"frame {self._frames} is corrupt and was left out")
+        return None
+
+    def _report(self, problem: str) -> None:
+        self._failed = True
+        output.report(problem)
+
+
+def _check_unhashed(frame: bytes) -> None:
+    """Raise InvalidEntry unless a frame without a hash could come from an earlier version."""
+    packed = frame[4 : 4 + int.from_bytes(frame[:4], "little")]
+    entries = extension.unpack(packed)
+    if not entries or entries.keys() - _UNHASHED_TYPES or extension.pack(entries) != packed:
+        raise framing.InvalidEntry(_NOT_FULL)
 
 
 def read(descriptor: int, form: str, max_size: int) -> Iterator[list[framing.Entry]]:
@@ -89,7 +166,7 @@ def read(descriptor: int, form: str, max_size: int) -> Iterator[list[framing.Ent
         return framing.read_batches(descriptor, form, max_size)
     if form == "full":
         frames = framing.read_frames(descriptor, form, max_size + EXTENSION_MAX + 4)
-        return framing.parse_batches(frames, _from_frame, "frame")
+        return _FullReader().read(frames)
     return framing.read_json_lines(descriptor, max_size, _from_line)
 
 
@@ -176,7 +253,7 @@ def _from_frame(frame: bytes) -> framing.Entry:
     length = int.from_bytes(frame[:4], "little")
     entries = extension.unpack(frame[4 : 4 + length])
     if len(frame) < 4 + length or len(entries.get(layout.EXT_ORIGIN, b"")) not in (0, 32):
-        raise framing.InvalidEntry("is not in the format that `export --frame full` writes")
+        raise framing.InvalidEntry(_NOT_FULL)
 
     metadata = framing.Metadata(
         entries.get(layout.EXT_ORIGIN, b""),

@@ -26,7 +26,11 @@ if TYPE_CHECKING:
     from mpqueue.reader.files import Meta
 
 FRAME_MAX = 1 << 31
-EXT_CHECKSUM, EXT_LOCATION = 0x7FFE, 0x7FFF  # These extension types occur only in exports.
+# These extension types occur only in exports.
+EXT_FRAME_HASH, EXT_CHECKSUM, EXT_LOCATION = 0x7FFD, 0x7FFE, 0x7FFF
+# The start of the last frame of `export --frame full`. The first four bytes are an invalid
+# extension length, so that earlier versions do not import the trailer as an item.
+TRAILER = b"\xff\xff\xff\xffmpqueue-end\0"
 _FULL_START = struct.pack("<HH", layout.EXT_ORIGIN, 32)  # The start of an exported extension.
 _FIELDS = {"body", "body_base64", "headers", "due_at", "codec", "body_codec"}
 # The fields that mpqueue itself writes. They are accepted in any line that has `enqueued_at`.
@@ -174,7 +178,9 @@ def read_batches(
 
 def _parse_u32(frame: bytes) -> Entry:
     """Convert a u32 frame to an entry. Reject the format "full", which is also length-prefixed."""
-    if frame.startswith(_FULL_START, 4) and EXT_CHECKSUM in extension.unpack(frame[4:]):
+    if frame.startswith(TRAILER) or (
+        frame.startswith(_FULL_START, 4) and EXT_CHECKSUM in extension.unpack(frame[4:])
+    ):
         raise InvalidEntry("contains exported metadata (use `mpqueue import --frame full`)")
     return Entry(frame, None)
 

@@ -20,9 +20,7 @@ def cli(*args: object, stdin: bytes = b"") -> bytes:
     return bytes(done.stdout)
 
 
-@pytest.mark.parametrize(
-    "command", ["export {}", "export {} --frame full", "get {} --jsonl", "dead list {} --json"]
-)
+@pytest.mark.parametrize("command", ["export {}", "get {} --jsonl", "dead list {} --json"])
 @pytest.mark.extended
 def test_only_an_unchanged_item_keeps_its_id(spool: Path, tmp_path: Path, command: str) -> None:
     with mpqueue.Queue(spool) as source, source.consumer() as consumer:
@@ -38,12 +36,7 @@ def test_only_an_unchanged_item_keeps_its_id(spool: Path, tmp_path: Path, comman
         Inbox(connection, consumer, allow_weak=True) as inbox,
     ):
         for _ in range(2):
-            cli(
-                "import",
-                target.path,
-                "--frame=full" if "full" in command else "--jsonl",
-                stdin=data,
-            )
+            cli("import", target.path, stdin=data)
         with inbox.once_many(consumer.reserve_many(6)) as fresh:
             found = [(item.body, item.headers["to"], item.id == original.id) for item in fresh]
     assert found == [(b"typo", "mary", True), (b"good", "mary", False), (b"typo", "john", False)]
