@@ -101,13 +101,15 @@ def repair(path: Path, *, dry_run: bool = False) -> Repair:
 
             print(mpqueue.repair("spool", dry_run=True).lost_items)
     """
-    from mpqueue._core.salvage import restore_meta
+    from mpqueue._core.salvage import restore_meta, warn_of_unknown_losses
 
     directory = pathlib.Path(os.fsdecode(absolute_path(path)))
     restore_meta(directory, dry_run=dry_run)
+    unknown = warn_of_unknown_losses(directory)
     if not (dead := directory / dead_letters.DIRECTORY).is_symlink():
         restore_meta(dead, dry_run=dry_run)
-    values = _native.repair(bytes(directory), dry_run)
+        unknown |= warn_of_unknown_losses(dead)
+    values = (*_native.repair(bytes(directory), dry_run), unknown)
     fields: dict[str, Any] = dict(zip(Repair.__annotations__, values, strict=True))
     return Repair(**fields)
 

@@ -90,7 +90,15 @@ def create_backup(path: AnyPath, destination: AnyPath) -> Backup:
                 os.path.dirname(source),
             )
         stack.enter_context(_explaining_file_limit())
+        # Read the counter first, because the first dead letter may be added after the snapshot.
+        had_dead_letters = queue.stats().dead_items > 0
         snapshot, letters = _take_snapshots(queue, stack)
+        if had_dead_letters and letters is None:
+            log.warn(
+                "%s: the directory is missing or empty although items were dead-lettered, so this "
+                "backup has no dead letters; keep your earlier backups if you need them",
+                queue.dead.path,
+            )
         with _naming(target), _staging_directory(target) as directory:
             if letters is not None:
                 (directory / DIRECTORY).mkdir()

@@ -23,7 +23,14 @@ from mpqueue._util import descriptors, linux, log
 from mpqueue._util.queue_files import has_queue, open_file, read_file
 from mpqueue.exceptions import FormatError, NoSpace, NotAQueue, QueueInUse
 from mpqueue.reader.control import read_control
-from mpqueue.reader.files import Meta, UnsupportedVersion, check_version, parse_meta, read_cursor
+from mpqueue.reader.files import (
+    Meta,
+    UnsupportedVersion,
+    check_version,
+    parse_meta,
+    read_cursor,
+    read_meta,
+)
 from mpqueue.reader.segment import list_segments, read_roll
 
 # A restored `meta` skips this many sequence numbers, because more may have been issued after the
@@ -85,6 +92,29 @@ def restore_meta(directory: Path, *, dry_run: bool) -> None:
         directory,
         source.name,
     )
+
+
+def warn_of_unknown_losses(directory: Path) -> bool:
+    """Log a warning and return True if a repair cannot tell whether old segments were lost.
+
+    Only `cursor` and `control` distinguish a segment that was reclaimed from one that was lost.
+    Call this function before the repair rebuilds them.
+    """
+    try:
+        meta, _ = read_meta(directory)
+        if read_cursor(directory, meta)[0] or 1 in list_segments(directory):
+            return False
+        if (control := read_control(directory, meta)) and control.current:
+            return False
+    except (FormatError, NotAQueue, OSError):
+        return False  # The repair that follows reports these errors.
+    log.warn(
+        "%s: cannot determine whether the items before the oldest remaining segment were acked or "
+        "lost, because neither `cursor` nor `control` is usable; if segment files may have been "
+        "deleted, restore a backup or put those items again",
+        directory,
+    )
+    return True
 
 
 def _refuse_newer_files(directory: Path, meta: Meta) -> None:

@@ -294,6 +294,8 @@ class Repair:
             this is an estimate.
         cleared_poison: Whether the queue was poisoned by a failed flush and now accepts puts again.
         rebuilt: Whether the `control` file was rebuilt.
+        losses_unknown: Whether more items than `lost_items` may be lost, because no remaining file
+            records whether the items before the oldest segment were acked.
     """
 
     __module__ = "mpqueue"
@@ -306,6 +308,7 @@ class Repair:
     quarantined: int
     cleared_poison: bool
     rebuilt: bool
+    losses_unknown: bool = False
 
 
 NATIVE_NAMES = {

@@ -33,12 +33,12 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Repair a queue that no other process has open. Return exit code 5 if items are lost."""
+    """Repair a queue that no other process has open. Return exit code 5 if items may be lost."""
     with progress_bar.busy("Checking items"):
         repaired = mpqueue.repair(args.path, dry_run=args.dry_run)
     report = vars(repaired)
     lost = repaired.lost_items
-    code = exit_codes.CORRUPT if lost else exit_codes.OK
+    code = exit_codes.CORRUPT if lost or repaired.losses_unknown else exit_codes.OK
     # An interrupted repair may have removed items without reporting them.
     earlier = 0 if args.dry_run else max(0, _recorded_losses(Path(args.path)) - lost)
     if earlier:
@@ -60,7 +60,7 @@ def run(args: argparse.Namespace) -> int:
     if torn := repaired.torn_items:
         items = count(torn, "item", "would be" if args.dry_run else "were")
         print(f"{output.printable(args.path)}: {items} removed as incomplete or corrupt")
-    if not (lost or torn):
+    if not (lost or torn or repaired.losses_unknown):
         print(f"{output.printable(args.path)}: no {'further ' if earlier else ''}items were lost")
     return code
 

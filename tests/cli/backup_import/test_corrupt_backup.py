@@ -1,12 +1,14 @@
 """Every item of a backup is delivered or counted as lost, whenever the corruption occurred."""
 
 import os
+import shutil
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 import mpqueue
+from forked_cli import run_cli
 from mpqueue._model import layout
 from mpqueue.reader import verify
 
@@ -63,3 +65,13 @@ def test_verify_reports_an_emptied_dead_letter_directory(spool: Path) -> None:
     for file in (copy / "dead").iterdir():
         file.unlink()
     assert ("warning", "dead") in [finding[:2] for finding in verify(copy).findings]
+
+
+def test_backup_warns_if_the_dead_letters_are_missing(spool: Path) -> None:
+    with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
+        queue.put(b"item")
+        assert not run_cli("backup", spool, spool.with_name("first")).stderr
+        consumer.reserve().dead_letter()
+    shutil.rmtree(spool / "dead")
+    done = run_cli("backup", spool, spool.with_name("second"))
+    assert (done.returncode, b"backup has no dead letters" in done.stderr) == (0, True)

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
+from forked_cli import run_cli
 from mpqueue._model.layout import SEGMENT_FIRST
 from mpqueue.codecs import Aes
 from mpqueue.reader import verify
@@ -39,7 +40,7 @@ def test_repair_restores_items_ids_and_options(spool: Path, accident: str) -> No
 
     report = mpqueue.repair(spool)
 
-    assert (report.items, report.lost_items) == (10, 0)
+    assert (report.items, report.lost_items, report.losses_unknown) == (10, 0, False)
     with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
         assert queue.options == options
         assert queue.put({"n": 3}, key="3") == seqs[3]
@@ -137,3 +138,16 @@ def test_opening_a_queue_completes_an_interrupted_key_rotation(spool: Path) -> N
     mpqueue.repair(spool)
     with mpqueue.Queue(spool, codec=Aes(keys=new)) as queue, queue.consumer() as consumer:
         assert consumer.take().value == b"second"
+
+
+@pytest.mark.parametrize("deleted", ["meta control cursor", "control cursor", "control", "cursor"])
+def test_repair_says_if_it_cannot_count_the_lost_items(spool: Path, deleted: str) -> None:
+    with mpqueue.Queue(spool, segment_size=1 << 16) as queue:
+        for _ in range(8):
+            queue.put(bytes(11_000))
+    for name in *deleted.split(), "segment-000000000001":
+        (spool / name).unlink()
+    done = run_cli("repair", spool)
+    assert (done.returncode, b"no items were lost" in done.stdout) == (5, False)
+    assert (b"cannot determine" in done.stderr) == ("control cursor" in deleted)
+    assert not mpqueue.repair(spool).losses_unknown
