@@ -2,7 +2,9 @@
 
 An item's value consists of the enqueue time in nanoseconds (u64), the epoch (u64), the extension
 length (u32), the extension and the body. The extension holds metadata entries in the same format as
-a frame of `mpqueue.Queue` (see docs/reference/format.md).
+a frame of `mpqueue.Queue` (see docs/reference/format.md). Since format 2, a u64 checksum
+with its highest bit set precedes these fields, because SQLite and LMDB do not verify their data. An
+upgraded store can contain values of both formats.
 """
 
 from __future__ import annotations
@@ -15,10 +17,12 @@ from typing import NamedTuple
 
 from mpqueue._core.stdlib_compat import check_delay
 from mpqueue._model import extension, layout
-from mpqueue.exceptions import FormatError
-from mpqueue.stores.base import Store
+from mpqueue._native import xxh64
+from mpqueue._util.plural import count
+from mpqueue.exceptions import Corrupt, FormatError
+from mpqueue.stores.base import Op, Store
 
-FORMAT = 1
+FORMAT = 2
 
 META = b"\0"
 ITEMS = b"\1"
@@ -26,6 +30,9 @@ DEAD_LETTERS = b"\2"
 ATTEMPTS = b"\3"
 KEYS = b"\4"
 """Key prefixes. All except META are followed by a big-endian sequence number."""
+
+QUARANTINE = b"\5"
+"""The key prefix for the values of corrupt items. It is followed by the checksum of the value."""
 
 CIPHERS = META + b"\1"
 """The store key for the IDs and fingerprints of the queue's encryption keys."""
@@ -57,6 +64,7 @@ _RETRY_METADATA = (
 )
 _META = struct.Struct("<IIQ16s")  # format, sealed, epoch, uuid
 _HEAD = struct.Struct("<QQI")
+_EPOCH_LIMIT = 1 << 56  # An epoch is a Unix time in microseconds.
 
 
 class Entry(NamedTuple):
@@ -103,14 +111,60 @@ def last_seq(store: Store, prefix: bytes) -> int:
 def pack(entry: Entry) -> bytes:
     """Serialize an entry to a store value."""
     head = _HEAD.pack(entry.enqueued_at, entry.epoch, len(entry.extension))
-    return head + entry.extension + entry.body
+    fields = head + entry.extension + entry.body
+    return _checksum(fields) + fields
+
+
+def _checksum(data: bytes) -> bytes:
+    return (xxh64(data) | 1 << 63).to_bytes(8, "little")
+
+
+def _head_offset(value: bytes) -> int:
+    """Return the size of the value's checksum, which is 0 in format 1."""
+    return 8 if value[7:8] >= b"\x80" else 0
+
+
+def is_intact(value: object) -> bool:
+    """Return whether a store value passes its checksum, or is a well-formed value of format 1."""
+    # Corruption can change the type of a value in SQLite.
+    if not isinstance(value, bytes) or len(value) < _HEAD.size:
+        return False
+    if _head_offset(value):
+        return value[:8] == _checksum(value[8:])
+    # If corruption has cleared the highest bit of a checksum, the field that is read as the epoch
+    # holds zeros or a time in nanoseconds.
+    _, epoch, length = _HEAD.unpack_from(value)
+    return bool(0 < epoch < _EPOCH_LIMIT and _HEAD.size + length <= len(value))
+
+
+def quarantine(store: Store, corrupt: Mapping[bytes, object]) -> Corrupt:
+    """Move the given pairs out of the queue, and return the exception that reports them."""
+    ops: list[Op] = []
+    for key, value in corrupt.items():
+        data = value if isinstance(value, bytes) else str(value).encode()
+        ops += [(key, None), (QUARANTINE + _checksum(data), data)]
+        if key.startswith(ITEMS):  # Release the deduplication key, so that the put can be repeated.
+            ops.append((key_of(KEYS, seq_of(key)), None))
+    store.commit(ops, True)
+    error = Corrupt(
+        f"{store!r}: {count(len(corrupt), 'corrupt item', 'were')} removed from the queue or its "
+        "dead letters and saved under the key prefix 5; open the queue again to use the other items"
+    )
+    error.lost_items = len(corrupt)
+    return error
 
 
 def unpack(value: bytes) -> Entry:
-    """Parse a store value into an entry."""
-    enqueued_at, epoch, length = _HEAD.unpack_from(value)
-    start = _HEAD.size + length
-    return Entry(enqueued_at, epoch, value[_HEAD.size : start], value[start:])
+    """Parse a store value into an entry, or raise FormatError if it is corrupt."""
+    # Do not raise Corrupt, which tells the caller that the next call continues after the item.
+    if not is_intact(value):
+        raise FormatError(
+            "an item in the store has become corrupt; close the StoreQueue and open it again to "
+            "remove the item"
+        )
+    enqueued_at, epoch, length = _HEAD.unpack_from(value, offset := _head_offset(value))
+    start = offset + _HEAD.size
+    return Entry(enqueued_at, epoch, value[start : start + length], value[start + length :])
 
 
 def pack_headers(headers: Mapping[str, str] | None) -> bytes:
@@ -131,10 +185,11 @@ def pack_delay(delay: float | None) -> bytes:
 
 def due_of(value: bytes) -> int:
     """Return the due time in a store value as Unix time in nanoseconds, or 0 if it has none."""
-    length = _HEAD.unpack_from(value)[2]
+    length = _HEAD.unpack_from(value, offset := _head_offset(value))[2]
     if not length:
         return 0
-    metadata = extension.unpack(value[_HEAD.size : _HEAD.size + length])
+    start = offset + _HEAD.size
+    metadata = extension.unpack(value[start : start + length])
     return extension.integer(metadata, layout.EXT_NOT_BEFORE)
 
 
@@ -168,7 +223,7 @@ def begin_epoch(store: Store) -> tuple[str, int, bool]:
     value = store.get(META)
     identity, before, sealed = uuid.uuid4().bytes, 0, 0
     if value is not None:
-        if len(value) != _META.size or value[:4] != FORMAT.to_bytes(4, "little"):
+        if len(value) != _META.size or not 1 <= _META.unpack(value)[0] <= FORMAT:
             raise FormatError(
                 f"{store!r}: contains other data or a queue from a newer mpqueue; nothing was "
                 "changed"

@@ -70,6 +70,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
             share one. With "none", a put does not wait for the disk unless the store always does.
 
     Raises:
+        Corrupt: Corrupt items were found and removed. Open the queue again to use the others.
         FormatError: The store contains other data or a queue in a newer format.
         KeyMismatch: An encryption key is wrong or missing.
         OptionsMismatch: The queue was created with a different codec.
@@ -132,6 +133,8 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         dead.max_item = sys.maxsize  # An item may have been put under a higher limit.
         dead._sealed = False
         dead._start(entries.DEAD_LETTERS)
+        if corrupt := self._corrupt | dead._corrupt:
+            raise entries.quarantine(store, corrupt)
         self._dead_queue: Any = dead
         _OPEN[id(store)] = self
 
@@ -234,9 +237,12 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         self._oldest = next((seq for seq, _ in entries.scan(self.store, prefix)), self._next)
         self._depth = 0
         self._delays = Delays()
+        self._corrupt: dict[bytes, bytes] = {}
         for seq, value in entries.scan(self.store, prefix):
             self._depth += 1
-            if due := entries.due_of(value):
+            if not entries.is_intact(value):
+                self._corrupt[entries.key_of(prefix, seq)] = value
+            elif due := entries.due_of(value):
                 self._delays.add_stored(seq, due)
 
     # ---- consuming

@@ -152,7 +152,7 @@ def test_store_with_unrelated_or_newer_data_is_rejected(tmp_path: Path) -> None:
     store.commit([(b"a", b"b")], True)
     with pytest.raises(mpqueue.FormatError, match="not a queue"):
         StoreQueue(store)
-    store.commit([(b"a", None), (b"\0", b"\2" + bytes(31))], True)
+    store.commit([(b"a", None), (b"\0", b"\3" + bytes(31))], True)
     with pytest.raises(mpqueue.FormatError, match="newer"):
         StoreQueue(store)
     store.close()

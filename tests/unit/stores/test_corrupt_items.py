@@ -1,0 +1,43 @@
+"""A corrupt item is reported and never delivered, even if the store has no checksums."""
+
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+import mpqueue
+from mpqueue.stores import MemoryStore, SqliteStore, StoreQueue
+from mpqueue.stores.entry import ITEMS, key_of
+
+
+def test_opening_reports_and_saves_corrupt_items_once(spool: Path) -> None:
+    with closing(SqliteStore(spool)) as store, StoreQueue(store, key_window=8) as queue:
+        for body in b"dead victim", b"first", b"victim", b"last":
+            queue.put(body, key=body.hex())
+        with queue.consumer() as consumer:
+            consumer.reserve().dead_letter()
+    spool.write_bytes(spool.read_bytes().replace(b"victim", b"vandal"))
+    with closing(SqliteStore(spool)) as store:
+        with pytest.raises(mpqueue.Corrupt) as raised:
+            StoreQueue(store, key_window=8)
+        assert raised.value.lost_items == 2
+        assert store.seek(b"\5")[1].endswith(b"vandal")
+        with StoreQueue(store, key_window=8) as queue, queue.consumer() as consumer:
+            queue.put(b"again", key=b"victim".hex())
+            bodies = [item.body for item in consumer.drain(ack="on_read")]
+            assert (bodies, len(queue.dead)) == ([b"first", b"last", b"again"], 0)
+
+
+def test_corruption_at_every_offset_of_an_open_queue() -> None:
+    store, key = MemoryStore(), key_of(ITEMS, 1)
+    with StoreQueue(store) as queue, queue.consumer() as consumer:
+        queue.put(b"body", headers={"to": "mary"})
+        value = store.get(key)
+        for at, byte in enumerate(value):
+            head, tail = value[:at], value[at + 1 :]
+            flipped = (head + bytes([byte ^ 1 << bit]) + tail for bit in range(8))
+            zeroed = head.ljust(len(value), b"\0"), tail.rjust(len(value), b"\0")
+            for corrupt in {head, *flipped, *zeroed} - {value}:
+                store.commit([(key, corrupt)], False)
+                with pytest.raises(mpqueue.FormatError, match="corrupt"):
+                    consumer.reserve(timeout=0)
