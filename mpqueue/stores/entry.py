@@ -12,7 +12,7 @@ from __future__ import annotations
 import struct
 import time
 import uuid
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from mpqueue._core.stdlib_compat import check_delay
@@ -89,6 +89,21 @@ def key_of(prefix: bytes, seq: int) -> bytes:
 def seq_of(key: bytes) -> int:
     """Return the sequence number in a store key."""
     return int.from_bytes(key[1:], "big")
+
+
+def keys_are_intact(keys: Iterable[object], expected: int | None = None) -> bool:
+    """Return whether `keys` are well-formed and ascending, and number `expected` if it is given.
+
+    A search in a B-tree silently misses items if a corrupt key is out of order.
+    """
+    previous, found = b"", 0
+    for key in keys:
+        if not isinstance(key, bytes) or key <= previous or key[:1] > QUARANTINE:
+            return False
+        if len(key) not in ((1, 2) if key.startswith(META) else (9,)):
+            return False
+        previous, found = key, found + 1
+    return expected in (None, found)
 
 
 def scan(store: Store, prefix: bytes, seq: int = 0) -> Iterator[tuple[int, bytes]]:

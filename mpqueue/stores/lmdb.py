@@ -21,7 +21,7 @@ from mpqueue._util.extras import library
 from mpqueue._util.paths import absolute
 from mpqueue.exceptions import NoSpace
 from mpqueue.stores.base import Op, errno_of, prepare_directory, sync_directories
-from mpqueue.stores.entry import DEAD_LETTERS, ITEMS, META, is_meta
+from mpqueue.stores.entry import DEAD_LETTERS, ITEMS, META, is_meta, keys_are_intact
 from mpqueue.stores.headroom import Headroom, disk_full, preallocate
 from mpqueue.stores.session import Database
 
@@ -174,6 +174,10 @@ class LmdbStore:
     def _reusable(self) -> int:
         stat = self._env.stat()
         return int(stat["psize"] * self._env.info()["last_pgno"]) - _used(stat)
+
+    def _index_is_intact(self) -> bool:
+        with self._env.begin() as transaction, transaction.cursor() as cursor:
+            return keys_are_intact(cursor.iternext(values=False), transaction.stat()["entries"])
 
     def _is_full(self) -> bool:
         return _used(self._env.stat()) >= self._size or self._headroom.is_full(self._reusable)

@@ -30,6 +30,7 @@ from mpqueue._model.options import delays_of, to_native
 from mpqueue._model.stats import Stats
 from mpqueue._native import process_key
 from mpqueue._util.deadlines import deadline_after, time_left
+from mpqueue._util.log import warn
 from mpqueue.codecs import Aes, Codec, registry
 from mpqueue.codecs.keys import KeyState
 from mpqueue.exceptions import Closed, ConsumerBusy, OptionsMismatch, QueueInUse
@@ -122,6 +123,13 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
                 f"{self.path}: another queue has this store open; use that queue or close it",
             )
         self.uuid, self.epoch, self._sealed = entries.begin_epoch(store)
+        # An exception would also make the remaining items inaccessible.
+        if hasattr(store, "_index_is_intact") and not store._index_is_intact():
+            warn(
+                "%s: the database's index is corrupt, so some items may never be delivered; keep "
+                "a copy of the store, and move the remaining items to a new one",
+                self.path,
+            )
         self._poison = []  # Holds an error once a commit fails. The dead-letter queue shares it.
         self._start(ITEMS, auto_ack)
         self._dedup = DedupWindow(store, key_window)

@@ -20,6 +20,7 @@ from mpqueue._util import descriptors, linux
 from mpqueue._util.paths import absolute, file_type
 from mpqueue.exceptions import LockTimeout, NoSpace, NotAQueue, QueueRemoved
 from mpqueue.stores.base import Op
+from mpqueue.stores.entry import keys_are_intact
 from mpqueue.stores.headroom import Headroom, disk_full, preallocate
 from mpqueue.stores.session import Database
 
@@ -253,6 +254,16 @@ class SqliteStore:
         with reader.lock:
             query = "SELECT freelist_count * page_size FROM pragma_freelist_count, pragma_page_size"
             return int(reader.execute(query).fetchall()[0][0])
+
+    def _index_is_intact(self) -> bool:
+        reader, query = self._database.handles()[1], "SELECT key FROM pairs ORDER BY key"
+        try:
+            with reader.lock, contextlib.closing(reader.execute(query)) as rows:
+                return keys_are_intact(key for (key,) in rows)
+        except sqlite3.DatabaseError as error:
+            if getattr(error, "sqlite_errorcode", 0) & 0xFF != sqlite3.SQLITE_CORRUPT:
+                raise
+            return False
 
     def _is_full(self) -> bool:
         return self._headroom.is_full(self._reusable)

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
-from mpqueue.stores import MemoryStore, SqliteStore, StoreQueue
+from mpqueue.stores import LmdbStore, MemoryStore, SqliteStore, StoreQueue
 from mpqueue.stores.entry import ITEMS, key_of
 
 
@@ -41,3 +41,16 @@ def test_corruption_at_every_offset_of_an_open_queue() -> None:
                 store.commit([(key, corrupt)], False)
                 with pytest.raises(mpqueue.FormatError, match="corrupt"):
                     consumer.reserve(timeout=0)
+
+
+@pytest.mark.parametrize(("kind", "name"), [(SqliteStore, ""), (LmdbStore, "data.mdb")])
+def test_a_corrupt_key_is_reported(
+    spool: Path, caplog: pytest.LogCaptureFixture, kind: type, name: str
+) -> None:
+    with closing(kind(spool)) as store, StoreQueue(store) as queue:
+        queue.put_many([b"item"] * 8)
+    assert "index is corrupt" not in caplog.text
+    file = spool / name
+    file.write_bytes(file.read_bytes().replace(key_of(ITEMS, 3), key_of(ITEMS, 67)))
+    with closing(kind(spool)) as store, StoreQueue(store):
+        assert "index is corrupt" in caplog.text
