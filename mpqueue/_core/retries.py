@@ -40,7 +40,8 @@ checks: ContextVar[Iterable[Callable[..., None]]] = ContextVar("mpqueue_checks",
 # without a deduplication key are ignored. record_read() sets the value, and new tasks and
 # asyncio.to_thread() inherit it.
 _current: ContextVar[object] = ContextVar("mpqueue_item", default=False)
-# For each queue UUID, the highest seq of an item with a key that this process has read.
+# This dictionary maps each queue's UUID to the highest sequence number that this process has passed
+# to record_read(). Only items that have a deduplication key are recorded.
 _highest_read: dict[bytes | str, int] = {}
 job_id: Callable[[], str] = lambda: os.environ.get("MPQUEUE_ID", "")  # noqa: E731
 """Return the ID of the item whose job this process is running, or "" if there is none.

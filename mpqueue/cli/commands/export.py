@@ -31,8 +31,9 @@ mpqueue export jobs --frame full | ssh host mpqueue import jobs --frame full
 """
 
 _CHUNK_BYTES = 1 << 16
-# How many bytes _Writer holds back until the export is complete. In a JSON line, they are the
-# closing brace and the newline. An item is longer than this in every format.
+# _Writer withholds the last two bytes of its output until the export is complete. In a JSON line,
+# these bytes are the closing brace and the newline. An encoded item is longer than two bytes in
+# every format, so an interrupted export ends in the middle of an item.
 _WITHHELD_BYTES = 2
 
 

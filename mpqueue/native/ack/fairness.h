@@ -81,9 +81,12 @@ static inline bool mpq_scan_goes_first(const struct mpq_consumer *consumer, uint
                                                                        : MPQ_RANK_DEFERRED);
 }
 
-/* Keeps the next unread item ahead of the moved-back items. Call this when the scan has chosen that
- * item. The scan may have passed others_end while it skipped delayed or resolved items, so the
- * reserve that follows a peek could otherwise choose a different item. */
+/* Ensures that peeking and then reserving select the same unread item. Call this function after the
+ * scan has selected the item.
+ *
+ * An unread item precedes the items that were moved back (see fairness.c) only if its sequence
+ * number is below others_end. The scan can pass that limit when it skips delayed or resolved items,
+ * so this function raises the limit to include the selected item. */
 static inline void mpq_scan_keep_turn(struct mpq_consumer *consumer)
 {
     if (consumer->fairness.others_end <= consumer->read_seq)

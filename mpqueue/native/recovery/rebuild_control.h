@@ -100,8 +100,8 @@ mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, cons
 struct mpq_segment *mpq_rebuild_map(struct mpq_rebuild_state *r, uint64_t generation,
                                     mpq_status *status, struct mpq_error *error);
 
-/* Returns the mapping of a segment without a new reference, or NULL. If the failure may be
- * transient, mpq_rebuild_check() reports it. */
+/* Returns a borrowed reference to the mapping of a segment, or NULL if the segment cannot be
+ * mapped. An error that may be transient is saved for mpq_rebuild_check() to report. */
 struct mpq_segment *mpq_rebuild_borrow(struct mpq_rebuild_state *r, uint64_t generation);
 
 /* Returns any possibly transient error, such as running out of memory, that made
