@@ -89,9 +89,10 @@ struct mpq_held_segment *mpq_held_segment_add(struct mpq_consumer *consumer, uin
     if (mapping == NULL && error->status != MPQ_CORRUPT)
         return NULL;
     /* Cache the segment's epoch, which is part of its items' IDs. Reading it later could race with
-     * the cursor writer thread, which rewrites that part of the segment header. */
+     * the cursor writer thread, which rewrites that part of the segment header. After a failure,
+     * mpq_consumer_segment() tries again. */
     if (mapping != NULL)
-        (void)mpq_segment_epoch(consumer->queue, mapping);
+        (void)mpq_segment_load_epoch(consumer->queue, mapping, NULL);
     const uint32_t index = index_of_generation(held, generation);
     segment += index;
     memmove(segment + 1, segment, (held->count++ - index) * sizeof *segment);

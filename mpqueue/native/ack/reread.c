@@ -20,7 +20,8 @@ struct mpq_segment *mpq_consumer_segment(struct mpq_consumer *consumer, uint64_t
                                          struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    if (consumer->segment != NULL && consumer->segment->generation == generation)
+    if (consumer->segment != NULL && consumer->segment->generation == generation &&
+        consumer->segment->epoch != 0)
         return consumer->segment;
     struct mpq_held_segment *held = mpq_held_segment(consumer, generation);
     struct mpq_segment *segment = held != NULL ? mpq_held_mapping(consumer, held) : NULL;
@@ -32,7 +33,8 @@ struct mpq_segment *mpq_consumer_segment(struct mpq_consumer *consumer, uint64_t
         return NULL;
     mpq_segment_release(consumer->segment);
     consumer->segment = segment;
-    return segment;
+    /* Reading the epoch can raise SIGBUS, so the consumer must already own the reference. */
+    return mpq_segment_load_epoch(consumer->queue, segment, error) == MPQ_OK ? segment : NULL;
 }
 
 /* If the item is a copy, such as a requeued item or a dead letter, gives it the ID of the
@@ -48,8 +50,8 @@ static void read_origin(struct mpq_item *item)
     }
 }
 
-void mpq_item_from_frame(struct mpq_consumer *consumer, const struct mpq_scan_result *out,
-                         struct mpq_buffer *buffer, struct mpq_item *item)
+void mpq_item_from_frame(const struct mpq_scan_result *out, struct mpq_buffer *buffer,
+                         struct mpq_item *item)
 {
     const struct mpq_frame *header = &out->frame.header;
     item->seq = header->seq;
@@ -73,7 +75,7 @@ void mpq_item_from_frame(struct mpq_consumer *consumer, const struct mpq_scan_re
     }
     item->body = item->ext + header->ext_length;
     item->origin_seq = item->seq;
-    item->epoch = item->frame_epoch = mpq_segment_epoch(consumer->queue, out->segment);
+    item->epoch = item->frame_epoch = out->segment->epoch;
     item->attempts = out->attempts;
     if (item->ext_length != 0)
         read_origin(item);
@@ -141,7 +143,7 @@ mpq_status mpq_entry_read_item(struct mpq_consumer *consumer, struct mpq_entry *
     if (status != MPQ_OK)
         return status;
     memset(item, 0, sizeof *item);
-    mpq_item_from_frame(consumer, &out, NULL, item);
+    mpq_item_from_frame(&out, NULL, item);
     return MPQ_OK;
 }
 

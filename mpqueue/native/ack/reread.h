@@ -44,6 +44,7 @@ static inline struct mpq_entry mpq_entry_from_frame(const struct mpq_scan_result
                               .postponements = mpq_is_postponed(frame)};
 }
 
+/* Makes the segment the consumer's current one, and loads its epoch. Returns NULL on failure. */
 struct mpq_segment *mpq_consumer_segment(struct mpq_consumer *consumer, uint64_t generation,
                                          struct mpq_error *error);
 
@@ -70,8 +71,8 @@ mpq_status mpq_item_reread(struct mpq_consumer *consumer, uint64_t seq, uint64_t
 /* Fills in `item` from a scanned frame. The extension and body are copied to `buffer` if it is not
  * NULL and they fit. Otherwise `item` points into the segment and holds a reference to it. Copying
  * can raise SIGBUS, so call this function before updating consumer state. */
-void mpq_item_from_frame(struct mpq_consumer *consumer, const struct mpq_scan_result *out,
-                         struct mpq_buffer *buffer, struct mpq_item *item);
+void mpq_item_from_frame(const struct mpq_scan_result *out, struct mpq_buffer *buffer,
+                         struct mpq_item *item);
 
 /* Reads and verifies a previously scanned frame. Returns MPQ_CORRUPT if it is no longer valid. */
 mpq_status mpq_entry_read_frame(struct mpq_consumer *consumer, const struct mpq_entry *entry,

@@ -121,7 +121,7 @@ static mpq_status read_unscanned(struct mpq_consumer *consumer, struct mpq_item 
                 return MPQ_OK;
             if (iter.frame.code == MPQ_READY && is_deliverable(consumer, &out)) {
                 items[*found] = (struct mpq_item){0};
-                mpq_item_from_frame(consumer, &out, NULL, &items[(*found)++]);
+                mpq_item_from_frame(&out, NULL, &items[(*found)++]);
             }
         }
     }

@@ -318,7 +318,7 @@ static mpq_status reserve_one(struct mpq_consumer *consumer, struct mpq_range *r
     if (out.frame.header.length > maximum || (joining && mpq_fairness_ends_batch(consumer, &out)))
         return MPQ_TOO_LARGE;
     consumer->fairness.batch_has_retry |= out.attempts >= MPQ_SEPARATE_ATTEMPTS;
-    mpq_item_from_frame(consumer, &out, buffer, item);
+    mpq_item_from_frame(&out, buffer, item);
     take(consumer, &out, item);
     return MPQ_OK;
 }
@@ -569,7 +569,7 @@ static mpq_status peek_guarded(struct mpq_consumer *consumer, struct mpq_item *i
         mpq_reserve_wake_another(consumer);
     if (status == MPQ_OK) {
         memset(item, 0, sizeof *item);
-        mpq_item_from_frame(consumer, &out, NULL, item);
+        mpq_item_from_frame(&out, NULL, item);
     } else if (status == MPQ_EMPTY) {
         status = empty_or_sealed(consumer, NULL, error);
     }

@@ -14,7 +14,6 @@
 #include "shm/handle.h"
 #include "log/frame.h"
 #include "log/segment.h"
-#include "log/segment_epoch.h"
 #include "ack/attempts.h"
 #include "ack/deliveries.h"
 #include "ack/inflight.h"
@@ -62,7 +61,7 @@ static MPQ_INLINE bool fast_path_allowed(const struct mpq_consumer *consumer)
 static MPQ_INLINE uint64_t visible_end(struct mpq_consumer *consumer)
 {
     const struct mpq_segment *segment = consumer->segment;
-    if (segment == NULL)
+    if (segment == NULL || segment->epoch == 0) /* The slow path loads the epoch. */
         return 0;
     if (consumer->read_position >= consumer->limit)
         consumer->limit = mpq_visible_limit(consumer->queue);
@@ -132,7 +131,7 @@ static MPQ_INLINE uint32_t read_items(struct mpq_consumer *consumer, const struc
         }
         struct mpq_item *item = &items[found];
         item->seq = item->origin_seq = header.seq;
-        item->epoch = item->frame_epoch = mpq_segment_epoch(queue, segment);
+        item->epoch = item->frame_epoch = segment->epoch;
         item->enqueued_at = header.enqueued_at;
         item->attempts = 1;
         item->length = header.length;

@@ -46,7 +46,7 @@ void mpq_roll_write(struct mpq_queue *queue, struct mpq_segment *segment,
                     const struct mpq_roll *roll);
 bool mpq_roll_read(const struct mpq_queue *queue, const struct mpq_segment *segment,
                    struct mpq_roll *roll);
-/* Like mpq_roll_read(), but does not map the segment. */
+/* Like mpq_roll_read(), but does not map the segment. Sets errno if the file cannot be read. */
 bool mpq_roll_read_file(struct mpq_queue *queue, uint64_t generation, struct mpq_roll *roll);
 /* Rewrites a torn or corrupt copy of the roll record from the other copy. Does not sync it. */
 void mpq_roll_repair(struct mpq_queue *queue, struct mpq_segment *segment);

@@ -6,17 +6,42 @@
  * I1. An inferred epoch does not exceed the epoch of any later segment that can be read. */
 #include "log/segment_epoch.h"
 
+#include <errno.h>
+
+#include "base/error.h"
 #include "shm/handle.h"
 #include "log/generations.h"
 
-uint64_t mpq_segment_infer_epoch(struct mpq_queue *queue, uint64_t generation, uint64_t newest)
+mpq_status mpq_segment_infer_epoch(struct mpq_queue *queue, uint64_t generation, uint64_t newest,
+                                   uint64_t *epoch, struct mpq_error *error)
 {
     struct mpq_roll roll;
     struct mpq_generations found;
     bool valid = false;
-    if (mpq_generations_list(queue, &found, NULL) == MPQ_OK)
-        for (uint32_t i = 0; i < found.count && !valid; i++)
-            valid = found.list[i] > generation && mpq_roll_read_file(queue, found.list[i], &roll);
+    mpq_status status = mpq_generations_list(queue, &found, error);
+    for (uint32_t i = 0; status == MPQ_OK && i < found.count && !valid; i++) {
+        errno = 0;
+        valid = found.list[i] > generation && mpq_roll_read_file(queue, found.list[i], &roll);
+        /* EIO means that this file is truncated or unreadable too, so a retry would not help. */
+        if (!valid && errno != 0 && errno != EIO && mpq_errno_is_inconclusive(errno))
+            status = mpq_fail_errno(error, "%s: cannot read the header of segment %llu",
+                                    queue->path, (unsigned long long)found.list[i]);
+    }
     queue->io->free(queue->io, found.list);
-    return valid ? roll.epoch : newest;
+    if (status == MPQ_OK)
+        *epoch = valid ? roll.epoch : newest;
+    return status;
+}
+
+mpq_status mpq_segment_load_epoch(struct mpq_queue *queue, struct mpq_segment *segment,
+                                  struct mpq_error *error)
+{
+    struct mpq_roll roll;
+    if (segment->epoch != 0)
+        return MPQ_OK;
+    if (!mpq_roll_read(queue, segment, &roll))
+        return mpq_segment_infer_epoch(queue, segment->generation, queue->control->epoch,
+                                       &segment->epoch, error);
+    segment->epoch = roll.epoch;
+    return MPQ_OK;
 }

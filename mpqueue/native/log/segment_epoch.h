@@ -4,21 +4,15 @@
 
 #include "log/segment.h"
 
-/* Returns the epoch to use for a segment whose roll record is corrupt: that of the next segment
+/* Finds the epoch to use for a segment whose roll record is corrupt: that of the next segment
  * with a valid record, or `newest` if there is none. Sinks order items by epoch, so the result must
- * not exceed the epoch of any later segment. */
-uint64_t mpq_segment_infer_epoch(struct mpq_queue *queue, uint64_t generation, uint64_t newest);
+ * not exceed the epoch of any later segment. A failure leaves *epoch unchanged. */
+mpq_status mpq_segment_infer_epoch(struct mpq_queue *queue, uint64_t generation, uint64_t newest,
+                                   uint64_t *epoch, struct mpq_error *error);
 
-/* Returns the epoch in which the segment was written, or an upper bound if that is unknown. */
-static inline uint64_t mpq_segment_epoch(struct mpq_queue *queue, struct mpq_segment *segment)
-{
-    struct mpq_roll roll;
-    if (MPQ_UNLIKELY(segment->epoch == 0))
-        segment->epoch =
-            mpq_roll_read(queue, segment, &roll)
-                ? roll.epoch
-                : mpq_segment_infer_epoch(queue, segment->generation, queue->control->epoch);
-    return segment->epoch;
-}
+/* Sets segment->epoch to the epoch in which the segment was written, or to an upper bound if the
+ * roll record is corrupt. */
+mpq_status mpq_segment_load_epoch(struct mpq_queue *queue, struct mpq_segment *segment,
+                                  struct mpq_error *error);
 
 #endif

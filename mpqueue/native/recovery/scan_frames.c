@@ -533,20 +533,21 @@ static uint64_t infer_base_seq(struct mpq_rebuild_state *r, struct mpq_segment *
     return complete ? first_torn_seq(r, segment, first_seq) : first_seq;
 }
 
-/* Returns a replacement for an unreadable roll record. A segment that was never flushed must be
- * from the epoch that the crash ended, because every rebuild flushes the segments that it keeps. */
-static struct mpq_roll infer_roll(const struct mpq_rebuild_state *r, uint64_t generation,
-                                  uint64_t first_seq)
+/* Builds a replacement for an unreadable roll record. A segment that was never flushed must be
+ * from the epoch that the crash ended, because every rebuild flushes the segments that it keeps.
+ * On failure, returns false, and mpq_rebuild_check() reports the error. */
+static bool infer_roll(struct mpq_rebuild_state *r, uint64_t generation, uint64_t first_seq,
+                       struct mpq_roll *roll)
 {
     /* The previous control file, if there is one, has the first sequence number of that epoch. */
     const bool recent = !is_guaranteed(r, generation, MPQ_SEGMENT_FIRST) ||
                         (r->bounds.skipped_to != 0 && first_seq >= r->bounds.skipped_to);
-    return (struct mpq_roll){
-        .base_seq = first_seq,
-        .previous_seq = first_seq,
-        .previous_end = r->scanned,
-        .epoch =
-            recent ? r->last_epoch : mpq_segment_infer_epoch(r->queue, generation, r->last_epoch)};
+    *roll = (struct mpq_roll){.base_seq = first_seq,
+                              .previous_seq = first_seq,
+                              .previous_end = r->scanned,
+                              .epoch = r->last_epoch};
+    return recent || mpq_segment_infer_epoch(r->queue, generation, r->last_epoch, &roll->epoch,
+                                             &r->map_error) == MPQ_OK;
 }
 
 /* Replaces a roll record that did not reach the disk. The record has the epoch of the segment's
@@ -556,8 +557,9 @@ static void restore_torn_roll(struct mpq_rebuild_state *r, struct mpq_segment *s
 {
     if (!has_torn_roll(r, segment) || !mpq_rebuild_may_write(r))
         return;
-    struct mpq_roll roll = infer_roll(r, segment->generation, first_seq);
-    mpq_roll_write(r->queue, segment, &roll);
+    struct mpq_roll roll;
+    if (infer_roll(r, segment->generation, first_seq, &roll))
+        mpq_roll_write(r->queue, segment, &roll);
 }
 
 /* Rewrites the roll record of segment `to` to say that the preceding items ended at sequence number
@@ -567,8 +569,8 @@ static void resolve_before(struct mpq_rebuild_state *r, struct mpq_segment *to, 
                            uint64_t first_seq)
 {
     struct mpq_roll roll;
-    if (!mpq_roll_read(r->queue, to, &roll))
-        roll = infer_roll(r, to->generation, first_seq);
+    if (!mpq_roll_read(r->queue, to, &roll) && !infer_roll(r, to->generation, first_seq, &roll))
+        return;
     if (roll.previous_seq <= next || !mpq_rebuild_may_write(r))
         return;
     roll.previous_seq = next;

@@ -33,7 +33,7 @@ struct mpq_segment {
     /* The value of queue->map_clock when this mapping was last looked up, or 0 if its pages have
      * since been removed from the process's resident set. */
     uint64_t used_at;
-    uint64_t epoch; /* cached from the roll record; 0 until it is first needed */
+    uint64_t epoch; /* cached from the roll record; 0 until the consumer enters the segment */
     uint64_t prefaulted[MPQ_PREFAULT_MAX_CHUNKS / 64]; /* one bit per prefaulted chunk */
 };
 

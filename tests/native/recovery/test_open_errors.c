@@ -247,6 +247,30 @@ static void segment_of_later_epoch(struct mpq_queue *queue, int failing)
     close_queue(queue);
 }
 
+static void epoch_of_corrupt_segment(struct mpq_queue *queue, int failing)
+{
+    static const char zeros[MPQ_SEGMENT_FIRST];
+    char corrupt[MPQ_NAME_MAX];
+    const uint64_t epoch = queue->control->epoch;
+    name_tail_segment(queue, corrupt);
+    put_ok(queue, body, sizeof body);
+    name_tail_segment(queue, failing_name);
+    mpq_store(queue->control->fault, 1);
+    close_queue(queue);
+    queue = open_queue(&args);
+    overwrite(corrupt, 0, zeros, sizeof zeros);
+    struct mpq_consumer *consumer = open_consumer(queue);
+    struct mpq_item item;
+    calls_left = failing;
+    if (reserve(consumer, &item, &error) != MPQ_OK)
+        item = reserve_ok(consumer);
+    CHECK_EQ(item.seq, 1);
+    CHECK_EQ(item.epoch, epoch);
+    ack_ok(consumer, &item);
+    close_consumer(consumer);
+    close_queue(queue);
+}
+
 static void segment_of_newer_format(struct mpq_queue *queue, int failing)
 {
     const uint32_t version = MPQ_FORMAT_VERSION + 1;
@@ -282,6 +306,7 @@ static void test_a_failed_open_or_stat_does_not_change_the_outcome(void)
     fail_each_call(segment_after_stale_tail);
     fail_each_call(cursor_after_stale_tail);
     fail_each_call(segment_of_later_epoch);
+    fail_each_call(epoch_of_corrupt_segment);
     fail_each_call(segment_of_newer_format);
     fail_each_call(dead_letters_in_destroy);
 }
