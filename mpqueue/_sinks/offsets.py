@@ -10,7 +10,8 @@ I3  An item that the sink rejects stays in the queue until there is space for it
     later items overtake it. `in_order` never returns that item again. If it did, the caller would
     see an offset below the sink offset, and would ack the item as if it had been sent.
 I4  Any other item that was overtaken without being sent is moved to the tail too. This can happen
-    if an item was acked without being sent, and a power cut then undid the ack.
+    if an item was acked without being sent, and a power cut then undid the ack. It can also
+    happen if corruption has given an earlier segment an epoch that is too high.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from mpqueue.exceptions import Full, NoSpace
 from mpqueue.reader.files import read_meta
 
 _EXTENSION, _SEQ = attrgetter("_extension"), attrgetter("seq")
+_EPOCH = attrgetter("_epoch")
 _FULL_RETRY_S = 1.0
 _NO_OFFSET: Offset = (0, 0)
 
@@ -65,7 +67,7 @@ class Sequencer:
         """Take over a consumer that has not reserved any item yet.
 
         `was_sent(offset)` must return whether the item with that offset was sent to the sink. It is
-        called for each item that is not delayed and whose offset is at or below the sink offset.
+        called only for offsets that the sink has reached or is about to reach.
         """
         consumer._keep_order()
         self._consumer = consumer
@@ -73,6 +75,7 @@ class Sequencer:
         self._warn = warn
         self._was_sent = was_sent
         self._last = _NO_OFFSET  # The highest offset that the sink has or is about to receive.
+        self._returned = _NO_OFFSET  # The last offset that in_order() returned on this connection.
         self._no_space: Full | NoSpace | None = None  # Why an item was last postponed.
         # Whether an item was passed on, moved or dead-lettered since await_postponed() last waited.
         self._progress = True
@@ -88,7 +91,7 @@ class Sequencer:
 
     def resume_after(self, last: Offset | None) -> None:
         """Record the sink's last offset. No item may be in flight."""
-        self._last = last or _NO_OFFSET
+        self._last, self._returned = last or _NO_OFFSET, _NO_OFFSET
 
     def in_order(self, items: list[Item[Any]]) -> list[Item[Any]]:
         """Return the reserved items that can be sent now without breaking the offset order.
@@ -102,18 +105,19 @@ class Sequencer:
         """
         if self._reasons or self.rejected_up_to:
             items = [item for item in items if not self._retry_rejected(item)]
-        behind = bool(items) and min(map(_SEQ, items)) <= self._last[1]
+        epochs = [self._last[0], *map(_EPOCH, items)]
+        behind = items and (min(map(_SEQ, items)) <= self._last[1] or epochs != sorted(epochs))
         if behind or (any(map(_EXTENSION, items)) and any(map(_is_delayed, items))):
             self._failed_move = None
             items = [item for item in items if self._admit(item)]
         elif items:
-            self._last = max(self._last, self._offsets.of(items[-1]))
+            self._last = self._returned = self._offsets.of(items[-1])
         self._progress |= bool(items)
         return items
 
     def _admit(self, item: Item[Any]) -> bool:
         offset = self._offsets.of(item)
-        if _is_delayed(item) or (offset <= self._last and not self._was_sent(offset)):
+        if _is_delayed(item) or self._is_out_of_order(offset):
             # Move a delayed item to the tail, even if no later item has been sent yet. Suppose that
             # it stayed in place, the sink offset moved beyond it, and the consumer crashed. The
             # next consumer could not tell whether the item had been sent or skipped.
@@ -127,8 +131,15 @@ class Sequencer:
                 problem = "delayed items are due, but are waiting for space so that they can be"
                 self._postpone(item, error, f"{problem} moved to the end of the queue")
                 return False
-        self._last = max(self._last, offset)
+        self._last, self._returned = max(self._last, offset), offset
         return True
+
+    def _is_out_of_order(self, offset: Offset) -> bool:
+        if offset <= self._last:
+            return offset <= self._returned or not self._was_sent(offset)
+        # A corrupt segment header can give a later epoch to an item that was already sent. Sinks
+        # count records by sequence number, so the item must not be sent under that number again.
+        return offset[1] <= self._last[1] and self._was_sent((self._last[0], offset[1]))
 
     def _move(self, item: Item[Any]) -> Full | NoSpace | None:
         """Move an item to the tail, or return the error that prevents the move.

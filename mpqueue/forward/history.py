@@ -174,6 +174,7 @@ def missing_records(
         return
     first_seq = min(offset_of(span.first)[1] for span in missing)
     in_place: set[int] | None = None
+    previous = ledger.sink  # Corruption can make epochs decrease, but a sink needs ascending ones.
     with reader.inspect(queue.path) as view:
         for found in view._items(first_seq, unacked_only=False):
             offset = (found.epoch, found.seq)
@@ -181,7 +182,7 @@ def missing_records(
             if position > missing[-1].last:
                 return
             kind = ledger.kind_at(position)
-            if position < missing[0].first or kind is None or found.enqueued_at > latest > 0:
+            if position <= previous or kind is None or found.enqueued_at > latest > 0:
                 continue
             if kind == Kind.SUMMARY and layout.EXT_NOT_BEFORE in found.extension:
                 if in_place is None:
@@ -195,4 +196,5 @@ def missing_records(
                 continue
             moved = found.id != f"{queue.uuid}:{found.epoch}:{found.seq}"
             headers = _sink_headers(found.id, found.body, found.headers, moved)
+            previous = position
             yield Record(offset, body, headers, found.enqueued_at)
