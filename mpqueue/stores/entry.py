@@ -18,9 +18,8 @@ from typing import NamedTuple
 from mpqueue._core.stdlib_compat import check_delay
 from mpqueue._model import extension, layout
 from mpqueue._native import xxh64
-from mpqueue._util.plural import count
-from mpqueue.exceptions import Corrupt, FormatError
-from mpqueue.stores.base import Op, Store
+from mpqueue.exceptions import FormatError
+from mpqueue.stores.base import Store
 
 FORMAT = 2
 
@@ -127,10 +126,11 @@ def pack(entry: Entry) -> bytes:
     """Serialize an entry to a store value."""
     head = _HEAD.pack(entry.enqueued_at, entry.epoch, len(entry.extension))
     fields = head + entry.extension + entry.body
-    return _checksum(fields) + fields
+    return checksum(fields) + fields
 
 
-def _checksum(data: bytes) -> bytes:
+def checksum(data: bytes) -> bytes:
+    """Return the 8-byte checksum of `data`, which always has its highest bit set."""
     return (xxh64(data) | 1 << 63).to_bytes(8, "little")
 
 
@@ -144,29 +144,12 @@ def is_intact(value: object) -> bool:
     # Corruption can change the type of a value in SQLite.
     if not isinstance(value, bytes) or len(value) < _HEAD.size:
         return False
-    if _head_offset(value):
-        return value[:8] == _checksum(value[8:])
+    first, epoch, length = _HEAD.unpack_from(value)
+    if first >= 1 << 63:
+        return bool(first == xxh64(memoryview(value)[8:]) | 1 << 63)
     # If corruption has cleared the highest bit of a checksum, the field that is read as the epoch
     # holds zeros or a time in nanoseconds.
-    _, epoch, length = _HEAD.unpack_from(value)
     return bool(0 < epoch < _EPOCH_LIMIT and _HEAD.size + length <= len(value))
-
-
-def quarantine(store: Store, corrupt: Mapping[bytes, object]) -> Corrupt:
-    """Move the given pairs out of the queue, and return the exception that reports them."""
-    ops: list[Op] = []
-    for key, value in corrupt.items():
-        data = value if isinstance(value, bytes) else str(value).encode()
-        ops += [(key, None), (QUARANTINE + _checksum(data), data)]
-        if key.startswith(ITEMS):  # Release the deduplication key, so that the put can be repeated.
-            ops.append((key_of(KEYS, seq_of(key)), None))
-    store.commit(ops, True)
-    error = Corrupt(
-        f"{store!r}: {count(len(corrupt), 'corrupt item', 'were')} removed from the queue or its "
-        "dead letters and saved under the key prefix 5; open the queue again to use the other items"
-    )
-    error.lost_items = len(corrupt)
-    return error
 
 
 def unpack(value: bytes) -> Entry:
@@ -179,7 +162,15 @@ def unpack(value: bytes) -> Entry:
         )
     enqueued_at, epoch, length = _HEAD.unpack_from(value, offset := _head_offset(value))
     start = offset + _HEAD.size
-    return Entry(enqueued_at, epoch, value[start : start + length], value[start + length :])
+    end = start + length
+    # This is several times faster than calling the named tuple's class.
+    return tuple.__new__(Entry, (enqueued_at, epoch, value[start:end], value[end:]))
+
+
+def extension_of(value: bytes) -> bytes:
+    """Return the extension in a store value without verifying the checksum."""
+    start = _head_offset(value) + _HEAD.size
+    return value[start : start + int.from_bytes(value[start - 4 : start], "little")]
 
 
 def pack_headers(headers: Mapping[str, str] | None) -> bytes:
@@ -200,12 +191,8 @@ def pack_delay(delay: float | None) -> bytes:
 
 def due_of(value: bytes) -> int:
     """Return the due time in a store value as Unix time in nanoseconds, or 0 if it has none."""
-    length = _HEAD.unpack_from(value, offset := _head_offset(value))[2]
-    if not length:
-        return 0
-    start = offset + _HEAD.size
-    metadata = extension.unpack(value[start : start + length])
-    return extension.integer(metadata, layout.EXT_NOT_BEFORE)
+    packed = extension_of(value)
+    return extension.integer(extension.unpack(packed), layout.EXT_NOT_BEFORE) if packed else 0
 
 
 def with_due(entry: Entry, due: int) -> Entry:

@@ -46,6 +46,7 @@ from mpqueue.stores.in_flight import BUSY_POLL_S, POLL_S
 from mpqueue.stores.item import StoreItem
 from mpqueue.stores.producer import NOT_WRITTEN, ProducerMixin
 from mpqueue.stores.put import Put
+from mpqueue.stores.quarantine import quarantine
 from mpqueue.stores.reentry import ReentryGuard
 from mpqueue.stores.role import Role
 from mpqueue.stores.stats import Counters, stats_of
@@ -142,7 +143,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         dead._sealed = False
         dead._start(entries.DEAD_LETTERS)
         if corrupt := self._corrupt | dead._corrupt:
-            raise entries.quarantine(store, corrupt)
+            raise quarantine(store, corrupt)
         self._dead_queue: Any = dead
         _OPEN[id(store)] = self
 

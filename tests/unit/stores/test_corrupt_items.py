@@ -1,5 +1,6 @@
 """A corrupt item is reported and never delivered, even if the store has no checksums."""
 
+import errno
 from contextlib import closing
 from pathlib import Path
 
@@ -7,7 +8,7 @@ import pytest
 
 import mpqueue
 from mpqueue.stores import LmdbStore, MemoryStore, SqliteStore, StoreQueue
-from mpqueue.stores.entry import ITEMS, key_of
+from mpqueue.stores.entry import ITEMS, QUARANTINE, key_of
 
 
 def test_opening_reports_and_saves_corrupt_items_once(spool: Path) -> None:
@@ -26,6 +27,27 @@ def test_opening_reports_and_saves_corrupt_items_once(spool: Path) -> None:
             queue.put(b"again", key=b"victim".hex())
             bodies = [item.body for item in consumer.drain(ack="on_read")]
             assert (bodies, len(queue.dead)) == ([b"first", b"last", b"again"], 0)
+
+
+@pytest.mark.parametrize("full", [False, True])
+def test_a_requeued_corrupt_item_is_removed_with_its_key(full: bool) -> None:
+    class Store(MemoryStore):
+        def commit(self, ops, durable):
+            if full and any(key.startswith(QUARANTINE) for key, _ in ops):
+                raise mpqueue.NoSpace(errno.ENOSPC, "the disk is full")
+            super().commit(ops, durable)
+
+    store = Store()
+    with StoreQueue(store, key_window=8) as queue, queue.consumer() as consumer:
+        queue.put_many([b"victim", b"intact"], keys=["a", "b"])
+        consumer.requeue(consumer.reserve())
+    key = key_of(ITEMS, 3)
+    store.commit([(key, store.get(key).replace(b"victim", b"vandal"))], False)
+    with pytest.raises(mpqueue.Corrupt, match="not saved" if full else "and saved"):
+        StoreQueue(store, key_window=8)
+    with StoreQueue(store, key_window=8) as queue, queue.consumer() as consumer:
+        queue.put_many([b"again", b"duplicate"], keys=["a", "b"])
+        assert [item.body for item in consumer.drain(ack="on_read")] == [b"intact", b"again"]
 
 
 def test_corruption_at_every_offset_of_an_open_queue() -> None:
