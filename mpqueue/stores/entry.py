@@ -191,8 +191,9 @@ def pack_delay(delay: float | None) -> bytes:
 
 def due_of(value: bytes) -> int:
     """Return the due time in a store value as Unix time in nanoseconds, or 0 if it has none."""
-    packed = extension_of(value)
-    return extension.integer(extension.unpack(packed), layout.EXT_NOT_BEFORE) if packed else 0
+    if not _HEAD.unpack_from(value, _head_offset(value))[2]:
+        return 0
+    return extension.integer(extension.unpack(extension_of(value)), layout.EXT_NOT_BEFORE)
 
 
 def with_due(entry: Entry, due: int) -> Entry:
