@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from functools import cached_property
 from operator import attrgetter
 from pathlib import Path
 from typing import Any
@@ -27,6 +28,7 @@ from mpqueue._core.queue import Queue
 from mpqueue._model import extension, layout
 from mpqueue._model.offset import Offset
 from mpqueue.exceptions import Full, NoSpace
+from mpqueue.reader.control import read_control
 from mpqueue.reader.files import read_meta
 
 _EXTENSION, _SEQ = attrgetter("_extension"), attrgetter("seq")
@@ -40,10 +42,17 @@ class Offsets:
 
     def __init__(self, queue: Queue[Any]) -> None:
         self._uuid = queue.uuid
-        self.ancestors = read_meta(Path(queue.path))[0].previous_uuids
+        self._path = Path(queue.path)
+        self.ancestors = read_meta(self._path)[0].previous_uuids
         """The UUID and last epoch of each queue that this one was copied from, oldest first."""
         self.first_epoch = self.ancestors[-1][1] + 1 if self.ancestors else 0
         """The first epoch whose items have this queue's uuid in their ids."""
+
+    @cached_property
+    def epoch_first_seq(self) -> int:
+        """The first sequence number of the current epoch, or 0 if it is unknown."""
+        control = read_control(self._path, read_meta(self._path)[0])
+        return control.values["epoch_first_seq"] if control and control.current else 0
 
     def of(self, item: Item[Any]) -> Offset:
         """Return the offset of a reserved item."""
@@ -139,7 +148,13 @@ class Sequencer:
             return offset <= self._returned or not self._was_sent(offset)
         # A corrupt segment header can give a later epoch to an item that was already sent. Sinks
         # count records by sequence number, so the item must not be sent under that number again.
-        return offset[1] <= self._last[1] and self._was_sent((self._last[0], offset[1]))
+        # An item that was put in the current epoch is new, even if a rollback of the queue has
+        # reused its number. This also keeps a moved item from being moved again.
+        return (
+            offset[1] <= self._last[1]
+            and self._was_sent((self._last[0], offset[1]))
+            and offset[1] < self._offsets.epoch_first_seq
+        )
 
     def _move(self, item: Item[Any]) -> Full | NoSpace | None:
         """Move an item to the tail, or return the error that prevents the move.
