@@ -68,9 +68,9 @@ def test_shell_examples_work(home: Path) -> None:
     assert _shell(home, piped).split() == ["CHERRY", "PLUM"]
     status, twelve, fifteen, *dead = _shell(home, orders).splitlines()
     assert (status, twelve, fifteen) == ("status 9", "12", "15")
-    assert [line.split("  ")[4] for line in dead] == [
-        "'exit status 1: out of luck, attempt 2'",
-        "'exit status 65: no number: fourteen'",
+    assert [line.split("  ")[4:-1] for line in dead] == [
+        ["'attempts'", "'exit status 1: out of luck, attempt 2'"],
+        ["'exit status 65: no number: fourteen'"],
     ]
     assert _shell(home, f"mkdir batches && cd batches && {batches}") == "250\n"
     assert len(list((home / "batches").glob("*.gz"))) == 3
