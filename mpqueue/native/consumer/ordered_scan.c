@@ -139,7 +139,7 @@ static enum step step_published(struct mpq_consumer *consumer, struct mpq_scan_r
         (void)mpq_window_append(consumer, out, MPQ_ENTRY_RESOLVED);
         return STEP_CONTINUE;
     }
-    if (MPQ_LIKELY(mpq_body_is_valid(queue, out->segment, out->offset, header))) {
+    if (MPQ_LIKELY(mpq_cached_body_is_valid(queue, out->segment, out->offset, header))) {
         mpq_attempts_read(queue, out);
         return MPQ_UNLIKELY(out->marked || (header->flags & MPQ_FLAG_DELAYED) != 0)
                    ? step_delayed(consumer, out, error)
@@ -183,10 +183,8 @@ static enum step step_frame(struct mpq_consumer *consumer, struct mpq_scan_resul
     return step_published(consumer, out, error);
 }
 
-/* The scan asks the kernel to read this much data ahead. It does so in steps of READ_AHEAD_STEP,
- * the default readahead size of a device, because the kernel truncates larger requests. */
+/* The scan asks the kernel to read this much data ahead. */
 #define READ_AHEAD_BYTES (8u << 20)
-#define READ_AHEAD_STEP (128u << 10)
 
 /* Asks the kernel to read ahead in the segment, starting at `offset`. Returns true if the request
  * extends to the last page of this segment that the consumer may read. */
@@ -207,8 +205,7 @@ static bool request_pages(struct mpq_consumer *consumer, struct mpq_segment *seg
     /* Prefetch only if more than two pages are available. For fewer pages, as when the consumer
      * keeps up with the producers, page faults cost less than the prefetch. */
     if (to > from + 2 * MPQ_PAGE) {
-        for (uint64_t at = from; at < to; at += READ_AHEAD_STEP)
-            mpq_segment_prefetch(segment, at, mpq_min64(at + READ_AHEAD_STEP, to));
+        mpq_segment_prefetch(segment, from, to);
         segment->prefetched = to;
     }
     segment->read_ahead = mpq_max64(all ? end : to - READ_AHEAD_BYTES / 2, offset + 1);

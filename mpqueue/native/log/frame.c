@@ -20,6 +20,7 @@
 #include "log/segment.h"
 
 #define ITER_READ_AHEAD (1024u * 1024u)
+#define SEARCH_STEP (128u * 1024u) /* A search prefetches one step beyond the current one. */
 
 unsigned mpq_state_decode(uint64_t state)
 {
@@ -98,13 +99,22 @@ enum mpq_frame_result mpq_frame_read(const struct mpq_queue *queue,
     return plausible(segment, offset, min_seq, info) ? MPQ_FRAME_VALID : MPQ_FRAME_CORRUPT;
 }
 
-bool mpq_body_is_valid(const struct mpq_queue *queue, const struct mpq_segment *segment,
-                       uint64_t offset, const struct mpq_frame *header)
+bool mpq_cached_body_is_valid(const struct mpq_queue *queue, const struct mpq_segment *segment,
+                              uint64_t offset, const struct mpq_frame *header)
 {
     const uint64_t seed = mpq_header_seed(queue->hash_seed, segment->generation, offset);
     return mpq_xxh64(segment->base + offset + MPQ_FRAME_HEADER,
                      (size_t)header->ext_length + header->length,
                      mpq_body_seed(seed, header->seq)) == header->body_hash;
+}
+
+bool mpq_body_is_valid(const struct mpq_queue *queue, const struct mpq_segment *segment,
+                       uint64_t offset, const struct mpq_frame *header)
+{
+    const uint64_t extent = MPQ_FRAME_EXTENT(header->ext_length, header->length);
+    if (extent >= MPQ_PREFETCH_MIN_BYTES)
+        mpq_segment_prefetch(segment, offset, offset + extent);
+    return mpq_cached_body_is_valid(queue, segment, offset, header);
 }
 
 uint64_t mpq_frame_next_candidate(const struct mpq_segment *segment, uint64_t offset,
@@ -113,6 +123,8 @@ uint64_t mpq_frame_next_candidate(const struct mpq_segment *segment, uint64_t of
     const uint8_t *seqs = segment->base + offsetof(struct mpq_frame, seq);
     before = mpq_min64(before, segment->bytes - MPQ_FRAME_HEADER + 1);
     for (; offset < before; offset += MPQ_FRAME_ALIGN) {
+        if (MPQ_UNLIKELY(offset % SEARCH_STEP == 0))
+            mpq_segment_prefetch(segment, offset, mpq_min64(offset + 2 * SEARCH_STEP, before));
         __builtin_prefetch(seqs + offset + MPQ_PAGE);
         if (xxh64_load64(seqs + offset) - min_seq <= (1ULL << 40))
             return offset;
@@ -163,8 +175,7 @@ bool mpq_frame_next(const struct mpq_queue *queue, struct mpq_frame_iter *iter)
         /* Do not prefetch for the first frame, because many callers read only that frame. */
         if (iter->offset != 0 && offset >= iter->prefetched) {
             iter->prefetched = mpq_min64(offset + ITER_READ_AHEAD, limit);
-            mpq_segment_prefetch(iter->segment, offset & ~(uint64_t)(MPQ_PAGE - 1),
-                                 iter->prefetched);
+            mpq_segment_prefetch(iter->segment, offset, iter->prefetched);
         }
         if (mpq_frame_read(queue, iter->segment, offset, min_seq, &info) != MPQ_FRAME_VALID) {
             offset = mpq_frame_search(queue, iter->segment, offset + MPQ_FRAME_ALIGN, limit,

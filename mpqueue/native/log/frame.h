@@ -85,6 +85,9 @@ enum mpq_frame_result mpq_frame_read(const struct mpq_queue *queue,
                                      uint64_t min_seq, struct mpq_frame_info *info);
 bool mpq_body_is_valid(const struct mpq_queue *queue, const struct mpq_segment *segment,
                        uint64_t offset, const struct mpq_frame *header);
+/* Like mpq_body_is_valid(), for a caller that has already prefetched the body. */
+bool mpq_cached_body_is_valid(const struct mpq_queue *queue, const struct mpq_segment *segment,
+                              uint64_t offset, const struct mpq_frame *header);
 
 /* Searches from `offset` to `limit` for the first intact item or gap (canceled put) whose sequence
  * number is at least `min_seq`. If `live` is true, an item that is still being written also

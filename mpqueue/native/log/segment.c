@@ -240,7 +240,12 @@ void mpq_segment_release(struct mpq_segment *segment)
  * later store still dirties only one page. */
 void mpq_segment_prefetch(const struct mpq_segment *segment, uint64_t from, uint64_t to)
 {
-    (void)segment->io->advise(segment->io, segment->base + from, to - from, MADV_WILLNEED);
+    /* The kernel truncates a request to the device's readahead size, which defaults to 128 KiB. */
+    const uint64_t step = 128u << 10;
+    to = mpq_min64(to, segment->bytes);
+    for (uint64_t at = from & ~(uint64_t)(MPQ_PAGE - 1); at < to; at += step)
+        (void)segment->io->advise(segment->io, segment->base + at, mpq_min64(step, to - at),
+                                  MADV_WILLNEED);
 }
 
 static void evict_slot(struct mpq_queue *queue, unsigned slot)
@@ -420,7 +425,7 @@ static mpq_status map_file(struct mpq_queue *queue, uint64_t generation, int fd,
     segment->is_new_file = segment->inherited_end < segment->bytes - MPQ_PAGE &&
                            io->data_end(io, fd, segment->bytes - MPQ_PAGE) < segment->bytes;
     segment->prefetched = 0;
-    segment->read_ahead = mapping_reused ? segment->bytes : 0;
+    segment->read_ahead = dirty ? segment->bytes : 0;
     segment->epoch = 0;
     atomic_store(&segment->references, 1);
     *out = segment;

@@ -32,8 +32,11 @@ static inline struct mpq_segment *mpq_segment_mapped(struct mpq_queue *queue, ui
     return segment != NULL && segment->generation == generation ? segment : NULL;
 }
 
-/* Starts reading the byte range into the page cache, so that one page fault can map several
- * pages. */
+/* For a smaller body or batch, prefetching saves too little to justify a system call. */
+#define MPQ_PREFETCH_MIN_BYTES (32u << 10)
+
+/* Starts reading the bytes [from, to) into the page cache. Without this, each page that is not
+ * cached costs a separate disk read. The range may extend past the end of the segment. */
 void mpq_segment_prefetch(const struct mpq_segment *segment, uint64_t from, uint64_t to);
 void mpq_segments_evict_all(struct mpq_queue *queue);
 

@@ -148,6 +148,28 @@ static MPQ_INLINE mpq_status check_limits(struct mpq_queue *queue,
                : status;
 }
 
+/* Prefetches a range that is about to be overwritten. Before the first store to a page of a reused
+ * file, the kernel must read the page's obsolete contents from disk, unless they are cached. */
+static void prefetch_for_write(const struct mpq_segment *segment, uint64_t offset, uint64_t bytes)
+{
+    if (segment->io->monotonic_ns(segment->io) >= segment->cached_until_ns)
+        mpq_segment_prefetch(segment, offset, offset + bytes);
+}
+
+/* Prefetches the space for a batch: at the tail if the batch fits there, or else at the start of
+ * the next segment. */
+static void prefetch_batch(struct mpq_queue *queue, uint64_t tail, uint64_t bytes)
+{
+    const struct mpq_segment *segment = mpq_segment_mapped(queue, MPQ_POSITION_GEN(tail));
+    uint64_t offset = MPQ_POSITION_OFF(tail);
+    if (segment == NULL || offset < MPQ_SEGMENT_FIRST || offset + bytes > segment->bytes) {
+        segment = mpq_segment_mapped(queue, MPQ_POSITION_GEN(tail) + 1);
+        offset = MPQ_SEGMENT_FIRST;
+    }
+    if (segment != NULL)
+        prefetch_for_write(segment, offset, bytes);
+}
+
 static void touch(struct mpq_segment *segment, uint64_t offset, uint64_t bytes)
 {
     if (offset < MPQ_SEGMENT_FIRST || offset + bytes + MPQ_FRAME_HEADER > segment->bytes)
@@ -168,6 +190,8 @@ static MPQ_INLINE void prefault_tail(struct mpq_queue *queue, uint64_t bytes, ui
         return;
     const uint64_t position = mpq_tail_position(queue->control);
     struct mpq_segment *active = mpq_segment_mapped(queue, MPQ_POSITION_GEN(position));
+    if (count > 1 && bytes >= MPQ_PREFETCH_MIN_BYTES)
+        prefetch_batch(queue, position, bytes);
     /* For a single item, touch only the frame header, because the body is written after the lock is
      * released. */
     if (active != NULL)
@@ -180,7 +204,7 @@ void mpq_prefault_ahead(struct mpq_queue *queue, const struct mpq_claim *claim)
     struct mpq_segment *segment = claim->segment;
     const uint64_t next = claim->offset + claim->bytes + MPQ_PAGE;
     const uint64_t chunk = next / MPQ_PREFAULT_BYTES;
-    if (chunk >= MPQ_PREFAULT_MAX_CHUNKS || mpq_visible_is_durable(queue))
+    if (chunk >= MPQ_PREFAULT_MAX_CHUNKS)
         return;
     uint64_t *word = &segment->prefaulted[chunk / 64];
     const uint64_t bit = 1ULL << chunk % 64;
@@ -193,7 +217,9 @@ void mpq_prefault_ahead(struct mpq_queue *queue, const struct mpq_claim *claim)
         return;
     *word |= bit;
     const uint64_t from = chunk * MPQ_PREFAULT_BYTES;
-    if (from < segment->bytes)
+    /* Include the next chunk, so that the disk reads it while this chunk is being filled. */
+    prefetch_for_write(segment, from, 2 * MPQ_PREFAULT_BYTES);
+    if (from < segment->bytes && !mpq_visible_is_durable(queue))
         mpq_prefault_for_write(queue->io, segment->base + from,
                                mpq_min64(MPQ_PREFAULT_BYTES, segment->bytes - from));
 }

@@ -63,8 +63,9 @@ mpq_status mpq_claim(struct mpq_queue *queue, const struct mpq_item_in *items, u
                      const struct mpq_lock_wait *wait, struct mpq_guard *guard,
                      struct mpq_claim *claim, struct mpq_error *error);
 
-/* Prefaults the pages after a claim for later puts. Does nothing under the policies `sync` and
- * `group`, or after a large body. The caller must not hold the header lock. */
+/* Prepares the pages after a claim for later puts, unless the claim holds a large body. The pages
+ * are prefaulted, or under the policies `sync` and `group` only read into the page cache. The
+ * caller must not hold the header lock. */
 void mpq_prefault_ahead(struct mpq_queue *queue, const struct mpq_claim *claim);
 void mpq_claim_write(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count,
                      const struct mpq_claim *claim);

@@ -145,7 +145,7 @@ BUGS = (
     Bug(
         "the body's hash is not checked",
         "consumer/ordered_scan.c",
-        "if (MPQ_LIKELY(mpq_body_is_valid(queue, out->segment, out->offset, header)))",
+        "if (MPQ_LIKELY(mpq_cached_body_is_valid(queue, out->segment, out->offset, header)))",
         "if (1)",
         BITS,
     ),
