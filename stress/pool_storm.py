@@ -89,6 +89,9 @@ def _pool_workers(pid: int) -> list[int]:
     """Return the descendants that lead a process group. The others are helpers or subprocesses."""
     found = []
     for child in _children(pid):
+        with contextlib.suppress(OSError):
+            if b"_MPQUEUE_COMMAND_ID=" in Path(f"/proc/{child}/cmdline").read_bytes():
+                continue  # The reaper also leads a group.
         found += [child] if _state(child) == (True, child) else _pool_workers(child)
     return found
 

@@ -144,14 +144,14 @@ class WorkerEnd:
             os.write(descriptor, self.delimiter)
 
     def die_with_supervisor(self) -> None:
-        """Start a process group that the kernel kills when the supervisor dies.
+        """Start a session, and make the kernel kill its first group when the supervisor dies.
 
         The trigger is the closing of the pipe `lifeline`, whose write end only the supervisor has.
 
         PR_SET_PDEATHSIG would not reach the subprocesses of a job, and under the forkserver start
         method the supervisor is not the worker's parent.
         """
-        os.setpgid(0, 0)
+        os.setsid()
         descriptor = self.lifeline.fileno()
         fcntl.fcntl(descriptor, fcntl.F_SETOWN, -os.getpid())
         linux.set_io_signal(descriptor, signal.SIGKILL)

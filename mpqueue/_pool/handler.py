@@ -382,10 +382,6 @@ def _configure_process(end: WorkerEnd) -> None:
     keep_exit_statuses()
     _disregard_termination()
     os.register_at_fork(after_in_child=end.permits.close)
-    # A worker is not in the terminal's foreground process group, so the kernel would suspend the
-    # worker when it uses the terminal. With these signals ignored, writes succeed and reads fail.
-    signal.signal(signal.SIGTTOU, signal.SIG_IGN)
-    signal.signal(signal.SIGTTIN, signal.SIG_IGN)
     # Redirect descriptor 0 to /dev/null. multiprocessing replaces only sys.stdin, so the
     # subprocesses of a job could still read the supervisor's standard input.
     if sys.__stdin__ is not None:

@@ -16,9 +16,11 @@ from __future__ import annotations
 import contextlib
 import errno
 import math
+import os
 import pickle
 import select
 import signal
+import sys
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -34,6 +36,7 @@ from mpqueue._pool.worker import Slot, Worker
 from mpqueue._util.display import human_time
 from mpqueue._util.durations import MIN_POLL_S
 from mpqueue._util.plural import count
+from mpqueue._util.process_reaper import ProcessReaper
 from mpqueue._util.queue_files import has_queue
 from mpqueue.exceptions import KeyMismatch, QueueRemoved, WorkerStartError
 
@@ -87,6 +90,16 @@ class Scheduler(Supervisor):
         self._active: dict[Worker, None] = {}  # The workers that have reported or exited.
         self._batch_size = 1
         self._truncations: dict[str, int] = {}  # How many workers have truncated each file.
+        self._reaper: ProcessReaper | None = None
+
+    def run(self) -> None:
+        # A frozen program, or one that embeds Python, has no interpreter to run the reaper. It
+        # relies on the lifelines alone.
+        program = "" if getattr(sys, "frozen", False) else sys.executable or ""
+        if "python" in os.path.basename(program) and os.access(program, os.X_OK):
+            self._reaper = ProcessReaper()
+        with self._reaper or contextlib.nullcontext():
+            super().run()
 
     def busy(self) -> list[Worker]:
         return [worker for worker in self._workers if worker.working]
@@ -288,9 +301,10 @@ class Scheduler(Supervisor):
     def _start_worker(self, slot: Slot) -> None:
         options, captures = self._options, self.output.captures
         try:
-            self._workers.append(
-                Worker(slot, options.context, self._application, options.max_tasks, captures)
-            )
+            worker = Worker(slot, options.context, self._application, options.max_tasks, captures)
+            self._workers.append(worker)
+            if self._reaper:
+                self._reaper.register(worker.pid)
             slot.start_at = math.inf
         except (pickle.PicklingError, AttributeError, TypeError) as error:
             self.stop(
@@ -375,7 +389,7 @@ class Scheduler(Supervisor):
         return self.policy.until_empty or self.queue.stats().sealed
 
     def _remove(self, worker: Worker, failure: str = "") -> None:
-        """Kill what is left of a worker's process group, and settle the worker's jobs.
+        """Kill what is left of a worker's session, and settle the worker's jobs.
 
         The running job fails, or is released if it was canceled. A warning is reported if the
         worker may have lost output. If the worker died during startup, the pool may be stopped.
@@ -387,7 +401,9 @@ class Scheduler(Supervisor):
         worker.slot.start_at = 0.0
         with contextlib.closing(worker):
             code = worker.reap()
-            self.groups.add(worker.pid)
+            if self._reaper:
+                self._reaper.unregister(worker.pid)
+            self.sessions.add(worker.pid)
             self._receive(worker)
             cause = self.describe_exit(worker, code)
             if worker.ready and (failure := _lost_output(worker, code, cause, failure)):

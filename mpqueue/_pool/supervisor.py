@@ -9,13 +9,11 @@ from __future__ import annotations
 
 import contextlib
 import math
-import os
 import select
 import signal
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable
-from functools import cached_property
 from typing import Any
 
 from mpqueue._core.queue import Queue
@@ -27,9 +25,9 @@ from mpqueue._pool.monitor import Monitor
 from mpqueue._pool.policy import Policy
 from mpqueue._pool.shutdown import Shutdown
 from mpqueue._pool.summary import Summary
+from mpqueue._util import linux
 from mpqueue._util.display import human_time
 from mpqueue._util.plural import count
-from mpqueue._util.process_tree import ProcessTree
 from mpqueue.exceptions import ConsumerBusy, MpqueueError
 
 PollTarget = tuple[int, int, Callable[[], object]]  # A descriptor, poll events and a callback.
@@ -43,7 +41,7 @@ _SLEEP_MAX_S = 86_400  # poll() rejects timeouts of more than about 24 days.
 
 
 class Child(ABC):
-    """A child process that leads its own process group."""
+    """A child process that leads its own session."""
 
     pid: int
     items: Items = ()
@@ -64,13 +62,9 @@ class Child(ABC):
     def has_exited(self) -> bool:
         """Return whether the process has exited."""
 
-    @cached_property
-    def _tree(self) -> ProcessTree:
-        return ProcessTree(self.pid)
-
     def signal(self, number: int) -> None:
         """Send a signal to the process and its subprocesses."""
-        self._tree.signal(number)
+        linux.signal_session(self.pid, number)
 
 
 class Supervisor(ABC):
@@ -94,10 +88,10 @@ class Supervisor(ABC):
         self.has_role = False
         self.error: Exception | None = None
         """The first error that stopped the loop. The caller of run() must raise it."""
-        self.groups: set[int] = set()
-        """The process groups in which jobs may have left subprocesses that must be reaped.
+        self.sessions: set[int] = set()
+        """The sessions in which jobs may have left subprocesses that must be reaped.
 
-        A subclass adds the group of each child that has ended.
+        A subclass adds the session of each child that has ended.
         """
         self._reap_at = 0.0
         self._grace_ends = math.inf
@@ -187,8 +181,9 @@ class Supervisor(ABC):
                 wake_at = min(wake_at, now + _STALL_POLL_S)
         if now >= self._reap_at:
             self._reap_at = now + _REAP_INTERVAL_S
-            groups = self.groups | {child.pid for child in self.busy()}
-            self.groups = set(filter(_reap_orphans, groups))
+            self.sessions = linux.reap_orphans(self.sessions | {each.pid for each in self.busy()})
+        if self.sessions:
+            wake_at = min(wake_at, self._reap_at)
         if deferred:
             wake_at = min(wake_at, now + _DEFERRED_POLL_S)
             if now >= self._stall_check_at and (exhausted or self.output.full) and not self.busy():
@@ -357,20 +352,3 @@ class Supervisor(ABC):
             child.deadline = math.inf if kill else now + self.policy.kill_after
             if not terminating:
                 child.timed_out, child.canceled = overdue, not overdue
-
-
-def _reap_orphans(group: int) -> bool:
-    """Reap the exited orphans in a child's process group. Return whether any child is left in it.
-
-    As process 1 of a container, the supervisor inherits the subprocesses that jobs leave behind.
-    Their zombies would eventually use up the container's process IDs. The group's leader and all
-    other groups are left alone, because other code needs their exit statuses.
-    """
-    try:
-        while found := os.waitid(os.P_PGID, group, os.WEXITED | os.WNOHANG | os.WNOWAIT):
-            if found.si_pid == group:
-                break
-            os.waitpid(found.si_pid, os.WNOHANG)
-    except ChildProcessError:
-        return False
-    return True

@@ -113,6 +113,7 @@ class Worker(Child):
             if end.stdout is not None:
                 end.stdout.close()
         self.pid = self._process.pid
+        self._status = linux.process(self.pid)
         # Detect the worker's exit with a pidfd, which needs Linux 5.3. The fallback, the sentinel
         # pipe of multiprocessing, misses the exit while a subprocess of a job keeps that pipe open.
         try:
@@ -206,9 +207,10 @@ class Worker(Child):
     def signal(self, number: int) -> None:
         """Send a signal to the worker and its subprocesses.
 
-        The second signal reaches a worker that has not created its process group yet.
+        The second signal reaches a worker that has not created its session yet.
         """
-        super().signal(number)
+        if not self._pid_was_reused():
+            super().signal(number)
         if not self.has_exited():
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self.pid, number)
@@ -221,28 +223,24 @@ class Worker(Child):
             self._exited = bool(poller.poll(0))
         return self._exited
 
-    def _group_exists(self) -> bool:
-        """Reap a worker that has exited, and return whether its process group still has members."""
-        self._process.join()
-        try:
-            os.killpg(self.pid, 0)
-        except OSError:
-            return False
-        return True
+    def _pid_was_reused(self) -> bool:
+        """Return whether another process has the worker's PID, so that its session has ended.
+
+        A fork server can reap the worker long before a suspended supervisor notices the exit.
+        """
+        now = linux.process(self.pid) if self.has_exited() else None
+        return bool(now and self._status and now.start_time != self._status.start_time)
 
     def has_subprocesses(self) -> bool:
-        """Return whether any process is left in the group of a worker that has exited."""
-        if not self._group_exists():
-            return False
-        # Ignore zombies. They remain in the process group until they are reaped, and process 1 of a
+        """Return whether any process is left in the session of a worker that has exited."""
+        # Ignore zombies. They remain in the session until they are reaped, and process 1 of a
         # container may never reap them.
-        return any(each.group == self.pid and each.state != "Z" for each in linux.processes())
+        members = (linux.process(pid) for pid, _, _ in linux.session_members({self.pid}))
+        return any(each and each.state != "Z" for each in members) and not self._pid_was_reused()
 
     def reap(self) -> int:
-        """Kill whatever is left of the process group, and return the exit status."""
-        # Searching for subprocesses is slow, so skip it if the worker has left none.
-        if not self.has_exited() or self._group_exists():
-            self.signal(signal.SIGKILL)
+        """Kill whatever is left of the session, and return the exit status."""
+        self.signal(signal.SIGKILL)
         self._process.join()
         self._exited = True
         code: int | None = self._process.exitcode

@@ -14,7 +14,7 @@ import select
 import signal
 import struct
 import termios
-from collections.abc import Iterator
+from collections.abc import Iterator, Set
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -51,15 +51,65 @@ def process(pid: int) -> Process | None:
 
 def processes() -> Iterator[Process]:
     """Yield the status of every visible process."""
-    return filter(None, (process(int(path.name)) for path in Path("/proc").glob("[0-9]*")))
+    return filter(None, map(process, _pids()))
 
 
-def group_leaders_with(variable: bytes) -> Iterator[int]:
-    """Yield the PIDs of the process group leaders whose environment has this NAME=VALUE entry."""
-    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+def _pids() -> list[int]:
+    try:
+        return [int(name) for name in os.listdir("/proc") if name.isdigit()]
+    except OSError:
+        return []
+
+
+def session_leaders_with(variable: bytes) -> Iterator[int]:
+    """Yield the PIDs of the session leaders whose environment has this NAME=VALUE entry."""
+    for pid in _pids():
         with contextlib.suppress(OSError), open(f"/proc/{pid}/environ", "rb") as file:
-            if variable in file.read().split(b"\0") and os.getpgid(pid) == pid:
+            if os.getsid(pid) == pid and variable in file.read().split(b"\0"):
                 yield pid
+
+
+def session_members(sessions: Set[int]) -> Iterator[tuple[int, int, int]]:
+    """Yield the PID, group and session of each process in `sessions`, except their leaders."""
+    for pid in _pids() if sessions else ():
+        try:
+            # Read the group first. In the opposite order, a process that calls setsid() in between
+            # would be reported with a group outside the session.
+            group, session = os.getpgid(pid), os.getsid(pid)
+        except OSError:
+            continue
+        if session in sessions and pid != session:
+            yield pid, group, session
+
+
+def signal_session(session: int, number: int) -> None:
+    """Send a signal once to each process group in a session, even if its leader has exited."""
+    groups, signaled = {session}, set[int]()
+    # Search again after each round, because a process may have just started another group. A
+    # process that survives the signal can do so indefinitely, so limit the rounds.
+    for _ in range(100 if number == signal.SIGKILL else 1):
+        groups.update(group for _, group, _ in session_members({session}))
+        if groups == signaled:
+            break
+        for group in groups - signaled:
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                os.killpg(group, number)
+        signaled |= groups
+
+
+def reap_orphans(sessions: Set[int]) -> set[int]:
+    """Reap this process's exited children in `sessions`. Return the sessions to check again.
+
+    Process 1 of a container inherits the subprocesses that jobs leave behind. Their zombies would
+    eventually use up the container's process IDs. The session leaders and all other children are
+    left alone, because other code needs their exit statuses.
+    """
+    remaining = set()
+    for pid, _, session in session_members(sessions):
+        with contextlib.suppress(ChildProcessError):
+            os.waitpid(pid, os.WNOHANG)
+            remaining.add(session)
+    return remaining
 
 
 def boot_id() -> str:

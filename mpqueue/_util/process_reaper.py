@@ -2,6 +2,9 @@
 
 The reaper is a helper process that reads from a pipe whose write end only the consumer holds. An
 unexpected end of file means that the consumer has died.
+
+Each worker or command leads its own session. Unlike a process group, the session also contains
+programs such as timeout(1), which start a group of their own.
 """
 
 from __future__ import annotations
@@ -11,45 +14,54 @@ import os
 import secrets
 import subprocess
 import sys
+import weakref
 
 RUN_ID_VARIABLE = b"MPQUEUE_EXEC"
+_COMMAND_ID_VARIABLE = b"_MPQUEUE_COMMAND_ID"
 
-# The reaper's program. Each input line is the ID of a process group. Sending an ID registers the
-# group, and sending it again unregisters the group. The line "0" makes the reaper exit without
-# killing anything.
+# The reaper's program. Each input line is the ID of a session to register, or the negated ID of a
+# session to unregister. The line "0" makes the reaper exit without killing anything.
 #
-# The consumer can die after starting a subprocess but before registering it. To find such a
-# subprocess, the reaper also searches for process group leaders that have
-# `ProcessReaper.run_id` in their environment. It repeats the search after 0.1 seconds, because the
-# environment of a process that is still in exec is not visible yet.
+# The consumer can die after starting a command but before registering it. To find that command, the
+# reaper also searches for a session leader that has the next command ID in its environment. It
+# repeats the search after 0.1 seconds, because the environment of a process that is still in exec
+# is not visible yet.
 _SCRIPT = """
-import os, signal, sys, time
+import _signal as signal, sys
 for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
     signal.signal(number, signal.SIG_IGN)
-groups = set()
-for line in sys.stdin.buffer:
-    groups ^= {int(line)}
-    if 0 in groups:
+sessions, registered = set(), 0
+for session in map(int, sys.stdin.buffer):
+    if session > 0:
+        sessions.add(session)
+        registered += 1
+    elif session < 0:
+        sessions.discard(-session)
+    else:
         sys.exit()
 
-def kill(groups):
-    for group in groups:
-        try:
-            os.killpg(group, signal.SIGKILL)
-        except OSError:
-            pass
-
-kill(groups)
+import os, time
+for session in sessions:  # Kill the main groups before the slow import.
+    try:
+        os.killpg(session, signal.SIGKILL)
+    except OSError:
+        pass
 sys.path.append(sys.argv[2])
 import linux
+
+def kill(sessions):
+    for session in sessions:
+        linux.signal_session(session, signal.SIGKILL)
+
+kill(sessions)
 for pause in (0, 0.1):
     time.sleep(pause)
-    kill(linux.group_leaders_with(os.fsencode(sys.argv[1])))
+    kill(linux.session_leaders_with(f"{sys.argv[1]}{registered}".encode()))
 """
 
 
 class ProcessReaper:
-    """Controls a helper process that kills the registered process groups if this process dies."""
+    """Controls a helper process that kills the registered sessions if this process dies."""
 
     def __init__(self) -> None:
         """Start the reaper in its own session, out of reach of signals to the consumer's group."""
@@ -58,9 +70,9 @@ class ProcessReaper:
                 f"cannot supervise a command, because {sys.executable} is a frozen program and not "
                 "a Python interpreter; use another sink, or run mpqueue with Python"
             )
-        self.run_id = secrets.token_hex(16).encode()
-        """A random ID that each subprocess needs in its environment for the helper to find it."""
-        variable = RUN_ID_VARIABLE + b"=" + self.run_id
+        self._run_id = secrets.token_hex(16).encode()
+        self._registered = 0
+        variable = _COMMAND_ID_VARIABLE + b"=" + self._run_id
         self._process = subprocess.Popen(
             [sys.executable, "-I", "-S", "-B", "-c", _SCRIPT, variable, os.path.dirname(__file__)],
             stdin=subprocess.PIPE,
@@ -70,6 +82,17 @@ class ProcessReaper:
             cwd="/",
             start_new_session=True,
         )
+        assert self._process.stdin is not None
+        self._pipe = self._process.stdin
+        _reapers.add(self)
+
+    def environment(self) -> dict[bytes, bytes]:
+        """Return the variables that the next command needs for the helper to find it.
+
+        Each command has its own ID, so that the helper spares the daemons of earlier commands.
+        """
+        command_id = b"%b%d" % (self._run_id, self._registered)
+        return {RUN_ID_VARIABLE: self._run_id, _COMMAND_ID_VARIABLE: command_id}
 
     def __enter__(self) -> ProcessReaper:
         return self
@@ -79,13 +102,32 @@ class ProcessReaper:
 
     def close(self) -> None:
         """Stop the reaper without killing any subprocess."""
-        self.toggle(0)
-        assert self._process.stdin is not None
-        self._process.stdin.close()
+        self._send(0)
+        self._pipe.close()
         self._process.wait()
 
-    def toggle(self, group: int) -> None:
-        """Register a process group, or unregister it if it is already registered."""
-        assert self._process.stdin is not None
-        with contextlib.suppress(BrokenPipeError):  # Subprocesses still run if the reaper died.
-            self._process.stdin.write(b"%d\n" % group)
+    def register(self, session: int) -> None:
+        """Kill the processes in `session` if this process dies."""
+        self._registered += 1
+        self._send(session)
+
+    def unregister(self, session: int) -> None:
+        """Undo `register`."""
+        self._send(-session)
+
+    def _send(self, number: int) -> None:
+        if not self._pipe.closed:
+            with contextlib.suppress(BrokenPipeError):  # Subprocesses still run if the reaper died.
+                self._pipe.write(b"%d\n" % number)
+
+
+_reapers: weakref.WeakSet[ProcessReaper] = weakref.WeakSet()
+
+
+def _close_pipes() -> None:
+    """Close a forked child's copies of the pipes, which would hide the death of the consumer."""
+    for reaper in _reapers:
+        reaper._pipe.close()
+
+
+os.register_at_fork(after_in_child=_close_pipes)

@@ -31,9 +31,8 @@ from io import FileIO
 from mpqueue import _native
 from mpqueue._model.ledger import offset_of, position_of
 from mpqueue._model.offset import Offset
-from mpqueue._util import child_status
-from mpqueue._util.process_reaper import RUN_ID_VARIABLE, ProcessReaper
-from mpqueue._util.process_tree import ProcessTree
+from mpqueue._util import child_status, linux
+from mpqueue._util.process_reaper import ProcessReaper
 from mpqueue.forward.jsonl import line
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import RecordRefused, SinkOptions, SinkRefused, SinkUnavailable
@@ -100,6 +99,7 @@ class Command:
         self._queue = self._decrypted_from = ""
         self._confirmed: Offset | None = None
         self._reaper: ProcessReaper | None = None
+        self._killed: set[int] = set()  # The sessions that may have zombies to reap.
         self._identity = self._runs = 0
         self._has_worked = False
 
@@ -196,6 +196,7 @@ class Command:
     def _run(self, data: bytes) -> int:
         """Run the command with `data` as its input, and return its exit status."""
         self._runs += 1
+        self._killed = linux.reap_orphans(self._killed)
         self._reaper = self._reaper or ProcessReaper()
         # Keep the pipe's read end open in this process, to measure how much input the command
         # leaves unread. Relying on EPIPE would not work, because writing a batch that fits in the
@@ -223,17 +224,17 @@ class Command:
                 **os.environb,
                 # This variable makes `mpqueue put` and `mpqueue import` require a key.
                 **({b"MPQUEUE_DECRYPTED": b"1"} if self._decrypted_from else {}),
-                RUN_ID_VARIABLE: reaper.run_id,
+                **reaper.environment(),
                 _VARIABLE: os.fsencode(self._command),
             },
-            process_group=0,
-            # If this process dies, the reaper process sees its pipe close, and kills every process
-            # whose environment has the run ID. The child has that environment only after exec().
+            start_new_session=True,
+            # If this process dies, the reaper process sees its pipe close, and finds the command
+            # by the ID in its environment. The child has that environment only after exec().
             # Let the child keep the pipe open until then, so that the reaper cannot overlook it.
             close_fds=False,
         )
         try:
-            reaper.toggle(process.pid)
+            reaper.register(process.pid)
             unwritten = _feed(process, pipe, memoryview(data), deadline)
         except ChildProcessError:
             raise SinkRefused(
@@ -242,10 +243,11 @@ class Command:
                 "forward as a separate process"
             ) from None
         finally:
-            if process.poll() is None:
-                ProcessTree(process.pid).signal(signal.SIGKILL)
+            if process.poll() is None or process.returncode < 0:
+                linux.signal_session(process.pid, signal.SIGKILL)
+                self._killed.add(process.pid)
                 process.wait()
-            reaper.toggle(process.pid)
+            reaper.unregister(process.pid)
         return process.returncode, unwritten
 
 

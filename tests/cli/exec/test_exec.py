@@ -549,11 +549,11 @@ def test_closed_or_broken_stderr_is_tolerated(rig: Rig, how: str) -> None:
     assert len(rig.q) == 0
 
 
-@pytest.mark.parametrize("command", ["cat /dev/tty; true", "stty -echo </dev/tty"])
-def test_a_command_that_waits_for_the_terminal_fails(rig: Rig, command: str) -> None:
+@pytest.mark.parametrize("command", ["cat /dev/tty", "stty -echo </dev/tty"])
+def test_a_command_that_opens_the_terminal_fails(rig: Rig, command: str) -> None:
     rig.q.put(b"x")
     primary, terminal = os.openpty()
     with open(primary, "rb"), open(terminal, "rb"):
         arguments = ["--max-attempts", 1, "--", "sh", "-c", command]
         rig.run(*arguments, code=9, stdin=terminal, preexec_fn=lambda: os.login_tty(0))
-    assert "terminal" in rig.dead_letters()[0][1]
+    assert "/dev/tty" in rig.dead_letters()[0][1]

@@ -18,6 +18,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
+from mpqueue._util.process_reaper import RUN_ID_VARIABLE
 from mpqueue.cli import build_parser
 from mpqueue.cli.commands.exec import process
 
@@ -88,7 +89,7 @@ def test_shell_examples_work(home: Path) -> None:
 
 def test_page_documents_every_environment_variable() -> None:
     names = [f"MPQUEUE_{name}" for name in process.VARIABLES]
-    names += [process.RUN_ID_VARIABLE.decode(), process.PREFIX.decode() + "NAME"]
+    names += [RUN_ID_VARIABLE.decode(), process.PREFIX.decode() + "NAME"]
     rows = "".join(re.findall(r"^\| (`.*?) \|", PAGE, re.MULTILINE))
     assert [name for name in names if f"`{name}`" not in rows] == []
 

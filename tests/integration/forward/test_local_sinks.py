@@ -191,7 +191,7 @@ def test_command_is_killed_after_the_timeout(
     monkeypatch.chdir(tmp_path)
     open_queue().put(b"1")
     forward_once(
-        "exec:sleep 1000 & echo $! >pid; wait $!",
+        "exec:timeout 200 sleep 200 & echo $! >pid; wait $!",
         "--timeout",
         "500ms",
         "--retry-timeout",

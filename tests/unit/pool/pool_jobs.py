@@ -36,7 +36,7 @@ def block(directory: str, name: str, subprocess_too: bool = False) -> None:
     with socket.socket(socket.AF_UNIX) as connection:
         connection.connect(f"\0{directory}")
         if subprocess_too:
-            subprocess.Popen(["sleep", "600"], stdin=connection.fileno())
+            subprocess.Popen(["sleep", "600"], stdin=connection.fileno(), process_group=0)
         connection.sendall(f"{name}\n".encode())
         connection.recv(1)
 

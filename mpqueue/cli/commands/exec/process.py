@@ -1,4 +1,4 @@
-"""Run the user's command on an item or a batch, in its own process group."""
+"""Run the user's command on an item or a batch, in its own session."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from mpqueue._pool.capture import Capture
 from mpqueue._pool.monitor import OutputRelay
 from mpqueue._pool.supervisor import Child
 from mpqueue._util import blocked_puts, linux
-from mpqueue._util.process_reaper import RUN_ID_VARIABLE, ProcessReaper
+from mpqueue._util.process_reaper import ProcessReaper
 from mpqueue.cli.commands.exec.batch_pipe import BatchPipe
 from mpqueue.cli.commands.exec.stderr_relay import StderrRelay
 
@@ -87,7 +87,7 @@ class Command(Child):
         self.items = items
         self._reaper = reaper
         self.job_address = environ[blocked_puts.VARIABLE]
-        self.put_refused = self.used_terminal = False
+        self.put_refused = False
         self.skipped_input = False
         """Whether the command left part of its batch unread. `finish` sets it."""
         self.ignored_input = False
@@ -130,33 +130,27 @@ class Command(Child):
                 stdin=stdin,
                 stdout=self.stdout.writing if self.stdout else None,
                 stderr=self.pipe.writing,
-                env={**environ, RUN_ID_VARIABLE: reaper.run_id},
-                process_group=0,
+                env={**environ, **reaper.environment()},
+                start_new_session=True,
                 # Let the child keep the pipe to the ProcessReaper open until exec(). When that pipe
-                # closes, the reaper kills every process with the run ID in its environment. The
+                # closes, the reaper finds the command by the ID in its environment. The
                 # child has the ID only after exec(). If it closed the pipe earlier and the
                 # supervisor died just then, the reaper would miss the child.
                 close_fds=False,
             )
             on_failure.pop_all()
         self.pid = self._process.pid
-        """The process id, which is also the process group id."""
-        reaper.toggle(self.pid)
+        """The process id, which is also the session id."""
+        reaper.register(self.pid)
 
     def has_exited(self) -> bool:
         """Return whether the process has exited, leaving it unreaped so its pid is not reused.
 
         If the output is captured and the command succeeded, return False until the command's
         subprocesses have closed stdout too. The output is incomplete until then.
-
-        Kill a command that the kernel has suspended for using the terminal. It would never resume,
-        because its process group never becomes the foreground group.
         """
-        status = os.waitid(os.P_PID, self.pid, os.WEXITED | os.WSTOPPED | os.WNOHANG | os.WNOWAIT)
-        if status is None or status.si_code == os.CLD_STOPPED:
-            if status and status.si_status in (signal.SIGTTIN, signal.SIGTTOU):
-                self.used_terminal = True
-                self.signal(signal.SIGKILL)
+        status = os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+        if status is None:
             return False
         if self.stdout is None:
             return True
@@ -169,10 +163,10 @@ class Command(Child):
     def finish(self) -> int:
         """Reap the process and return its exit status, or the negated number of a fatal signal.
 
-        The rest of its process group is killed only after a timeout or a cancellation.
+        The rest of its session is killed only after a timeout, a cancellation or a fatal signal.
         """
-        os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOWAIT)
-        if self.timed_out or self.canceled:
+        status = os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOWAIT)
+        if self.timed_out or self.canceled or (status and status.si_code != os.CLD_EXITED):
             self.signal(signal.SIGKILL)
         self.pipe.read()
         if batch := self._batch:
@@ -180,7 +174,7 @@ class Command(Child):
         if (file := self._input) is not None:
             self._input, self.ignored_input = None, _is_unread(file)
             os.close(file)
-        self._reaper.toggle(self.pid)
+        self._reaper.unregister(self.pid)
         return self._process.wait()
 
 

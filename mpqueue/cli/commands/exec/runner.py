@@ -320,7 +320,7 @@ class Runner(Supervisor):
         for command in [each for each in self._running.values() if each.has_exited()]:
             code = command.finish()
             del self._running[command.pid]
-            self.groups.add(command.pid)
+            self.sessions.add(command.pid)
             self._settle(command, code)
             if command is self._probe:
                 self._probe = None
@@ -339,8 +339,6 @@ class Runner(Supervisor):
         # script continues after a command fails.
         if code == 0 and command.put_refused:
             code, cause = 1, "its put into the full queue was refused"
-        if command.used_terminal:
-            cause = "killed because it waited for the terminal (make the command non-interactive)"
         refusals = self._search.record(items, succeeded=code == 0)
         unread = command.skipped_input or (command.ignored_input and self._expects_argument)
         if code == 0 and not (command.canceled or command.timed_out or unread):
