@@ -83,6 +83,13 @@ def test_a_signal_that_also_reaches_the_commands_counts_no_attempt(
         assert item.attempts == 1
 
 
+def test_a_failure_after_a_shutdown_signal_counts_no_attempt(rig: Rig) -> None:
+    rig.q.put(b"x")
+    rig.run("--", "sh", "-c", "kill $PPID; exit 1", code=143)
+    with rig.q.consumer() as consumer:
+        assert consumer.take().attempts == 1
+
+
 def test_idle_worker_exits_on_sigterm(rig: Rig) -> None:
     rig.q.put(b"x")
     process = rig.start("--", "sh", "-c", "echo ran >&2")
