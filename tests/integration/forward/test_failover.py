@@ -79,10 +79,15 @@ class Pipeline:
         self._reader = threading.Thread(target=self._read, args=[self._start()], daemon=True)
         self._reader.start()
 
+    def has_acked(self, total: int) -> bool:
+        """Return whether the forwarder has acked `total` items. Fail if it has exited instead."""
+        done = self.q.stats().items_acked >= total
+        assert done or self._reader.is_alive(), self.log
+        return done
+
     def await_acks(self, total: int) -> None:
         """Wait until the forwarder has acked `total` items."""
-        while self.q.stats().items_acked < total:
-            assert self._reader.is_alive(), self.log
+        while not self.has_acked(total):
             time.sleep(0.005)
 
     def seal(self) -> None:
@@ -141,8 +146,16 @@ def run_load(pipelines: list[Pipeline], items: int) -> None:
     totals = [len(each.accepted) + items for each in pipelines]
     for each in pipelines:
         each.load.set()
-    for each, total in zip(pipelines, totals, strict=True):
-        each.await_acks(total)
+    goals = list(zip(pipelines, totals, strict=True))
+    while not all(each.has_acked(total) for each, total in goals):
+        # Pause a producer that is far ahead. While one forwarder checks a restarted NATS server,
+        # the other would fill the stream, and each check would take longer than the previous one.
+        for each, total in goals:
+            if len(each.accepted) > total + LAG:
+                each.load.clear()
+        time.sleep(0.005)
+    for each in pipelines:
+        each.load.set()
 
 
 @pytest.mark.exhaustive
