@@ -271,6 +271,45 @@ static void epoch_of_corrupt_segment(struct mpq_queue *queue, int failing)
     close_queue(queue);
 }
 
+/* A repair records the loss of the first segment in the roll record of the second. That record is
+ * corrupt, so the repair must take the epoch from the third segment. */
+static void epoch_of_repaired_segment(struct mpq_queue *queue, int failing)
+{
+    static const char zeros[MPQ_SEGMENT_FIRST];
+    char lost[MPQ_NAME_MAX], corrupt[MPQ_NAME_MAX];
+    const uint64_t epoch = queue->control->epoch;
+    name_tail_segment(queue, lost);
+    put_ok(queue, body, sizeof body);
+    name_tail_segment(queue, corrupt);
+    put_ok(queue, body, sizeof body);
+    name_tail_segment(queue, failing_name);
+    mpq_store(queue->control->fault, 1);
+    close_queue(queue);
+    queue = open_queue(&args);
+    CHECK(unlinkat(mpq_dir_fd(queue), lost, 0) == 0);
+    close_queue(queue);
+    overwrite(corrupt, 0, zeros, sizeof zeros);
+    struct mpq_repair_report report;
+    calls_left = failing;
+    if (mpq_repair_queue(fixture.path, &table, false, &FOREVER, &report, &error) != MPQ_OK)
+        CHECK_STATUS(mpq_repair_queue(fixture.path, &table, false, &FOREVER, &report, &error),
+                     MPQ_OK, error);
+    failing_name[0] = '\0';
+    queue = open_queue(&args);
+    struct mpq_consumer *consumer = open_consumer(queue);
+    for (uint64_t seq = 2; seq <= 3; seq++) {
+        struct mpq_item item = reserve_ok(consumer);
+        CHECK_EQ(item.seq, seq);
+        CHECK_EQ(item.epoch, epoch);
+        ack_ok(consumer, &item);
+    }
+    close_consumer(consumer);
+    struct mpq_stats stats;
+    mpq_stats_get(queue, &stats);
+    CHECK_EQ(stats.lost_items, 1);
+    close_queue(queue);
+}
+
 static void segment_of_newer_format(struct mpq_queue *queue, int failing)
 {
     const uint32_t version = MPQ_FORMAT_VERSION + 1;
@@ -307,6 +346,7 @@ static void test_a_failed_open_or_stat_does_not_change_the_outcome(void)
     fail_each_call(cursor_after_stale_tail);
     fail_each_call(segment_of_later_epoch);
     fail_each_call(epoch_of_corrupt_segment);
+    fail_each_call(epoch_of_repaired_segment);
     fail_each_call(segment_of_newer_format);
     fail_each_call(dead_letters_in_destroy);
 }
