@@ -1,6 +1,7 @@
 """The `exec:COMMAND` sink, which pipes each batch to a shell command as JSON lines.
 
-The command's exit status determines the outcome. A pipeline fails if any of its commands fails.
+The command's exit status determines the outcome. The shell runs with errexit and pipefail, so a
+sequence, loop or pipeline fails if any of its commands fails.
 
 - 0 confirms the batch. If the command has left part of its input unread, forwarding stops instead.
 - 65 or 100 rejects a record permanently. The batch is halved until that record is isolated.
@@ -52,8 +53,8 @@ _SCRIPT = (
     # A subshell inherits only empty traps. Such a trap is harmless for SIGKILL, but would make the
     # command ignore any other signal. The signals in the last list need no trap.
     b'[ -z "$BASH_VERSION" ] || { trap "exit 1" {1..64}; trap "" KILL; '
-    b"trap - INT PIPE CHLD CONT TSTP TTIN TTOU URG WINCH; }; "
-    b'eval "unset %b; $%b"' % (_VARIABLE, _VARIABLE)
+    b"trap - INT PIPE CHLD CONT TSTP TTIN TTOU URG WINCH; shopt -s inherit_errexit 2>/dev/null; }; "
+    b'set -e; eval "unset %b; $%b"' % (_VARIABLE, _VARIABLE)
 )
 _PIPE = re.compile(r"(?<![|>])\|(?!\|)")
 # Older versions of dash lack pipefail, so Bash is the fallback. Its options make it skip startup
@@ -79,7 +80,29 @@ _BACKGROUND = re.compile(r"(?<![&<>|;])&(?![&>])")
 # The parts of a command in which '&' need not be an operator: strings that contain code,
 # arithmetic, parameter expansions and here-documents.
 _MAY_BE_LITERAL = re.compile(r'".*"|\(\(.*\)\)|\$\{.*?\}|<<.*', re.DOTALL)
-_CHOOSES_PIPEFAIL = re.compile(r"set(?: +[-+]\w+)* +[-+]\w*o +pipefail\b")
+_HERE_DOCUMENT = re.compile(r"(?<!<)<<(?!<).*", re.DOTALL)
+_LEADING_SET = r"(?:set [-+\w ]+[;\n]\s*)*set(?: +[-+]?\w+)* +"
+_CHOOSES_PIPEFAIL = re.compile(_LEADING_SET + r"[-+]\w*o +pipefail\b")
+_DISABLES_ERREXIT = re.compile(_LEADING_SET + r"\+(?:\w*e|o +errexit)")
+# The constructs with which errexit does not work, and the error message for each.
+_ERREXIT_CONFLICTS = {
+    r"&&\s*+(?!(?:exit|break|continue)\b)(?:(?!\|\|)[^;\n{(]|\$[{(])*[;\n]\s*+"
+    r"(?!then\b|do\b|[})]|\Z)": (
+        "in 'A && B; C', the shell ignores a failure of A. Write 'A; B; C', or use 'if'"
+    ),
+    r"[;\n]\s*done\b[^;\n]*(?:&&|\|\|)": (
+        "the shell ignores failures inside a loop that is followed by '&&' or '||'. End the loop "
+        "with ';'"
+    ),
+    r"[{(][^{}();]*;\s*+[^{}()]+[})][^;\n]*(?:&&|\|\|)": (
+        "in '{ A; B; } || C' or '(A; B) && C', the shell ignores a failure of A. Write 'A && B'"
+    ),
+    r">\(": "the shell ignores a failure inside '>(...)'. Use a pipeline or a temporary file",
+    r"[;\n][^;\n|]*\$\{?\?": (
+        "the shell stops at the first failure, before the command can read '$?'. Write "
+        "'A || status=$?'"
+    ),
+}
 
 
 class Command:
@@ -311,6 +334,13 @@ def _refuse_misuse(command: str) -> None:
             "pipeline is expected to fail, as in '! send | grep ERROR', start the command with "
             "'set +o pipefail;'. If every pipeline must succeed, start it with 'set -o pipefail;'"
         )
+    code = _HERE_DOCUMENT.sub("", code)
+    for pattern, problem in _ERREXIT_CONFLICTS.items():
+        if re.search(pattern, code) and not _DISABLES_ERREXIT.match(code):
+            raise SinkRefused(
+                f"{problem}. If the command checks every exit status itself, start it with "
+                "'set +e;'"
+            )
 
 
 def _describe(code: int) -> str:

@@ -44,6 +44,12 @@ def q(open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
         ("sh reject | grep -q ERROR || exit 0; exit 1", "pipefail"),
         ("(set +o pipefail); ! sh reject | grep -q ERROR", "pipefail"),
         ('test -z "$(sh reject | grep -q ERROR && echo bad)"', "pipefail"),
+        ("sh reject && echo sent; date", "set +e"),
+        ("set -e; while read l; do sh reject && echo sent; done", "set +e"),
+        ("while read l; do sh reject; date; done >out 2>&1 && sync out", "set +e"),
+        ("{ sh reject; date; } || exit 1", "set +e"),
+        ("tee >(sh reject) | cat >out", "set +e"),
+        ("set +o pipefail; { sh reject; echo $? >status; } | cat; exit $(cat status)", "set +e"),
         ("cat | sh reject &", "background"),
         ("sh reject --wait -f - &", "background"),
         ("cat >batch; sh reject <batch &", "background"),
@@ -71,6 +77,11 @@ def test_an_unsafe_command_is_refused(
         "cat | cat >out  # Wrong: (! cat | grep ERROR)",
         "set -euo pipefail; if ! cat | cat >out; then exit 1; fi",
         "set +o pipefail; cat >out || exit; ! cat out | grep -q ERROR",
+        "cd . && cat >out || exit $?; date",
+        "cd . &&\n cat >out\n",
+        "if cd . && cat >out; then date; else exit 1; fi",
+        "cat >out; grep -q ERROR out && exit 65; date",
+        "set +e; set -o pipefail; cat | cat >out; status=$?; false; exit $status",
         "cat >out || exit; setsid -f true",
         "sleep 1000 & trap 'kill $!' EXIT; cat >out",
         "cat >out 2>&1 && true $((1 & 2)) ${URL:-a&b}",
@@ -103,6 +114,8 @@ def test_a_similar_safe_command_is_run(
         ("sh -c 'kill -ALRM $$' secret | cat", "SIGALRM"),
         ("cat | sh -c 'kill -PROF $$' secret", "SIGPROF"),
         ("cat | sh -c 'kill -40 $$' secret", "exit status 168"),
+        ("cat >batch; sh reject <batch; rm batch", "exit status 1"),
+        ("r=$(cat | sh reject; date)", "exit status 1"),
         ("cat >out; yes | grep -q y", "stops reading"),
         ("set +o pipefail; ! sh reject | grep -q ERROR", "exit status 1"),
         ('r="$(sh reject | cat)" && echo "$r" | grep -q .', "exit status 1"),
@@ -114,6 +127,16 @@ def test_a_failure_is_reported_with_its_cause_and_without_the_command(
 ) -> None:
     text = forward_once(f"exec:{command}", "--retry-timeout=0s", code=74)
     assert (cause in text, "secret" in text, len(q)) == (True, False, 1)
+
+
+@pytest.mark.parametrize("prefix", ["", "cat | "])
+def test_a_loop_fails_if_any_iteration_fails(
+    q: mpqueue.Queue, forward_once: ForwardOnce, prefix: str
+) -> None:
+    q.put(b"last")
+    loop = 'while read -r line; do expr "$line" : ".*last"; done'
+    forward_once(f"exec:{prefix}{loop}", "--retry-timeout=0s", code=74)
+    assert len(q) == 2
 
 
 def test_a_pipeline_is_refused_if_no_shell_has_pipefail(
