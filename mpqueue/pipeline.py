@@ -209,7 +209,7 @@ def put(
     # be a harmless retry, so log one warning instead of raising.
     if len(versions := _versions(key)) < 2:
         # A requeued item has a different sequence number than the one in its ID. So does an item
-        # that was moved back from the dead-letter queue. The test of `attempts` excludes that case,
+        # that was redriven from the dead-letter queue. The test of `attempts` excludes that case,
         # because a redrive resets the count.
         requeued = item.attempts > 1 and not item.id.endswith(f":{item.seq}")
         versions.add((_native.xxh64(plain), item.seq if requeued else 0))

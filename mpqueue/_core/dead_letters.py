@@ -1,8 +1,8 @@
 """Read, redrive and delete dead letters: items that failed too often or were rejected.
 
-To redrive a dead letter is to move it back into the main queue. The dead-letter queue is an
-ordinary queue in the `dead/` subdirectory. The C extension creates it on first use, and makes each
-dead letter durable before it acks the original item.
+To redrive a dead letter is to return it to the main queue. The dead-letter queue is an ordinary
+queue in the `dead/` subdirectory. The C extension creates it on first use, and makes each dead
+letter durable before it acks the original item.
 
 Reading needs no consumer role. Redriving and deleting hold the consumer role of `dead/` for the
 duration of the call, independently of the main queue's consumer. Only one call runs at a time.
@@ -114,7 +114,7 @@ class DeadLetters(Generic[T]):
     as in a predicate or a signal handler, raises it immediately.
 
     A process that dies while it dead-letters an item can leave two dead letters with the same ID.
-    If one call of redrive() selects both, it moves the first back and deletes the second.
+    If one call of redrive() selects both, it redrives the first and deletes the second.
 
     Attributes:
         path: The directory of the dead-letter queue, which is created on first use.
@@ -268,7 +268,7 @@ class DeadLetters(Generic[T]):
         limit: int | None = None,
         timeout: float | EllipsisType | None = ...,
     ) -> int:
-        """Move dead letters back to the end of the main queue.
+        """Move dead letters to the end of the main queue.
 
         Each item keeps its ID, body and headers. Its attempt count is reset unless it was parked.
         The item is durable in the main queue before its dead letter is deleted, so a crash can
@@ -392,7 +392,7 @@ class DeadLetters(Generic[T]):
         target: _RedriveTarget | None,
         wait: bool = True,
     ) -> int:
-        """Move the selected dead letters back to the main queue, or delete them.
+        """Redrive or delete the selected dead letters.
 
         They are deleted if `target` is None. Return the number moved or deleted, once the change is
         durable. If some were too large to move, raise TooLarge after moving the others.
@@ -529,7 +529,7 @@ class DeadLetters(Generic[T]):
 
 
 class _RedriveTarget:
-    """The queue to which dead letters are moved back, and the items selected for it so far."""
+    """The queue to which dead letters are redriven, and the items selected for it so far."""
 
     def __init__(self, queue: mpqueue.Queue[Any], timeout: float | EllipsisType | None) -> None:
         self.queue = queue
@@ -561,12 +561,12 @@ class _Pass:
 
     Items are copied in batches, and the copies are durable before the originals are acked. The pass
     stops at the sequence number that was the end of the queue when it started, so it never revisits
-    an item that was moved back and has failed again.
+    an item that was redriven and has failed again.
     """
 
     def __init__(self, consumer: Any, target: _RedriveTarget | None) -> None:
         self.done = 0
-        # The error message for each dead letter that was too large to move back, by item ID.
+        # The error message for each dead letter that was too large to redrive, by item ID.
         self.too_large: dict[str, str] = {}
         self._consumer = consumer
         self._target = target

@@ -12,7 +12,7 @@ sequence, loop or pipeline fails if any of its commands fails.
 An interrupted command cannot report its progress, so forwarding resumes from the offset stored in
 the queue. A batch may therefore be repeated. A repeated record has the same `id` as before.
 
-The offset in the queue does not move back when acked records are resent, so it cannot show how far
+The offset in the queue is not rewound when acked records are resent, so it cannot show how far
 a resend has come. The sink saves that progress separately, in `Command.receipt`.
 """
 

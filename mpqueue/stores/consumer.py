@@ -292,7 +292,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         return self._role._discard_until(seq)
 
     def _redrive_skip(self, item: StoreItem[T]) -> None:
-        """Skip a dead letter that was not selected to be moved back or deleted.
+        """Skip a dead letter that was not selected to be redriven or deleted.
 
         It stays in flight until the consumer closes, so that the same pass does not receive it
         again. The delivery does not count as an attempt.

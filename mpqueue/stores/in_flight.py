@@ -63,7 +63,7 @@ class InFlight(Generic[T]):
         self._reported_reentry = False  # See StoreItem._report_reentry().
         self._returned = ReadyItems(queue._retry_turn)
         # A Queue loads its retries when a consumer opens. To get the same order, read all repeated
-        # failures and postponed items (whose count is 0) before any item that was moved back.
+        # failures and postponed items (whose count is 0) before any item that was demoted.
         retries = (seq for seq, count in queue._counts.items() if count != 1)
         self._returned.let_others_go_first(max(retries, default=0) + 1)
         self._oldest_unread: tuple[int, int] | None = None  # See Role._find_unread().
@@ -268,10 +268,10 @@ class InFlight(Generic[T]):
         Call this just before a failed or delayed item becomes ready. The caller holds the lock.
         """
         queue, count = self.queue, self.queue._counts.get(seq, 0)
-        # Move the item back if it has failed twice, or has been released with a delay twice. One of
+        # Demote the item if it has failed twice, or has been released with a delay twice. One of
         # each is not enough.
         moved_back = attempts.failed_repeatedly(queue, max(count, queue._postponements.get(seq, 0)))
-        # Do not move back an item that has no attempts left. It should be dead-lettered, or retried
+        # Do not demote an item that has no attempts left. It should be dead-lettered, or retried
         # alone, without waiting for the other items.
         if moved_back and not attempts.exhausted(queue, count):
             self._returned.rank_retry(seq)

@@ -1,7 +1,7 @@
 """Peek at the items that follow a retry, without changing the delivery order.
 
 A peek normally advances the consumer's read position. However, an item that has been read goes
-before every retry that was moved back (see ready.py). The items that follow such a retry must
+before every retry that was demoted (see ready.py). The items that follow such a retry must
 therefore stay unread. native/consumer/peek.c has the same rule.
 """
 
@@ -18,7 +18,7 @@ from mpqueue.stores.item import StoreItem
 
 
 def peek_after_retry(consumer: stores.role.Role[Any], seq: int) -> Iterator[StoreItem[Any]] | None:
-    """Return the remaining ready items if `seq` is the last retry that was moved back, or None.
+    """Return the remaining ready items if `seq` is the last retry that was demoted, or None.
 
     The caller holds the reserve lock and has just taken `seq` from the ready items.
     """

@@ -165,11 +165,11 @@ class ReadyItems:
         return self._sorted.pop(-count)[1] if count else None
 
     def has_rank(self, seq: int) -> bool:
-        """Return whether an item was moved back in the delivery order since its last delivery."""
+        """Return whether an item was demoted or deferred since its last delivery."""
         return seq in self._ranks
 
     def clear_rank(self, seq: int) -> None:
-        """Forget that an item was moved back in the delivery order."""
+        """Forget that an item was demoted or deferred."""
         self._ranks.pop(seq, None)
 
     def let_others_go_first(self, end: int) -> None:

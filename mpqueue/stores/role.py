@@ -268,7 +268,7 @@ class Role(SettleMixin[T], Generic[T]):
         postponed = count == 0 and seq in queue._postponements
         if not (count >= 2 or postponed) or not attempts.may_reorder(queue):
             return False
-        # A retry without a delay is moved back only if attempts are unlimited. With max_attempts,
+        # A retry without a delay is demoted only if attempts are unlimited. With max_attempts,
         # it cannot block the queue for long, because it will become a dead letter.
         if not due_ns:
             return count >= 2 and queue.max_attempts is None

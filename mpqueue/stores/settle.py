@@ -379,7 +379,7 @@ class SettleMixin(InFlight[T], Generic[T]):
     def _redrive(
         self, items: tuple[StoreItem[T], ...], queue: stores.StoreQueue[Any], timeout: float | None
     ) -> int:
-        """Move the first of `items` back to `queue`, and return the number moved, which is 1."""
+        """Redrive the first of `items` to `queue`, and return the number moved, which is 1."""
         metadata = items[0]._metadata()
         was_parked = metadata.get(layout.EXT_REASON) == PARKED.encode()
         count = extension.integer(metadata, layout.EXT_ATTEMPTS)
@@ -398,7 +398,7 @@ class SettleMixin(InFlight[T], Generic[T]):
     ) -> None:
         """Append an item to the queue `to` and delete the original in the same commit."""
         moved = entries.moved(item._entry, extension.pack_origin(item.id), metadata)
-        # A dead letter that is moved back must get its original put time again, because an inbox
+        # A dead letter that is redriven must get its original put time again, because an inbox
         # detects duplicates by ID and put time.
         original = extension.integer(item._metadata(), layout.EXT_ENQUEUED)
         requeued = to is self.queue

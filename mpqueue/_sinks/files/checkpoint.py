@@ -66,7 +66,7 @@ class Checkpoint(NamedTuple):
     # `line_audit`.
     stamp: int = 0
     # The highest sequence number known to have been written, minus `seq`. It is positive if `seq`
-    # was moved back so that lost lines are written again.
+    # was rewound so that lost lines are written again.
     owed: int = 0
 
     def is_replaced_by(self, fd: int) -> bool:

@@ -30,7 +30,7 @@ rename. Otherwise a power cut may lose or duplicate entries.
 Other programs, such as logrotate, may move, truncate, replace or append to F. This is detected
 before each batch, by a change of the inode or the size. Entries that they remove are normally not
 written again. The exception is that F loses its last entries, for example because it is replaced by
-an older copy. P is then moved back, so that those entries can be written again:
+an older copy. P is then rewound, so that those entries can be written again:
 
 - If entries contain their positions, P becomes the position of the last entry that remains. If F
   still has its first line but no complete entry, P returns to its value from before that line. If
@@ -42,9 +42,9 @@ If another program rotates F, the rotated file is checked for lost entries in th
 `rotated_copies`). If no rotated file is found, the outcome depends on the state of F:
 
 - F was emptied, deleted while open, or rotated or restored empty. If entries contain their
-  positions, the caller decides whether to reset P. Otherwise P moves back, so that the lines of F
+  positions, the caller decides whether to reset P. Otherwise P is rewound, so that the lines of F
   are written again. A line that is erased a second time is reported as lost instead.
-- F has other data, so it may be a copy from before a rotation. P moves back to its last entry. If
+- F has other data, so it may be a copy from before a rotation. P is rewound to its last entry. If
   entries do not contain their positions, the caller finds that entry from the last bytes of F.
 - F is missing or is a new, empty file. P is kept, with a warning unless a rename was observed.
 """
@@ -192,7 +192,7 @@ class RotatingFile:
     def refresh(self, *, create: bool = False) -> None:
         """Pick up changes that another program has made to the file.
 
-        `position` moves back if the file has lost its last entries, and `position_of` or `rewind`
+        `position` is rewound if the file has lost its last entries, and `position_of` or `rewind`
         was given. Nothing happens if the file's descriptors were closed, or if an interrupted batch
         is still to be resumed. A missing file is ignored unless it was deleted or `create` is true.
 
@@ -274,8 +274,8 @@ class RotatingFile:
     def _require_position(self, last: Position) -> None:
         """Raise OSError if the file has lost lines and no longer ends with the item `last`.
 
-        Writing later items would move the resume point past the lost ones, which would then never
-        be rewritten.
+        Writing later items would advance `position` past the lost ones, which would then never be
+        rewritten.
         """
         if self._position != last:
             text = (
@@ -510,7 +510,7 @@ class RotatingFile:
         self._lines, self._head = 0, Head()
 
     def _move_back_to_copy(self, copy: line_files.Contents) -> None:
-        """Move the resume point back to the last entry of an incomplete rotated copy."""
+        """Rewind `position` to the last entry of an incomplete rotated copy."""
         if self._position_of is not None:
             self._position = min(self._position, copy.last or self._start)
         elif self._rewind is not None and self._lines:
@@ -639,7 +639,7 @@ class RotatingFile:
             self._lines = self._audit.adopt(self._fd, self._position[1], self._saved)
 
     def _move_back_to_last_entry(self, fd: int, size: int, is_copy: bool) -> bool:
-        """Move the resume point back to the last item in a file. Return whether it has any item.
+        """Rewind `position` to the last item in a file. Return whether it has any item.
 
         `is_copy` is true if the file is a copy of the data file, judging by its first line. If the
         copy contains no complete item, writing resumes at the first item of the original file.

@@ -4,13 +4,13 @@
  * could therefore take all of the consumer's time, even with backoff. For example, if a dozen items
  * each fail slowly, the first can be due again before the last has failed.
  *
- * To prevent this, the consumer "moves back" an item that has failed twice or has been postponed
+ * To prevent this, the consumer "demotes" an item that has failed twice or has been postponed
  * twice. It gives the item a rank (a sort key in consumer->ready) that is higher than any seq. The
  * delivery order is then:
  *
- * 1. Ready items that the consumer has already read and has not moved back.
+ * 1. Ready items that the consumer has already read and has not demoted.
  * 2. Unread items whose seq is below the limit fairness.others_end.
- * 3. Moved-back items.
+ * 3. Demoted items.
  * 4. The remaining unread items.
  *
  * For example, item 7 fails for the second time when the next unread item is 20, and 5000 items are
@@ -23,10 +23,10 @@
  * - A round is one delivery of each retry that is ready.
  * - A pass is one call of drain().
  *
- * An item that qualifies is moved back when its delay or lease ends, when it is nacked without a
- * delay, or when a new consumer inherits it. A release, a rewind or a supervisor's nack moves the
- * item back only if it includes a delay (but see I4). is_moved_back() and mpq_fairness_inherit()
- * explain the other exceptions.
+ * An item that qualifies is demoted when its delay or lease ends, when it is nacked without a
+ * delay, or when a new consumer inherits it. A release, a rewind or a supervisor's nack demotes the
+ * item only if it includes a delay (but see I4). is_moved_back() and mpq_fairness_inherit() explain
+ * the other exceptions.
  *
  * I1. Each failure of an item, except its first, raises the limit so that up to OTHERS_PER_FAILURE
  *     unread items go first. Postponements usually take little time, so they raise the limit only
@@ -34,19 +34,19 @@
  * I2. An item that keeps crashing the consumer does not block the backlog. If the consumer crashes
  *     during the item's second or later attempt, and max_attempts is not set, the next consumer
  *     raises the limit to the end of the queue.
- * I3. Moved-back items do not starve each other: they are delivered in the order in which they
- *     became due. An inherited item may have no due time, as after a crash. Inherited items
- *     therefore form two groups. Items with a due time are sorted by that time, and items without
- *     one by their attempts, fewest first. Each consumer picks the first group pseudorandomly.
+ * I3. Demoted items do not starve each other: they are delivered in the order in which they became
+ *     due. An inherited item may have no due time, as after a crash. Inherited items therefore form
+ *     two groups. Items with a due time are sorted by that time, and items without one by their
+ *     attempts, fewest first. Each consumer picks the first group pseudorandomly.
  * I4. An application that always releases the first item still reaches the later items. Once one
- *     item has been released RELEASE_LOOP times, the consumer moves back every released item. This
+ *     item has been released RELEASE_LOOP times, the consumer demotes every released item. This
  *     state, a release loop, ends when the item that began it is resolved or delayed.
- * I5. A bad item cannot make the same batch fail forever. A batch of moved-back items ends at a
+ * I5. A bad item cannot make the same batch fail forever. A batch of demoted items ends at a
  *     position that varies from one attempt to the next.
- * I6. No item is moved back after mpq_keep_order(), or if `backoff` is empty or ends with 0.
- * I7. A pass ignores the limit and delivers moved-back items last, so that a program that stops at
- *     its first error has finished the healthy items by then. However, a program that always leaves
- *     its loop early would never reach the moved-back items. They therefore become "overdue" once
+ * I6. No item is demoted after mpq_keep_order(), or if `backoff` is empty or ends with 0.
+ * I7. A pass ignores the limit and delivers demoted items last, so that a program that stops at its
+ *     first error has finished the healthy items by then. However, a program that always leaves its
+ *     loop early would never reach the demoted items. They therefore become "overdue" once
  *     OTHERS_PER_FAILURE items have overtaken them, and the next pass delivers them before any
  *     unread item. If the last item of a pass fails, the count of overtaking items is reset. */
 #include "ack/fairness.h"
@@ -55,7 +55,7 @@
 #include "log/frame.h"
 #include "ack/attempts.h"
 
-/* The number of unread items that may be delivered before a repeated failure is retried. The value
+/* The number of unread items that may be delivered before a demoted item is retried. The value
  * assumes that processing this many ordinary items takes about as long as one slow failure, so the
  * retry is not delayed for long. */
 #define OTHERS_PER_FAILURE 1000u
@@ -74,8 +74,8 @@ static bool may_reorder(const struct mpq_consumer *consumer)
     return steps != 0 && mpq_load(control->backoff_ns[steps - 1]) != 0;
 }
 
-/* Returns true if an item qualifies for being moved back. An item that has reached max_attempts
- * does not, because it should be dead-lettered or isolated without waiting behind other items. */
+/* Returns true if an item qualifies for demotion. An item that has reached max_attempts does not,
+ * because it should be dead-lettered or isolated without waiting behind other items. */
 static bool is_moved_back(const struct mpq_consumer *consumer, uint16_t attempts, bool postponed)
 {
     return MPQ_UNLIKELY(attempts >= 2 || postponed) && may_reorder(consumer) &&
@@ -166,13 +166,13 @@ uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_sc
     /* Ignore the due time of a delayed put, because it does not advance with each retry. */
     const uint64_t due = item->marked ? mpq_mark_decode(header->state).due : 0;
     /* If max_attempts is set, an item that repeatedly crashes the consumer becomes a dead letter,
-     * so it cannot starve the others and need not be moved back. */
+     * so it cannot starve the others and need not be demoted. */
     if (due == 0 && mpq_attempts_limit(consumer) != 0)
         return 0;
     /* A postponed item keeps its place if it became due before the oldest unread item was put.
-     * Otherwise, each of a series of short-lived consumers could move it back again. An item that
-     * has failed twice is moved back regardless: if it went first, its failure could stop every
-     * consumer before any other item is delivered. */
+     * Otherwise, each of a series of short-lived consumers could demote it again. An item that has
+     * failed twice is demoted regardless: if it went first, its failure could stop every consumer
+     * before any other item is delivered. */
     if (item->attempts < 2 && due <= consumer->fairness.oldest_unread_at)
         return 0;
     let_others_go_first(consumer, inherited_turn(consumer, item));

@@ -23,12 +23,12 @@
 /* Initializes consumer->fairness. Call this before the new consumer loads any item. */
 void mpq_fairness_open(struct mpq_consumer *consumer);
 
-/* Records which moved-back items a new drain() may deliver, and the seq from which they count as
+/* Records which demoted items a new drain() may deliver, and the seq from which they count as
  * overdue (see I7 in fairness.c). */
 void mpq_fairness_begin_pass(struct mpq_consumer *consumer);
 
-/* Discards the count of items that have overtaken the waiting retries, so that neither the next
- * pass nor the next consumer finds those retries overdue. */
+/* Resets the count of items that have overtaken the demoted items, so that neither the next drain()
+ * nor the next consumer treats the demoted items as overdue (see I7 in fairness.c). */
 void mpq_fairness_restart_wait(struct mpq_consumer *consumer);
 
 /* Calls mpq_fairness_restart_wait() if the last item that drain() delivered has failed, or is still
@@ -45,36 +45,36 @@ static inline void mpq_fairness_note_redelivery(struct mpq_consumer *consumer, u
 }
 
 /* Called when this consumer finds a ready item that an earlier consumer did not ack. If the item
- * must be moved back (see fairness.c), returns a rank that places it behind the other ready items,
- * and arranges for unread items to be delivered before it. Otherwise returns 0. */
+ * must be demoted (see fairness.c), returns a rank that places it behind the other ready items, and
+ * arranges for unread items to be delivered before it. Otherwise returns 0. */
 uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_scan_result *item);
 
-/* Called when an item's delay or lease has ended. If the item must be moved back (see fairness.c),
+/* Called when an item's delay or lease has ended. If the item must be demoted (see fairness.c),
  * returns a rank that places it after all earlier retries. Otherwise returns 0, which means that
  * the item is delivered in its normal order. */
 uint64_t mpq_fairness_retry(struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
-/* Moves a ready item behind the other ready items if fairness.c requires that. */
+/* Demotes an item if it is ready and has failed or been postponed at least twice. fairness.c lists
+ * the exceptions. */
 void mpq_fairness_move_back(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
 /* Returns true if a batch that already has items should end before the next ready item (see I5). */
 bool mpq_fairness_ends_batch(struct mpq_consumer *consumer, const struct mpq_scan_result *next);
 
 /* Called when an item returns to the queue. If it has now failed or been postponed at least twice,
- * arranges for a limited number of unread items to be delivered before the items that were moved
- * back (see fairness.c). */
+ * arranges for a limited number of unread items to be delivered before the demoted items (see
+ * fairness.c). */
 void mpq_fairness_note_return(struct mpq_consumer *consumer, struct mpq_entry *entry, bool failed,
                               bool delayed);
 
 /* Counts a release of `entry`, to detect a release loop (see I4 in fairness.c). Returns the seq of
- * the item that began the loop, or 0 if there is no loop. During a loop, also moves `entry` back,
+ * the item that began the loop, or 0 if there is no loop. During a loop, also demotes `entry`,
  * unless reordering is disabled (I6). */
 uint64_t mpq_fairness_note_release(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
 /* Returns true if the next unread item should be delivered before the ready item that has this
- * rank. That is always so if isolation has deferred the ready item. If the ready item was moved
- * back for another reason, such as repeated failures, only unread items with a seq below others_end
- * go first. */
+ * rank. That is always so if isolation has deferred the ready item. If the ready item is demoted,
+ * only unread items with a seq below others_end go first. */
 static inline bool mpq_scan_goes_first(const struct mpq_consumer *consumer, uint64_t rank)
 {
     return rank >= (consumer->read_seq < consumer->fairness.others_end ? MPQ_RANK_INHERITED
@@ -84,9 +84,9 @@ static inline bool mpq_scan_goes_first(const struct mpq_consumer *consumer, uint
 /* Ensures that peeking and then reserving select the same unread item. Call this function after the
  * scan has selected the item.
  *
- * An unread item precedes the items that were moved back (see fairness.c) only if its sequence
- * number is below others_end. The scan can pass that limit when it skips delayed or resolved items,
- * so this function raises the limit to include the selected item. */
+ * An unread item precedes the demoted items (see fairness.c) only if its sequence number is below
+ * others_end. The scan can pass that limit when it skips delayed or resolved items, so this
+ * function raises the limit to include the selected item. */
 static inline void mpq_scan_keep_turn(struct mpq_consumer *consumer)
 {
     if (consumer->fairness.others_end <= consumer->read_seq)

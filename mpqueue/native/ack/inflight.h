@@ -79,8 +79,7 @@ struct mpq_copies {
 };
 
 struct mpq_fairness { /* see fairness.c */
-    /* Unread items below this sequence number are delivered before the items that keep failing or
-     * being postponed. */
+    /* Unread items below this sequence number are delivered before the demoted items. */
     uint64_t others_end;
     uint64_t inherited_turn_seq; /* control->retry_turn_seq when the consumer opened */
     bool undelayed_first; /* see I3 in fairness.c */
@@ -89,12 +88,12 @@ struct mpq_fairness { /* see fairness.c */
     uint64_t round_left;
     /* The put time of the oldest item that was unread when the consumer opened, or 0. */
     uint64_t oldest_unread_at;
-    uint64_t retries; /* a counter that orders retries by when they became ready */
-    /* The rank of the first retry to become ready after the latest drain() began. drain() delivers
-     * only lower ranks, so it skips the retries that become ready while it runs. */
+    uint64_t retries; /* a counter that orders demoted items by when they became ready */
+    /* The rank of the first demoted item to become ready after the latest drain() began. drain()
+     * delivers only lower ranks, so it skips the demoted items that become ready while it runs. */
     uint64_t pass_end;
-    /* If the first unread item of the current drain() has at least this seq, the waiting retries
-     * are overdue and go first. If this is 0, they go last. */
+    /* If the first unread item of the current drain() has at least this seq, the demoted items are
+     * overdue and go first. If this is 0, they go last. */
     uint64_t pass_turn_seq;
     uint64_t next_pass_turn_seq; /* the value of pass_turn_seq for the next drain() */
     uint64_t pass_seq; /* the item that drain() delivered most recently, or 0 */

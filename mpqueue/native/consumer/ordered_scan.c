@@ -73,8 +73,9 @@ static enum step resolve_gap(struct mpq_consumer *consumer, struct mpq_scan_resu
     return STEP_CONTINUE;
 }
 
-/* Handles an item that is due, and normally returns STEP_ITEM. An item that has failed repeatedly
- * is added to the ready tree instead, so that the scan can deliver other items first. */
+/* Handles an item that is due, and normally returns STEP_ITEM. An item that must be demoted (see
+ * ack/fairness.c) is added to the ready tree instead, so that the scan can deliver other items
+ * first. */
 static enum step step_due(struct mpq_consumer *consumer, struct mpq_scan_result *out,
                           struct mpq_error *error)
 {

@@ -16,9 +16,8 @@ void mpq_note_unfinished_put(struct mpq_consumer *consumer, uint64_t claimant);
 
 /* Advances the read position to the next deliverable item and describes that item in *out. The read
  * position stays at that item until the caller creates its entry. The scan passes over delayed
- * items and repeated failures, and adds them to the delay heap and the ready tree respectively.
- * Returns MPQ_EMPTY if no further item can be read yet, and MPQ_CORRUPT if the scan found
- * corruption. */
+ * items and demoted items, and adds them to the delay heap and the ready tree respectively. Returns
+ * MPQ_EMPTY if no further item can be read yet, and MPQ_CORRUPT if the scan found corruption. */
 mpq_status mpq_scan_next(struct mpq_consumer *consumer, struct mpq_scan_result *out,
                          struct mpq_error *error);
 

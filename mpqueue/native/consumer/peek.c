@@ -4,10 +4,10 @@
  *
  * I1. Peeking does not count as a delivery attempt.
  * I2. A peek omits the items that have no attempts left, and schedules them to be dead-lettered.
- * I3. A peek stops the scan when it is the turn of a retry that was moved back (see
- *     ack/fairness.c), because any item that it added to the tree would overtake that retry. It
- *     also stops the scan at corruption, so that a reserve reports the loss. In both cases, it
- *     reads the remaining items without changing their state. */
+ * I3. A peek stops the scan when a demoted item is next to be delivered (see ack/fairness.c),
+ *     because any item that it added to the tree would overtake the demoted one. It also stops the
+ *     scan at corruption, so that a reserve reports the loss. In both cases, it reads the remaining
+ *     items without changing their state. */
 #include "base/error.h"
 #include "shm/handle.h"
 #include "log/frame.h"
@@ -41,7 +41,8 @@ static bool awaits_dead_letter(const struct mpq_consumer *consumer, const struct
     return entry->attributed && mpq_attempts_exhausted(consumer, entry->attempts);
 }
 
-/* Returns the rank of the first ready item that was moved back, or UINT64_MAX if there is none. */
+/* Returns the rank of the first ready item that is demoted or deferred, or UINT64_MAX if there is
+ * none. */
 static uint64_t first_retry_rank(struct mpq_consumer *consumer)
 {
     const struct mpq_entry *retry = mpq_tree_search(&consumer->ready, MPQ_RANK_INHERITED);
@@ -49,7 +50,8 @@ static uint64_t first_retry_rank(struct mpq_consumer *consumer)
 }
 
 /* Advances the scan until the next `count` items to be delivered are in the ready tree. Returns
- * MPQ_EMPTY if the scan runs out of items first, and MPQ_AGAIN if it stops for a retry (I3). */
+ * MPQ_EMPTY if the scan runs out of items first, and MPQ_AGAIN if it stops for a demoted item
+ * (I3). */
 static mpq_status scan_until_known(struct mpq_consumer *consumer, uint32_t count,
                                    struct mpq_error *error)
 {

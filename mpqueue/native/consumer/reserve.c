@@ -92,9 +92,9 @@ static bool is_incomplete(const struct mpq_consumer *consumer, const struct mpq_
     return consumer->read_seq < range->end && (consumer->blocked_on_claim || unflushed);
 }
 
-/* Returns the first moved-back item (see ack/fairness.c). Returns NULL if there is none, or if the
- * item was moved back during the current drain(). Also records that this drain() has reached the
- * moved-back items, so that the next drain() does not treat them as overdue (I7 in that file). */
+/* Returns the first demoted item (see ack/fairness.c). Returns NULL if there is none, or if the
+ * item was demoted during the current drain(). Also records that this drain() has reached the
+ * demoted items, so that the next drain() does not treat them as overdue (I7 in that file). */
 static struct mpq_entry *first_retry_in_pass(struct mpq_consumer *consumer)
 {
     struct mpq_entry *entry;
@@ -108,8 +108,8 @@ static struct mpq_entry *first_retry_in_pass(struct mpq_consumer *consumer)
 }
 
 /* Finds the next ready item in a range of seqs, and sets range->next to the value at which the next
- * call continues. Items that were moved back, such as repeated failures and suspects that are
- * waiting for their turn, normally come last (see I7 in ack/fairness.c). */
+ * call continues. Demoted items, and items that isolation has deferred, normally come last (see I7
+ * in ack/fairness.c). */
 static mpq_status next_in_range(struct mpq_consumer *consumer, struct mpq_range *range,
                                 struct mpq_scan_result *out, struct mpq_error *error)
 {

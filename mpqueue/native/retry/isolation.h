@@ -9,7 +9,7 @@
 
 /* Decides when to deliver an item that must be retried alone. Returns MPQ_OK to deliver it now,
  * MPQ_EMPTY to deliver nothing until the items in flight have finished, MPQ_AGAIN if it was delayed
- * or moved behind other items, or MPQ_MEMORY. */
+ * or deferred (ranked behind all other ready items), or MPQ_MEMORY. */
 mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
                        struct mpq_error *error);
 
@@ -29,7 +29,7 @@ static inline bool mpq_has_deliverable(struct mpq_consumer *consumer)
            !mpq_isolation_withholds(consumer, mpq_tree_first(&consumer->ready));
 }
 
-/* Moves the deferred items ahead of the repeated failures if they no longer have to wait. */
+/* Ranks the deferred items ahead of the demoted items if they no longer have to wait. */
 void mpq_isolation_end_deferral(struct mpq_consumer *consumer);
 
 /* Returns true if delivery is paused so that one item can be retried alone. The pause includes the

@@ -7,7 +7,7 @@
  * - A copy made by a requeue records the attempts and failure history. A copy made by compaction
  *   records the due time and attempts. It keeps any failure history that is stored in the original
  *   frame, but adds none.
- * - A dead letter that is redriven (moved back into its queue) starts with no attempts or failure
+ * - A dead letter that is redriven (returned to its queue) starts with no attempts or failure
  *   history. An item that park() stored in the dead-letter queue keeps both when it returns.
  *
  * I1. A copy put by mpq_item_copy_put is durable on success, under every durability policy. */

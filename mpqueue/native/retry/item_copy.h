@@ -26,8 +26,8 @@ struct mpq_item_copy {
     uint8_t bytes[];
 };
 
-/* A dead letter with this reason keeps its attempt count and failure history when it is moved back
- * into its queue. */
+/* A dead letter with this reason keeps its attempt count and failure history when it is
+ * redriven. */
 #define MPQ_REASON_PARKED "parked"
 
 /* Builds the copy in memory. The caller frees it with io->free. */

@@ -183,8 +183,8 @@ static mpq_status nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t tok
         status = nack_entry(consumer, entry, cause, delay_ns, error);
         if (status == MPQ_MEMORY)
             status = leave_pending(consumer, entry, cause, error);
-        /* Move an item that keeps failing behind the others, unless the caller (such as a worker
-         * pool) schedules its own retries. */
+        /* Demote an item that keeps failing, unless the caller (such as a worker pool) schedules
+         * its own retries. */
         if (cause == MPQ_CAUSE_ITEM && !consumer->supervised)
             mpq_fairness_move_back(consumer, entry);
         if (loop_seq != NULL && status == MPQ_OK)

@@ -1,4 +1,4 @@
-/* redrive.c - Move dead letters back to their original queue.
+/* redrive.c - Return dead letters to their original queue.
  *
  * I1. Under every durability policy, copies are durable before their originals are acked. A crash
  *     in between leaves both the original and the copy, with the same item id.

@@ -609,7 +609,7 @@ void checkpoint(void)
     }
 }
 
-/* Moves dead letters back until the queue is full. */
+/* Redrives dead letters until the queue is full. */
 void redrive(void)
 {
     char path[300];

@@ -83,7 +83,7 @@ class Deployment:
         self.groups[name] = Reader(seq := min(seq, self.last))
         self.client.xgroup_create(KEY, name, entry_id(seq))
         if seq < self.positions.get(name, 0):
-            self.check()  # Moving back leaves no trace after the group has caught up.
+            self.check()  # Rewinding leaves no trace after the group has caught up.
 
     def destroy(self, name: str) -> None:
         if group := self.groups.get(name):
@@ -130,7 +130,7 @@ class Deployment:
         self.server.start()
 
     def setid(self, name: str, distance: int) -> None:
-        """Move a group back. The checks record its position before and after the move."""
+        """Rewind a group. The checks record its position before and after the move."""
         if group := self.groups.get(name):
             self.check()
             group.position = max(0, group.position - distance)

@@ -85,8 +85,8 @@ def for_dead_letter(view: Inspection, frame_bytes: int, backlog_bytes: int) -> N
     """Return the free space needed to store one dead letter.
 
     This covers a new segment and any files of the dead-letter queue that do not exist yet. It also
-    covers the space that must stay free so that `mpqueue dead retry` can move the dead letters
-    back. `backlog_bytes` is the size of the existing dead letters.
+    covers the space that must stay free so that `mpqueue dead retry` can redrive the dead letters.
+    `backlog_bytes` is the size of the existing dead letters.
     """
     path = view.path / "dead"
     need = _for_files(view, path, 0).plus(Need(_OVERHEAD, not path.exists()))

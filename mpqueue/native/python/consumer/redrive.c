@@ -1,6 +1,6 @@
 /* redrive.c - Consumer._redrive() and _redrive_skip().
  *
- * To redrive is to move a dead letter back to the queue that it came from.
+ * To redrive is to return a dead letter to the queue that it came from.
  *
  * I1. The Item of each moved dead letter is flagged as settled, even if the call then raises. */
 #include "python/consumer/redrive.h"
