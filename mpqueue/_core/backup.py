@@ -90,7 +90,8 @@ def create_backup(path: AnyPath, destination: AnyPath) -> Backup:
                 os.path.dirname(source),
             )
         stack.enter_context(_explaining_file_limit())
-        # Read the counter first, because the first dead letter may be added after the snapshot.
+        # Read the count of dead letters before taking the snapshot. Otherwise, a first dead letter
+        # that is added in between would cause a false warning below.
         had_dead_letters = queue.stats().dead_items > 0
         snapshot, letters = _take_snapshots(queue, stack)
         if had_dead_letters and letters is None:
@@ -198,7 +199,8 @@ class _Snapshot:
             reason = "it is missing" if control is None else control.reason
             raise InternalError(f"{self._directory}: the control file cannot be read: {reason}")
         self._control = control
-        # An inbox records each commit before the ack, so these files cover all the acks above.
+        # Read the inboxes' commit counters after the acks. An inbox saves its counter before it
+        # acks, so the copied counters include the transaction of every acked item.
         for name in filter(INBOX_NAME.fullmatch, os.listdir(self._directory)):
             with contextlib.suppress(FileNotFoundError, FormatError):  # Copy only regular files.
                 self._inbox_files[name] = read_file(self._directory / name)
@@ -320,7 +322,7 @@ class _Snapshot:
         the same second. A restore with rsync could otherwise skip a file that changed just after
         the backup.
         """
-        second = int(time.time()) - 2  # File times come from a clock that can lag behind.
+        second = int(time.time()) - 2  # The clock for file times can lag behind time.time().
         copies = [path for path in target.iterdir() if path.is_file()]
         taken = set()
         for name in {"meta", *(path.name for path in copies)}:

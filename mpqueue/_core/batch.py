@@ -189,7 +189,8 @@ class Batch(Generic[T]):
                 self._entries.clear()
 
     def __del__(self) -> None:
-        if lost := len(getattr(self, "_entries", ())):  # A signal can interrupt __init__().
+        # `_entries` is missing if a signal interrupted __init__().
+        if lost := len(getattr(self, "_entries", ())):
             # Replace the items with one placeholder, which frees their bodies. An enclosing `with
             # item:` block watches this list, and refuses to ack as long as the list is not empty.
             self._entries[:] = [(b"", None, None)]

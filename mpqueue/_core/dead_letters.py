@@ -48,7 +48,8 @@ T = TypeVar("T", default=bytes)
 
 DIRECTORY = "dead"
 _BATCH_SIZE = 256  # The number of dead letters that share one flush.
-_SEEK_DISTANCE = 1000  # Reading this many dead letters takes longer than starting a new scan.
+# To skip more than this many dead letters, starting a new scan is faster than reading them.
+_SEEK_DISTANCE = 1000
 _ROLE_TIMEOUT_S = 10.0  # How long a call waits for another call to finish.
 PARKED = "parked"
 """The `reason` of an item that `Consumer.park()` set aside. `DeadLetters.sweep()` keeps it."""
@@ -474,7 +475,9 @@ class DeadLetters(Generic[T]):
 
         The caller holds the consumer role of `queue`, which protects the index.
         """
-        index = _id_indexes.pop(queue, None)  # It is stored again only if the update succeeds.
+        # Remove the index from the cache during the update, so that an exception cannot leave a
+        # partly updated index there.
+        index = _id_indexes.pop(queue, None)
         if index is None or len(index[0]) > 4 * len(queue):  # Most entries are obsolete.
             index = array("Q"), array("q")
         seqs, hashes = index

@@ -70,8 +70,8 @@ SYNC_S = 1.0
 MAX_SPANS = 1 << 16
 """The number of separate ranges of sent items that the ledger keeps. Older ones are merged."""
 
-# The journal is compacted when it exceeds twice its size after the last compaction,
-# plus this many bytes.
+# The journal is rewritten when it exceeds twice its size after the last rewrite, plus this many
+# bytes.
 _REWRITE_BYTES = 1 << 16
 # The fields of `State` whose changes are always flushed to disk at once.
 _SYNCED_FIELDS = attrgetter("offered", "offered_time", "lost", "rejected")
@@ -161,8 +161,9 @@ class StateFile:
             # Discard the ranges that were sent under earlier UUIDs or names. They may be out of
             # date, and could then make the forwarder skip items that the sink lacks.
             self.rebase(())
-        # Count only the ranges that compaction would keep. Otherwise, each restart would raise the
-        # threshold, and a series of short runs would never reach it.
+        # Compute the threshold for rewriting the journal from only the ranges that a rewrite would
+        # keep. If all ranges counted, each restart would raise the threshold, and a series of short
+        # runs would never reach it.
         kept = Change(0, self.ledger.end, self.ledger.spans[-MAX_SPANS:])
         self._rewrite_at = _REWRITE_BYTES + 2 * len(_entry(kept))
         self._unsaved = False  # Whether the file lacks a change because the disk was full.

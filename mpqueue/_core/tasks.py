@@ -126,7 +126,7 @@ class Tasks(FastTasks):
         # For each thread, how many of its deliveries in `_by_value` still lack a task_done() call.
         self._owed: dict[ThreadState, int] = {}
         self._local = PerThread(ref(self), WeakValueDictionary())
-        self._fast_thread = self._local.state  # The last thread for which the fast path was opened.
+        self._fast_thread = self._local.state  # The thread that last enabled the fast path.
         self.kept = KeptItems(self._path, self._lock)
         # The threads that are presumably working on an item, because they got one and have not
         # called get() again. Each maps to the serial number of its get() call.
@@ -167,8 +167,8 @@ class Tasks(FastTasks):
         # and reported as dropped.
         try:
             if self.ended_by_ctrl_c:
-                # Close the consumer as Ctrl-C would, so that the items in flight are not charged a
-                # delivery attempt.
+                # Close the consumer as Ctrl-C would, so that the deliveries in flight do not count
+                # as attempts.
                 with suppress(KeyboardInterrupt), self.consumer:
                     raise KeyboardInterrupt
             elif not self.consumer.closed:
@@ -233,8 +233,8 @@ class Tasks(FastTasks):
         """Forget a thread that is ending. Its unfinished items stay tracked."""
         if is_finalizing() or self._process != process_key():
             return
-        # Close the fast path, which would accept a new thread with the same ID. The wait is
-        # limited, because a signal handler may be joining this thread while it holds the lock.
+        # Disable the fast path, or it would serve a new thread that reuses this ID. Use a timeout,
+        # because a signal handler in the thread that holds the lock may be joining this thread.
         if thread is self._fast_thread and self._lock.acquire(timeout=STALL_WARN_SECONDS):
             try:
                 self._merge_fast_path()
@@ -328,8 +328,8 @@ class Tasks(FastTasks):
     def _enter_fast_path(self, stack: call_stack.Stack, thread: ThreadState) -> None:
         """Let the fast path handle this thread's next get() and task_done(), if that is safe.
 
-        `stack` belongs to a task_done() call that finished the only item and needed no checks. The
-        caller must hold the lock, and must have called _merge_fast_path().
+        `stack` is the call stack of a task_done() call that finished the only item and needed no
+        checks. The caller must hold the lock, and must have called _merge_fast_path().
         """
         getter, finisher = self._last_caller, stack.caller
         # In `await to_thread(q.task_done)`, the call runs in an executor's thread. A later call in
@@ -343,12 +343,12 @@ class Tasks(FastTasks):
             self._open_fast_path(self.consumer, thread.id, seen, getter, finisher, self._nowait)
 
     def _leave_fast_path(self) -> None:
-        if self._nowait and not self._count:  # The fast path is closed while items are tracked.
+        if self._nowait and not self._count:  # The fast path is disabled while items are tracked.
             with self._lock:
                 self._merge_fast_path()
 
     def _merge_fast_path(self) -> None:
-        """Close the fast path, and copy its state to this object.
+        """Disable the fast path, and copy its state to this object.
 
         That state consists of the call counts and the unfinished item, if there is one. The caller
         must hold the lock.

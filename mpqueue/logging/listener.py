@@ -6,8 +6,8 @@ retries. An outage therefore does not count toward the queue's `max_attempts`. A
 saves the progress of its unacked records, so that the next one skips the finished handlers.
 
 The queue counts an attempt only while the handlers are processing a new record. The attempt is
-refunded afterward, unless the process crashes. A record's count of earlier attempts is therefore
-the number of crashes that it may have caused.
+undone afterward, unless the process crashes. A record's count of earlier attempts is therefore the
+number of crashes that it may have caused.
 """
 
 from __future__ import annotations

@@ -111,7 +111,7 @@ def _is_unresolved(acks: Acks, states: Array, seqs: Array, flags: Array) -> Arra
 def _due(words: Array, at: Array) -> Array:
     """Return the due time of each frame whose header starts at an index in `at`, or 0 for none.
 
-    A retry time in the frame's state word takes precedence over the due time in its metadata.
+    A due time in the frame's state word takes precedence over the one in its metadata.
     """
     units = _payloads(words[at], layout.MARK_HELD) >> mark.ATTEMPTS_BITS
     due: Array = (units << layout.MARK_DUE_SHIFT) * (units > 1)

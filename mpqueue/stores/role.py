@@ -657,7 +657,7 @@ class Role(SettleMixin[T], Generic[T]):
             self._closing = False
 
     def _due_time_writes(self) -> list[Op]:
-        """Return the store operations that save new retry times and erase obsolete ones."""
+        """Return the store operations that save new due times and erase obsolete ones."""
         ops: list[Op] = []
         for seq, due in list(self._unstored_due.items()):
             self._guard.check()

@@ -76,8 +76,8 @@ mpq_status mpq_entry_mark(struct mpq_consumer *consumer, struct mpq_entry *entry
                        entry->position + (entry->extent >> 5));
         consumer->cursor_dirty = true;
         /* If another item may have caused the failure, this item must not become a dead letter.
-         * However, a mark with a due time always blames its own item. Keep the stored count below
-         * max_attempts, so that the next consumer retries the item. */
+         * However, a mark that has a due time cannot record that the attempt was unattributed. Keep
+         * the stored count below max_attempts, so that the next consumer retries the item. */
         const uint32_t limit = mpq_attempts_limit(consumer);
         if (!entry->attributed && limit != 0)
             attempts = (uint16_t)mpq_min64(attempts, limit - 1);

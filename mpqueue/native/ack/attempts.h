@@ -60,12 +60,12 @@ void mpq_attempts_refund(struct mpq_entry *entry);
  *   item may have caused the close. */
 void mpq_attempts_attribute_on_close(struct mpq_consumer *consumer);
 
-/* Stores an item's attempt count and retry time where the next consumer will find them. An ordinary
+/* Stores an item's attempt count and due time where the next consumer will find them. An ordinary
  * first attempt is recorded in shared memory. Anything else is written into the item's header. If
- * that fails, the count goes to shared memory and the retry time is not stored. */
+ * that fails, the count goes to shared memory and the due time is not stored. */
 void mpq_entry_store(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
-/* Stores an item's attempt count and retry time in its header. This cannot fail if entry->marked is
+/* Stores an item's attempt count and due time in its header. This cannot fail if entry->marked is
  * already set. */
 mpq_status mpq_entry_mark(struct mpq_consumer *consumer, struct mpq_entry *entry,
                           struct mpq_error *error);

@@ -35,7 +35,7 @@ mpq_status mpq_report_corruption(struct mpq_consumer *consumer, uint64_t generat
 mpq_status mpq_fail_peek_corrupt(struct mpq_queue *queue, struct mpq_error *error);
 
 /* Records in shared memory that a segment file is corrupt, so that it is deleted instead of reused
- * once its items are consumed. Does nothing if the segment is no longer listed there. */
+ * once its items are resolved. Does nothing if the segment is no longer listed there. */
 void mpq_segment_set_corrupt(struct mpq_queue *queue, uint64_t generation);
 
 /* Saves an error for the next reserve to report. Only one error is kept, so if one is already

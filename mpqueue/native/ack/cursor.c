@@ -185,9 +185,10 @@ mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *er
         if (head->number >= consumer->cursor_number) {
             consumer->cursor_number = head->number;
             consumer->moves_flushed = head->moved_items;
-            /* timer.c uses retries_stored_at to detect that the clock was set back. The value must
-             * not be older than the last scheduled retry. This slot's timestamp qualifies only if
-             * no delivery, nack or lease expiry has happened since the slot was written. */
+            /* timer.c compares retries_stored_at with the clock to detect that the clock was set
+             * back. It needs a time by which all retry delays had been stored. This slot's
+             * timestamp is such a time only if no delivery, nack or lease expiry has happened since
+             * the slot was written. */
             const bool current =
                 head->delivered_items + head->nacked_items + head->expired_leases ==
                 activity_count(queue->control);
@@ -440,7 +441,7 @@ static void wake_writer(struct mpq_consumer *consumer)
 }
 
 /* Puts the cursor writer thread to sleep until it is woken or its next periodic check is due. In
- * the latter case, flushes overdue puts and tries again to free consumed segment files. */
+ * the latter case, flushes overdue puts and tries again to reclaim resolved segments. */
 static void writer_idle(struct mpq_consumer *consumer)
 {
     const bool unreclaimed = has_unreclaimed(consumer);
@@ -462,7 +463,8 @@ static void writer_idle(struct mpq_consumer *consumer)
 }
 
 /* Syncs the acks, and frees segments if that was requested. Releases consumer->mutex meanwhile.
- * If a write fails that may succeed later, renews the requests and returns false. */
+ * If the write fails but may succeed later, requests another sync and reclamation, and returns
+ * false. */
 static bool serve_requests(struct mpq_consumer *consumer)
 {
     struct mpq_queue *queue = consumer->queue;
@@ -481,7 +483,8 @@ static bool serve_requests(struct mpq_consumer *consumer)
         mpq_reclaim(consumer);
     mpq_mutex_lock(&consumer->mutex);
     consumer->held.emptied |= reclaim && status != MPQ_OK;
-    /* Do not wait for another ack to renew the requests. Producers may need the space first. */
+    /* Retry a failed write without waiting for the next ack. That ack may never come if producers
+     * are waiting for the space that the write would free. */
     const bool retry =
         status != MPQ_OK && consumer->cursor_dirty && mpq_load(queue->control->poison_errno) == 0;
     consumer->writer_sync_requested |= retry;

@@ -44,8 +44,7 @@ bool mpq_cursor_writer_retry(struct mpq_consumer *consumer);
  * previous consumers left delayed items, if they left segment files that must be freed, or if the
  * durability policy is `interval`. */
 void mpq_cursor_writer_start(struct mpq_consumer *consumer);
-/* Writes all acks to disk. Updates both cursor slots if that allows consumed segment files to be
- * freed. */
+/* Writes all acks to disk. Updates both cursor slots if that allows segments to be reclaimed. */
 mpq_status mpq_cursor_sync_on_close(struct mpq_consumer *consumer, struct mpq_error *error);
 
 #endif

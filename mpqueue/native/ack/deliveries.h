@@ -1,4 +1,4 @@
-/* deliveries.h - Find the open deliveries without visiting every item that waits for a retry.
+/* deliveries.h - Find the open deliveries without visiting every delayed item.
  *
  * A delivery is open if it can still be acked: its item is in flight, or its lease has expired and
  * the item has not been redelivered. The caller of these functions holds consumer->mutex.

@@ -34,8 +34,8 @@ struct mpq_entry {
     bool prefetched : 1; /* The item is reserved, but the application has not received it yet. */
     /* If the latest attempt failed, no other item can have been the cause. See attempts.c. */
     bool attributed : 1;
-    /* The item's stored header contains its attempt count and retry time, and must be rewritten
-     * when either changes. */
+    /* The item's stored header contains its attempt count and due time, and must be rewritten when
+     * either changes. */
     bool marked : 1;
     /* This delayed item was copied to the end of the queue so that its original file could be
      * freed. */

@@ -160,10 +160,12 @@ uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_sc
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const struct mpq_frame *header = &item->frame.header;
-    /* The number of postponements is not stored, so one is enough for an inherited item. */
+    /* An item is normally demoted after two postponements. Their number is not stored, so an
+     * inherited item is demoted after one. */
     if (!is_moved_back(consumer, item->attempts, mpq_is_postponed(item)))
         return 0;
-    /* Ignore the due time of a delayed put, because it does not advance with each retry. */
+    /* Sort by the due time of the latest retry, which is in the mark. The due time of a delayed put
+     * never changes, so it would give the item the same rank after every failure. */
     const uint64_t due = item->marked ? mpq_mark_decode(header->state).due : 0;
     /* If max_attempts is set, an item that repeatedly crashes the consumer becomes a dead letter,
      * so it cannot starve the others and need not be demoted. */

@@ -17,7 +17,7 @@
 /* The items that isolation has deferred follow all others. */
 #define MPQ_RANK_DEFERRED (7ULL << 61)
 
-/* Items that fail together are retried apart once they have had this many attempts. */
+/* Items that fail together are retried separately once they have had this many attempts. */
 #define MPQ_SEPARATE_ATTEMPTS 3u
 
 /* Initializes consumer->fairness. Call this before the new consumer loads any item. */

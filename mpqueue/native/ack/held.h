@@ -24,11 +24,10 @@ struct mpq_held_segment {
     uint64_t *active_bits; /* one bit per entry, so that a search can skip the delayed entries */
     uint32_t words_capacity;
     uint64_t bytes; /* total stored size of the unresolved items in `entries` */
-    /* The byte range in which item headers were modified since the last sync. It is empty if
-     * dirty_to is 0. */
+    /* The byte range in which marks were written since the last sync. It is empty if dirty_to is
+     * 0. */
     uint64_t dirty_from, dirty_to;
-    /* The serial number of the latest resolved mark that was written into an item's header in this
-     * segment. */
+    /* The mark number of the latest resolved mark in this segment (see held.c). */
     uint64_t last_mark_number;
     uint64_t freed_at; /* start of the `retain` period in ns since 1970, or 0 if not started */
     /* After trimming (see trim.c), the number of bytes that still count toward max_segments. The
@@ -45,9 +44,9 @@ struct mpq_held {
     uint64_t first_active; /* the lowest seq among the entries that `active` counts, or 0 */
     uint64_t missing; /* held items that were not found, and whose loss is not yet reported */
     bool file_missing; /* The items that `missing` counts were lost with a whole segment file. */
-    /* Every item whose header the consumer has modified starts before this position. */
+    /* Every frame in which the consumer has written a mark starts before this position. */
     uint64_t marks_end;
-    uint32_t reads; /* uses of the mappings since their pages were last released */
+    uint32_t reads; /* uses of the mappings since their pages left the resident set */
     /* The number of detached segments, which stay on disk for unresolved items while newer ones are
      * freed. */
     uint32_t detached;
@@ -100,7 +99,7 @@ void mpq_held_check_disk(struct mpq_consumer *consumer);
 bool mpq_disk_is_short(struct mpq_queue *queue, uint64_t segments);
 
 /* Returns the segment's mapping without adding a reference, or NULL if it has none. Periodically
- * releases the pages of the detached segments, to keep the resident set small. */
+ * removes the pages of the detached segments from the resident set, to keep it small. */
 struct mpq_segment *mpq_held_mapping(struct mpq_consumer *consumer,
                                      struct mpq_held_segment *segment);
 
@@ -117,9 +116,9 @@ void mpq_held_write(struct mpq_consumer *consumer, uint64_t position, uint64_t m
  * before its next commit, the next consumer undoes this write (see held.c). */
 void mpq_held_write_resolved(struct mpq_consumer *consumer, uint64_t position);
 
-/* Moves an unresolved item's state from the fixed-size table of recent items to its segment's list.
+/* Makes an unresolved item held, by moving its entry from the ack window to its segment's list.
  * Items must be added in sequence order, and must have entry->marked set. Returns the new address
- * of the state, or NULL if out of memory. */
+ * of the entry, or NULL if out of memory. */
 struct mpq_entry *mpq_held_add(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
 /* Updates the counters in consumer->held after one of its items has changed state, for example from
@@ -133,8 +132,8 @@ struct mpq_entry *mpq_held_find(struct mpq_consumer *consumer, uint64_t seq);
  * NULL. If `active` is true, delayed items are skipped. */
 struct mpq_entry *mpq_entry_next(struct mpq_consumer *consumer, uint64_t seq, bool active);
 
-/* Flushes the items in whose headers the consumer has stored acks, attempt counts or retry times.
- * The caller must not hold consumer->mutex. */
+/* Flushes the marks that the consumer has written, and the frames that contain them. The caller
+ * must not hold consumer->mutex. */
 mpq_status mpq_held_sync(struct mpq_consumer *consumer, struct mpq_error *error);
 
 /* Releases the mappings. The entries remain until mpq_held_free(). The caller of either function

@@ -251,7 +251,7 @@ void mpq_held_reconcile(struct mpq_consumer *consumer, uint64_t expected)
         report_missing(consumer, expected - record->held_items);
     else
         /* If more unresolved items were found than expected, corruption has erased some resolved
-         * marks. Those items will be delivered again, so subtract them from the total of finished
+         * marks. Those items will be delivered again, so subtract them from the total of resolved
          * items. */
         record->totals.resolved_items -=
             mpq_min64(record->held_items - expected, record->totals.resolved_items);

@@ -55,9 +55,9 @@ static bool is_reusable(struct mpq_queue *queue, uint64_t generation)
         return true;
     if (mpq_load(control->durability) != MPQ_DURABILITY_NONE)
         return false;
-    /* The file stays slow to flush when it is reused under a higher generation. Raise
-     * large_body_generation to include that generation, so that reuse stops if the policy changes
-     * from `none`. */
+    /* The file will get a higher generation when it is reused, but will still be slow to flush.
+     * Raise large_body_generation to cover the new generation, so that the file is not reused again
+     * if the policy changes from `none`. */
     mpq_atomic_max(&control->large_body_generation, MPQ_POSITION_GEN(mpq_tail_position(control)) +
                                                         mpq_load(control->keep_segments) + 1);
     return true;
@@ -228,7 +228,7 @@ static bool is_needed(struct mpq_consumer *consumer, uint64_t generation)
 
 /* Durably records in a segment's header that the file is kept for unresolved items while later
  * files are freed, so that recovery does not report those files as lost. If the sync fails,
- * disables puts and returns false. */
+ * poisons the queue and returns false. */
 static bool detach(struct mpq_consumer *consumer, uint64_t generation)
 {
     struct mpq_queue *queue = consumer->queue;

@@ -25,9 +25,9 @@
 bool mpq_copies_may_tie(const struct mpq_consumer *consumer, const struct mpq_scan_result *item)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    /* Only items that got their due time from a put can share that time. If this item has had an
-     * attempt or was put without a delay, any due time that it has comes from a nack, and no two
-     * nacks compute the same time. */
+    /* Two items can have the same due time only if both got it from a delayed put. If this item has
+     * had an attempt or was put without a delay, any due time that it has comes from a nack, and no
+     * two nacks compute the same time. */
     if (item->attempts != 0 || (item->frame.header.flags & MPQ_FLAG_DELAYED) == 0)
         return false;
     const uint64_t due = mpq_frame_due(item->segment, item->offset, &item->frame.header);

@@ -296,8 +296,8 @@ mpq_status mpq_scan_next(struct mpq_consumer *consumer, struct mpq_scan_result *
     }
     if (!consumer->peeking && consumer->record.window_start == consumer->read_seq &&
         consumer->record.window_position < consumer->read_position) {
-        /* No recently read item is waiting for an ack, so advance the saved position past any
-         * padding and empty segments. */
+        /* The ack window is empty, so advance the position of its start past any padding and empty
+         * segments. */
         consumer->record.window_position = consumer->read_position;
         consumer->record_changed = true;
     }

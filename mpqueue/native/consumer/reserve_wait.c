@@ -77,7 +77,7 @@ static bool poll_progress(struct mpq_consumer *consumer, bool *pending, uint32_t
     return ready;
 }
 
-/* Returns true if every sleeping thread might oversleep the end of the next lease or delay. */
+/* Returns true if no sleeping thread is certain to wake up when the next lease or delay ends. */
 static bool deadline_is_unwatched(const struct mpq_consumer *consumer)
 {
     const uint64_t watched = consumer->watched_deadline;

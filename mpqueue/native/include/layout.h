@@ -157,13 +157,14 @@ _Static_assert(offsetof(struct mpq_frame, header_hash) == 32, "hashed bytes are 
 
 #define MPQ_SEGMENT_HEADER_A 0u
 #define MPQ_SEGMENT_HEADER_B 4096u
-/* Offset from each static header of the UUID of the last backup that copied the segment. */
+/* A backup writes its UUID into each segment that it copies, at this offset from each static
+ * header. */
 #define MPQ_SEGMENT_BACKUP_TAG 3584u
 #define MPQ_SEGMENT_ROLL_A 8192u
 #define MPQ_SEGMENT_ROLL_B 12288u
 #define MPQ_SEGMENT_WATERMARK_A 8704u
 #define MPQ_SEGMENT_WATERMARK_B 12800u
-/* Offset of the flag that shows that the tail has moved into the next segment. */
+/* Offset of the successor flag, which shows that the tail has moved into the next segment. */
 #define MPQ_SEGMENT_SUCCESSOR 13312u
 #define MPQ_SEGMENT_FIRST 16384u /* offset of the first frame */
 
@@ -480,11 +481,11 @@ _Static_assert(sizeof(struct mpq_dedup_ring) == 128, "the dedup header fills one
 /* ---- control --------------------------------------------------------------------------------- */
 
 #define MPQ_LINE 128
-/* The size of the segment ring, the table that tracks segment files. A segment's index in the ring
- * is its generation modulo this value. */
+/* The size of the ring table, which tracks segment files. A segment's index in the table is its
+ * generation modulo this value. */
 #define MPQ_RING 16384u
 
-/* States of an entry in the segment ring. The entry's `state` field combines one of these with the
+/* States of an entry in the ring table. The entry's `state` field combines one of these with the
  * incarnation of the member that prepares the segment file. */
 #define MPQ_RING_EMPTY 0x00u /* no usable file exists for this entry */
 #define MPQ_RING_PREPARING 0x0Fu
@@ -675,8 +676,8 @@ struct mpq_control {
      * encoding is that of the attempts table. */
     _Atomic uint64_t held_attempts;
     _Atomic uint64_t unfinished_items; /* gauge: acked items that are still being processed */
-    /* A new consumer lets only the items below this sequence number go before the items that have
-     * failed repeatedly (see ack/fairness.c). 0 means that it sets a new limit. */
+    /* A new consumer delivers the unread items below this sequence number before the demoted items
+     * (see ack/fairness.c). If the value is 0, the consumer chooses a new limit. */
     _Atomic uint64_t retry_turn_seq;
     _Alignas(MPQ_LINE) struct mpq_consumer_record consumer_record[2];
     _Alignas(MPQ_LINE) _Atomic uint64_t delivered_items; /* written only by the consumer */

@@ -686,7 +686,7 @@ struct mpq_stats { /* the fields are not read atomically as a group */
     uint64_t gap_items, skipped_items, lost_items, lost_bytes, torn_items, dropped_items;
     uint64_t lost_segments;
     uint64_t duplicate_items; /* puts skipped by deduplication */
-    /* The number of deduplication keys in the window, and the number of corrupt key records that
+    /* The number of keys in the deduplication window, and the number of corrupt key records that
      * the last recovery found. */
     uint64_t keys_remembered, keys_corrupt;
     uint64_t resolved_items, resolved_bytes;

@@ -20,7 +20,9 @@
 #include "log/segment.h"
 
 #define ITER_READ_AHEAD (1024u * 1024u)
-#define SEARCH_STEP (128u * 1024u) /* A search prefetches one step beyond the current one. */
+/* A search for a valid frame prefetches the next 2 * SEARCH_STEP bytes at each multiple of this
+ * offset. */
+#define SEARCH_STEP (128u * 1024u)
 
 unsigned mpq_state_decode(uint64_t state)
 {

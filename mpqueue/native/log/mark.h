@@ -1,5 +1,5 @@
 /* mark.h - Encode and decode marks. A mark is a word in an item's header that stores either its
- * attempt count and retry time, or the fact that it was resolved. */
+ * attempt count and the due time of its retry, or the fact that it was resolved. */
 #ifndef MPQ_LOG_MARK_H
 #define MPQ_LOG_MARK_H
 

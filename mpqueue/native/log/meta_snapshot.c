@@ -3,9 +3,10 @@
  * A segment gets two snapshots of `meta` when it is prepared. Repair restores a lost `meta` from
  * the newest segment, which a quiet queue can keep using for months.
  *
- * I1. A refresh writes only the snapshots, which no repair reads while the queue is open.
- * I2. A refresh writes snapshot B after it has synced snapshot A. If B has the current encryption
- *     keys, they are therefore durable in A, which a repair prefers. */
+ * I1. An update changes only the snapshots. Only a repair reads them, and a repair cannot run while
+ *     the queue is open.
+ * I2. An update syncs the first snapshot (A) before it writes the second (B). If B lists the
+ *     current encryption keys, they are therefore durable in A, which a repair tries first. */
 #include "log/meta_snapshot.h"
 
 #include <errno.h>

@@ -1,7 +1,8 @@
 /* segment.c - Name and map segment files, and count them against max_segments.
  *
- * The ring is the control file's table of segments, indexed by generation. A roll record is written
- * into a segment when the tail moves into it. Each handle keeps a table of its mappings.
+ * The ring table in the control file has an entry for each segment, indexed by generation. A roll
+ * record is written into a segment when the tail moves into it. Each handle keeps a table of its
+ * mappings.
  *
  * I1. A mapping is unmapped only when its last reference is released. */
 #include "log/segment.h"

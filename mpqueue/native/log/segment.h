@@ -1,4 +1,4 @@
-/* segment.h - Segment files: naming, mapping and the segment ring. */
+/* segment.h - Segment files: naming, mapping and the ring table. */
 #ifndef MPQ_LOG_SEGMENT_H
 #define MPQ_LOG_SEGMENT_H
 

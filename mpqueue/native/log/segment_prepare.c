@@ -1,9 +1,9 @@
 /* segment_prepare.c - Create or reuse a segment file before the tail moves into it.
  *
- * The ring is the control file's table of segments, indexed by generation. A preparer is a member
- * that sets up a segment before it is used. Holding no lock, it sets the ring entry to PREPARING,
- * creates or reuses a file under a temporary name, and syncs the header. It then links the file
- * to its final name, syncs the directory and sets the entry to PREPARED.
+ * The ring table in the control file has an entry for each segment, indexed by generation. A
+ * preparer is a member that sets up a segment before it is used. Holding no lock, it sets the ring
+ * entry to PREPARING, creates or reuses a file under a temporary name, and syncs the header. It
+ * then links the file to its final name, syncs the directory and sets the entry to PREPARED.
  *
  * I1. A segment's header and name are durable before the tail moves into it.
  * I2. If preparers race, the first link() wins and the others delete their own files. Only
@@ -360,7 +360,7 @@ mpq_status mpq_segment_prepare(struct mpq_queue *queue, uint64_t generation, uin
 mpq_status mpq_segment_prepare_spare(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
                                      const struct mpq_call *call, struct mpq_error *error)
 {
-    /* If the segment exceeds the producers' limit, reserve it for the consumer before creating it,
+    /* If the segment exceeds the producers' limit, record it as a spare segment before creating it,
      * so that producers cannot start using it. */
     if (!mpq_ring_has_space(queue, generation))
         mpq_atomic_max(&queue->control->spare_generation, generation);

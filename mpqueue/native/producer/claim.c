@@ -473,7 +473,7 @@ static MPQ_INLINE mpq_status claim_frames(struct mpq_queue *queue, const struct 
         return status;
     claim->need = MPQ_NEED_NOTHING;
     if (MPQ_UNLIKELY(mpq_load(queue->replaced)))
-        /* Check the path again, because the original queue may be at that path again. */
+        /* Check the path again, because the original queue may have been returned to it. */
         (void)mpq_detect_replacement(queue);
     const uint64_t now_ns = timestamp(queue);
     claim->enqueued_at = now_ns;

@@ -1,13 +1,13 @@
 /* dedup.c - Deduplicate puts against the last key_window deduplication keys.
  *
- * In this file, "the window" means these keys. "The window start" is unrelated: it is the first
+ * These keys form the deduplication window. "The window start" is unrelated: it is the first
  * sequence number in the consumer's ack window.
  *
  * The control file stores the hashes of the keys in a circular array. Keys are numbered in the
  * order of their items' sequence numbers. Each hash bucket chains its keys from newest to oldest. A
- * lookup stops at the first key outside the window, so keys never need to be removed. The lookup,
- * the claim and the insertion happen under one acquisition of the header lock, so only one of two
- * concurrent puts of a key adds an item.
+ * lookup stops at the first key outside the deduplication window, so keys never need to be removed.
+ * The lookup, the claim and the insertion happen under one acquisition of the header lock, so only
+ * one of two concurrent puts of a key adds an item.
  *
  * I1. A key is inserted after its frame is claimed and before that frame is published. If the
  *     producer dies in between, the claim becomes a gap.

@@ -56,7 +56,7 @@ static void build_record(struct mpq_queue *queue, uint64_t number, uint64_t save
     const struct mpq_dedup_slot *at = mpq_dedup_slot_at(queue, number);
     /* Memory ordering (slots): these loads pair with the fence in mpq_dedup_append. `count` is read
      * after these loads, so if the slot was overwritten, the check below finds the key outside the
-     * window. */
+     * deduplication window. */
     const uint64_t position = atomic_load_explicit(&at->position, memory_order_acquire);
     saved->hash[0] = atomic_load_explicit(&at->hash[0], memory_order_acquire);
     saved->hash[1] = atomic_load_explicit(&at->hash[1], memory_order_acquire);

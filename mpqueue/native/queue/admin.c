@@ -143,7 +143,8 @@ static struct mpq_repair_report persist_acks(const struct mpq_open_args *args,
     struct mpq_consumer *consumer;
     if (mpq_open(args, call, &queue, NULL) != MPQ_OK)
         return found;
-    /* If the repair is interrupted, the next open can count only flushed items as lost. */
+    /* Flush first. If the repair is interrupted, the next open can detect the loss of an item only
+     * if that item was flushed. */
     (void)mpq_flush_now(queue, NULL);
     found.torn_items = queue->event_info.torn_items;
     if (mpq_consumer_open(queue, &now, &consumer, NULL) == MPQ_OK) {

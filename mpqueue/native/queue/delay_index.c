@@ -1,11 +1,11 @@
 /* delay_index.c - Count the delayed items, and find when the oldest undelayed item became ready.
  *
  * A delayed item becomes ready when its due time passes, and no process updates a counter at that
- * moment. The number of delayed items must therefore be computed on request. A live consumer
- * publishes the number for the items that it has scanned. For the other items, each handle reads
- * the due times from the frames and keeps them in an index, so that it reads each frame only once.
- * The index is searched for items that have become ready only after its earliest due time has
- * passed.
+ * moment. The number of delayed items must therefore be computed on request. A live consumer counts
+ * the delayed items that it has scanned, and stores that count in the control file. For the other
+ * items, each handle reads the due times from the frames and keeps them in an index, so that it
+ * reads each frame only once. The index is searched for items that have become ready only after its
+ * earliest due time has passed.
  *
  * I1. The frames that the index covers do not change. Only a consumer changes a frame, and only
  *     below its read position. The index is discarded whenever a consumer opens, closes or dies.
@@ -45,7 +45,7 @@ struct pass {
     struct mpq_delay_index *index;
     uint64_t now, ready_since;
     bool listed;
-    bool incomplete; /* An error hid some frames, so the index must not be kept. */
+    bool incomplete; /* Some frames could not be read, so the index must not be kept. */
 };
 
 /* ---- reading frames */

@@ -44,9 +44,11 @@ mpq_status mpq_meta_info_get(struct mpq_queue *queue, struct mpq_meta_info *info
     mpq_status status = mpq_enter(queue, call, error);
     if (status != MPQ_OK)
         return status;
-    /* Once the caller has seen a new key, the user may delete the previous one. */
+    /* Make meta durable before reporting its keys. The user may delete the previous encryption key
+     * after seeing a new one, so a power cut must not undo the addition of the new key. */
     status = mpq_meta_read_durable(queue, &meta, error);
-    /* The process that added the key may have been killed before it updated the snapshots. */
+    /* The process that added the key may have been killed before it updated the copies of meta in
+     * the segments. */
     if (status == MPQ_OK && meta.encryption_key_count != 0)
         status = mpq_meta_snapshot_refresh(queue, error);
     if (status == MPQ_OK)

@@ -56,7 +56,8 @@ static bool newest_segment_missing(struct mpq_rebuild_state *r, const struct mpq
  * is about to replace them. Only the last flushed segment is examined. */
 static void quarantine_end(struct mpq_rebuild_state *r)
 {
-    /* A real repair first saves the control file's position in the cursor, but a dry run cannot. */
+    /* A real repair has already flushed the queue and saved the durable watermark in the cursor. A
+     * dry run writes nothing, so it also uses the position from the previous control file. */
     const uint64_t durable = mpq_max64(r->durable, r->options->dry_run ? r->bounds.position : 0);
     /* If the last segment was truncated, the watermark may be at the start of the next one. */
     const uint64_t generation = MPQ_POSITION_GEN(mpq_excess(durable, 1));
@@ -121,7 +122,8 @@ void mpq_rebuild_count_end(struct mpq_rebuild_state *r, const struct mpq_meta_sl
         const uint64_t window = r->queue->initial_options.window_items;
         count = mpq_max64(count, mpq_loss_bounds_items_from(&r->bounds, r->next, window));
     }
-    /* An interrupted rebuild took its count before it removed any evidence of the loss. */
+    /* An interrupted rebuild may have removed the evidence of a loss. Use the number of accepted
+     * items that it saved in the intent record beforehand. */
     if (r->resumed.accepted != 0)
         count = mpq_max64(count, mpq_excess(r->resumed.accepted, mpq_rebuild_items_counted(r)));
     else if (count == 0 && (all_segments_missing(r, meta) ||

@@ -3,7 +3,8 @@
  * A rebuild discards items while it scans the segments, but adds them to the totals in the cursor
  * file only at the end. The intent record in the meta file covers the time in between.
  *
- * I1. The record is durable before the first item is discarded, and stays until the totals are.
+ * I1. The record is durable before the first item is discarded, and is cleared only after the
+ *     totals are durable.
  * I2. While the record is set, an open rebuilds the control file. The old one would still count the
  *     items that a repair has discarded as queued. The rebuild finds them missing instead.
  * I3. A discarded item looks like a failed put or like unused space, so it cannot be counted again.
@@ -13,7 +14,8 @@
 #include "shm/meta.h"
 #include "recovery/rebuild_control.h"
 
-/* Takes over the record that an interrupted rebuild has left. If there is none, it is all zeros. */
+/* Loads the intent record of an interrupted rebuild. `intent` is all zeros if no rebuild was
+ * interrupted. */
 static void resume(struct mpq_rebuild_state *r, const struct mpq_rebuild_intent *intent)
 {
     const struct mpq_cursor_slot *head = (void *)r->slots[0];
@@ -58,7 +60,8 @@ static mpq_status scan_and_discard(struct mpq_rebuild_state *r, const struct mpq
     r->report->items = r->report->gaps = 0;
     r->discarding = true;
     const mpq_status status = scan(r, found, meta, error);
-    /* The first scan may have published items of a torn batch, which would now count as torn. */
+    /* Keep the first scan's count. That scan may have published unfinished frames of a torn batch,
+     * and the second scan would count those frames as additional torn items. */
     r->torn = meta->intent.torn_items;
     return status;
 }
@@ -75,7 +78,8 @@ mpq_status mpq_rebuild_scan_with_intent(struct mpq_rebuild_state *r,
         return mpq_fail_alloc(error, r->queue->path);
     *r->initial = *r;
     mpq_status status = MPQ_OK;
-    /* Even a repair that discards nothing pads the segments, which outdates the control file. */
+    /* Set the intent record for every repair (I2). Even if it discards nothing, a repair writes
+     * padding to the segments, after which the old control file no longer matches them. */
     if (r->options->repair) {
         meta->intent.active = 1;
         status = mpq_meta_write(r->queue, meta, error);
@@ -90,8 +94,9 @@ mpq_status mpq_rebuild_scan_with_intent(struct mpq_rebuild_state *r,
     }
     if (status == MPQ_OK && must_discard)
         status = scan_and_discard(r, found, meta, error);
-    /* mpq_rebuild_commit() writes a new epoch to meta, which invalidates the old control file. Save
-     * what only that file shows in the same write. The segments are synced before it. */
+    /* mpq_rebuild_commit() writes a new epoch to meta, which invalidates the old control file. The
+     * item counts and r->bounds.position may depend on that file, so put them in the intent record,
+     * which the same write saves. mpq_rebuild_commit() syncs the segments before that write. */
     if (status == MPQ_OK && (has_losses || r->bounds.position > r->durable)) {
         record_counts(r, &meta->intent);
         meta->intent.position = r->bounds.position;

@@ -154,7 +154,8 @@ static bool has_backup_tag(const struct mpq_segment *segment, const struct mpq_m
            memcmp(tag + MPQ_SEGMENT_HEADER_B, meta->own_uuid, sizeof meta->own_uuid) == 0;
 }
 
-/* Returns true if a segment has the tag of the backup `meta`. Older backups have no tags. */
+/* Returns true if any segment is tagged with the UUID of the backup that `meta` describes. Backups
+ * from earlier releases have no such tags. */
 static bool is_tagged_backup(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
                              const struct mpq_generations *found)
 {

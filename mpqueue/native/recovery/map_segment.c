@@ -45,7 +45,7 @@ void mpq_rebuild_quarantine(struct mpq_rebuild_state *r, struct mpq_segment *seg
                             uint64_t to)
 {
     if (r->discarding || (r->resumed.torn_items != 0 && !r->options->repair))
-        return; /* The scan that counted the items has saved these bytes. */
+        return; /* An earlier scan has already quarantined these bytes. */
     if (r->options->dry_run ? from < to : mpq_quarantine(r->queue, segment, from, to))
         r->report->quarantined++;
 }

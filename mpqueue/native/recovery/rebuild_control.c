@@ -274,7 +274,8 @@ mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, cons
     mpq_load_identity(queue, meta);
     const struct mpq_repair_report first = *report;
     status = attempt_rebuild(queue, meta, boot_id, options, true, report, error);
-    /* The second attempt either counts the first one's losses again, or finds them repaired. */
+    /* Report the larger of the two attempts' counts, not their sum. The second attempt counts the
+     * same losses again, unless the first attempt has already repaired them. */
     report->torn_items = mpq_max64(report->torn_items, first.torn_items);
     report->lost_items = mpq_max64(report->lost_items, first.lost_items);
     report->lost_bytes = mpq_max64(report->lost_bytes, first.lost_bytes);

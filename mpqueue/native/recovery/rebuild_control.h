@@ -150,7 +150,9 @@ static inline bool mpq_rebuild_is_resolved(const struct mpq_rebuild_state *r, ui
     return seq < r->window_start || mpq_is_acked(r->queue, seq);
 }
 
-/* Returns false in a dry run, and once the first scan has found an item to discard. */
+/* Returns true if the scan may modify the segments. A dry run never may. The first scan may do so
+ * only until it finds an item to discard, because the intent record must be saved before any item
+ * is discarded (see intent.c). */
 static inline bool mpq_rebuild_may_write(const struct mpq_rebuild_state *r)
 {
     return !r->options->dry_run && (r->discarding || r->torn + r->lost + r->lost_bytes == 0);
@@ -164,7 +166,8 @@ static inline uint64_t mpq_rebuild_items_counted(const struct mpq_rebuild_state 
     return head->totals.resolved_items + r->lost + r->unresolved - r->report->gaps;
 }
 
-/* Clears the intent record in the meta file, but keeps it in *meta for a repeated attempt. */
+/* Clears the intent record in the meta file, but keeps it in *meta in case the rebuild has to be
+ * repeated because the disk is full. */
 mpq_status mpq_rebuild_clear_intent(struct mpq_rebuild_state *r, struct mpq_meta_slot *meta,
                                     struct mpq_error *error);
 

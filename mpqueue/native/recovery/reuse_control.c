@@ -292,8 +292,9 @@ static mpq_status rewrite_unsynced(struct mpq_queue *queue, struct mpq_error *er
             return MPQ_OK; /* The queue still opens. It can be read, but refuses puts. */
         }
     }
-    /* Under a weaker policy, the consumer may have passed the watermark. Advance it only now,
-     * because the pages that the consumer passed can contain unflushed, unacked items. */
+    /* Under the policies `none` and `interval`, the window start can be beyond the durable
+     * watermark. Advance the watermark to it only after the flush above, because the range between
+     * them can contain held items that were not on disk. */
     mpq_atomic_max(&control->durable_position, window_start);
     return MPQ_OK;
 }
@@ -343,7 +344,7 @@ static void sync_interrupted_changes(struct mpq_queue *queue, const struct mpq_g
 {
     mpq_io *io = queue->io;
     const uint64_t active = MPQ_POSITION_GEN(mpq_tail_read(queue->control).position);
-    /* The stamp is 0 until a rebuild or a write to meta has been synced. */
+    /* files_stamp is 0 until a rebuild or a write to meta has been synced. */
     bool interrupted = mpq_load(queue->control->files_stamp) == 0;
     for (uint32_t i = 0; i < found->count; i++)
         interrupted |= found->list[i] > active && !mpq_ring_ready(queue, found->list[i]);
@@ -460,7 +461,8 @@ static mpq_status reuse_or_rebuild(struct mpq_queue *queue, struct mpq_meta_slot
     const bool current = usable && control_is_current(queue, found, &active_gone, &status, error);
     if (status != MPQ_OK)
         return status;
-    /* Check this first. A temporary file can be a link to meta, whose ctime the removal changes. */
+    /* Check for a restore before removing the temporary files. One of them can be a hard link to
+     * meta. Removing it changes the ctime of meta, which would look like a restore. */
     const bool restored = current && was_restored(queue);
     (void)queue->io->list(queue->io, mpq_dir_fd(queue), remove_temporary, queue);
     if (current && !rebuild_options.poisoned && !meta->intent.active && !restored)

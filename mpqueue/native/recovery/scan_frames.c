@@ -517,9 +517,10 @@ static void skip_to_base(struct mpq_rebuild_state *r, struct mpq_segment *segmen
         r->next = mpq_max64(r->next, mpq_min64(roll.base_seq, first_seq));
 }
 
-/* Returns `first_seq`, the segment's first readable item, unless a power cut tore both the roll
- * record and the first frame. If the previous segment is complete, the missing items were then in
- * this segment, and the result is the first of them. */
+/* Returns the sequence number at which the segment starts. That is normally `first_seq`, the seq of
+ * its first readable item. If a power cut tore both the roll record and the first frame, and the
+ * previous segment is complete, the items missing before `first_seq` were in this segment. The
+ * result is then the seq of the first missing item. */
 static uint64_t infer_base_seq(struct mpq_rebuild_state *r, struct mpq_segment *segment,
                                uint64_t first_seq)
 {

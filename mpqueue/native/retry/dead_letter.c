@@ -49,8 +49,8 @@ struct mpq_dead_letters {
     /* Seqs that are waiting to be moved, oldest first. Protected by consumer->mutex. */
     uint64_t *pending;
     uint32_t count, capacity;
-    /* An item was taken from `pending` to be dead-lettered. The array keeps room to put it back if
-     * that fails. */
+    /* True while an item that was removed from `pending` is being dead-lettered. One element of the
+     * array is kept free, so that the item can be added again if the move fails. */
     bool popped;
     uint64_t after_ns; /* earliest time to retry a failed move */
     bool reported;

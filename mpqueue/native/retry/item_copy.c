@@ -24,8 +24,8 @@
 
 #define EXT_MAX 65528u
 #define ENTRY(length) ((4u + (length) + 7u) & ~7u)
-/* The most bytes that a move can add to an extension. The terms are the entries for the original
- * item id, the attempt count, a timestamp, the reason and the failure history. */
+/* The most bytes that a move can add to an extension. This is the total size of the entries for the
+ * original item id, the attempt count, a timestamp, the reason and the failure history. */
 #define ADDED_MAX                                                                                  \
     (ENTRY(32) + ENTRY(4) + ENTRY(8) + ENTRY(MPQ_FAILURE_TEXT_MAX) +                               \
      ENTRY(17 + 2 * MPQ_FAILURE_TEXT_MAX))

@@ -130,7 +130,7 @@ bool mpq_separate(struct mpq_consumer *consumer, struct mpq_entry *entry)
     if (delay_ns == 0)
         return false;
     mpq_tree_remove(&consumer->ready, entry);
-    /* The item's header can store a retry time only if this flag is set (see mpq_mark_held()). */
+    /* A mark can store a due time only for an attributed attempt (see mpq_mark_held()). */
     entry->attributed = true;
     mpq_delay_begin(consumer, entry, mpq_deadline_after(consumer, delay_ns));
     mpq_entry_store(consumer, entry);

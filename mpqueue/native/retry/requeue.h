@@ -1,5 +1,5 @@
-/* requeue.h - The steps of moving an item: take it out of flight, copy it, then ack the original.
- * The caller holds no lock. */
+/* requeue.h - The steps of moving an item: stop counting it as in flight, copy it, and ack the
+ * original. The caller holds no lock. */
 #ifndef MPQ_RETRY_REQUEUE_H
 #define MPQ_RETRY_REQUEUE_H
 

@@ -127,7 +127,7 @@ static int restore_invalid_slot(mpq_io *io, int fd)
 {
     struct mpq_meta_slot slots[2];
     if (read_slots(io, fd, slots) != 0)
-        return 0; /* Failing would poison the queue, although nothing has been written. */
+        return 0; /* Ignore the read error, because reporting it would poison the queue. */
     const uint64_t invalid = slot_is_valid(&slots[0]) ? 1 : 0;
     if (slot_is_valid(&slots[invalid]) || !slot_is_valid(&slots[1 - invalid]))
         return 0;

@@ -70,8 +70,8 @@ static struct region *region_new(void)
             return region;
     }
     struct region *created = calloc(1, sizeof *created);
-    /* Without a region, the handler cannot recognize the mapping, so truncating the control file
-     * can kill the process. */
+    /* If the allocation fails, the mapping stays unregistered. The SIGBUS handler then cannot
+     * recognize it, so truncating the control file can kill the process. */
     if (created == NULL)
         return NULL;
     atomic_store(&created->base, 1);

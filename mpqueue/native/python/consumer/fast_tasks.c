@@ -1,12 +1,13 @@
 /* fast_tasks.c - Run get() and task_done() in C while one thread handles one item at a time.
  *
  * This file is the fast path. The general path, mpqueue/_core/tasks.py, handles every case. When a
- * thread finishes its only item, tasks.py opens (enables) the fast path. The fast path then serves
- * calls that come from the same thread and from the same Python functions that last called get()
- * and task_done(). Any other call goes to the general path, which first closes the fast path and
+ * thread finishes its only item, tasks.py enables the fast path. The fast path then serves calls
+ * that come from the same thread and from the same Python functions that last called get() and
+ * task_done(). Any other call goes to the general path, which first disables the fast path and
  * takes over its unfinished item and its counters.
  *
- * I1. While the fast path is open, `item` is the only unfinished item from get(), if there is one.
+ * I1. While the fast path is enabled, `item` is the only unfinished item from get(), if there is
+ *     one.
  * I2. The fast path acks only in the thread that got the item. It does not ack while that thread is
  *     handling an exception or running an event loop, because the work on the item may then have
  *     failed or been canceled.
@@ -25,8 +26,8 @@
 #include "python/consumer/reserve.h"
 
 struct tasks_object {
-    PyObject_HEAD struct consumer_object *consumer; /* NULL while the fast path is closed */
-    struct state *state; /* NULL until the fast path is first opened */
+    PyObject_HEAD struct consumer_object *consumer; /* NULL while the fast path is disabled */
+    struct state *state; /* NULL until the fast path is first enabled */
     PyObject *caller, *finisher; /* the code objects that may call get() and task_done() */
     PyObject *nowait; /* the code object of get_nowait() */
     PyObject *item, *value; /* the unfinished item and its value, or NULL */
@@ -34,7 +35,7 @@ struct tasks_object {
     uint64_t thread, process; /* the values of thread_key() and process_key() */
     unsigned interrupts; /* the value of interrupts_count() that the general path has seen */
     /* The numbers of get() and task_done() calls that the fast path has served since it was last
-     * closed. */
+     * disabled. */
     uint64_t delivered, finished;
 };
 
@@ -149,7 +150,7 @@ static PyObject *value_next(struct tasks_object *tasks, struct consumer_object *
         value = Py_NewRef(((struct typed_object *)item)->value);
     }
     /* Reserving and decoding can run Python code and other threads, so check again that the fast
-     * path is open and has no unfinished item (I1). */
+     * path is enabled and has no unfinished item (I1). */
     if (!value) {
         report_failure(tasks, item);
     } else if (LIKELY(is_open_here(tasks) && !tasks->item)) {
@@ -232,8 +233,8 @@ static PyObject *tasks_open(PyObject *object, PyObject *args)
     if (!state || !PyArg_ParseTuple(args, "O!kIOOO:_open_fast_path", state->consumer_type,
                                     &consumer, &thread, &interrupts, &caller, &finisher, &nowait))
         return NULL;
-    /* The fast path stays closed if `thread` is not the real thread ID. That happens under gevent,
-     * which replaces threading.get_ident() with a function that identifies greenlets. */
+    /* The fast path stays disabled if `thread` is not the real thread ID. That happens under
+     * gevent, which replaces threading.get_ident() with a function that identifies greenlets. */
     if (thread == PyThread_get_thread_ident() && !self->consumer) {
         field_replace(&self->caller, Py_NewRef(caller));
         field_replace(&self->finisher, Py_NewRef(finisher));

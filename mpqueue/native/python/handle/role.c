@@ -1,8 +1,9 @@
 /* role.c - The role: the core consumer that a Consumer shares with its items.
  *
- * A reference keeps a role in memory, whereas a user keeps it open. The users are the Consumer,
- * each running call that can settle an item or batch, and, once the Consumer has been deallocated,
- * each item or batch in flight. A settled item that remains in a variable is therefore not a user.
+ * A role has two counts. Its references keep it in memory, and its "users" keep the consumer open.
+ * The Consumer object is a user, and so is each running call that can settle an item or batch.
+ * After the Consumer is deallocated, each item or batch in flight is a user too. A settled item is
+ * never a user, so keeping one in a variable does not keep the consumer open.
  *
  * I1. A role holds a reference to its handle, so the core queue outlives the core consumer.
  * I2. If `auto_closed` is set, all acks are durable, so a repeated ack has nothing to do. */

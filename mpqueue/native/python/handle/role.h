@@ -6,7 +6,8 @@
 #include "python/handle/objects.h"
 
 void role_destroy(struct role *role);
-/* Closes a consumer that has no users left. Runs no Python code, but releases the GIL. */
+/* Closes the consumer after the last object or call that kept it open is gone (see role.c). Runs no
+ * Python code, but releases the GIL. */
 void role_auto_close(struct role *role);
 /* Returns MPQ_OK if the consumer is open, MPQ_STALE after role_auto_close() has closed it, or
  * MPQ_CLOSED once any other close has started. `error` may be NULL. */
@@ -18,7 +19,8 @@ int role_sync(struct role *role, bool durable);
 /* Casts to an Item. Raises TypeError for other types and StaleItem for another consumer's item. */
 struct item_object *item_check_owner(struct consumer_object *self, PyObject *object);
 
-/* Removes one user. The caller must hold a reference to the role. */
+/* Decrements the number of objects and calls that keep the consumer open. The caller must hold a
+ * reference to the role. */
 static inline void role_leave(struct role *role)
 {
     if (UNLIKELY(--role->users == 0))
@@ -26,8 +28,8 @@ static inline void role_leave(struct role *role)
 }
 
 /* Defines `method`_settling, a wrapper for a method that can settle an item or batch. It keeps the
- * consumer open during the call, and closes it afterward if no user is left. `kind` is `item` or
- * `reserved`, and the first parameter must be named `object`. */
+ * consumer open during the call, and closes it afterward if nothing else keeps it open. `kind` is
+ * `item` or `reserved`, and the first parameter must be named `object`. */
 #define SETTLING(kind, method, parameters, ...)                                                    \
     static PyObject *method##_settling parameters                                                  \
     {                                                                                              \

@@ -252,8 +252,8 @@ static PyObject *item_release(PyObject *object, PyObject *args, PyObject *kwargs
 }
 
 /* Implements Item._unreserve(), which returns the item to the queue without counting an attempt.
- * Unlike release(), it ignores errors from the core, does not flag the item as rejected, and does
- * not detect release loops. */
+ * Unlike release(), it ignores errors from the core, does not set the `rejected` flag, and does not
+ * detect release loops. */
 static PyObject *item_method_unreserve(PyObject *object, PyObject *args)
 {
     struct item_object *self = (struct item_object *)object;

@@ -2,9 +2,9 @@
  *
  * I1. If extend_lease() raises because the reservation has ended, it flags the Item as settled, so
  *     an enclosing `with item:` block does not try to ack it.
- * I2. A delivery has "lost its lease" if the lease expired and the item was then redelivered or
- *     moved. Settling such a delivery only logs a warning. It does not raise, because even correct
- *     code can be too slow for a lease. */
+ * I2. A delivery ends if its lease expires and the item is then redelivered or moved. Settling such
+ *     a delivery only logs a warning. It does not raise, because even correct code can be too slow
+ *     for a lease. */
 #include "python/item/lease.h"
 
 #include "python/support/arguments.h"

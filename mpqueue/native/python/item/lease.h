@@ -1,4 +1,4 @@
-/* lease.h - Item.extend_lease(), and deliveries that have lost their lease. */
+/* lease.h - Item.extend_lease(), and deliveries that ended because their lease expired. */
 #ifndef MPQ_PYTHON_ITEM_LEASE_H
 #define MPQ_PYTHON_ITEM_LEASE_H
 

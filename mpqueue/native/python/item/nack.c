@@ -2,7 +2,7 @@
  *
  * A failure reason is a text that describes a failed attempt. It is included in the dead letter.
  *
- * I1. An item is flagged as rejected even if the arguments of its nack are invalid, so that an
+ * I1. A nack sets the item's `rejected` flag even if its arguments are invalid, so that an
  *     enclosing `with` block does not ack it. */
 #include "python/item/nack.h"
 

@@ -15,7 +15,8 @@ void item_record_failure(struct item_object *item, PyObject *type, PyObject *val
 /* Formats an exception as the bytes to store in an item's failure history. Returns NULL without
  * raising if the queue does not record failures or the text cannot be built. */
 PyObject *failure_text(const struct role *role, PyObject *type, PyObject *value);
-/* Nacks the item and flags it as rejected. `delay_ns` may be DELAY_FROM_BACKOFF. */
+/* Nacks the item and sets its `rejected` flag, which keeps a `with` block from acking it.
+ * `delay_ns` may be DELAY_FROM_BACKOFF. */
 int item_nack(struct item_object *item, uint64_t delay_ns);
 /* Dead-letters a nacked item if it has no attempts left. Never raises. */
 void item_dead_letter_if_exhausted(struct item_object *item);

@@ -39,7 +39,8 @@ static int index_of(size_t length, PyObject *object, Py_ssize_t *index)
                 length);
 }
 
-/* Fails if a value of the dict is the False of Python or numpy. */
+/* Raises TypeError if any value in the dict is False or numpy.False_. Iterating over the dict would
+ * select all of its keys, including those that the caller meant to exclude. */
 static int refuse_false_values(PyObject *dict)
 {
     PyObject *values = PyDict_Values(dict);

@@ -257,7 +257,8 @@ static size_t count_in_flight(const struct reserved_object *self, bool any)
     return held;
 }
 
-/* Returns true if the batch has items, and none of them is in flight or has lost its lease. */
+/* Returns true if the batch has items, and none of them is in flight or has had its delivery ended
+ * by a lease expiry. */
 static bool is_stale(const struct reserved_object *self)
 {
     if (self->count == 0 || count_in_flight(self, true))

@@ -16,7 +16,7 @@ struct reserved_object {
     struct reserved_entry {
         uint64_t seq, token, end; /* `end` is the offset in `data` just past the body */
     } *entries; /* NULL for a run */
-    uint8_t *done; /* NULL, or a flag per item that is set by ack(which) and nack(which) */
+    uint8_t *done; /* NULL, or a flag per item that an ack or nack with `positions` sets */
     /* Only for a run, which is a series of adjacent items of equal size: the first seq, the first
      * token, and the bytes per frame. */
     uint64_t seq, token, stride;
