@@ -92,7 +92,7 @@ def prepare_directory(
     names = os.listdir(path)
     if required_file in names and (reason := why_foreign()):
         raise NotAQueue(f"{path}: {reason}; nothing was changed. Use a new or empty directory")
-    allowed = rf"\..*|lost\+found|mpqueue-headroom|{leftovers}"
+    allowed = rf"\..*|lost\+found|mpqueue-(headroom|witness)|{leftovers}"
     foreign = [name for name in names if not re.fullmatch(allowed, name)]
     if foreign and required_file not in names:
         raise NotAQueue(

@@ -54,6 +54,9 @@ RETRY_TURN = META + b"\6"
 Its value is a sequence number. Unread items below that number are delivered first. See ready.py.
 """
 
+TOTALS = META + b"\7"
+"""The store key for the numbers of commits and puts in an on-disk store. See witness.py."""
+
 _RETRY_METADATA = (
     layout.EXT_ATTEMPTS,
     layout.EXT_REASON,

@@ -19,10 +19,11 @@ from typing import Any
 from mpqueue._util import descriptors
 from mpqueue._util.extras import library
 from mpqueue._util.paths import absolute
-from mpqueue.exceptions import NoSpace
+from mpqueue.exceptions import FormatError, NoSpace
 from mpqueue.stores.base import Op, errno_of, prepare_directory, sync_directories
 from mpqueue.stores.entry import DEAD_LETTERS, ITEMS, META, is_meta, keys_are_intact
 from mpqueue.stores.headroom import Headroom, disk_full, preallocate
+from mpqueue.stores.lmdb_file import is_truncated
 from mpqueue.stores.session import Database
 
 _SPARE = 1 << 20  # Extra bytes for LMDB's internal pages, which matter when map_size is small.
@@ -56,6 +57,15 @@ def _open(data: str, open_env: Callable[[], Any]) -> Any:
         raise
 
 
+def _refuse_truncated(data: str, env: Any) -> None:
+    """Raise FormatError if the data file is truncated. This reads only the mapped headers."""
+    if is_truncated(data, env.stat()["psize"], env.info()["last_pgno"]):
+        raise FormatError(
+            f"{data}: the file is truncated at {os.path.getsize(data)} bytes; restore the store "
+            "from a backup, or move its directory away to start an empty queue"
+        )
+
+
 class LmdbStore:
     """A `Store` in an LMDB environment.
 
@@ -67,12 +77,15 @@ class LmdbStore:
         map_size: The number of bytes that puts may fill. The space is not preallocated.
 
     Raises:
+        FormatError: The data file is truncated.
         ImportError: The ``lmdb`` extra is not installed.
         NotAQueue: The directory contains other files or another database. Nothing was changed.
         NoSpace: The disk is too full to open the store.
         QueueInUse: The store is already open.
         lmdb.Error: LMDB cannot open the environment.
     """
+
+    _always_durable = True
 
     def __init__(self, path: str | os.PathLike[str], *, map_size: int = 1 << 34) -> None:
         self._lmdb: Any = library("lmdb", "lmdb", "LmdbStore")
@@ -86,7 +99,8 @@ class LmdbStore:
 
         def connect(handles: list[Any]) -> None:
             headroom.create()
-            handles.append(_open(data, open_env))
+            handles.append(env := _open(data, open_env))
+            _refuse_truncated(data, env)
             sync_directories(os.path.dirname(data))
 
         lock, data = (os.path.join(self.path, name) for name in ("in-use", "data.mdb"))
@@ -99,6 +113,7 @@ class LmdbStore:
             return None
         # With locking, even a read-only environment writes to lock.mdb.
         with self._lmdb.open(self.path, readonly=True, lock=False) as env, env.begin() as reader:
+            _refuse_truncated(os.path.join(self.path, "data.mdb"), env)
             # The names of sub-databases count as entries of the main database.
             if env.stat()["entries"] and not is_meta(reader.get(META)):
                 return "the database has other data and no queue"

@@ -527,7 +527,8 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         with self._state_lock:
             number = 1 if self.durability == "sync" else len(self._waiting)
             puts, self._waiting = self._waiting[:number], self._waiting[number:]
-        error = self._commit([op for put in puts for op in put.ops])
+        ops = [op for put in puts for op in put.ops]
+        error = self._commit(ops, appended=sum(put.count for put in puts))
         with self._state_lock:
             for put in puts:
                 put.error = error
@@ -544,13 +545,15 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
                             self._delays.add_stored(seq, due)
             self._items.notify_all()
 
-    def _commit(self, ops: Sequence[Op], durable: bool | None = None) -> BaseException | None:
+    def _commit(
+        self, ops: Sequence[Op], durable: bool | None = None, appended: int = 0
+    ) -> BaseException | None:
         """Commit `ops`, and return the error or None. The caller defers signal handlers."""
         if durable is None:
             durable = self.durability != "none"
         began = monotonic()
         try:
-            self._guard.commit(ops, durable)
+            self._guard.commit(ops, durable, appended)
         except NOT_WRITTEN as error:
             return error
         except BaseException as error:

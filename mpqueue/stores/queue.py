@@ -49,6 +49,7 @@ from mpqueue.stores.put import Put
 from mpqueue.stores.quarantine import quarantine
 from mpqueue.stores.reentry import ReentryGuard
 from mpqueue.stores.role import Role
+from mpqueue.stores.session import witness_of
 from mpqueue.stores.stats import Counters, stats_of
 
 T = TypeVar("T", default=bytes)
@@ -144,6 +145,9 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         dead._start(entries.DEAD_LETTERS)
         if corrupt := self._corrupt | dead._corrupt:
             raise quarantine(store, corrupt)
+        witness = witness_of(store)
+        if witness and (lost := witness.check(store, self._depth + dead._depth)) is not None:
+            self._counters.update(lost_items=lost, loss_events=1)
         self._dead_queue: Any = dead
         _OPEN[id(store)] = self
 

@@ -7,6 +7,7 @@ from threading import get_ident
 from typing import Any, NoReturn
 
 from mpqueue.stores.base import Op, Store
+from mpqueue.stores.session import witness_of
 
 
 class ReentryGuard:
@@ -16,13 +17,19 @@ class ReentryGuard:
         self._store, self._path = store, path
         self._committing: set[int] = set()
 
-    def commit(self, ops: Sequence[Op], durable: bool) -> None:
-        """Commit to the store, or raise RuntimeError if this thread is already inside a commit."""
+    def commit(self, ops: Sequence[Op], durable: bool, appended: int = 0) -> None:
+        """Commit to the store, or raise RuntimeError if this thread is already inside a commit.
+
+        `appended` is the number of items that `ops` put or move.
+        """
         self.check()
         thread = get_ident()
         try:
             self._committing.add(thread)
-            self._store.commit(ops, durable)
+            if witness := witness_of(self._store):
+                witness.commit(self._store, ops, durable, appended)
+            else:
+                self._store.commit(ops, durable)
         finally:
             self._committing.discard(thread)
 

@@ -33,6 +33,7 @@ from mpqueue._util import descriptors, linux
 from mpqueue._util.deadlines import monotonic
 from mpqueue.exceptions import Closed, NotAQueue, QueueInUse, QueueRemoved
 from mpqueue.stores.headroom import Headroom
+from mpqueue.stores.witness import Witness
 
 _PARENT_EXIT_S = 5.0  # How long a daemon waits for its parent to exit and release the lock.
 _ID_PREFIX = b"mpqueue store lock "
@@ -44,13 +45,14 @@ _SESSIONS: dict[str, _Session] = {}
 
 
 class _Session:
-    """One opening of a database: its lock and the library's handles."""
+    """One opening of a database: its lock, its witness file and the library's handles."""
 
     def __init__(self, lock: descriptors.Descriptor) -> None:
         self.lock = lock
         self.process, self.sid = process_key(), os.getsid(0)
         self.id = _ID_PREFIX + os.urandom(16)
         self.handles: list[Any] = []
+        self.witness: Witness | None = None
 
     @property
     def stale(self) -> bool:
@@ -64,6 +66,8 @@ class _Session:
         """
         if not (self.stale or self.lock.closed):
             with contextlib.closing(self.lock):
+                if self.witness:
+                    self.witness.close()
                 while self.handles:
                     self.handles.pop().close()
                 # Unlock explicitly, because a forked child may share the descriptor.
@@ -130,6 +134,7 @@ class Database:
                 old.handles = []
             self._headroom.prepare_open()
             self._connect(session.handles)
+            session.witness = Witness(self._path)
             # The lock file holds the ID of the store's most recent session. Truncate it first, so
             # that the previous ID is erased even if the disk is too full to write a new one.
             os.ftruncate(lock.fileno(), 0)
@@ -158,6 +163,11 @@ class Database:
                 if self._session.stale:
                     self._resume()
         return self._session.handles
+
+    def witness(self) -> Witness | None:
+        """Return the witness file, after reopening the database if necessary. See `handles()`."""
+        self.handles()
+        return self._session.witness
 
     def check_present(self) -> None:
         """Raise QueueRemoved if the store's files were deleted, moved or replaced.
@@ -204,6 +214,12 @@ class Database:
         session, self._closed = self._session, True
         session.close()
         _release(self._lock_path, session)
+
+
+def witness_of(store: object) -> Witness | None:
+    """Return the witness file of a store, or None for a custom or in-memory store."""
+    database = getattr(store, "_database", None)
+    return database.witness() if isinstance(database, Database) else None
 
 
 def _release(lock_path: str, session: _Session) -> None:
