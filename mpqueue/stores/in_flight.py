@@ -270,10 +270,10 @@ class InFlight(Generic[T]):
         queue, count = self.queue, self.queue._counts.get(seq, 0)
         # Demote the item if it has failed twice, or has been released with a delay twice. One of
         # each is not enough.
-        moved_back = attempts.failed_repeatedly(queue, max(count, queue._postponements.get(seq, 0)))
+        demoted = attempts.failed_repeatedly(queue, max(count, queue._postponements.get(seq, 0)))
         # Do not demote an item that has no attempts left. It should be dead-lettered, or retried
         # alone, without waiting for the other items.
-        if moved_back and not attempts.exhausted(queue, count):
+        if demoted and not attempts.exhausted(queue, count):
             self._returned.rank_retry(seq)
 
     def _count_postponement(self, seq: int) -> None:

@@ -113,7 +113,7 @@ class Isolation:
         """Return whether other items currently go before suspects (I4)."""
         return self._next_turn != 0 and time.monotonic() < self._next_turn
 
-    def others_go_first(self, moved_back: bool) -> bool:
+    def others_go_first(self, was_deferred: bool) -> bool:
         """Return whether the next suspect should be moved behind the other ready items (I4).
 
         After suspects have been retried for _TURN_S seconds, the other items get a turn. Their turn
@@ -121,7 +121,7 @@ class Isolation:
         item is ready.
 
         Args:
-            moved_back: Whether the suspect was moved behind the other items before.
+            was_deferred: Whether the suspect was moved behind the other items before.
         """
         elapsed = time.monotonic() - self._turn_began
         if self._turn_began and elapsed >= _TURN_S:
@@ -129,7 +129,7 @@ class Isolation:
             # turns together to 2 * LIMIT_S.
             self._next_turn = self._turn_began + 2 * min(elapsed, LIMIT_S)
             self._turn_began = 0.0
-        elif moved_back:
+        elif was_deferred:
             self._next_turn = 0.0
         return self.is_turn_of_others()
 

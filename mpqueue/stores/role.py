@@ -251,7 +251,7 @@ class Role(SettleMixin[T], Generic[T]):
         elif attempts.exhausted(queue, before):
             self._retire(StoreItem(self, seq, entry, before, delivery))
             return None
-        elif inherited and self._is_moved_back(seq, before, due := entries.due_of(value)):
+        elif inherited and self._is_demoted(seq, before, due := entries.due_of(value)):
             unread, _ = self._find_unread()
             with self._lock:
                 self._inherit(seq, before, due, max(unread, self._read_seq) + OTHERS_PER_FAILURE)
@@ -260,7 +260,7 @@ class Role(SettleMixin[T], Generic[T]):
             return self._begin(StoreItem(self, seq, entry, before + 1, delivery), delivery)
         return StoreItem(self, seq, entry, before, None)
 
-    def _is_moved_back(self, seq: int, count: int, due_ns: int) -> bool:
+    def _is_demoted(self, seq: int, count: int, due_ns: int) -> bool:
         """Return whether other items must go before a retry inherited from an earlier consumer."""
         queue = self.queue
         if seq not in queue._counts:  # A requeued item has attempts, but is already at the back.

@@ -169,7 +169,7 @@ class SettleMixin(InFlight[T], Generic[T]):
         delay: float | None,
         reason: str | None,
         counted: bool,
-        move_back: bool = False,
+        demote: bool = False,
     ) -> None:
         queue = self.queue
         explicit = delay is not None
@@ -212,7 +212,7 @@ class SettleMixin(InFlight[T], Generic[T]):
                     self._unstored_due.pop(item.seq, None)
                 elif counted:
                     self._rank_retry(item.seq)
-                elif move_back and attempts.may_reorder(queue):
+                elif demote and attempts.may_reorder(queue):
                     self._let_others_go_first()
                     self._returned.rank_retry(item.seq)
                 self._delay_item(item.seq, delay)
@@ -279,7 +279,7 @@ class SettleMixin(InFlight[T], Generic[T]):
         item._rejected = True
         looping = not delay and not item.settled and self._note_release(item.seq)
         with self._tolerating_lost_lease(item):
-            self._nack(item, delay, None, counted=False, move_back=looping)
+            self._nack(item, delay, None, counted=False, demote=looping)
         if looping:
             blame.report_release_loop(self.queue.path, self._released[0])
         if looping or (delay and delay < BUSY_LOOP_PAUSE_S):

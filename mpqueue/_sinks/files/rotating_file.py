@@ -209,7 +209,7 @@ class RotatingFile:
 
     def start_over(self) -> None:
         """Forget which items were written, so that all of them can be written again."""
-        self._move_back((0, 0))
+        self._rewind_to((0, 0))
         self._resuming, self._lines = False, 0
         self._write_both_slots()
 
@@ -473,7 +473,7 @@ class RotatingFile:
             size, is_copy = os.fstat(self._fd).st_size, self._head.matches(read_head(self._fd))
             if self._rewind is not None and is_copy:
                 self._count_lines(self._fd, size, False, self._rewind)
-            self._move_back_to_last_entry(self._fd, size, is_copy)
+            self._rewind_to_last_entry(self._fd, size, is_copy)
 
     def _check_changes(self) -> None:
         """Look for lost items. Arrange to rewrite them, or ask the operator to pass --acked."""
@@ -496,7 +496,7 @@ class RotatingFile:
             case Fate.ROTATED:
                 self._forget_lines()
             case line_files.Contents() as incomplete_copy:
-                self._move_back_to_copy(incomplete_copy)
+                self._rewind_to_copy(incomplete_copy)
                 self._forget_lines()
             case Fate.DELETED | Fate.NOT_FOUND as fate:
                 self._handle_missing_copy(known_loss=undecided or fate is Fate.DELETED)
@@ -509,7 +509,7 @@ class RotatingFile:
         """Treat the file at `path` as a new one, even if it starts with the same line."""
         self._lines, self._head = 0, Head()
 
-    def _move_back_to_copy(self, copy: line_files.Contents) -> None:
+    def _rewind_to_copy(self, copy: line_files.Contents) -> None:
         """Rewind `position` to the last entry of an incomplete rotated copy."""
         if self._position_of is not None:
             self._position = min(self._position, copy.last or self._start)
@@ -522,7 +522,7 @@ class RotatingFile:
             size = self._end[0] - copy.size
             copied = rotated_copies.is_current(self.path, self._file)
             delta = line_files.Delta(self._head, self._lines, missing, size, copy.ending, copied)
-            self._move_back(self._rewind(self._position, delta))
+            self._rewind_to(self._rewind(self._position, delta))
 
     def _handle_missing_copy(self, *, known_loss: bool) -> None:
         """Decide whether lines that are in no file were erased or were rotated to another place.
@@ -545,7 +545,7 @@ class RotatingFile:
                 found, saved_ns = descriptors.stat_first(path), self._checkpoints.modified_ns()
                 older = found is not None and line_files.is_backdated(found, saved_ns)
                 if (located := self._locate(self._position, ending, older)) is not None:
-                    self._move_back(located)
+                    self._rewind_to(located)
                 elif not erased and (known_loss or rotated_copies.was_unlinked(path, self._file)):
                     self._rewind_emptied(self._rewind)
         elif erased and not known_loss and self._audit and self._audit.was_copied_empty():
@@ -603,7 +603,7 @@ class RotatingFile:
         self._handle_damage(0, 0, b"", rewind, repeated)
         self._start = max(last, repeated)
 
-    def _move_back(self, position: Position) -> None:
+    def _rewind_to(self, position: Position) -> None:
         if position < self._position:
             self._position, self._start = position, (0, 0)
 
@@ -630,7 +630,7 @@ class RotatingFile:
             if not head.line:  # The newline has completed the first line.
                 self._head = read_head(self._fd)
         self._flush(self._fd)
-        found = self._move_back_to_last_entry(self._fd, self._size, is_copy)
+        found = self._rewind_to_last_entry(self._fd, self._size, is_copy)
         if self._position_of is not None and not (found and is_copy):
             self._start = (0, 0) if found else self._position
         if self._audit and (older or (found and (replaced or self._position < before))):
@@ -638,7 +638,7 @@ class RotatingFile:
         if self._audit and not self._audit.is_unchanged(self._fd, self._saved):
             self._lines = self._audit.adopt(self._fd, self._position[1], self._saved)
 
-    def _move_back_to_last_entry(self, fd: int, size: int, is_copy: bool) -> bool:
+    def _rewind_to_last_entry(self, fd: int, size: int, is_copy: bool) -> bool:
         """Rewind `position` to the last item in a file. Return whether it has any item.
 
         `is_copy` is true if the file is a copy of the data file, judging by its first line. If the
@@ -676,7 +676,7 @@ class RotatingFile:
         if self._lines:
             delta = line_files.Delta(self._head, self._lines, lost, self._end[0] - size, ending)
             delta = delta._replace(repeated=repeated, same_tail=tail == self._end[1])
-            self._move_back(rewind(self._position, delta))
+            self._rewind_to(rewind(self._position, delta))
         self._lines, self._end = lines, (size, tail)
 
     # ---- The checkpoint file

@@ -25,7 +25,7 @@
  *
  * An item that qualifies is demoted when its delay or lease ends, when it is nacked without a
  * delay, or when a new consumer inherits it. A release, a rewind or a supervisor's nack demotes the
- * item only if it includes a delay (but see I4). is_moved_back() and mpq_fairness_inherit() explain
+ * item only if it includes a delay (but see I4). is_demoted() and mpq_fairness_inherit() explain
  * the other exceptions.
  *
  * I1. Each failure of an item, except its first, raises the limit so that up to OTHERS_PER_FAILURE
@@ -76,7 +76,7 @@ static bool may_reorder(const struct mpq_consumer *consumer)
 
 /* Returns true if an item qualifies for demotion. An item that has reached max_attempts does not,
  * because it should be dead-lettered or isolated without waiting behind other items. */
-static bool is_moved_back(const struct mpq_consumer *consumer, uint16_t attempts, bool postponed)
+static bool is_demoted(const struct mpq_consumer *consumer, uint16_t attempts, bool postponed)
 {
     return MPQ_UNLIKELY(attempts >= 2 || postponed) && may_reorder(consumer) &&
            !mpq_attempts_exhausted(consumer, attempts);
@@ -162,7 +162,7 @@ uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_sc
     const struct mpq_frame *header = &item->frame.header;
     /* An item is normally demoted after two postponements. Their number is not stored, so an
      * inherited item is demoted after one. */
-    if (!is_moved_back(consumer, item->attempts, mpq_is_postponed(item)))
+    if (!is_demoted(consumer, item->attempts, mpq_is_postponed(item)))
         return 0;
     /* Sort by the due time of the latest retry, which is in the mark. The due time of a delayed put
      * never changes, so it would give the item the same rank after every failure. */
@@ -188,12 +188,12 @@ uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_sc
 uint64_t mpq_fairness_retry(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    if (!is_moved_back(consumer, entry->attempts, entry->postponements >= 2))
+    if (!is_demoted(consumer, entry->attempts, entry->postponements >= 2))
         return 0;
     return MPQ_RANK_RETRY | consumer->fairness.retries++;
 }
 
-void mpq_fairness_move_back(struct mpq_consumer *consumer, struct mpq_entry *entry)
+void mpq_fairness_demote(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
     const uint64_t rank = entry->state == MPQ_ENTRY_READY ? mpq_fairness_retry(consumer, entry) : 0;
     if (rank != 0)
@@ -205,7 +205,7 @@ bool mpq_fairness_ends_batch(struct mpq_consumer *consumer, const struct mpq_sca
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint64_t seq = next->frame.header.seq;
     if (next->attempts < MPQ_SEPARATE_ATTEMPTS || consumer->supervised ||
-        seq >= consumer->read_seq || !is_moved_back(consumer, next->attempts, false) ||
+        seq >= consumer->read_seq || !is_demoted(consumer, next->attempts, false) ||
         mpq_tree_min(&consumer->ready) < MPQ_RANK_INHERITED)
         return false;
     /* End the batch here with a probability of 1 / choices. Before the first retry in the batch,

@@ -56,7 +56,7 @@ uint64_t mpq_fairness_retry(struct mpq_consumer *consumer, const struct mpq_entr
 
 /* Demotes an item if it is ready and has failed or been postponed at least twice. fairness.c lists
  * the exceptions. */
-void mpq_fairness_move_back(struct mpq_consumer *consumer, struct mpq_entry *entry);
+void mpq_fairness_demote(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
 /* Returns true if a batch that already has items should end before the next ready item (see I5). */
 bool mpq_fairness_ends_batch(struct mpq_consumer *consumer, const struct mpq_scan_result *next);

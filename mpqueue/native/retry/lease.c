@@ -59,7 +59,7 @@ static mpq_status expire_leases(struct mpq_consumer *consumer, struct mpq_error 
             consumer->unreported_seq = entry->seq;
         }
         consumer->expired_seq = mpq_max64(consumer->expired_seq, entry->seq);
-        mpq_fairness_move_back(consumer, entry);
+        mpq_fairness_demote(consumer, entry);
         mpq_counter_add(consumer->queue->control->expired_leases, 1);
     }
     return mpq_heap_reserve(consumer->queue->io, &consumer->leases)

@@ -186,7 +186,7 @@ static mpq_status nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t tok
         /* Demote an item that keeps failing, unless the caller (such as a worker pool) schedules
          * its own retries. */
         if (cause == MPQ_CAUSE_ITEM && !consumer->supervised)
-            mpq_fairness_move_back(consumer, entry);
+            mpq_fairness_demote(consumer, entry);
         if (loop_seq != NULL && status == MPQ_OK)
             *loop_seq = mpq_fairness_note_release(consumer, entry);
         finish(consumer);
