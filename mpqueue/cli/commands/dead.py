@@ -57,7 +57,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         metavar="ACTION",
         choices=("list", "show", "retry", "drop"),
         help="list (print one line each), show (print all fields), retry (move back into the "
-        "queue) or drop (delete permanently; requires PATH)",
+        "queue) or drop (delete permanently; ignores MPQUEUE_PATH)",
     )
     arguments.add_path(parser)
     parser.set_defaults(path=None)  # Whether MPQUEUE_PATH applies depends on the action.
@@ -254,11 +254,10 @@ def _losses(letters: mpqueue.DeadLetters) -> int:
 
 
 def _retry(letters: mpqueue.DeadLetters, selection: _Selection, limit: int | None) -> int:
-    before = len(letters)
     try:
         return letters.redrive(selection.or_all(), limit=limit)
     except Full:
-        output.report(f"the queue is full; {len(letters)} of {before} dead letters remain")
+        output.report(f"the queue is full; dead letters remaining: {len(letters)}")
         raise
 
 
