@@ -615,12 +615,22 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
         Returns:
             The current values or, on a closed handle, those that were saved when close() began.
+            If close() skipped counting the delayed items of a long backlog, this method briefly
+            reopens the queue and returns the current values.
         """
-        now = self._stats()
+        now = self._complete_stats()
         with suppress(Closed):
             free = min(now["free_bytes"], self._free_on_disk(now, self.options))
             now = {**now, "free_bytes": free}
         return stats_from_native(now)
+
+    def _complete_stats(self) -> dict[str, Any]:
+        if not (stats := self._stats())["delays_unknown"]:
+            return stats
+        with suppress(FileNotFoundError, NotAQueue), Queue(self.path, create=False, raw=True) as q:
+            if q.uuid == self.uuid:
+                return q._stats()
+        raise Closed(f"{self.path}: the queue was removed; read its statistics before closing it")
 
     def members(self) -> list[Member]:
         """List the open handles of this queue.

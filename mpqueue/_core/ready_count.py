@@ -27,7 +27,7 @@ class ReadyCount:
 
     def count(self, queue: Any) -> int:
         """Return the number of ready items, excluding the puts that dead producers abandoned."""
-        stats = queue._stats()
+        stats = queue._complete_stats()
         if not stats["ready_items"]:
             return 0
         self._end = end = stats["next_seq"]

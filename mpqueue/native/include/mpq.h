@@ -716,6 +716,7 @@ struct mpq_stats { /* the fields are not read atomically as a group */
     uint32_t sealed, poison_errno, poison_stage, weak, fault, durability;
     uint32_t consumer_attached; /* set even if the consumer is not in the member table */
     uint32_t consumer_is_other; /* set if that consumer belongs to another handle */
+    uint32_t delays_unknown; /* set if ready_items, delayed_items and oldest_age_ns are invalid */
 };
 /* In a forked child, the first call on an inherited handle joins the queue as a new member. Joining
  * blocks while another process is opening the queue, and only a function that takes a struct
@@ -725,6 +726,8 @@ bool mpq_is_joined(const struct mpq_queue *queue);
 MPQ_CHECKED mpq_status mpq_ensure_joined(struct mpq_queue *queue, const struct mpq_call *call,
                                          struct mpq_error *error);
 void mpq_stats_get(struct mpq_queue *queue, struct mpq_stats *stats);
+/* Like mpq_stats_get(), but sets delays_unknown instead of reading a long backlog. */
+void mpq_stats_get_bounded(struct mpq_queue *queue, struct mpq_stats *stats);
 uint64_t mpq_depth(struct mpq_queue *queue);
 /* Counts the items that failed puts have left in the queue and that the consumer has not skipped
  * yet. Only sequence numbers below `end` count. The result can be too low, because only part of the

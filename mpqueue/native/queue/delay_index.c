@@ -4,8 +4,8 @@
  * moment. The number of delayed items must therefore be computed on request. A live consumer counts
  * the delayed items that it has scanned, and stores that count in the control file. For the other
  * items, each handle reads the due times from the frames and keeps them in an index, so that it
- * reads each frame only once. The index is searched for items that have become ready only after its
- * earliest due time has passed.
+ * reads each frame only once. The index is divided into blocks, and a block is searched for items
+ * that have become ready only after its earliest due time has passed.
  *
  * I1. The frames that the index covers do not change. Only a consumer changes a frame, and only
  *     below its read position. The index is discarded whenever a consumer opens, closes or dies.
@@ -22,8 +22,16 @@
 #include "log/segment.h"
 #include "ack/inflight.h"
 
+#define BLOCK_FRAMES 256
+
 struct delayed_frame {
     uint64_t position, due;
+};
+
+struct block {
+    uint64_t next_due; /* at most the earliest due time of its frames */
+    uint32_t count;
+    struct delayed_frame frames[BLOCK_FRAMES]; /* in position order */
 };
 
 struct mpq_delay_index {
@@ -33,8 +41,9 @@ struct mpq_delay_index {
     struct mpq_generations present; /* all segment files; valid only if pass->listed is true */
     uint64_t indexed; /* the position up to which the frames have been read */
     uint64_t ready_from;
-    struct delayed_frame *frames; /* in position order; those before `first` are obsolete */
-    uint32_t first, count, capacity;
+    struct block **blocks; /* in position order; none is empty */
+    uint32_t count, capacity;
+    uint64_t delayed; /* the number of frames in all blocks */
     uint64_t checked_at; /* when the frames that were due were last removed */
     uint64_t next_due; /* at most the earliest due time of the remaining frames */
 };
@@ -44,6 +53,7 @@ struct pass {
     const struct mpq_consumer_snapshot *consumer;
     struct mpq_delay_index *index;
     uint64_t now, ready_since;
+    uint64_t budget; /* how many more frames may be read */
     bool listed;
     bool incomplete; /* Some frames could not be read, so the index must not be kept. */
 };
@@ -87,8 +97,8 @@ static uint64_t skip_missing(struct pass *pass, uint64_t generation)
     return UINT64_MAX;
 }
 
-/* Calls `visit` for the unresolved frames from `position` up to `end`, until it returns false.
- * Returns the position at which the pass stopped. */
+/* Calls `visit` for the unresolved frames from `position` up to `end`, until it returns false or
+ * the budget is used up. Returns the position at which the pass stopped. */
 static uint64_t visit_frames(struct pass *pass, uint64_t position, uint64_t end,
                              bool (*visit)(struct pass *pass, const struct mpq_frame_iter *iter))
 {
@@ -101,8 +111,8 @@ static uint64_t visit_frames(struct pass *pass, uint64_t position, uint64_t end,
             .segment = position < end ? mpq_segment_map(pass->queue, generation, &error) : NULL,
             .next = MPQ_POSITION_OFF(position),
             .limit = generation == MPQ_POSITION_GEN(end) ? MPQ_POSITION_OFF(end) : UINT64_MAX};
-        while (iter.segment != NULL && mpq_frame_next(pass->queue, &iter))
-            if (is_unresolved(pass, &iter.frame) && !visit(pass, &iter))
+        for (; iter.segment != NULL && mpq_frame_next(pass->queue, &iter); pass->budget--)
+            if (pass->budget == 0 || (is_unresolved(pass, &iter.frame) && !visit(pass, &iter)))
                 return MPQ_POSITION(generation, iter.offset);
         const bool missing = iter.segment == NULL && position < end;
         pass->incomplete |= missing && error.status != MPQ_CORRUPT;
@@ -119,6 +129,24 @@ static bool is_being_delayed(const struct mpq_frame_info *frame)
     return frame->code == MPQ_CLAIMED && (frame->header.flags & MPQ_FLAG_DELAYED) != 0;
 }
 
+/* Returns the last block, after adding one if it is full. Returns NULL if memory runs out. */
+static struct block *block_with_space(mpq_io *io, struct mpq_delay_index *index)
+{
+    if (index->count != 0 && index->blocks[index->count - 1]->count < BLOCK_FRAMES)
+        return index->blocks[index->count - 1];
+    struct block **blocks = mpq_array_reserve(io, index->blocks, sizeof(struct block *),
+                                              index->count, &index->capacity);
+    if (blocks == NULL)
+        return NULL;
+    index->blocks = blocks;
+    struct block *block = io->alloc(io, sizeof *block);
+    if (block != NULL) {
+        block->next_due = UINT64_MAX;
+        blocks[index->count++] = block;
+    }
+    return block;
+}
+
 static bool add_if_delayed(struct pass *pass, const struct mpq_frame_iter *iter)
 {
     struct mpq_delay_index *index = pass->index;
@@ -127,12 +155,12 @@ static bool add_if_delayed(struct pass *pass, const struct mpq_frame_iter *iter)
     const uint64_t due = mpq_frame_due(iter->segment, iter->offset, &iter->frame.header);
     if (due <= pass->now)
         return true;
-    struct delayed_frame *frames = mpq_array_reserve(pass->queue->io, index->frames, sizeof *frames,
-                                                     index->count, &index->capacity);
-    if (frames == NULL)
+    struct block *block = block_with_space(pass->queue->io, index);
+    if (block == NULL)
         return false;
-    index->frames = frames;
-    frames[index->count++] =
+    index->delayed++;
+    block->next_due = mpq_min64(block->next_due, due);
+    block->frames[block->count++] =
         (struct delayed_frame){MPQ_POSITION(iter->segment->generation, iter->offset), due};
     index->next_due = mpq_min64(index->next_due, due);
     return true;
@@ -155,7 +183,9 @@ static void clear(mpq_io *io, struct mpq_delay_index *index)
 {
     io->free(io, index->files.list);
     io->free(io, index->present.list);
-    io->free(io, index->frames);
+    for (uint32_t i = 0; i < index->count; i++)
+        io->free(io, index->blocks[i]);
+    io->free(io, index->blocks);
     *index = (struct mpq_delay_index){.next_due = UINT64_MAX};
 }
 
@@ -179,26 +209,45 @@ static bool validate(struct pass *pass, uint64_t holder)
     return true;
 }
 
-/* Removes from the index the frames below position `from` and the frames that are due. */
-static void trim(struct mpq_delay_index *index, uint64_t from, uint64_t now)
+static void trim_block(struct mpq_delay_index *index, struct block *block, uint64_t from,
+                       uint64_t now)
 {
-    while (index->first < index->count && index->frames[index->first].position < from)
-        index->first++;
-    index->checked_at = now;
-    if (now < index->next_due && index->first <= index->count / 2)
-        return;
     uint32_t kept = 0;
-    index->next_due = UINT64_MAX;
-    for (uint32_t i = index->first; i < index->count; i++) {
-        const struct delayed_frame frame = index->frames[i];
+    block->next_due = UINT64_MAX;
+    for (uint32_t i = 0; i < block->count; i++) {
+        const struct delayed_frame frame = block->frames[i];
+        if (frame.position < from)
+            continue;
         if (frame.due <= now) {
             index->ready_from = mpq_min64(index->ready_from, frame.position);
             continue;
         }
-        index->next_due = mpq_min64(index->next_due, frame.due);
-        index->frames[kept++] = frame;
+        block->next_due = mpq_min64(block->next_due, frame.due);
+        block->frames[kept++] = frame;
     }
-    index->first = 0;
+    index->delayed -= block->count - kept;
+    block->count = kept;
+}
+
+/* Removes from the index the frames below position `from` and the frames that are due. */
+static void trim(mpq_io *io, struct mpq_delay_index *index, uint64_t from, uint64_t now)
+{
+    index->checked_at = now;
+    if (index->count == 0 ||
+        (now < index->next_due && index->blocks[0]->frames[0].position >= from))
+        return;
+    uint32_t kept = 0;
+    index->next_due = UINT64_MAX;
+    for (uint32_t i = 0; i < index->count; i++) {
+        struct block *block = index->blocks[i];
+        if (block->next_due <= now || block->frames[0].position < from)
+            trim_block(index, block, from, now);
+        index->next_due = mpq_min64(index->next_due, block->next_due);
+        if (block->count != 0)
+            index->blocks[kept++] = block;
+        else
+            io->free(io, block);
+    }
     index->count = kept;
 }
 
@@ -234,7 +283,7 @@ static uint64_t summarize(struct pass *pass, uint64_t holder)
      * the value that is read then covers every delayed put below `tail`. */
     const uint64_t tail = mpq_tail_position(control);
     const uint64_t end = mpq_min64(tail, atomic_load(&control->delayed_end));
-    trim(index, from, pass->now);
+    trim(pass->queue->io, index, from, pass->now);
     const uint64_t start = mpq_max64(index->indexed, from);
     const uint64_t stopped = visit_frames(pass, start, end, add_if_delayed);
     index->indexed = stopped >= end ? mpq_max64(stopped, tail) : stopped;
@@ -243,22 +292,27 @@ static uint64_t summarize(struct pass *pass, uint64_t holder)
     if (pass->ready_since == 0)
         index->ready_from =
             visit_frames(pass, mpq_max64(index->ready_from, from), index->indexed, skip_if_delayed);
-    return index->count - index->first + (holder != 0 ? mpq_load(control->delayed_items) : 0);
+    return index->delayed + (holder != 0 ? mpq_load(control->delayed_items) : 0);
 }
 
 struct mpq_delay_summary mpq_delays_summarize(struct mpq_queue *queue,
                                               const struct mpq_consumer_snapshot *consumer,
-                                              uint64_t holder)
+                                              uint64_t holder, uint64_t max_frames)
 {
     mpq_io *io = queue->io;
     struct mpq_delay_summary summary = {0};
     mpq_guarded_lock(queue);
     if (queue->delay_index == NULL)
         queue->delay_index = io->alloc(io, sizeof *queue->delay_index);
-    struct pass pass = {queue, consumer, queue->delay_index, io->wall_ns(io), 0, false, false};
+    struct pass pass = {.queue = queue,
+                        .consumer = consumer,
+                        .index = queue->delay_index,
+                        .now = io->wall_ns(io),
+                        .budget = max_frames};
     if (pass.index != NULL && validate(&pass, holder)) {
         summary.delayed = summarize(&pass, holder);
         summary.ready_since = pass.ready_since;
+        summary.unknown = pass.budget == 0;
         if (pass.incomplete)
             clear(io, pass.index);
     }

@@ -8,13 +8,14 @@ struct mpq_delay_summary {
     uint64_t delayed; /* number of items whose due time has not come */
     /* When the oldest item that is not delayed became ready, in ns since 1970, or 0. */
     uint64_t ready_since;
+    bool unknown; /* The other fields are invalid, because reading stopped at `max_frames`. */
 };
 
 /* Summarizes the unresolved items, using `consumer` as the consumer record. `holder` is the
  * incarnation of the live consumer, or 0. The caller has armed a SIGBUS guard and holds no lock. */
 struct mpq_delay_summary mpq_delays_summarize(struct mpq_queue *queue,
                                               const struct mpq_consumer_snapshot *consumer,
-                                              uint64_t holder);
+                                              uint64_t holder, uint64_t max_frames);
 void mpq_delay_index_free(struct mpq_queue *queue);
 
 #endif

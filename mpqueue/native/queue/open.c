@@ -607,7 +607,7 @@ mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struc
         const mpq_status flushed = last_flush(queue, call, status == MPQ_OK ? error : NULL);
         if (status == MPQ_OK)
             status = close_status(queue, flushed, already_reported);
-        mpq_stats_get(queue, &queue->last_stats);
+        mpq_stats_get_bounded(queue, &queue->last_stats);
     } else { /* In a forked child, the mutex may be held by a thread of the parent. */
         mpq_mutex_init(&queue->mutex);
     }

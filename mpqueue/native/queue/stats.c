@@ -165,7 +165,7 @@ static uint64_t add_consumer(struct mpq_queue *queue, const struct mpq_consumer_
     return holder;
 }
 
-static void fill(struct mpq_queue *queue, struct mpq_stats *stats)
+static void fill(struct mpq_queue *queue, struct mpq_stats *stats, uint64_t max_frames)
 {
     struct mpq_control *control = queue->control;
     /* Read the consumer record first, so that a race can only overestimate the depth. */
@@ -199,7 +199,9 @@ static void fill(struct mpq_queue *queue, struct mpq_stats *stats)
     const uint64_t holder = add_consumer(queue, &consumer, stats);
     stats->unfinished_items = holder != 0 ? unfinished : 0;
     if (stats->depth != 0) {
-        const struct mpq_delay_summary delays = mpq_delays_summarize(queue, &consumer, holder);
+        const struct mpq_delay_summary delays =
+            mpq_delays_summarize(queue, &consumer, holder, max_frames);
+        stats->delays_unknown = delays.unknown;
         stats->delayed_items = mpq_min64(stats->depth, delays.delayed);
         if (delays.ready_since != 0)
             stats->oldest_age_ns = mpq_excess(queue->io->wall_ns(queue->io), delays.ready_since);
@@ -253,7 +255,7 @@ static bool unusable(struct mpq_queue *queue)
     return mpq_enter(queue, &call, NULL) != MPQ_OK;
 }
 
-void mpq_stats_get(struct mpq_queue *queue, struct mpq_stats *stats)
+static void get(struct mpq_queue *queue, struct mpq_stats *stats, uint64_t max_frames)
 {
     memset(stats, 0, sizeof *stats);
     if (unusable(queue)) {
@@ -271,13 +273,23 @@ void mpq_stats_get(struct mpq_queue *queue, struct mpq_stats *stats)
         (void)mpq_guard_recover(&guard, queue, NULL);
     } else {
         MPQ_GUARD_ARM(&guard);
-        fill(queue, stats);
+        fill(queue, stats, max_frames);
         MPQ_GUARD_DISARM(&guard);
     }
     const uint64_t disk_bytes = mpq_disk_bytes(queue);
     if (disk_bytes != 0) /* If measuring failed, keep the estimate from the control file. */
         stats->disk_bytes = disk_bytes;
     mpq_exit(queue);
+}
+
+void mpq_stats_get(struct mpq_queue *queue, struct mpq_stats *stats)
+{
+    get(queue, stats, UINT64_MAX);
+}
+
+void mpq_stats_get_bounded(struct mpq_queue *queue, struct mpq_stats *stats)
+{
+    get(queue, stats, 4096); /* Reading this many frames takes less time than opening a queue. */
 }
 
 uint64_t mpq_depth(struct mpq_queue *queue)

@@ -248,8 +248,28 @@ static void an_item_that_is_already_due_keeps_its_place_in_a_batch(void)
     end();
 }
 
+static void the_count_stays_exact_while_many_delays_end_out_of_order(void)
+{
+    start(64, 0);
+    set_durability(MPQ_DURABILITY_NONE);
+    const uint32_t total = 601; /* This is prime, so the delays are a permutation of 1 to 601. */
+    for (uint32_t id = 1; id <= total; id++)
+        PUT(id, 8, (id * 37 % total + 1) * SECOND);
+    monotonic += SECOND / 2;
+    for (uint32_t due = 0; due <= total; due++, monotonic += SECOND) {
+        CHECK_EQ(stats().delayed_items, total - due);
+        if (due == 300) { /* From now on, the consumer counts the items that it has scanned. */
+            for (uint32_t id = 1; id <= 400; id++)
+                if (id * 37 % total < due)
+                    ack(take(id));
+        }
+    }
+    end();
+}
+
 int main(void)
 {
+    RUN(the_count_stays_exact_while_many_delays_end_out_of_order);
     RUN(a_delayed_item_is_skipped_until_due_and_then_delivered_in_order);
     RUN(a_due_time_survives_a_restart_and_a_rebuild);
     RUN(clock_changes_do_not_extend_a_delay);

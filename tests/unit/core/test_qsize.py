@@ -96,3 +96,14 @@ def test_an_abandoned_put_behind_a_flushed_backlog_is_not_counted(
         set_state(spool, records(spool)[-1], dead, layout.CLAIMED)
         os.pwrite(control.fileno(), watermark, field)  # An unfinished put is never flushed.
     assert q.qsize() == 100
+
+
+def test_close_does_not_read_a_long_backlog_but_its_counts_stay_exact(spool: Path) -> None:
+    with mpqueue.Queue(spool) as q:
+        q.put_many([b""] * 10_000, atomic=False)
+        q.put_many([b""] * 700, delay=3600)
+    assert q._stats()["delays_unknown"]
+    assert (len(q), q.qsize(), q.stats().delayed_items) == (10_700, 10_000, 700)
+    mpqueue.destroy(spool)
+    with pytest.raises(mpqueue.Closed, match="the queue was removed"):
+        q.stats()

@@ -209,7 +209,7 @@ static PyObject *queue_close(PyObject *object, PyObject *Py_UNUSED(ignored))
         items_refund(handle); /* This can run Python code that closes the handle. */
     if (!handle->closing) {
         if (mpq_is_joined(handle->queue))
-            mpq_stats_get(handle->queue, &handle->last);
+            mpq_stats_get_bounded(handle->queue, &handle->last);
         mpq_options_get(handle->queue, &handle->last_options);
         handle->closing = true;
     }

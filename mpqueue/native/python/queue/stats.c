@@ -73,6 +73,7 @@ static const struct field stats_fields[] = {
     STAT(members_alive),
     STAT(consumer_attached),
     STAT(consumer_is_other),
+    STAT(delays_unknown),
     STAT(consumer_pid),
     STAT(blocked_on_claim_pid),
     STAT(unfinished_items),
