@@ -81,6 +81,7 @@ class Report(NamedTuple):
     details: str = ""  # The complete traceback.
     delay: float | None = None
     errno: int | None = None
+    returncode: int = 0  # The exit status of the subprocess that made the job fail, if any.
 
 
 def _exit_if_closed(descriptor: int) -> None:

@@ -257,12 +257,6 @@ class Deliveries:
         for item in items:
             item._unreserve()
 
-    def excuse(self, items: Items, cause: str, details: str = "") -> None:
-        """Report a failure during a shutdown, and release the items."""
-        outcome = "no attempt is counted during a shutdown"
-        self._monitor.report(f"{describe(items)}: {cause}; {outcome}", details)
-        self.release(items)
-
     def postpone(self, items: Items, delay: float | None, cause: str | None) -> None:
         """Retry items later without counting an attempt, and report `cause` unless it is None.
 

@@ -16,6 +16,7 @@ import time
 import traceback
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
+from subprocess import CalledProcessError
 from typing import TYPE_CHECKING, Any
 
 from mpqueue._checks import uncommitted
@@ -249,7 +250,19 @@ def _report(position: int, error: BaseException) -> Report:
     lines = [f"  in {frame.name} at {frame.filename}:{frame.lineno}" for frame in frames]
     kind: Kind = "still_running" if isinstance(error, completion.StillRunning) else "failed"
     reason = "\n".join([cause, *lines])
-    return Report(kind, position, cause, reason, _traceback(error))
+    return Report(kind, position, cause, reason, _traceback(error), returncode=_returncode(error))
+
+
+def _returncode(error: BaseException | None) -> int:
+    """Return the status in the CalledProcessError that led to `error`, or 0 if there is none."""
+    seen = set()
+    while error is not None and id(error) not in seen:
+        if isinstance(error, CalledProcessError):
+            code = getattr(error, "returncode", 0)
+            return code if isinstance(code, int) else 0  # Another type may not be serializable.
+        seen.add(id(error))
+        error = error.__context__ if error.__cause__ is None else error.__cause__
+    return 0
 
 
 def _summarize(error: BaseException) -> str:

@@ -251,8 +251,8 @@ class Scheduler(Supervisor):
         if report.kind == "still_running" and worker.free_retry:
             worker.free_retry = False
             self.deliveries.postpone([item], 0, report.cause)
-        elif report.kind in ("failed", "still_running") and self.shutdown.excuses():
-            self.deliveries.excuse([item], report.cause, report.details)
+        elif self.shutdown.caused(report.returncode):
+            self.deliveries.release([item])
         elif report.kind in ("failed", "still_running"):
             self.deliveries.fail(item, report.cause, report.reason, report.details)
         elif report.kind == "retry":
@@ -413,8 +413,6 @@ class Scheduler(Supervisor):
                 self._recall(worker)
                 if worker.canceled:
                     self.deliveries.release(worker.items)
-                elif worker.items and not worker.timed_out and self.shutdown.excuses(code):
-                    self.deliveries.excuse(worker.items, f"the worker process died ({cause})")
                 elif worker.items:
                     cause = cause if worker.timed_out else f"the worker process died ({cause})"
                     if code == 0 and not worker.timed_out:

@@ -63,14 +63,15 @@ class Shutdown:
             with suppress(OSError):  # The socket is full or closed.
                 self._writer.send(b"\0")
 
-    def excuses(self, code: int = 1) -> bool:
-        """Return whether a shutdown signal may have caused a failure with the exit status `code`.
+    def caused(self, code: int) -> bool:
+        """Return whether a process with the exit status `code` died from the shutdown signal.
 
-        By default, systemd signals every process of a service. A job can report the death of its
-        subprocess as any exception or status, so no such failure counts after the signal. A crash
-        does count, because an out-of-memory kill can be the reason for the shutdown.
+        By default, systemd signals every process of a service. The job is then not at fault.
+
+        Any other failure must count as an attempt. Otherwise, a job that causes the shutdown, or
+        that outlasts each run of `timeout 60 mpqueue exec`, would block the queue forever.
         """
-        return self.signal != 0 and (code >= 0 or -code in TERMINATING)
+        return self.signal != 0 and code in (-self.signal, 128 + self.signal)
 
     def fileno(self) -> int:
         """Return the descriptor that the event loop must watch."""

@@ -83,11 +83,13 @@ def test_a_signal_that_also_reaches_the_commands_counts_no_attempt(
         assert item.attempts == 1
 
 
-def test_a_failure_after_a_shutdown_signal_counts_no_attempt(rig: Rig) -> None:
+@pytest.mark.extended
+@pytest.mark.parametrize("status", [1, 137])
+def test_an_unrelated_failure_during_a_shutdown_counts_an_attempt(rig: Rig, status: int) -> None:
     rig.q.put(b"x")
-    rig.run("--", "sh", "-c", "kill $PPID; exit 1", code=143)
+    rig.run("--", "sh", "-c", f"kill $PPID; exit {status}", code=143)
     with rig.q.consumer() as consumer:
-        assert consumer.take().attempts == 1
+        assert consumer.take().attempts == 2
 
 
 def test_idle_worker_exits_on_sigterm(rig: Rig) -> None:

@@ -445,10 +445,10 @@ def test_a_forked_worker_disregards_sigterm_while_it_starts(
 
 
 @pytest.mark.parametrize(
-    ("command", "attempts"), [("kill $$", 0), ("exit 1", 0), ("kill -9 $PPID", 1)]
+    ("command", "attempts"), [("kill $$", 0), ("exit 143", 0), ("kill -9 $$", 1), ("exit 1", 1)]
 )
 @pytest.mark.extended
-def test_only_a_crash_costs_an_attempt_after_a_shutdown_signal(
+def test_a_subprocess_that_dies_from_the_shutdown_signal_costs_no_attempt(
     rig: Rig, command: str, attempts: int
 ) -> None:
     rig.put("block and run", argument=command)

@@ -359,6 +359,8 @@ class Runner(Supervisor):
             self.deliveries.release(items)
         elif command.timed_out:
             self._handle_failure(items, cause, command.pipe.tail)
+        elif self.shutdown.caused(code):
+            self.deliveries.release(items)
         elif code == 0 and command.ignored_input:
             self._refuse_command(
                 items,
@@ -385,8 +387,6 @@ class Runner(Supervisor):
                 self.deliveries.postpone(items, None, cause)
         elif code in REJECT and len(items) == 1:
             self.deliveries.reject(items[0], _failure_reason(cause, command.pipe.tail), cause)
-        elif self.shutdown.excuses(code):
-            self.deliveries.excuse(items, cause)
         else:
             self._handle_failure(items, cause, command.pipe.tail)
 
